@@ -67,7 +67,7 @@ SLOWEST_PKGS = ./server ./storage/origin/cloud ./storage/engine ./storage/arena
 PKGS        ?= $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
-RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk lock session upload write) \
+RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session upload write) \
 	$(addprefix ./server/internal/,access/session cache/readthrough cache/revision grpcapi store/kv store/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
 	./storage/origin ./storage/piece ./storage/vlog \
@@ -75,7 +75,7 @@ RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/
 RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
-NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/ops/doctor
+NOCGO_PKGS  ?= ./client ./internal/sdk/core ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/ops/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./internal/ops/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s

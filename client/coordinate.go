@@ -2,11 +2,9 @@ package client
 
 import (
 	"context"
-	"fmt"
-	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/lock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Wait blocks until a key's version differs from the given one, and returns the new version. Zero
@@ -20,32 +18,24 @@ import (
 // Wait outlasts elections and outages, and Config.CallTimeout does not apply. If ctx ends the wait,
 // the error wraps ctx.Err().
 func (c *Client) Wait(ctx context.Context, key []byte, version uint64) (uint64, error) {
-	current, err := c.objects.Wait(ctx, c.fullKey(key), version)
-	if err != nil {
-		return 0, fmt.Errorf("wait for %q: %w", key, err)
-	}
-	return current, nil
+	return c.core.Wait(ctx, key, version)
 }
 
 // Add atomically adds delta to a key's value, an int64 in decimal, and returns the sum. An absent key
 // counts as zero. [TTL] and attributes apply only if Add creates the key.
 //
-// Add returns [ErrNotInteger] or [ErrOverflow] without changing anything, and otherwise the same errors
-// as [Client.Put]. It needs the rights to read and to write a namespace that has no origin and is not
-// immutable.
+// Add returns [ErrInvalid] without changing anything if the value is no such integer or the sum would overflow,
+// and otherwise the same errors as [Client.Put]. It needs the rights to read and to write a namespace that has no
+// origin and is not immutable.
 func (c *Client) Add(ctx context.Context, key []byte, delta int64, opts ...WriteOption) (sum int64, err error) {
-	o, err := writeOptions("add", opts)
-	if err != nil {
-		return 0, err
-	}
-	return c.objects.Add(ctx, c.fullKey(key), delta, o)
+	return c.core.Add(ctx, key, delta, unwrap(opts)...)
 }
 
 // A LockOption configures [Client.Lock].
-type LockOption struct{ noWait bool }
+type LockOption struct{ core core.LockOption }
 
 // NoWait makes [Client.Lock] return [ErrLocked] instead of waiting.
-func NoWait() LockOption { return LockOption{noWait: true} }
+func NoWait() LockOption { return LockOption{core.NoWait()} }
 
 // Lock takes the exclusive, advisory lock of a key, which need not exist. It excludes other callers of
 // any Client, including this one, and flock on mounts. It waits as [Client.Wait] does, and waiters get
@@ -57,50 +47,34 @@ func NoWait() LockOption { return LockOption{noWait: true} }
 // all of this Client's writes, of any key, with [ErrLockLost]. That lasts until all its locks have been
 // unlocked, and for good for the Writers that are open by then.
 func (c *Client) Lock(ctx context.Context, key []byte, opts ...LockOption) (*Lock, error) {
-	var handle *lock.Handle
-	origin := c.objects.Info().Origin
-	err := c.objects.Info().CheckKey(c.fullKey(key))
-	switch {
-	case err != nil:
-	case origin != "":
-		err = fmt.Errorf("%w: %s cannot hold locks; use a namespace without an origin, such as default",
-			ErrInvalid, origin)
-	case slices.Contains(opts, NoWait()):
-		handle, err = c.locks.TryLock(ctx, c.fullKey(key))
-	default:
-		handle, err = c.locks.Lock(ctx, c.fullKey(key), c.records)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("lock %q: %w", key, err)
-	}
-	return &Lock{handle: handle}, nil
+	return wrap[Lock](c.core.Lock(ctx, key, unwrap(opts)...))
 }
 
 // A Lock is a lock that [Client.Lock] has taken. It must be unlocked even if it is lost. It is safe for
 // concurrent use.
-type Lock struct{ handle *lock.Handle }
+type Lock struct{ core *core.Lock }
 
 // Token returns the fencing token, which is greater than those of the key's earlier lock holders.
 //
 // A process can be paused after it has checked its lock, and go on when another has it. To protect a
 // system other than the lock's namespace, send it the token with each request, and have it reject tokens
 // below the highest that it has seen. See Kleppmann, "How to do distributed locking" (2016).
-func (l *Lock) Token() uint64 { return l.handle.Token() }
+func (l *Lock) Token() uint64 { return l.core.Token() }
 
 // Lost returns a channel that is closed once the lock may be lost, or has been released.
-func (l *Lock) Lost() <-chan struct{} { return l.handle.Lost() }
+func (l *Lock) Lost() <-chan struct{} { return l.core.Lost() }
 
 // Deadline returns the time before which nobody else can get the lock. That is --lock-ttl after the
 // latest confirmed renewal was sent. It returns the zero time once Lost is closed.
 //
 // The deadline binds only the cluster that granted the lock. A successor (see [Dial]) starts without
 // locks, and may grant this one earlier, with a higher token.
-func (l *Lock) Deadline() time.Time { return l.handle.Deadline() }
+func (l *Lock) Deadline() time.Time { return l.core.Deadline() }
 
 // Err returns nil while the lock is certain to be held, and [ErrLockLost] ever after. It reads the
 // clock, whereas Lost depends on a timer, which may be late after a pause.
-func (l *Lock) Err() error { return l.handle.Err() }
+func (l *Lock) Err() error { return l.core.Err() }
 
 // Unlock releases the lock, and returns [ErrLockLost] if it may have been lost before. If the cluster
 // does not answer in time, others see the release late. Further calls do nothing.
-func (l *Lock) Unlock(ctx context.Context) error { return l.handle.Unlock(ctx) }
+func (l *Lock) Unlock(ctx context.Context) error { return l.core.Unlock(ctx) }

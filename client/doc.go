@@ -10,7 +10,8 @@
 // files under that URL. It reads values straight from the nodes' memory, and writes over gRPC.
 // [Dial] reads no environment variables; [FromEnv] does.
 //
-// This package is public, as are its subpackages admin and clientprom. No other package of kvd is.
+// This package is public, as are its subpackages admin and clientprom, and
+// [github.com/kvd-io/kvd/api/kvd], which documents [Config], the results of calls and the errors.
 //
 // # Keys and values
 //
@@ -63,7 +64,6 @@
 //
 // # Other packages
 //
-// [github.com/kvd-io/kvd/client/admin] administers a cluster, [github.com/kvd-io/kvd/client/diag]
-// explains how a key is read, and [github.com/kvd-io/kvd/client/clientprom] exports [Client.Stats].
-// [github.com/kvd-io/kvd/client/frontend] has what only kvd's own programs need, such as the mount.
+// [github.com/kvd-io/kvd/client/admin] administers a cluster, and
+// [github.com/kvd-io/kvd/client/clientprom] exports [Client.Stats].
 package client

@@ -1,26 +1,15 @@
 package client
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"io"
 	"iter"
-	"slices"
-	"strings"
-	"time"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/internal/sdk/object"
-	"github.com/kvd-io/kvd/internal/sdk/read"
-	"github.com/kvd-io/kvd/internal/sdk/revision"
-	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // ForPrefix tells [Client.At] that the dataset is a prefix under the Client's URL, and not all of it.
-func ForPrefix(prefix []byte) ReadOption { return ReadOption{prefix: string(prefix)} }
+func ForPrefix(prefix []byte) ReadOption { return ReadOption{core.ForPrefix(prefix)} }
 
 // At returns a view that reads exactly one revision: the keys and versions that a dataset had when it
 // was listed. The dataset is the Client's URL, or the prefix given to [ForPrefix]. The name is one of:
@@ -45,24 +34,7 @@ func ForPrefix(prefix []byte) ReadOption { return ReadOption{prefix: string(pref
 // nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only to
 // store a new revision, or if the consistency is Linearizable and the name is not an ID.
 func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	origin, err := c.objects.Origin("open revision")
-	if err != nil {
-		return nil, err
-	}
-	consistency := c.consistency(opts, read.Newest)
-	prefix := ""
-	for _, o := range opts {
-		prefix = cmp.Or(o.prefix, prefix)
-	}
-	snapshot, err := c.openRevision(ctx, origin, name, string(c.prefix)+prefix, consistency)
-	if err != nil {
-		return nil, err
-	}
-	return c.viewOf(origin, snapshot), nil
+	return wrap[Client](c.core.At(ctx, name, readOptions(opts)...))
 }
 
 // AtFile is like [Client.At] for the revision in a file that [Listing.Save] has written, on any host or
@@ -73,93 +45,17 @@ func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Clie
 // Only the view, and views made from it, learn the revision. The file thus affects no other reader and
 // grants no access. [Client.Tag] and [Client.Warm] work only if the cache can find the revision by its ID.
 func (c *Client) AtFile(ctx context.Context, file io.Reader) (*Client, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	origin, err := c.objects.Origin("open revision")
-	if err != nil {
-		return nil, err
-	}
-	snapshot, err := origin.OpenFile(ctx, file, string(c.prefix))
-	if errors.Is(err, index.ErrInvalidFile) || errors.Is(err, index.ErrInvalidEntry) {
-		return nil, fmt.Errorf("%w: %w; copy or save it again", ErrInvalid, err)
-	}
-	if err != nil {
-		return nil, err
-	}
-	view := c.viewOf(origin, snapshot)
-	view.files = append(slices.Clip(c.files), snapshot)
-	return view, nil
-}
-
-func (c *Client) viewOf(origin object.Origin, snapshot *revision.Snapshot) *Client {
-	view := *c
-	view.objects = origin.At(snapshot)
-	view.revision = snapshot
-	return &view
-}
-
-// openRevision opens a revision, which is named as for At, of the dataset with the full prefix scope.
-func (c *Client) openRevision(
-	ctx context.Context, origin object.Origin, name, scope string, consistency read.Consistency,
-) (*revision.Snapshot, error) {
-	if name == "" {
-		listed, err := origin.List(ctx, scope, consistency, nil)
-		if err != nil {
-			return nil, err
-		}
-		if listed.ID == "" {
-			return nil, fmt.Errorf("%w: %s%s has no objects", ErrUnknownRevision, c.Origin(), scope)
-		}
-		return listed, nil
-	}
-	if name == c.Revision() {
-		return c.revision, nil
-	}
-	for _, file := range c.files {
-		if found, err := file.Find(ctx, name, scope); found != nil || err != nil {
-			return found, err
-		}
-	}
-	snapshot, err := origin.Open(ctx, name, scope, consistency)
-	if err != nil {
-		return nil, err
-	}
-	if !c.overlaps([]byte(snapshot.Prefix)) {
-		return nil, fmt.Errorf("%w %q: it is not a revision of %s%s", ErrUnknownRevision, name, c.Origin(), scope)
-	}
-	return snapshot.Narrow(ctx, string(c.prefix))
-}
-
-// overlaps reports whether a full prefix contains the Client's URL or lies under it.
-func (c *Client) overlaps(prefix []byte) bool {
-	return objecturl.Overlap(string(prefix), string(c.prefix))
-}
-
-// ownPrefix returns the part of an overlapping full prefix that lies under the Client's URL.
-func (c *Client) ownPrefix(prefix []byte) string {
-	return string(prefix[min(len(prefix), len(c.prefix)):])
+	return wrap[Client](c.core.AtFile(ctx, file))
 }
 
 // Revision returns the ID of the revision that a view from [Client.At] reads. It returns "" for a
 // Client from [Dial], which is live.
-func (c *Client) Revision() string {
-	if c.revision == nil {
-		return ""
-	}
-	return c.revision.ID
-}
+func (c *Client) Revision() string { return c.core.Revision() }
 
 // Listing numbers the objects with one prefix in one revision, from zero and in key order. It reads
 // the revision's index as needed, so its size and the time to open it do not depend on the number of
 // objects. It is safe for concurrent use.
-type Listing struct {
-	client   *Client
-	origin   object.Origin
-	snapshot *revision.Snapshot
-	listed   index.Revision
-}
+type Listing struct{ core *core.Listing }
 
 // Listing returns a revision of a prefix in a cache namespace, from a listing of the origin that began
 // after the call. Concurrent callers share listings, but can get different revisions if the origin is
@@ -171,117 +67,38 @@ type Listing struct {
 //
 // To open the same listing in another process, pass its Revision to [Client.At], with [ForPrefix].
 func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption) (*Listing, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return c.listing(ctx, prefix, opts, nil)
-}
-
-func (c *Client) listing(
-	ctx context.Context, prefix []byte, opts []ReadOption, progress func(*kvdv1.Job),
-) (*Listing, error) {
-	origin, err := c.objects.Origin("list")
-	if err != nil {
-		return nil, err
-	}
-	prefix = c.fullPrefix(prefix)
-	var snapshot *revision.Snapshot
-	switch {
-	case c.revision == nil:
-		snapshot, err = origin.List(ctx, string(prefix), c.consistency(opts, read.Newest), progress)
-	case c.revision.View().Covers(string(prefix)):
-		c.revision.Hold()
-		snapshot, err = c.revision.Narrow(ctx, string(prefix))
-	default:
-		err = fmt.Errorf("list all of %q: %w in revision %s", prefix, ErrNotListed, c.revision.ID)
-	}
-	if err != nil {
-		return nil, err
-	}
-	listed, err := snapshot.Describe(ctx, string(prefix))
-	if err != nil {
-		return nil, err
-	}
-	return &Listing{client: c, origin: origin, snapshot: snapshot, listed: listed}, nil
-}
-
-func (l *Listing) read(ctx context.Context, f func(index.View) error) error {
-	l.snapshot.Hold()
-	return l.snapshot.Read(ctx, f)
+	return wrap[Listing](c.core.Listing(ctx, prefix, readOptions(opts)...))
 }
 
 // Revision returns the ID of the listing's revision, which depends only on the objects under its prefix.
 // It may be empty if there are none.
-func (l *Listing) Revision() string { return l.snapshot.ID }
+func (l *Listing) Revision() string { return l.core.Revision() }
 
 // Len returns the number of objects.
-func (l *Listing) Len() int64 { return l.listed.Summary.Objects }
+func (l *Listing) Len() int64 { return l.core.Len() }
 
 // Size returns the total size of the objects in bytes.
-func (l *Listing) Size() int64 { return l.listed.Summary.Bytes }
+func (l *Listing) Size() int64 { return l.core.Size() }
 
 // Save writes the listing's revision to w, as a file for [Client.AtFile].
-func (l *Listing) Save(ctx context.Context, w io.Writer) error { return l.listed.Save(ctx, w) }
+func (l *Listing) Save(ctx context.Context, w io.Writer) error { return l.core.Save(ctx, w) }
 
 // Digest returns a hash of the objects' URLs, sizes and versions. It is longer than the ID of a revision.
-func (l *Listing) Digest() string { return l.listed.Summary.Digest() }
+func (l *Listing) Digest() string { return l.core.Digest() }
 
 // Skipped describes the names with the prefix that the origin had, but that the listing lacks. Unless its
 // Count is zero, the listing is not the whole dataset.
-func (l *Listing) Skipped(ctx context.Context) (Skipped, error) {
-	skipped := Skipped{Count: l.listed.Summary.Skipped}
-	if skipped.Count == 0 {
-		return skipped, nil
-	}
-	err := l.read(ctx, func(view index.View) error {
-		first, err := view.FirstSkipped(ctx)
-		skipped.Example = first.Version
-		return err
-	})
-	return skipped, err
-}
+func (l *Listing) Skipped(ctx context.Context) (Skipped, error) { return l.core.Skipped(ctx) }
 
 // Items returns the objects at the given positions, for use with [Client.GetMany]. It returns
 // [ErrInvalid] for a position that is negative or not less than Len.
 func (l *Listing) Items(ctx context.Context, positions []int64) ([]Item, error) {
-	if i := slices.IndexFunc(positions, func(p int64) bool { return p < 0 || p >= l.Len() }); i >= 0 {
-		return nil, fmt.Errorf("list: %w: position %d is outside a listing of %d objects", ErrInvalid, positions[i], l.Len())
-	}
-	var entries []index.Entry
-	err := l.read(ctx, func(view index.View) error {
-		array, err := view.Array(ctx)
-		if err != nil {
-			return err
-		}
-		entries, err = array.At(ctx, positions)
-		return err
-	})
-	if err != nil {
-		return nil, err
-	}
-	items := make([]Item, len(entries))
-	for i, e := range entries {
-		items[i] = l.client.itemOf(l.origin.Item(e))
-	}
-	return items, nil
+	return l.core.Items(ctx, positions)
 }
 
 // Position returns the number of objects whose keys are less than key.
 func (l *Listing) Position(ctx context.Context, key []byte) (int64, error) {
-	var before index.Array
-	err := l.read(ctx, func(view index.View) (err error) {
-		before, err = view.Before(string(l.client.fullPrefix(key))).Array(ctx)
-		return err
-	})
-	return before.Summary.Objects, err
-}
-
-// Change is a difference between two revisions. Old is nil if the object was added, and New is nil
-// if it was removed.
-type Change struct {
-	Key      []byte
-	Old, New *Item
+	return l.core.Position(ctx, key)
 }
 
 // Diff iterates over the objects with the prefix that differ between two revisions, in key order,
@@ -289,169 +106,13 @@ type Change struct {
 // the number of changes rather than on the size of the revisions. If one revision is of a longer prefix,
 // only the objects under that are compared.
 func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.Seq2[Change, error] {
-	return func(yield func(Change, error) bool) {
-		if err := c.diff(ctx, from, to, string(prefix), yield); err != nil {
-			yield(Change{}, err)
-		}
-	}
-}
-
-func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(Change, error) bool) error {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return err
-	}
-	prefix = string(c.prefix) + prefix
-	origin, err := c.objects.Origin("diff")
-	if err != nil {
-		return err
-	}
-	consistency := c.readOptions(nil).Consistency
-	older, err := c.openRevision(ctx, origin, from, prefix, consistency)
-	if err != nil {
-		return err
-	}
-	if prefix, err = c.intersect(prefix, older); err != nil {
-		return err
-	}
-	newer, err := c.openRevision(ctx, origin, to, prefix, consistency)
-	if err != nil {
-		return err
-	}
-	if prefix, err = c.intersect(prefix, newer); err != nil {
-		return err
-	}
-	item := func(e index.Entry) *Item {
-		if e.Key == "" {
-			return nil
-		}
-		return new(c.itemOf(origin.Item(e)))
-	}
-	last := "" // a repeated attempt continues after it
-	compare := func(before, after index.View) error {
-		for change, err := range index.Diff(ctx, before.Prefix(prefix).After(last), after.Prefix(prefix).After(last)) {
-			if err != nil {
-				return err
-			}
-			last = max(change.Old.Key, change.New.Key)
-			if !yield(Change{Key: c.ownKey([]byte(last)), Old: item(change.Old), New: item(change.New)}, nil) {
-				break
-			}
-		}
-		return nil
-	}
-	return older.Read(ctx, func(before index.View) error {
-		return newer.Read(ctx, func(after index.View) error { return compare(before, after) })
-	})
-}
-
-// intersect returns the longer of a full prefix and that of a revision, or an error if they are disjoint.
-func (c *Client) intersect(prefix string, s *revision.Snapshot) (string, error) {
-	if !objecturl.Overlap(prefix, s.Prefix) {
-		return "", fmt.Errorf("diff %s%s: %w in revision %s", c.Origin(), prefix, ErrNotListed, s.ID)
-	}
-	return max(prefix, s.Prefix), nil
-}
-
-// RevisionInfo describes a revision.
-type RevisionInfo struct {
-	ID      string    `json:"id"`
-	Tags    []string  `json:"tags"`
-	Prefix  string    `json:"prefix"` // relative to the Client's URL
-	Created time.Time `json:"created"`
-	Objects int64     `json:"objects"`
-	Bytes   int64     `json:"bytes"`
-	// IndexBytes is the size of one replica of the revision's index, which it may share with others.
-	IndexBytes int64 `json:"index_bytes"`
+	return c.core.Diff(ctx, from, to, prefix)
 }
 
 // Revisions returns the revisions of the Client's URL and of the prefixes under it. Those of one prefix
 // start with the latest. Of a revision of a wider URL, it describes the part under the Client's.
 func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionInfo, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	origin, err := c.objects.Origin("list revisions")
-	if err != nil {
-		return nil, err
-	}
-	consistency := c.readOptions(opts).Consistency
-	catalog, err := origin.Catalog(ctx, consistency)
-	if err != nil {
-		return nil, err
-	}
-	tags, _, err := origin.Tags(ctx, "", string(c.prefix), consistency)
-	if err != nil {
-		return nil, err
-	}
-	records := slices.Clone(catalog.GetRevisions())
-	slices.Reverse(records)
-	names := map[string][]string{} // of the tags, by revision
-	for _, tag := range catalog.GetTags() {
-		names[tag.GetRevision()] = append(names[tag.GetRevision()], tag.GetName())
-	}
-	for _, tag := range tags {
-		id := tag.GetRevision().GetId()
-		names[id] = append(names[id], tag.GetName())
-		if revision.Find(catalog, id) == nil {
-			records = append(records, tag.GetRevision())
-		}
-	}
-	var infos []RevisionInfo
-	for _, r := range records {
-		if !c.overlaps(r.GetPrefix()) {
-			continue
-		}
-		info, err := c.describeRevision(ctx, origin, r)
-		if err != nil {
-			return nil, err
-		}
-		info.Tags = append([]string{}, names[r.GetId()]...)
-		infos = mergeRevision(infos, info)
-	}
-	return infos, nil
-}
-
-// describeRevision describes as much of r as lies under the Client's URL, or all of it if its index
-// cannot be read in this namespace.
-func (c *Client) describeRevision(ctx context.Context, origin object.Origin, r *kvdv1.Revision) (RevisionInfo, error) {
-	info := RevisionInfo{
-		ID:         r.GetId(),
-		Prefix:     c.ownPrefix(r.GetPrefix()),
-		Created:    object.Time(r.GetCreatedUnixMs()),
-		Objects:    r.GetObjects(),
-		Bytes:      r.GetBytes(),
-		IndexBytes: r.GetIndexBytes(),
-	}
-	if r.GetIndex() == 0 || len(r.GetPrefix()) >= len(c.prefix) {
-		return info, nil
-	}
-	narrowed, err := origin.Snapshot(r).Describe(ctx, string(c.prefix))
-	if revision.Unreadable(err) {
-		return info, nil
-	}
-	info.ID = narrowed.ID
-	info.Objects = narrowed.Summary.Objects
-	info.Bytes = narrowed.Summary.Bytes
-	return info, err
-}
-
-// mergeRevision appends info to infos, or combines it with the element that has the same ID.
-func mergeRevision(infos []RevisionInfo, info RevisionInfo) []RevisionInfo {
-	i := slices.IndexFunc(infos, func(other RevisionInfo) bool { return other.ID == info.ID })
-	if i < 0 {
-		i = len(infos)
-		infos = append(infos, info)
-	}
-	merged := &infos[i]
-	if info.Created.Before(merged.Created) {
-		merged.Created = info.Created
-	}
-	merged.Tags = append(merged.Tags, info.Tags...)
-	slices.Sort(merged.Tags)
-	merged.Tags = slices.Compact(merged.Tags)
-	return infos
+	return c.core.Revisions(ctx, readOptions(opts)...)
 }
 
 // Tag gives a name to a revision, which is named as for [Client.At], and returns its ID. A tagged
@@ -465,92 +126,29 @@ func mergeRevision(infos []RevisionInfo, info RevisionInfo) []RevisionInfo {
 // not read the tag. The name of a namespace does not say what jobs will read, so a part will do.
 // A revision without objects is always [ErrNotListed], because it usually predates the dataset.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return "", err
-	}
-	origin, err := c.objects.Origin("tag")
-	if err != nil {
-		return "", err
-	}
-	snapshot, err := c.openRevision(ctx, origin, revision, string(c.prefix), read.Linearizable)
-	if err != nil {
-		return "", fmt.Errorf("tag: %w", err)
-	}
-	if IsURL(c.cfg.Namespace) && snapshot.Prefix != string(c.prefix) {
-		return "", fmt.Errorf("tag: %s%s is %w in full in revision %s, which is of %[1]s%[5]s",
-			c.Origin(), c.prefix, ErrNotListed, snapshot.ID, snapshot.Prefix)
-	}
-	if err := c.requireInCache(ctx, origin, snapshot); err != nil {
-		return "", fmt.Errorf("tag: %w", err)
-	}
-	listed, err := snapshot.Describe(ctx, snapshot.Prefix)
-	if err != nil {
-		return "", fmt.Errorf("tag: %w", err)
-	}
-	if listed.Summary.Objects == 0 {
-		return "", fmt.Errorf("tag: revision %s of %s%s has no objects, and any that were added since are %w",
-			snapshot.ID, c.Origin(), snapshot.Prefix, ErrNotListed)
-	}
-	req := c.tagRequest(name)
-	req.Revision = snapshot.ID
-	req.RevisionPrefix = []byte(snapshot.Prefix)
-	var resp *kvdv1.TagResponse
-	err = origin.Call(ctx, "tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) (err error) {
-		resp, err = rpc.Tag(ctx, req)
-		return err
-	})
-	return resp.GetRevision(), err
-}
-
-// requireInCache makes sure that the nodes have a revision, which they may not if it comes from a file.
-func (c *Client) requireInCache(ctx context.Context, origin object.Origin, s *revision.Snapshot) error {
-	if len(c.files) == 0 {
-		return nil
-	}
-	_, err := origin.Open(ctx, s.ID, s.Prefix, read.Newest)
-	if errors.Is(err, ErrUnknownRevision) {
-		return fmt.Errorf("%w %q: %s%s has changed since, and only the readers of a revision file know its contents; "+
-			"name no revision for this operation", ErrUnknownRevision, s.ID, c.Origin(), s.Prefix)
-	}
-	return err
+	return c.core.Tag(ctx, name, revision)
 }
 
 // DeleteTag removes a tag of the Client's URL, or returns [ErrUnknownRevision]. It requires write permission.
 func (c *Client) DeleteTag(ctx context.Context, name string) error {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return err
-	}
-	return c.changeCatalog(ctx, "delete tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
-		_, err := rpc.DeleteTag(ctx, c.tagRequest(name))
-		return err
-	})
+	return c.core.DeleteTag(ctx, name)
 }
 
-// tagRequest replaces invalid UTF-8, which gRPC cannot send, so that the node rejects the name.
-func (c *Client) tagRequest(name string) *kvdv1.TagRequest {
-	return &kvdv1.TagRequest{
-		NamespaceId: c.cluster.Namespace().ID,
-		Name:        strings.ToValidUTF8(name, "?"),
-		Prefix:      c.prefix,
-	}
+// Warm makes the nodes fetch the objects with the prefix, in parallel. No data passes through the
+// caller, and cached chunks are skipped. Like [Client.Listing], it first lists the origin.
+// A view from [Client.At] warms its own revision instead, or
+// returns [ErrNotListed]. If the revision has a tag, the nodes also fetch the versions that the origin
+// has kept of replaced and deleted objects.
+//
+// Warm continues past objects that cannot be read. It then returns their number in Job.Failed,
+// together with the first error.
+func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job, error) {
+	return c.core.Warm(ctx, prefix, opts)
 }
 
-func (c *Client) catalog(ctx context.Context, op string, consistency read.Consistency) (*kvdv1.Catalog, error) {
-	origin, err := c.objects.Origin(op)
-	if err != nil {
-		return nil, err
-	}
-	return origin.Catalog(ctx, consistency)
-}
+// Jobs returns the running jobs that overlap the Client's URL, and those that finished last.
+func (c *Client) Jobs(ctx context.Context) ([]Job, error) { return c.core.Jobs(ctx) }
 
-func (c *Client) changeCatalog(
-	ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error,
-) error {
-	origin, err := c.objects.Origin(op)
-	if err != nil {
-		return err
-	}
-	return origin.Call(ctx, op, rpc)
-}
+// CancelJob stops a job, whose error then matches [context.Canceled]. It does nothing if the job has
+// finished. It requires write permission.
+func (c *Client) CancelJob(ctx context.Context, id string) error { return c.core.CancelJob(ctx, id) }

@@ -2,10 +2,10 @@ package client
 
 import (
 	"context"
-	"slices"
+	"io"
+	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/object"
-	"github.com/kvd-io/kvd/internal/sdk/write"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Put stores a value and returns its version. It returns [ErrConflict] if a precondition fails or
@@ -14,32 +14,13 @@ import (
 //
 // The value may have any size. To stream it, use [Client.Create].
 func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption) (version uint64, err error) {
-	o, err := writeOptions("put", opts)
-	if err != nil {
-		return 0, err
-	}
-	return c.objects.Put(ctx, c.fullKey(key), value, o)
+	return c.core.Put(ctx, key, value, unwrap(opts)...)
 }
 
 // Delete removes a key and returns the version of the deletion. It returns [ErrNotFound] if the key
 // does not exist, and otherwise the same errors as [Client.Put].
 func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (version uint64, err error) {
-	o, err := writeOptions("delete", opts)
-	if err != nil {
-		return 0, err
-	}
-	return c.objects.Delete(ctx, c.fullKey(key), o)
-}
-
-// Entry is a key and the value to store under it.
-type Entry struct {
-	Key, Value []byte
-}
-
-// WriteResult is the outcome for one key of a PutMany or DeleteMany.
-type WriteResult struct {
-	Version uint64
-	Err     error
+	return c.core.Delete(ctx, key, unwrap(opts)...)
 }
 
 // PutMany stores the entries concurrently and returns their results in the same order. The batch is
@@ -49,22 +30,211 @@ type WriteResult struct {
 // PutMany bounds the data in flight and waits for overloaded nodes, so a batch may have any size.
 // If ctx has no deadline, Config.CallTimeout applies to each write.
 func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOption) []WriteResult {
-	batch := convert(entries, func(e Entry) write.Entry { return write.Entry{Key: c.fullKey(e.Key), Value: e.Value} })
-	return writeMany(ctx, "put", c.objects.PutMany, batch, opts)
+	return c.core.PutMany(ctx, entries, unwrap(opts)...)
 }
 
 // DeleteMany is like [Client.PutMany], but each key is removed as by [Client.Delete].
 func (c *Client) DeleteMany(ctx context.Context, keys [][]byte, opts ...WriteOption) []WriteResult {
-	batch := convert(keys, func(key []byte) write.Entry { return write.Entry{Key: c.fullKey(key)} })
-	return writeMany(ctx, "delete", c.objects.DeleteMany, batch, opts)
+	return c.core.DeleteMany(ctx, keys, unwrap(opts)...)
 }
 
-type batchFunc func(context.Context, []write.Entry, object.WriteOptions) []write.Result
+// IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [ErrConflict] unless the source
+// has the given version when it is read. Zero matches any version.
+func IfSourceVersion(version uint64) WriteOption { return WriteOption{core.IfSourceVersion(version)} }
 
-func writeMany(ctx context.Context, op string, run batchFunc, batch []write.Entry, opts []WriteOption) []WriteResult {
-	o, err := writeOptions(op, opts)
-	if err != nil {
-		return slices.Repeat([]WriteResult{{Err: err}}, len(batch))
-	}
-	return convert(run(ctx, batch, o), func(r write.Result) WriteResult { return WriteResult(r) })
+// Copy stores the current value of src under dst, and describes the result as [Writer.Info] does.
+// A large value is not moved: both keys share its chunks, which count once against the storage
+// quota. Later writes to one key do not affect the other.
+//
+// The copy has the source's attributes unless opts set them. All options but
+// [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically and
+// keeps its expiry time: if another write intervenes, Copy starts over instead of undoing that write.
+//
+// In a namespace that [Client.WritesBack], a value that only the origin has is copied inside the origin.
+// If another program changes src there before that, the copy is lost: reading it gives [ErrChanged], and
+// uploads stop until "kvctl resolve". A copy onto itself that sets no attribute changes only the
+// modification time, and only in the cluster.
+//
+// Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not
+// exist, and otherwise the same errors as [Client.Put].
+func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
+	return c.core.Copy(ctx, src, dst, unwrap(opts)...)
+}
+
+// Rename is like [Client.Copy], but also keeps the modification and expiry times, and then deletes
+// src unless it has been written to in the meantime, in the cluster or in its origin.
+//
+// It is atomic at dst but not across both keys: readers can find the value under both, and a client
+// that dies between the steps leaves it under both. It is never under neither.
+//
+// Rename returns [ErrInvalid] if the keys are equal. If it wrote dst but failed to delete src, it
+// describes dst and returns [ErrSourceRemains].
+func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
+	return c.core.Rename(ctx, src, dst, unwrap(opts)...)
+}
+
+// Append adds data to the end of a key's value, or creates the key, and describes the result as
+// [Writer.Info] does. It is atomic: if another write intervenes, Append starts over, unless
+// [IfVersion] or [IfAbsent] forbids that. See [Client.OpenAppend] for what is kept and moved.
+func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOption) (Info, error) {
+	return c.core.Append(ctx, key, data, unwrap(opts)...)
+}
+
+// OpenAppend is like [Client.Create], but the Writer starts with the key's current value, if any.
+// It fails with [ErrConflict], at the latest in Close, if the key is written to in the meantime. The
+// value becomes a log; see [AsLog].
+//
+// The value keeps its attributes and expiry time unless opts set them. The bytes of a
+// large value are not moved, except that a run of small appends is rewritten as one piece from time
+// to time, which moves at most 64 MiB.
+func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {
+	return wrap[Writer](c.core.OpenAppend(ctx, key, unwrap(opts)...))
+}
+
+// Writer streams a value of any size in bounded memory. Nothing is visible until Close, which
+// replaces the key's value atomically. After any error the Writer is aborted and Close returns that
+// error. A Writer is not safe for concurrent use.
+type Writer struct{ core *core.Writer }
+
+// Create returns a Writer for key. The caller must call Close or Abort; deferring Abort is always
+// safe. Preconditions and the TTL apply at Close, although a conflict may be reported earlier.
+//
+// ctx covers the whole write. If it has no deadline, the write continues for as long as it makes
+// progress.
+func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {
+	return wrap[Writer](c.core.Create(ctx, key, unwrap(opts)...))
+}
+
+// Write implements [io.Writer].
+func (w *Writer) Write(p []byte) (n int, err error) { return w.core.Write(p) }
+
+// CopyRange appends the n bytes at offset off of the value that r reads. It does not change r's
+// position, and r may be closed as soon as CopyRange returns.
+//
+// If r reads a large value of the Writer's namespace, no bytes move: the new value shares its
+// chunks. All chunks that were written along with a shared one are kept, and count against the
+// storage quota, for as long as the new value exists. Any other source is read and written.
+func (w *Writer) CopyRange(r *Reader, off, n int64) error { return w.core.CopyRange(r.core, off, n) }
+
+// Rewind empties the Writer and returns a Reader of the bytes that it held, without making them
+// visible. It lets a caller revise what it has streamed, by passing the ranges to keep to
+// [Writer.CopyRange]. The Reader is valid until the Writer is closed or aborted, and its Info has
+// only a size. The caller must close it.
+//
+// The discarded bytes, rounded up to a chunk, count against the storage quota for as long as the
+// value exists. A Writer of a part cannot be rewound.
+func (w *Writer) Rewind() (*Reader, error) { return wrap[Reader](w.core.Rewind()) }
+
+// SetModTime is like the option [ModTime], for a time that is not known when the Writer is created.
+// An invalid time aborts the Writer.
+func (w *Writer) SetModTime(t time.Time) { w.core.SetModTime(t) }
+
+// Size returns the length in bytes of the value so far.
+func (w *Writer) Size() int64 { return w.core.Size() }
+
+// ReadFrom implements [io.ReaderFrom]. An error from r aborts the Writer, so that a truncated value
+// cannot be committed.
+func (w *Writer) ReadFrom(r io.Reader) (int64, error) { return w.core.ReadFrom(r) }
+
+// Close commits the value. It returns the same errors as [Client.Put], or [fs.ErrClosed] if the
+// Writer was already committed or Abort was called.
+func (w *Writer) Close() error { return w.core.Close() }
+
+// Info returns the size, version, ETag and digest of the value after a successful Close. A part has
+// no version.
+func (w *Writer) Info() Info { return w.core.Info() }
+
+// Abort discards the data and leaves the key unchanged. It does nothing after Close.
+func (w *Writer) Abort() { w.core.Abort() }
+
+// Multipart is a value that is written in parts, in any order and by any number of clients that may
+// write to the namespace. The key is unchanged until [Multipart.Complete].
+//
+// The cluster has all of the upload's state, so a Multipart is only a name and is safe for
+// concurrent use. Its methods return [ErrNoSuchUpload] once the upload has ended. An upload that
+// gets no new part for seven days is aborted. Until then its parts count against the storage quota.
+type Multipart struct{ core *core.Multipart }
+
+// CreateMultipart starts a multipart upload for key. It accepts the options [ContentType] and
+// [Metadata]; pass any others to [Multipart.Complete].
+func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteOption) (*Multipart, error) {
+	return wrap[Multipart](c.core.CreateMultipart(ctx, key, unwrap(opts)...))
+}
+
+// Multipart returns the upload for key that has the given [Multipart.ID]. It sends no request.
+func (c *Client) Multipart(key []byte, id string) *Multipart {
+	return &Multipart{c.core.Multipart(key, id)}
+}
+
+// ListMultiparts returns the open multipart uploads whose keys start with prefix, in order of key
+// and then age. It asks every shard.
+func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
+	return c.core.ListMultiparts(ctx, prefix)
+}
+
+// ID returns the string by which other clients can name the upload. See [Client.Multipart].
+func (m *Multipart) ID() string { return m.core.ID() }
+
+// CreatePart returns a Writer for the part with the given number. Close commits the part and
+// replaces any other with that number. [Writer.CopyRange] fills a part from an existing value. The
+// Writer fails with [ErrValueTooLarge] beyond [MaxPartSize].
+func (m *Multipart) CreatePart(ctx context.Context, number int) (*Writer, error) {
+	return wrap[Writer](m.core.CreatePart(ctx, number))
+}
+
+// PutPart is like [Multipart.CreatePart] for data that is in memory.
+func (m *Multipart) PutPart(ctx context.Context, number int, data []byte) (Part, error) {
+	return m.core.PutPart(ctx, number, data)
+}
+
+// Parts returns the committed parts in order of their numbers.
+func (m *Multipart) Parts(ctx context.Context) ([]Part, error) { return m.core.Parts(ctx) }
+
+// Complete atomically stores the concatenation of the given parts, in the given order, and discards
+// all other parts. It moves no bytes. It describes the value as [Writer.Info] does, and can be
+// repeated for as long as the key has that value.
+//
+// Each part needs a Number; its ETag and Size are checked unless they are zero. A part that is
+// missing, listed twice or different gives [ErrInvalidPart]. After that error or [ErrConflict], the
+// upload is still open and has all its parts.
+func (m *Multipart) Complete(ctx context.Context, parts []Part, opts ...WriteOption) (Info, error) {
+	return m.core.Complete(ctx, parts, unwrap(opts)...)
+}
+
+// Abort discards the upload and its parts. It does not undo a Complete that runs at the same time.
+func (m *Multipart) Abort(ctx context.Context) error { return m.core.Abort(ctx) }
+
+// WritesBack reports whether the Client is writable and has an origin.
+//
+// A write or delete of such a Client returns once it is on the disks of two nodes, and is dirty until
+// the cluster has repeated it in the origin. It takes effect there only after all that were acknowledged before it
+// began, except for logs (see [AsLog]). It replaces whatever the origin has, unless it has a condition,
+// appends, or has waited for more than ten minutes. Nor does it replace an object that kvd has written
+// without this cluster, unless that is known to be older. Keys must be relative paths, and values cannot
+// expire. At the namespace's dirty limit, writes wait for the origin and then fail with [ErrDirtyLimit].
+// The Client logs a warning once a minute while its writes wait, or while uploads are blocked.
+//
+// A Client that opens a URL declares that as its directory. Changes are ordered only if the directory of one
+// writer contains that of the other, so open one that has all of a job's checkpoints, and no other job's.
+// A new value above 1 MiB begins when its [Writer] is created, so create a completion file of that size last.
+func (c *Client) WritesBack() bool { return c.core.WritesBack() }
+
+// Backlog describes all dirty writes and deletes in the Client's namespace.
+func (c *Client) Backlog(ctx context.Context) (Backlog, error) { return c.core.Backlog(ctx) }
+
+// Flush waits until the origin has every write and delete under prefix that was acknowledged before the
+// call. That includes those of other clients, whatever their grants, so the Client need not be writable.
+// Without an origin, or at a revision, it returns nil at once.
+//
+// If progress is not nil, Flush calls it several times per second with what it still waits for.
+//
+// Flush waits through an outage of the origin until ctx is done. It fails as soon as a change meets an
+// obstacle that needs an operator: [ErrOriginConflict], [ErrOriginDenied], [ErrOriginFull], another
+// [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case.
+//
+// If writes under prefix were lost since the Client was opened, Flush returns [ErrFenced] at once. For an
+// earlier loss that has not been acknowledged, it waits for the other changes and then returns
+// [ErrPossibleLoss]. With Config.Writable it ignores earlier rollbacks, so that a job can restart unattended.
+func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
+	return c.core.Flush(ctx, prefix, progress)
 }

@@ -10,14 +10,15 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // requireListed checks that Stat, Open and List agree about a key, and returns its description.
-func requireListed(t *testing.T, c *client.Client, key []byte) client.Info {
+func requireListed(t *testing.T, c *core.Client, key []byte) kvd.Info {
 	t.Helper()
 	info, err := c.Stat(t.Context(), key)
 	require.NoError(t, err)
@@ -29,7 +30,7 @@ func requireListed(t *testing.T, c *client.Client, key []byte) client.Info {
 	require.NoError(t, r.Close())
 
 	found := 0
-	for it, err := range c.List(t.Context(), key, client.KeysOnly(), client.Limit(1)) {
+	for it, err := range c.List(t.Context(), key, core.KeysOnly(), core.Limit(1)) {
 		require.NoError(t, err)
 		require.Equal(t, []any{key, info.Size, info.ModTime, info.ETag}, []any{it.Key, it.Size, it.ModTime, it.ETag})
 		found++
@@ -43,7 +44,7 @@ func TestAttributes(t *testing.T) {
 		metadata := map[string]string{"epoch": "7", "Épreuve": ""}
 		for _, size := range []int{0, testChunkSize, 3 * testChunkSize} {
 			time.Sleep(time.Second)
-			w := c.write(size, client.ContentType("a/b"), client.Metadata(metadata))
+			w := c.write(size, core.ContentType("a/b"), core.Metadata(metadata))
 			require.NoError(t, w.Close())
 			first := requireListed(t, c.sdk, c.key)
 			require.WithinDuration(t, time.Now(), first.ModTime, 500*time.Millisecond)
@@ -53,7 +54,7 @@ func TestAttributes(t *testing.T) {
 			c.requireValue(size)
 
 			chosen := time.UnixMilli(-1234)
-			_, err := c.sdk.Put(ctx, c.key, randomValue(size+1), client.ModTime(chosen))
+			_, err := c.sdk.Put(ctx, c.key, randomValue(size+1), core.ModTime(chosen))
 			require.NoError(t, err)
 			second := requireListed(t, c.sdk, c.key)
 			require.Equal(t, chosen, second.ModTime)
@@ -62,13 +63,13 @@ func TestAttributes(t *testing.T) {
 			require.Empty(t, second.Metadata)
 		}
 
-		for _, opt := range []client.WriteOption{
-			client.ContentType("a\nb"),
-			client.Metadata(map[string]string{"k": strings.Repeat("v", client.MaxMetadataSize)}),
-			client.ModTime(time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)),
+		for _, opt := range []core.WriteOption{
+			core.ContentType("a\nb"),
+			core.Metadata(map[string]string{"k": strings.Repeat("v", kvd.MaxMetadataSize)}),
+			core.ModTime(time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC)),
 		} {
 			_, err := c.sdk.Put(ctx, c.key, nil, opt)
-			require.ErrorIs(t, err, client.ErrInvalid)
+			require.ErrorIs(t, err, kvd.ErrInvalid)
 		}
 		for _, req := range []*kvdv1.PutRequest{
 			{Attributes: []byte{9}},
@@ -85,7 +86,7 @@ func TestAttributes(t *testing.T) {
 // Rewriting an immutable key succeeds only if it would change nothing that the writer chose.
 func TestImmutableAttributes(t *testing.T) {
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
-		a, err := admin.Dial(c.cfg)
+		a, err := admin.Dial(c.cfg.Config)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, a.Close()) }()
 		_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: "fixed", Immutable: true})
@@ -93,11 +94,11 @@ func TestImmutableAttributes(t *testing.T) {
 		c.cfg.Namespace = "fixed"
 		fixed := c.dial()
 		for range 2 {
-			_, err = fixed.Put(ctx, c.key, nil, client.ContentType("a/b"))
+			_, err = fixed.Put(ctx, c.key, nil, core.ContentType("a/b"))
 			require.NoError(t, err)
 		}
-		_, err = fixed.Put(ctx, c.key, nil, client.ContentType("c/d"))
-		require.ErrorIs(t, err, client.ErrConflict)
+		_, err = fixed.Put(ctx, c.key, nil, core.ContentType("c/d"))
+		require.ErrorIs(t, err, kvd.ErrConflict)
 	})
 }
 
@@ -108,7 +109,7 @@ func TestOriginAttributes(t *testing.T) {
 		for _, key := range [][]byte{resolved, listed} {
 			require.NoError(t, os.Chtimes(filepath.Join(c.dir, string(key)), modTime, modTime))
 		}
-		browsed := c.list("listed", client.Limit(1))[0]
+		browsed := c.list("listed", core.Limit(1))[0]
 		require.Equal(t, browsed.ETag, requireListed(t, c.snapshot(""), listed).ETag)
 		require.Equal(t, modTime, browsed.ModTime)
 		for _, key := range [][]byte{resolved, listed} {

@@ -9,9 +9,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -57,8 +58,8 @@ func TestAuditLog(t *testing.T) {
 
 		cfg := w.cfg
 		cfg.Namespace = "s3://writable/bob/"
-		_, err = client.Dial(w.ctx, cfg)
-		require.ErrorIs(t, err, client.ErrDenied)
+		_, err = core.Dial(w.ctx, cfg)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 		requireRecord("OpenSession", `PermissionDenied err="token alice`)
 		runs := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		put := &kvdv1.PutRequest{NamespaceId: runs, Key: layout.WriteBackKey(runs, []byte("bob/x")), Value: []byte("private")}

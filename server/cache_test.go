@@ -15,10 +15,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -80,9 +79,9 @@ type cacheFixture struct {
 	ctx    context.Context
 	dir    string
 	driver *faultyDriver
-	cfg    client.Config
+	cfg    core.Config
 	admin  *admin.Client
-	sdk    *client.Client
+	sdk    *core.Client
 	sizes  map[string]int
 }
 
@@ -111,15 +110,15 @@ func newCacheFixture(t *testing.T, nodes int, change ...func(*Config)) *cacheFix
 			c.leaderOf(shard + 1)
 		}
 	}
-	c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
+	c.cfg = core.Config{Config: kvd.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}}
 	if auth := c.cfgs[0].Auth; auth.Mode == AuthTokens {
 		c.cfg.TokenFile = auth.RootTokenFile
 		c.cfg.AllowPlaintextToken = true
 	}
 	if virtualNet != nil {
-		c.cfg.Transport = client.TransportGRPC
+		c.cfg.Transport = kvd.TransportGRPC
 	}
-	c.admin, err = admin.Dial(c.cfg)
+	c.admin, err = admin.Dial(c.cfg.Config)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.admin.Close()) })
 	c.sdk = c.create("data")
@@ -132,17 +131,17 @@ func withCache(t *testing.T, nodes int, f func(*testing.T, *cacheFixture), chang
 }
 
 // create returns a client of a new cache of the fixture's directory, to which all URLs under s3://files lead.
-func (c *cacheFixture) create(namespace string) *client.Client {
+func (c *cacheFixture) create(namespace string) *core.Client {
 	url := "s3://files/" + strings.TrimPrefix(namespace, "data")
 	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: namespace, Origin: url})
 	require.NoError(c.t, err)
 	return c.dial(namespace)
 }
 
-func (c *cacheFixture) dial(namespace string) *client.Client {
+func (c *cacheFixture) dial(namespace string) *core.Client {
 	cfg := c.cfg
 	cfg.Namespace = namespace
-	cl, err := client.Dial(c.ctx, cfg)
+	cl, err := core.Dial(c.ctx, cfg)
 	require.NoError(c.t, err)
 	c.t.Cleanup(func() { require.NoError(c.t, cl.Close()) })
 	return cl
@@ -175,10 +174,10 @@ func (c *cacheFixture) restoreOrigin() {
 
 // epoch reads the keys and checks that they have their latest contents. It returns how many chunks
 // came from each cache tier.
-func (c *cacheFixture) epoch(cl *client.Client, keys ...[]byte) client.ChunkStats {
+func (c *cacheFixture) epoch(cl *core.Client, keys ...[]byte) kvd.ChunkStats {
 	c.t.Helper()
 	before := cl.Stats()
-	for i, r := range cl.GetMany(c.ctx, client.Items(keys...), nil) {
+	for i, r := range cl.GetMany(c.ctx, core.Items(keys...), nil) {
 		if !assert.NoError(c.t, r.Err) || !assert.Equal(c.t, randomValue(c.sizes[string(keys[i])]), r.Value.Data) {
 			break
 		}
@@ -186,16 +185,16 @@ func (c *cacheFixture) epoch(cl *client.Client, keys ...[]byte) client.ChunkStat
 	return cl.Stats().Sub(before).Chunks
 }
 
-func (c *cacheFixture) list(prefix string, opts ...client.ListOption) (items []client.Item) {
+func (c *cacheFixture) list(prefix string, opts ...core.ListOption) (items []kvd.Item) {
 	c.t.Helper()
-	for it, err := range c.sdk.List(c.ctx, []byte(prefix), append(opts, client.KeysOnly())...) {
+	for it, err := range c.sdk.List(c.ctx, []byte(prefix), append(opts, core.KeysOnly())...) {
 		assert.NoError(c.t, err)
 		items = append(items, it)
 	}
 	return items
 }
 
-func (c *cacheFixture) names(prefix string, opts ...client.ListOption) string {
+func (c *cacheFixture) names(prefix string, opts ...core.ListOption) string {
 	c.t.Helper()
 	var names []string
 	for _, it := range c.list(prefix, opts...) {
@@ -204,7 +203,7 @@ func (c *cacheFixture) names(prefix string, opts ...client.ListOption) string {
 	return strings.Join(names, " ")
 }
 
-func (c *cacheFixture) warm(opts client.WarmOptions) client.Job {
+func (c *cacheFixture) warm(opts kvd.WarmOptions) kvd.Job {
 	c.t.Helper()
 	p, err := c.sdk.Warm(c.ctx, nil, opts)
 	require.NoError(c.t, err)
@@ -230,23 +229,23 @@ func TestCacheReadThrough(t *testing.T) {
 	_, err = r.ReadAt(part, layout.ChunkSize-10)
 	require.NoError(t, err)
 	require.Equal(t, randomValue(big)[layout.ChunkSize-10:][:20], part)
-	where, err := diag.Locate(c.ctx, c.sdk, keys[0])
+	where, err := c.sdk.Locate(c.ctx, keys[0])
 	require.NoError(t, err)
 	require.Equal(t,
-		[]diag.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
+		[]core.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
 	all, err := io.ReadAll(r)
 	require.NoError(t, err)
 	require.Equal(t, randomValue(big), all)
 	require.NoError(t, r.Close())
 
 	require.EqualValues(t, 1, c.epoch(c.sdk, keys...).Origin)
-	require.Equal(t, client.ChunkStats{OneSided: 5}, c.epoch(c.dial("data"), keys...), "a new client needs no RPC")
+	require.Equal(t, kvd.ChunkStats{OneSided: 5}, c.epoch(c.dial("data"), keys...), "a new client needs no RPC")
 
-	results := c.sdk.GetMany(c.ctx, client.Items(keys[2], []byte("missing")), nil)
+	results := c.sdk.GetMany(c.ctx, core.Items(keys[2], []byte("missing")), nil)
 	require.Equal(t, randomValue(100), results[0].Value.Data)
-	require.ErrorIs(t, results[1].Err, client.ErrNotFound)
+	require.ErrorIs(t, results[1].Err, kvd.ErrNotFound)
 	region := make([]byte, 100)
-	require.ErrorIs(t, c.sdk.GetMany(c.ctx, client.Items(keys...), region)[0].Err, client.ErrTooSmall)
+	require.ErrorIs(t, c.sdk.GetMany(c.ctx, core.Items(keys...), region)[0].Err, kvd.ErrTooSmall)
 	require.Equal(t, randomValue(100), region)
 	require.EqualValues(t, big+100, c.driver.bytesRead.Load())
 	eventually(t, "all memory is released", func() bool { return c.nodes[0].access.Limiter.InUse().Bytes == 0 })
@@ -258,7 +257,7 @@ func TestCacheConcurrentMisses(t *testing.T) {
 		// Make the origin slower than all of the client's timeouts. The reads succeed only if the
 		// node's heartbeats keep the client waiting.
 		c.onOrigin(func(string) error { time.Sleep(6 * time.Second); return nil })
-		var ranks []*client.Client
+		var ranks []*core.Client
 		for range 8 {
 			ranks = append(ranks, c.dial("data"))
 		}
@@ -281,16 +280,16 @@ func TestCacheConcurrentMisses(t *testing.T) {
 func TestCacheConfinesRequestsToOrigin(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "other", Origin: "s3://undefined"})
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 		c.write("a/b", 1)
 		c.write("../secret", 1)
 		require.NoError(t, os.Symlink("../secret", filepath.Join(c.dir, "link")))
 		for _, key := range []string{"../secret", "link", "/a/b", "a//b", "a/../a/b", "\xff"} {
-			require.ErrorIs(t, c.getErr(key), client.ErrInvalid, key)
+			require.ErrorIs(t, c.getErr(key), kvd.ErrInvalid, key)
 		}
-		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound)
-		require.Equal(t, "a/b", c.names("", client.Limit(10)))
-		require.Contains(t, c.warm(client.WarmOptions{}).SkippedExample, `"link": invalid key: a symbolic link`)
+		require.ErrorIs(t, c.getErr("a"), kvd.ErrNotFound)
+		require.Equal(t, "a/b", c.names("", core.Limit(10)))
+		require.Contains(t, c.warm(kvd.WarmOptions{}).SkippedExample, `"link": invalid key: a symbolic link`)
 		require.Equal(t, "a/b", c.names("a/"))
 	})
 }
@@ -306,17 +305,17 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 			m, err := layout.DecodeManifest(items[1].Handle)
 			require.NoError(t, err)
 			forge(&m)
-			require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: m.Encode()}}, nil)[0].Err,
-				client.ErrChanged)
+			require.ErrorIs(t, c.sdk.GetMany(c.ctx, []kvd.Item{{Key: keys[1], Handle: m.Encode()}}, nil)[0].Err,
+				kvd.ErrChanged)
 		}
 		require.Zero(t, c.dataOnDisk(0), "only what the origin has is cached")
 		for _, key := range [][]byte{layout.CatalogKey(c.namespaceID()), layout.HeadKey(c.namespaceID())} {
 			_, err := c.sdk.Put(c.ctx, key, nil)
-			require.ErrorIs(t, err, client.ErrInvalid)
+			require.ErrorIs(t, err, kvd.ErrInvalid)
 		}
 		for _, size := range []int{1, 2 << 20} {
 			_, err := c.sdk.Put(c.ctx, keys[0], make([]byte, size))
-			require.ErrorIs(t, err, client.ErrInvalid)
+			require.ErrorIs(t, err, kvd.ErrInvalid)
 		}
 		c.epoch(c.sdk, keys...)
 	})
@@ -324,7 +323,7 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 
 func TestCacheNeverMixesVersions(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		var r *client.Reader
+		var r *core.Reader
 		for _, name := range []string{"get", "reader"} { // cache the first chunk, then replace the file
 			var err error
 			r, err = c.sdk.Open(c.ctx, c.write(name, layout.ChunkSize+1))
@@ -334,13 +333,13 @@ func TestCacheNeverMixesVersions(t *testing.T) {
 			c.write(name, layout.ChunkSize+2)
 		}
 		_, err := r.ReadAt(make([]byte, 1), layout.ChunkSize)
-		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorIs(t, err, kvd.ErrChanged)
 		c.epoch(c.sdk, []byte("get"), []byte("reader"))
 
 		_, err = c.sdk.Stat(c.ctx, c.write("deleted", 1))
 		require.NoError(t, err)
 		require.NoError(t, os.Remove(filepath.Join(c.dir, "deleted")))
-		require.ErrorIs(t, c.getErr("deleted"), client.ErrNotFound)
+		require.ErrorIs(t, c.getErr("deleted"), kvd.ErrNotFound)
 	})
 }
 
@@ -353,7 +352,7 @@ func TestCacheSlowLookupDoesNotOutliveReopen(t *testing.T) {
 		<-paused
 		c.write("key", 2)
 		time.Sleep(time.Millisecond)
-		frontend.Reopen(c.sdk)
+		c.sdk.Reopen()
 		resume()
 		wg.Wait()
 		info, err := c.sdk.Stat(c.ctx, key)
@@ -374,7 +373,7 @@ func TestCachePinnedReads(t *testing.T) {
 		worker := c.dial("data")
 		results := worker.GetMany(c.ctx, items, nil)
 		require.Equal(t, randomValue(1), results[0].Value.Data)
-		require.ErrorIs(t, results[1].Err, client.ErrChanged)
+		require.ErrorIs(t, results[1].Err, kvd.ErrChanged)
 		require.Equal(t, randomValue(3), results[2].Value.Data)
 		require.Zero(t, worker.Stats().TotalGets(), "no manifest is read")
 	})
@@ -388,8 +387,8 @@ func TestCacheOriginErrors(t *testing.T) {
 				c.sdk = c.snapshot("")
 			}
 			for cause, want := range map[error]error{
-				origin.ErrDenied: client.ErrOriginDenied, origin.ErrUnavailable: client.ErrOriginUnavailable,
-				origin.ErrMisconfigured: client.ErrOrigin,
+				origin.ErrDenied: kvd.ErrOriginDenied, origin.ErrUnavailable: kvd.ErrOriginUnavailable,
+				origin.ErrMisconfigured: kvd.ErrOrigin,
 			} {
 				c.failOrigin(cause)
 				require.ErrorIs(t, c.getErr("key"), want)
@@ -404,7 +403,7 @@ func TestCacheOriginErrors(t *testing.T) {
 		defer cancel()
 		_, err := c.sdk.Get(ctx, key)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
+		require.Equal(t, kvd.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
 	})
 }
 
@@ -413,11 +412,11 @@ func TestCacheWarm(t *testing.T) {
 		keys, size := c.writeSamples(100)
 		ctx, cancel := context.WithTimeout(c.ctx, 1800*time.Millisecond)
 		defer cancel()
-		first, err := c.sdk.Warm(ctx, nil, client.WarmOptions{BytesPerSecond: int64(size / 4)})
+		first, err := c.sdk.Warm(ctx, nil, kvd.WarmOptions{BytesPerSecond: int64(size / 4)})
 		require.Error(t, err)
 		require.InDelta(t, size/4, first.Bytes, float64(size/5), "the latest heartbeat may be a second old")
 		time.Sleep(4 * time.Second) // the job continues without its client
-		again := c.warm(client.WarmOptions{})
+		again := c.warm(kvd.WarmOptions{})
 		total := int64(size)
 		require.Equal(t, []int64{100, total, total, 0},
 			[]int64{again.Objects, again.Bytes, again.CachedBytes, again.FetchedBytes})
@@ -427,7 +426,7 @@ func TestCacheWarm(t *testing.T) {
 		c.stopNode(0)
 		require.NoError(t, c.start(0))
 		require.Len(t, c.list("train/"), 100)
-		require.Equal(t, client.ChunkStats{Disk: 100}, c.epoch(c.sdk, keys...))
+		require.Equal(t, kvd.ChunkStats{Disk: 100}, c.epoch(c.sdk, keys...))
 
 		// If its disk tier is lost, the node fetches the objects from the origin again.
 		c.failOrigin(nil)
@@ -438,7 +437,7 @@ func TestCacheWarm(t *testing.T) {
 			require.NoError(t, os.WriteFile(f, randomValue(int(size)), 0o600))
 		}
 		require.NoError(t, c.start(0))
-		require.Equal(t, client.ChunkStats{Origin: 100}, c.epoch(c.sdk, keys...))
+		require.Equal(t, kvd.ChunkStats{Origin: 100}, c.epoch(c.sdk, keys...))
 
 		require.NoError(t, c.admin.DropNamespace(c.ctx, "data"))
 		eventually(t, "the disk tier is freed", func() bool { return c.nodes[0].cache.Disk.Stats().Entries == 0 })
@@ -448,7 +447,7 @@ func TestCacheWarm(t *testing.T) {
 func TestCacheFullTiers(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("big", 5<<20)
-		require.Less(t, c.warm(client.WarmOptions{}).CachedBytes, int64(5<<20))
+		require.Less(t, c.warm(kvd.WarmOptions{}).CachedBytes, int64(5<<20))
 		c.epoch(c.sdk, key)
 	}, func(cfg *Config) { cfg.ArenaBytes, cfg.DiskCacheBytes = 4<<20, 1 })
 }
@@ -456,7 +455,7 @@ func TestCacheFullTiers(t *testing.T) {
 func TestCacheMembershipChanges(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(100)
-		c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
+		c.sdk = c.at(c.warm(kvd.WarmOptions{}).Revision)
 		share := c.dataOnDisk
 		require.Equal(t, 100, share(0)+share(1)+share(2), "one copy")
 
@@ -490,7 +489,7 @@ func TestCacheMembershipChanges(t *testing.T) {
 func TestCacheAfterRecover(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(3)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		_, err := c.sdk.Tag(c.ctx, "kept", "")
 		require.NoError(t, err)
 		c.stop()

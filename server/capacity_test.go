@@ -15,15 +15,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/time/rate"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -113,7 +111,7 @@ type inventedNode struct {
 }
 
 // startInvented starts a cluster, and returns a client of its bucket on the first node's machine.
-func startInvented(t *testing.T, nodes ...*inventedNode) *client.Client {
+func startInvented(t *testing.T, nodes ...*inventedNode) *core.Client {
 	c := newCacheFixture(t, len(nodes), func(cfg *Config) {
 		n := nodes[founderID(cfg)-1]
 		cfg.Memory = n.budget
@@ -123,7 +121,7 @@ func startInvented(t *testing.T, nodes ...*inventedNode) *client.Client {
 	})
 	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "invented", Origin: "s3://invented"})
 	require.NoError(t, err)
-	tuning.Of(&c.cfg).Machine = nodes[0].budget.Machine
+	c.cfg.Machine = nodes[0].budget.Machine
 	return c.dial("invented")
 }
 
@@ -136,11 +134,11 @@ func untilHeld(t *testing.T, f func(context.Context)) {
 }
 
 // warmUntilHeld warms the large objects, after the tiny ones have shown that the bucket takes many requests.
-func warmUntilHeld(t *testing.T, cl *client.Client, bytesPerSecond int64) {
-	_, err := cl.Warm(t.Context(), []byte("a/"), client.WarmOptions{})
+func warmUntilHeld(t *testing.T, cl *core.Client, bytesPerSecond int64) {
+	_, err := cl.Warm(t.Context(), []byte("a/"), kvd.WarmOptions{})
 	require.NoError(t, err)
 	untilHeld(t, func(ctx context.Context) {
-		_, err := cl.Warm(ctx, []byte("b/"), client.WarmOptions{BytesPerSecond: bytesPerSecond})
+		_, err := cl.Warm(ctx, []byte("b/"), kvd.WarmOptions{BytesPerSecond: bytesPerSecond})
 		assert.Error(t, ctx.Err(), "the warm-up has ended: %v", err)
 	})
 }
@@ -184,7 +182,7 @@ func TestLargeNodeYieldsToAThrottledBucket(t *testing.T) {
 		n.bucket.limiter = rate.NewLimiter(perSecond, perSecond/10)
 		cl := startInvented(t, n)
 		began := time.Now()
-		job, err := cl.Warm(t.Context(), []byte("a/"), client.WarmOptions{})
+		job, err := cl.Warm(t.Context(), []byte("a/"), kvd.WarmOptions{})
 		require.NoError(t, err)
 		require.EqualValues(t, tinyObjects, job.Objects)
 		require.Less(t, n.bucket.refused.Load(), int64(tinyObjects/10))
@@ -207,7 +205,7 @@ func TestReadAheadInFlight(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
 				n := &inventedNode{budget: budgetOn(t, test.host, memory.ToFillLink(test.host))}
-				n.bucket.holdFrom = 40 * frontend.RunSize
+				n.bucket.holdFrom = 40 * core.RunSize
 				cl := startInvented(t, n)
 				read := func(ctx context.Context, file int) {
 					r, err := cl.Open(ctx, fmt.Appendf(nil, "b/%d", file))
@@ -322,7 +320,7 @@ func TestDirtyLimitFollowsTheDrives(t *testing.T) {
 
 		id := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		root := as(w.ctx, writableRoot)
-		uploads := kvdv1.NewUploadsClient(w.conns[w.leaderOf(diag.ShardOf(w.runs, []byte("0")))])
+		uploads := kvdv1.NewUploadsClient(w.conns[w.leaderOf(w.runs.ShardOf([]byte("0")))])
 		reserve := func(rank int) error {
 			key := layout.WriteBackKey(id, fmt.Append(nil, rank))
 			begun, err := uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: key})

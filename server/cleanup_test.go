@@ -14,11 +14,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
@@ -64,7 +64,7 @@ func withSharedCluster(t *testing.T, nodes int, f func(*testing.T, *sharedCluste
 }
 
 // grant returns the configuration of a writer with a new token for a directory, and that token's ID.
-func (s *sharedCluster) grant(dir string) (client.Config, string) {
+func (s *sharedCluster) grant(dir string) (core.Config, string) {
 	grants := []admin.Grant{{Namespace: labURL + dir, Read: true, Write: true}}
 	token, info, err := s.admin.CreateToken(s.ctx, admin.TokenSpec{Name: rand.Text(), Grants: grants})
 	require.NoError(s.t, err)
@@ -76,25 +76,25 @@ func (s *sharedCluster) grant(dir string) (client.Config, string) {
 	return cfg, info.ID
 }
 
-func (s *sharedCluster) open(cfg client.Config) *client.Client {
-	c, err := client.Dial(s.ctx, cfg)
+func (s *sharedCluster) open(cfg core.Config) *core.Client {
+	c, err := core.Dial(s.ctx, cfg)
 	require.NoError(s.t, err)
 	return c
 }
 
-func (s *sharedCluster) save(c *client.Client, key, value string) {
+func (s *sharedCluster) save(c *core.Client, key, value string) {
 	_, err := c.Put(s.ctx, []byte(key), []byte(value))
 	require.NoError(s.t, err)
 }
 
 // runJob saves one file, and leaves its upload to the cluster.
-func (s *sharedCluster) runJob(cfg client.Config, key, value string) {
+func (s *sharedCluster) runJob(cfg core.Config, key, value string) {
 	c := s.open(cfg)
 	defer c.Close()
 	s.save(c, key, value)
 }
 
-func (s *sharedCluster) requireFile(c *client.Client, key, want string) {
+func (s *sharedCluster) requireFile(c *core.Client, key, want string) {
 	s.t.Helper()
 	v, err := c.Get(s.ctx, []byte(key))
 	require.NoError(s.t, err)
@@ -122,30 +122,30 @@ func (s *sharedCluster) awaitCleanup() { time.Sleep(3 * testIdleTime) }
 func TestCleanupKeepsWhatCannotBeRecreated(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
 		s.refused.Store(true)
-		kept := map[string]func(client.Config){
-			"dirty/": func(cfg client.Config) { s.runJob(cfg, "stuck", "weights") },
-			"open/": func(cfg client.Config) {
+		kept := map[string]func(core.Config){
+			"dirty/": func(cfg core.Config) { s.runJob(cfg, "stuck", "weights") },
+			"open/": func(cfg core.Config) {
 				cfg.Writable = false
 				c := s.open(cfg)
 				t.Cleanup(func() { _ = c.Close() })
 			},
-			"listed/": func(cfg client.Config) {
+			"listed/": func(cfg core.Config) {
 				c := s.open(cfg)
 				defer c.Close()
 				require.NoError(t, c.Flush(s.ctx, nil, nil))
 				_, err := c.Listing(s.ctx, nil)
 				require.NoError(t, err)
 			},
-			"configured/": func(cfg client.Config) {
+			"configured/": func(cfg core.Config) {
 				_, err := s.admin.UpdateNamespace(s.ctx, cfg.Namespace, admin.NamespaceUpdate{DirtyLimit: new(uint64(1 << 30))})
 				require.NoError(t, err)
 			},
-			"fenced/": func(client.Config) {
+			"fenced/": func(core.Config) {
 				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("fenced/").GetId(), RolledBack: true}
 				_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, req)
 				require.NoError(t, err)
 			},
-			"lost/": func(client.Config) {
+			"lost/": func(core.Config) {
 				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("lost/").GetId(), PossibleLoss: new("a test")}
 				_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, req)
 				require.NoError(t, err)
@@ -177,7 +177,7 @@ func TestCleanupLeavesARunningJobItsAnswers(t *testing.T) {
 		defer running.Close()
 		s.save(running, "model", "weights")
 		_, err := running.Stat(s.ctx, []byte("next"))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 
 		cfg.Namespace = labURL + "runs/finished/"
 		s.runJob(cfg, "model", "weights")
@@ -189,7 +189,7 @@ func TestCleanupLeavesARunningJobItsAnswers(t *testing.T) {
 		ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 		defer cancel()
 		_, err = running.Stat(ctx, []byte("next"))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 	})
 }
 
@@ -218,7 +218,7 @@ func TestCleanupRacesWithUse(t *testing.T) {
 			},
 		}
 		// begin takes all steps of a new namespace's collection but the last.
-		begin := func(dir string) (_ client.Config, finish func() (dropped bool)) {
+		begin := func(dir string) (_ core.Config, finish func() (dropped bool)) {
 			require.NoError(t, s.bucket.Set(dir+"file", []byte("data")))
 			cfg, _ := s.grant(dir)
 			cfg.Writable = false
@@ -287,7 +287,7 @@ func TestCleanupFailsAClientThatWasCutOff(t *testing.T) {
 		cutOff.Store(false)
 		_, err := c.Get(s.ctx, []byte("model"))
 		// A request can overtake the session, and a denial does not reveal whether a namespace exists.
-		require.True(t, errors.Is(err, client.ErrUnknownNamespace) || errors.Is(err, client.ErrDenied), "%v", err)
+		require.True(t, errors.Is(err, kvd.ErrUnknownNamespace) || errors.Is(err, kvd.ErrDenied), "%v", err)
 		_, err = c.Put(s.ctx, []byte("model"), []byte("late"))
 		require.Error(t, err)
 		require.Error(t, c.Flush(s.ctx, nil, nil))
@@ -299,7 +299,7 @@ func TestCleanupMovesATimelineToTheNewNamespace(t *testing.T) {
 		cfg, _ := s.grant("job/")
 		first := s.open(cfg)
 		s.save(first, "model", "weights")
-		timeline := frontend.Timeline(first)
+		timeline := first.Timeline()
 		require.NoError(t, first.Close())
 		s.awaitCleanup()
 		require.Nil(t, s.namespace("job/"))
@@ -309,7 +309,7 @@ func TestCleanupMovesATimelineToTheNewNamespace(t *testing.T) {
 		cfg.Timeline = timeline
 		returning := s.open(cfg)
 		defer returning.Close()
-		require.Equal(t, frontend.Timeline(fresh), frontend.Timeline(returning))
+		require.Equal(t, fresh.Timeline(), returning.Timeline())
 	})
 }
 
@@ -318,8 +318,8 @@ func TestCleanupSplitsWrittenDirectoriesAgain(t *testing.T) {
 		require.NoError(t, s.bucket.Set("team/proj/0/model", []byte("old")))
 		team, _ := s.grant("team/proj/")
 		wide, _ := s.grant("team/")
-		var readers []*client.Client
-		for _, cfg := range []client.Config{team, wide} {
+		var readers []*core.Client
+		for _, cfg := range []core.Config{team, wide} {
 			cfg.Namespace = team.Namespace
 			cfg.Writable = false
 			cfg.TTL = time.Hour
@@ -328,7 +328,7 @@ func TestCleanupSplitsWrittenDirectoriesAgain(t *testing.T) {
 			s.requireFile(c, "0/model", "old")
 			readers = append(readers, c)
 		}
-		in := func(dir string) client.Config {
+		in := func(dir string) core.Config {
 			cfg := team
 			cfg.Namespace += dir
 			return cfg

@@ -8,9 +8,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -40,7 +41,7 @@ func TestWrongClockDestroysNothing(t *testing.T) {
 				f.mustStart(0, 1)
 			}
 			put := func(key []byte, ttl time.Duration) {
-				_, err := f.sdk.Put(ctx, key, []byte("value"), client.TTL(ttl))
+				_, err := f.sdk.Put(ctx, key, []byte("value"), core.TTL(ttl))
 				require.NoError(t, err)
 			}
 			large := randomValue(5 * testChunkSize)
@@ -81,7 +82,7 @@ func TestWrongClockDestroysNothing(t *testing.T) {
 				require.NoError(t, err, "%s", key)
 			}
 			_, err = f.sdk.Get(ctx, []byte("brief"))
-			require.ErrorIs(t, err, client.ErrNotFound)
+			require.ErrorIs(t, err, kvd.ErrNotFound)
 		}, func(cfg *Config) { cfg.Clock = &wrongClock{Clock: clock.System} })
 	}
 }

@@ -5,9 +5,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // If a different cluster starts at the address that a client uses, the client must not read from or
@@ -18,14 +18,14 @@ func TestClusterIDBinding(t *testing.T) {
 			virtual(t, func(t *testing.T) {
 				c := startAlone(t, 1)
 				ctx, key := t.Context(), []byte("key")
-				cfg := client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
+				cfg := core.Config{Config: kvd.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}}
 				if source == "configured" {
 					cfg.ClusterID = c.nodes[0].ClusterID()
 				}
-				data, err := client.Dial(ctx, cfg)
+				data, err := core.Dial(ctx, cfg)
 				require.NoError(t, err)
 				defer func() { _ = data.Close() }()
-				operator, err := admin.Dial(cfg)
+				operator, err := admin.Dial(cfg.Config)
 				require.NoError(t, err)
 				defer func() { _ = operator.Close() }()
 				_, err = data.Put(ctx, key, []byte("old cluster"))
@@ -41,14 +41,14 @@ func TestClusterIDBinding(t *testing.T) {
 
 				rejected := func(_ any, err error) {
 					t.Helper()
-					require.ErrorIs(t, err, client.ErrWrongCluster)
+					require.ErrorIs(t, err, kvd.ErrWrongCluster)
 				}
 				rejected(data.Get(ctx, key))
-				rejected(data.Get(ctx, key, client.WithConsistency(client.Stale)))
-				rejected(nil, data.GetMany(ctx, client.Items(key), nil)[0].Err)
+				rejected(data.Get(ctx, key, core.WithConsistency(kvd.Stale)))
+				rejected(nil, data.GetMany(ctx, core.Items(key), nil)[0].Err)
 				rejected(data.Put(ctx, key, nil))
 				rejected(data.Delete(ctx, key))
-				rejected(diag.Explain(ctx, data, key))
+				rejected(data.Explain(ctx, key))
 				for item, err := range data.List(ctx, nil) {
 					rejected(item, err)
 				}

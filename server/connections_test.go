@@ -10,8 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -20,7 +21,7 @@ import (
 
 // A countedClient remembers the addresses to which it has opened gRPC connections.
 type countedClient struct {
-	*client.Client
+	*core.Client
 	dialed sync.Map
 }
 
@@ -69,21 +70,21 @@ func TestClientsConnectOnlyToTheNodesTheyNeed(t *testing.T) {
 			cfg.HostID = fmt.Sprint("host ", founderID(cfg))
 			cfg.Providers = []rdma.Provider{renamedProvider{fabric.Host(cfg.HostID), "tcp"}}
 		})
-		c.cfg.Transport = client.TransportAuto
+		c.cfg.Transport = kvd.TransportAuto
 		c.cfg.Providers = []rdma.Provider{renamedProvider{fabric.Host("client"), "tcp"}}
 		c.write("model", size)
 		c.write("sample", 100<<10)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		items := c.pinned("")
 		model, sample := items[0], items[1]
 
 		reader := c.dialCounted("elsewhere")
 		require.Equal(t, 1, reader.nodes(t), "the endpoint")
 		require.Len(t, reader.Stats().Peers, nodes)
-		require.Equal(t, client.ChunkStats{OneSided: 1}, c.load(reader.Client, sample))
+		require.Equal(t, kvd.ChunkStats{OneSided: 1}, c.load(reader.Client, sample))
 		require.LessOrEqual(t, reader.nodes(t), 2, "and the owner")
 		_, err = reader.Get(c.ctx, []byte("absent"))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 		require.Less(t, reader.nodes(t), nodes, "and the replicas of the catalog")
 		reader.requireOneSided(t)
 

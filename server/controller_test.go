@@ -12,10 +12,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
@@ -454,22 +455,22 @@ func TestEmptyReplicaServesNoReads(t *testing.T) {
 	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startMovingOnlyReplica(t)
-		dial := func(consistency client.Consistency) *client.Client {
-			cl, err := client.Dial(testContext(t), client.Config{
+		dial := func(consistency kvd.Consistency) *core.Client {
+			cl, err := core.Dial(testContext(t), core.Config{Config: kvd.Config{
 				Endpoints: []string{c.nodes[1].Address(), c.cfgs[0].ListenAddr}, Dialer: testDial,
-				Transport: client.TransportGRPC, Consistency: consistency, CallTimeout: 20 * time.Second,
-			})
+				Transport: kvd.TransportGRPC, Consistency: consistency, CallTimeout: 20 * time.Second,
+			}})
 			require.NoError(t, err)
 			t.Cleanup(func() { require.NoError(t, cl.Close()) })
 			return cl
 		}
-		stale := dial(client.Stale)
+		stale := dial(kvd.Stale)
 		for range 50 {
 			v, err := stale.Get(testContext(t), []byte("key"))
 			require.NoError(t, err)
 			require.Equal(t, "value", string(v.Data))
 			keys := 0
-			for _, err := range stale.List(testContext(t), nil, client.ListConsistency(client.Stale)) {
+			for _, err := range stale.List(testContext(t), nil, core.ListConsistency(kvd.Stale)) {
 				require.NoError(t, err)
 				keys++
 			}
@@ -479,9 +480,9 @@ func TestEmptyReplicaServesNoReads(t *testing.T) {
 		c.stopNode(0)
 		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 		defer cancel()
-		_, err := dial(client.Stale).Get(ctx, []byte("key"))
+		_, err := dial(kvd.Stale).Get(ctx, []byte("key"))
 		require.Error(t, err)
-		require.False(t, errors.Is(err, client.ErrNotFound), "%v", err)
+		require.False(t, errors.Is(err, kvd.ErrNotFound), "%v", err)
 		require.Zero(t, c.nodes[1].shard(1).AppliedIndex())
 	})
 }
@@ -514,7 +515,7 @@ func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
 			}
 			return false
 		})
-		adm, err := admin.Dial(client.Config{Endpoints: []string{c.nodes[leader].Address()}, Dialer: testDial})
+		adm, err := admin.Dial(kvd.Config{Endpoints: []string{c.nodes[leader].Address()}, Dialer: testDial})
 		require.NoError(t, err)
 		defer func() { require.NoError(t, adm.Close()) }()
 		// Check whether the node is safe to stop right after the leadership transfer, as kvctl

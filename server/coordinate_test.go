@@ -16,17 +16,16 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/stats"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // startWait returns a channel that receives the result of a Wait.
-func startWait(t *testing.T, sdk *client.Client, key string, old uint64) <-chan uint64 {
+func startWait(t *testing.T, sdk *core.Client, key string, old uint64) <-chan uint64 {
 	result := make(chan uint64, 1)
 	go func() {
 		version, err := sdk.Wait(t.Context(), []byte(key), old)
@@ -36,7 +35,7 @@ func startWait(t *testing.T, sdk *client.Client, key string, old uint64) <-chan 
 	return result
 }
 
-func putVersion(t *testing.T, sdk *client.Client, key string, size int, opts ...client.WriteOption) uint64 {
+func putVersion(t *testing.T, sdk *core.Client, key string, size int, opts ...core.WriteOption) uint64 {
 	version, err := sdk.Put(t.Context(), []byte(key), make([]byte, size), opts...)
 	require.NoError(t, err)
 	return version
@@ -135,10 +134,10 @@ func TestWaitersOfAnOriginSendFewRPCs(t *testing.T) {
 func TestWaitWithoutACluster(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		store := origin.DirStore(t.TempDir())
-		dial := func() *client.Client {
-			cfg := client.Config{Namespace: store.URL}
-			tuning.Of(&cfg).Direct = &tuning.Direct{Store: store, Changed: func(string) {}}
-			sdk, err := client.Dial(t.Context(), cfg)
+		dial := func() *core.Client {
+			cfg := core.Config{Config: kvd.Config{Namespace: store.URL}}
+			cfg.Direct = &core.DirectConfig{Store: store, Changed: func(string) {}}
+			sdk, err := core.Dial(t.Context(), cfg)
 			require.NoError(t, err)
 			t.Cleanup(func() { _ = sdk.Close() })
 			return sdk
@@ -159,14 +158,14 @@ func TestWaitWithoutACluster(t *testing.T) {
 
 		time.AfterFunc(time.Second, func() { _ = waiter.Close() })
 		_, err = waiter.Wait(testContext(t), []byte("k"), 0)
-		require.ErrorIs(t, err, client.ErrClosed)
+		require.ErrorIs(t, err, kvd.ErrClosed)
 	})
 }
 
 func TestWait(t *testing.T) {
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) {
 		sdk := c.dial("default")
-		expiring := putVersion(t, sdk, "k", 1, client.TTL(time.Second))
+		expiring := putVersion(t, sdk, "k", 1, core.TTL(time.Second))
 		require.Equal(t, expiring, <-startWait(t, sdk, "k", 0))
 		require.Zero(t, <-startWait(t, sdk, "k", expiring))
 
@@ -190,19 +189,19 @@ func TestWait(t *testing.T) {
 
 		time.AfterFunc(time.Second, func() { _ = sdk.Close() })
 		_, err = sdk.Wait(c.ctx, []byte("never"), 0)
-		require.ErrorIs(t, err, client.ErrClosed)
+		require.ErrorIs(t, err, kvd.ErrClosed)
 	})
 }
 
 func TestRowsArriveInOrder(t *testing.T) {
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) {
-		var entries []client.Entry
-		var items []client.Item
+		var entries []kvd.Entry
+		var items []kvd.Item
 		var table []byte
 		for i := range 4096 {
 			row := fmt.Appendf(nil, "%08d", i)
-			entries = append(entries, client.Entry{Key: row, Value: row})
-			items = append(items, client.Item{Key: row})
+			entries = append(entries, kvd.Entry{Key: row, Value: row})
+			items = append(items, kvd.Item{Key: row})
 			table = append(table, row...)
 		}
 		sdk := c.dial("default")
@@ -221,7 +220,7 @@ func TestBarrierTakesOneEntryPerRank(t *testing.T) {
 		ranks = 32
 	}
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		clients := make([]*client.Client, ranks)
+		clients := make([]*core.Client, ranks)
 		for i := range clients {
 			clients[i] = c.dial("default")
 		}
@@ -251,16 +250,16 @@ func TestAddIsRefused(t *testing.T) {
 		}
 		_, err := w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "immutable", Immutable: true})
 		require.NoError(t, err)
-		require.ErrorIs(t, add("immutable"), client.ErrInvalid)
-		require.ErrorIs(t, add("runs"), client.ErrInvalid)
+		require.ErrorIs(t, add("immutable"), kvd.ErrInvalid)
+		require.ErrorIs(t, add("runs"), kvd.ErrInvalid)
 		putVersion(t, w.dial("default"), "n", 2<<20)
-		require.ErrorIs(t, add("default"), client.ErrNotInteger)
+		require.ErrorIs(t, add("default"), kvd.ErrInvalid)
 
 		writeOnly := admin.TokenSpec{Name: "writer", Grants: []admin.Grant{{Namespace: "default", Write: true}}}
 		token, _, err := w.admin.CreateToken(w.ctx, writeOnly)
 		require.NoError(t, err)
 		w.cfg.TokenFile = secretFile(t, token)
-		require.ErrorIs(t, add("default"), client.ErrDenied)
+		require.ErrorIs(t, add("default"), kvd.ErrDenied)
 	})
 }
 
@@ -275,7 +274,7 @@ func TestLockHolderLearnsOfItsLossFirst(t *testing.T) {
 		sdk := c.dial("default")
 		first, err := sdk.Lock(c.ctx, key)
 		require.NoError(t, err)
-		require.NoError(t, frontend.Lock(c.ctx, sdk, file, frontend.Exclusive))
+		require.NoError(t, sdk.SetLock(c.ctx, file, core.Exclusive))
 		time.Sleep(3 * ttl)
 		require.NoError(t, first.Err())
 
@@ -288,30 +287,30 @@ func TestLockHolderLearnsOfItsLossFirst(t *testing.T) {
 			require.Fail(t, "two clients hold the lock")
 		}
 		require.Greater(t, second.Token(), first.Token())
-		require.Error(t, frontend.Lock(c.ctx, sdk, file, frontend.Exclusive))
+		require.Error(t, sdk.SetLock(c.ctx, file, core.Exclusive))
 
 		link.hung.Store(false)
 		_, err = sdk.Put(c.ctx, []byte("data"), nil)
-		require.ErrorIs(t, err, client.ErrLockLost)
-		require.ErrorIs(t, first.Unlock(c.ctx), client.ErrLockLost)
-		require.ErrorIs(t, frontend.Lock(c.ctx, sdk, file, frontend.Unlocked), client.ErrLockLost)
+		require.ErrorIs(t, err, kvd.ErrLockLost)
+		require.ErrorIs(t, first.Unlock(c.ctx), kvd.ErrLockLost)
+		require.ErrorIs(t, sdk.SetLock(c.ctx, file, core.Unlocked), kvd.ErrLockLost)
 		require.NoError(t, second.Unlock(c.ctx))
-		third, err := sdk.Lock(c.ctx, key, client.NoWait())
+		third, err := sdk.Lock(c.ctx, key, core.NoWait())
 		require.NoError(t, err)
 		require.Greater(t, third.Token(), second.Token())
 		time.Sleep(2 * ttl)
 		require.NoError(t, third.Err())
 
 		require.NoError(t, sdk.Close())
-		require.ErrorIs(t, third.Err(), client.ErrLockLost)
-		_, err = successor.Lock(c.ctx, key, client.NoWait())
+		require.ErrorIs(t, third.Err(), kvd.ErrLockLost)
+		_, err = successor.Lock(c.ctx, key, core.NoWait())
 		require.NoError(t, err, "Close releases locks")
 	}, func(cfg *Config) { cfg.LockTTL = ttl })
 }
 
 func TestLockExcludesCallersOfAnyClient(t *testing.T) {
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) {
-		clients := []*client.Client{c.dial("default"), c.dial("default")}
+		clients := []*core.Client{c.dial("default"), c.dial("default")}
 		var token atomic.Uint64
 		var callers sync.WaitGroup
 		for i := range 8 {
@@ -323,8 +322,8 @@ func TestLockExcludesCallersOfAnyClient(t *testing.T) {
 				assert.Less(t, token.Swap(lock.Token()), lock.Token())
 				time.Sleep(50 * time.Millisecond)
 				for _, sdk := range clients {
-					_, err := sdk.Lock(c.ctx, []byte("k"), client.NoWait())
-					assert.ErrorIs(t, err, client.ErrLocked)
+					_, err := sdk.Lock(c.ctx, []byte("k"), core.NoWait())
+					assert.ErrorIs(t, err, kvd.ErrLocked)
 				}
 				assert.Equal(t, lock.Token(), token.Load())
 				assert.NoError(t, lock.Unlock(c.ctx))
@@ -338,7 +337,7 @@ func TestOnlyOneClusterOfAStateGrantsLocks(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		key := []byte("leader")
 		first := s.startFirst(1)
-		require.NoError(t, frontend.Lock(first.ctx, first.dial("runs"), key, frontend.Exclusive))
+		require.NoError(t, first.dial("runs").SetLock(first.ctx, key, core.Exclusive))
 		old, err := first.dial("default").Lock(first.ctx, key)
 		require.NoError(t, err)
 
@@ -347,12 +346,12 @@ func TestOnlyOneClusterOfAStateGrantsLocks(t *testing.T) {
 		sdk := second.dial("runs")
 		ctx, cancel := context.WithTimeout(second.ctx, testLease)
 		defer cancel()
-		err = frontend.Lock(ctx, sdk, key, frontend.Exclusive)
+		err = sdk.SetLock(ctx, key, core.Exclusive)
 		require.ErrorContains(t, err, "only serves reads")
 		require.NoError(t, old.Unlock(first.ctx))
 
 		first.terminate()
-		require.NoError(t, frontend.Lock(second.ctx, sdk, key, frontend.Exclusive))
+		require.NoError(t, sdk.SetLock(second.ctx, key, core.Exclusive))
 		next, err := second.dial("default").Lock(second.ctx, key)
 		require.NoError(t, err)
 		require.Greater(t, next.Token(), old.Token())
@@ -396,8 +395,8 @@ func TestPublishedWeightsEnterEachHostOnce(t *testing.T) {
 	}
 	withPlaced(t, hosts, func(t *testing.T, w placedFixture) {
 		w.refusal.Store(nil)
-		w.cfg.Transport = client.TransportAuto
-		dial := func(host int, writable bool) *client.Client {
+		w.cfg.Transport = kvd.TransportAuto
+		dial := func(host int, writable bool) *core.Client {
 			w.cfg.HostID = w.cfgs[host].HostID
 			w.cfg.Dialer = w.cfgs[host].Dial
 			w.cfg.Writable = writable

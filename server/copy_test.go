@@ -12,16 +12,17 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/sweeper"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func (c *largeFixture) store(key string, value []byte, opts ...client.WriteOption) uint64 {
+func (c *largeFixture) store(key string, value []byte, opts ...core.WriteOption) uint64 {
 	c.t.Helper()
 	version, err := c.sdk.Put(c.t.Context(), []byte(key), value, opts...)
 	require.NoError(c.t, err)
@@ -41,7 +42,7 @@ func (c *largeFixture) requireContents(key string, want []byte) {
 	c.t.Helper()
 	v, err := c.sdk.Get(c.t.Context(), []byte(key))
 	if want == nil {
-		require.ErrorIs(c.t, err, client.ErrNotFound)
+		require.ErrorIs(c.t, err, kvd.ErrNotFound)
 		return
 	}
 	require.NoError(c.t, err)
@@ -87,7 +88,7 @@ func (c *largeFixture) requireNothingLeft() {
 func TestCopySharesChunks(t *testing.T) {
 	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		value := randomValue(9500)
-		c.store("0", value, client.ContentType("a/b"), client.Metadata(map[string]string{"x": "y"}), client.TTL(time.Hour))
+		c.store("0", value, core.ContentType("a/b"), core.Metadata(map[string]string{"x": "y"}), core.TTL(time.Hour))
 		first, err := c.sdk.Stat(ctx, []byte("0"))
 		require.NoError(t, err)
 		time.Sleep(time.Second)
@@ -105,7 +106,7 @@ func TestCopySharesChunks(t *testing.T) {
 		last.Version = first.Version
 		require.Equal(t, first, last, "a rename keeps all attributes")
 
-		info, err := c.sdk.Copy(ctx, []byte("8"), []byte("copy"), client.ContentType("c/d"))
+		info, err := c.sdk.Copy(ctx, []byte("8"), []byte("copy"), core.ContentType("c/d"))
 		require.NoError(t, err)
 		require.Equal(t, first.Digest, info.Digest)
 		require.Less(t, c.defaultUsage().Bytes, int64(10000), "shared chunks are charged once")
@@ -131,25 +132,25 @@ func TestCopyFailuresChangeNothing(t *testing.T) {
 			value := randomValue(size)
 			version := c.store("src", value)
 			other := c.store("dst", []byte("other"))
-			rename := func(from, to []byte, opts ...client.WriteOption) error {
+			rename := func(from, to []byte, opts ...core.WriteOption) error {
 				_, err := c.sdk.Rename(ctx, from, to, opts...)
 				return err
 			}
-			require.ErrorIs(t, rename(src, src), client.ErrSameKey)
-			require.ErrorIs(t, rename([]byte("absent"), dst), client.ErrNotFound)
-			require.ErrorIs(t, rename(src, nil), client.ErrInvalid)
-			var conflict *client.ConflictError
-			require.ErrorAs(t, rename(src, dst, client.IfAbsent()), &conflict)
-			require.Equal(t, client.ConflictError{Current: other}, *conflict)
-			require.ErrorAs(t, rename(src, dst, client.IfSourceVersion(version+1)), &conflict)
-			require.Equal(t, client.ConflictError{Current: version, Source: true}, *conflict)
-			_, err := c.sdk.Put(ctx, dst, nil, client.IfSourceVersion(version))
-			require.ErrorIs(t, err, client.ErrInvalid)
+			require.ErrorIs(t, rename(src, src), kvd.ErrInvalid)
+			require.ErrorIs(t, rename([]byte("absent"), dst), kvd.ErrNotFound)
+			require.ErrorIs(t, rename(src, nil), kvd.ErrInvalid)
+			var conflict *kvd.ConflictError
+			require.ErrorAs(t, rename(src, dst, core.IfAbsent()), &conflict)
+			require.Equal(t, kvd.ConflictError{Current: other}, *conflict)
+			require.ErrorAs(t, rename(src, dst, core.IfSourceVersion(version+1)), &conflict)
+			require.Equal(t, kvd.ConflictError{Current: version, Source: true}, *conflict)
+			_, err := c.sdk.Put(ctx, dst, nil, core.IfSourceVersion(version))
+			require.ErrorIs(t, err, kvd.ErrInvalid)
 			c.requireContents("src", value)
 			c.requireContents("dst", []byte("other"))
 
-			require.NoError(t, rename(src, dst, client.IfSourceVersion(version), client.IfVersion(other)))
-			_, err = c.sdk.Copy(ctx, dst, dst, client.ContentType("a/b"))
+			require.NoError(t, rename(src, dst, core.IfSourceVersion(version), core.IfVersion(other)))
+			_, err = c.sdk.Copy(ctx, dst, dst, core.ContentType("a/b"))
 			require.NoError(t, err)
 			time.Sleep(3 * testGrace)
 			c.requireContents("dst", value)
@@ -165,7 +166,7 @@ func TestCopyOntoItselfKeepsConcurrentWrites(t *testing.T) {
 			c.store("key", randomValue(3000))
 			var wg sync.WaitGroup
 			wg.Go(func() {
-				if _, err := c.sdk.Copy(ctx, c.key, c.key, client.ContentType("a/b")); err != nil {
+				if _, err := c.sdk.Copy(ctx, c.key, c.key, core.ContentType("a/b")); err != nil {
 					t.Error(err)
 				}
 			})
@@ -217,8 +218,8 @@ func TestCopyOfCollectedValueFails(t *testing.T) {
 		c.requireNothingLeft()
 		w, err := c.sdk.Create(ctx, []byte("dst"))
 		require.NoError(t, err)
-		require.ErrorIs(t, w.CopyRange(r, 0, 3000), client.ErrChanged)
-		require.ErrorIs(t, w.Close(), client.ErrChanged)
+		require.ErrorIs(t, w.CopyRange(r, 0, 3000), kvd.ErrChanged)
+		require.ErrorIs(t, w.Close(), kvd.ErrChanged)
 		c.requireNothingLeft()
 	})
 }
@@ -226,19 +227,19 @@ func TestCopyOfCollectedValueFails(t *testing.T) {
 func TestAppend(t *testing.T) {
 	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		var want []byte
-		add := func(data []byte, opts ...client.WriteOption) {
+		add := func(data []byte, opts ...core.WriteOption) {
 			info, err := c.sdk.Append(ctx, c.key, data, opts...)
 			require.NoError(t, err)
 			want = append(want, data...)
 			require.EqualValues(t, len(want), info.Size)
 		}
-		add([]byte("inline"), client.IfAbsent(), client.ContentType("a/b"))
+		add([]byte("inline"), core.IfAbsent(), core.ContentType("a/b"))
 		add(randomValue(20000))
 		chunks := c.defaultUsage().Chunks
 		add(randomValue(1500))
 		require.Equal(t, chunks+2, c.defaultUsage().Chunks, "existing chunks are not written again")
-		_, err := c.sdk.Append(ctx, c.key, want, client.IfVersion(1))
-		require.ErrorIs(t, err, client.ErrConflict)
+		_, err := c.sdk.Append(ctx, c.key, want, core.IfVersion(1))
+		require.ErrorIs(t, err, kvd.ErrConflict)
 
 		for i := range 100 {
 			add(randomValue(i + 1))
@@ -260,7 +261,7 @@ func TestAppend(t *testing.T) {
 		w, err := c.sdk.OpenAppend(ctx, c.key)
 		require.NoError(t, err)
 		add([]byte("first"))
-		require.ErrorIs(t, w.Close(), client.ErrConflict)
+		require.ErrorIs(t, w.Close(), kvd.ErrConflict)
 
 		var wg sync.WaitGroup
 		for i := range byte(5) {
@@ -355,8 +356,8 @@ func TestRenameInterruptedBetweenSteps(t *testing.T) {
 			}
 		}}
 		info, err := writer.Rename(interrupted, []byte("src"), []byte("dst"))
-		require.ErrorIs(t, err, client.ErrSourceRemains)
-		require.False(t, client.Retryable(err))
+		require.ErrorIs(t, err, kvd.ErrSourceRemains)
+		require.False(t, core.Retryable(err))
 		require.EqualValues(t, 3000, info.Size)
 		require.NoError(t, writer.Close())
 		c.requireStored(2 + 3)
@@ -420,7 +421,7 @@ func TestBackupOfComposedAndDamagedValues(t *testing.T) {
 		appended, err := c.sdk.Append(ctx, c.key, []byte("tail"))
 		require.NoError(t, err)
 		want := append(randomValue(1500), "tail"...)
-		a, err := admin.Dial(c.cfg)
+		a, err := admin.Dial(c.cfg.Config)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, a.Close()) }()
 		importer, err := a.NewImporter(ctx)
@@ -460,6 +461,6 @@ func TestBackupOfComposedAndDamagedValues(t *testing.T) {
 		require.NoError(t, err)
 		damaged := &kvdv1.BackupItem{NamespaceId: 1, Key: c.key, Value: m.Encode()}
 		_, err = e.Span(ctx, importer.Cluster(), damaged, m.SpanAt(0))
-		require.ErrorIs(t, err, client.ErrCorrupt, "a new export would not help")
+		require.ErrorIs(t, err, kvd.ErrCorrupt, "a new export would not help")
 	})
 }

@@ -9,11 +9,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
@@ -72,8 +72,8 @@ func TestClientFollowsItsGrants(t *testing.T) {
 		w.cfg.TokenFile = secretFile(t, token)
 		w.cfg.Writable = true
 		c := w.dial(team + "run/")
-		frontend.AwaitCredentials(c)
-		grants := frontend.WatchGrants(c)
+		c.AwaitCredentials()
+		grants := c.WatchGrants()
 		replace := func(url string) (id string) {
 			token, id := w.grant(url)
 			// The file's real time may not have advanced, so its size must differ.
@@ -90,11 +90,11 @@ func TestClientFollowsItsGrants(t *testing.T) {
 		}
 
 		replace("s3://writable/elsewhere/")
-		require.ErrorIs(t, read(), client.ErrNotFound, "the previous token must stay in use")
+		require.ErrorIs(t, read(), kvd.ErrNotFound, "the previous token must stay in use")
 		revoke(first)
 		require.ErrorIs(t, read(), context.DeadlineExceeded)
 		wider := replace("s3://writable/")
-		require.ErrorIs(t, read(), client.ErrNotFound)
+		require.ErrorIs(t, read(), kvd.ErrNotFound)
 		require.NoError(t, grants.Ending.Err())
 
 		replace(team + "run/")
@@ -117,19 +117,19 @@ func TestOtherGrantsDoNotLiftAFence(t *testing.T) {
 		require.NoError(t, err)
 		w.awaitReason(health.PossibleLoss)
 		restarted := w.openDirectory(0, "a/", true)
-		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, restarted.Client))
-		for _, c := range []*client.Client{fenced.Client, restarted.Client, w.runs} {
+		require.NoError(t, restarted.Client.AcknowledgeLoss(w.ctx))
+		for _, c := range []*core.Client{fenced.Client, restarted.Client, w.runs} {
 			require.NoError(t, c.Close())
 		}
 		time.Sleep(time.Second)
 
 		token, _ := w.grant(w.runs.Origin() + "a/")
 		w.cfg.TokenFile = secretFile(t, token)
-		w.cfg.Timeline = frontend.Timeline(fenced.Client)
+		w.cfg.Timeline = fenced.Client.Timeline()
 		fenced = w.openDirectory(0, "a/", true)
-		require.ErrorIs(t, fenced.put("done", nil), client.ErrFenced)
-		require.ErrorIs(t, fenced.flush(), client.ErrFenced)
-		w.cfg.Timeline = frontend.Timeline(restarted.Client)
+		require.ErrorIs(t, fenced.put("done", nil), kvd.ErrFenced)
+		require.ErrorIs(t, fenced.flush(), kvd.ErrFenced)
+		w.cfg.Timeline = restarted.Client.Timeline()
 		require.NoError(t, w.openDirectory(0, "a/", true).put("done", nil))
 	})
 }

@@ -9,35 +9,35 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // dialWriter opens a directory of the fixture's bucket for writing.
-func (w *writableFixture) dialWriter(directory string, declared bool) *client.Client {
+func (w *writableFixture) dialWriter(directory string, declared bool) *core.Client {
 	cfg := w.cfg
 	cfg.Namespace = "s3://writable/" + directory
 	cfg.Writable = true
-	tuning.Of(&cfg).DerivedURL = !declared
-	c, err := client.Dial(w.ctx, cfg)
+	cfg.DerivedURL = !declared
+	c, err := core.Dial(w.ctx, cfg)
 	require.NoError(w.t, err)
 	w.t.Cleanup(func() { require.NoError(w.t, c.Close()) })
 	return c
 }
 
-func (w *writableFixture) putRandom(c *client.Client, key string, size int) {
+func (w *writableFixture) putRandom(c *core.Client, key string, size int) {
 	_, err := c.Put(w.ctx, []byte(key), randomValue(size))
 	require.NoError(w.t, err)
 }
 
 // blockUploads makes c write a name that is a directory in the origin, and waits until its leader
 // has noticed.
-func (w *writableFixture) blockUploads(c *client.Client) {
+func (w *writableFixture) blockUploads(c *core.Client) {
 	w.write(c.Prefix()+"taken/file", 1)
 	w.putRandom(c, "taken", 1)
-	require.ErrorIs(w.t, c.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+	require.ErrorIs(w.t, c.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
 	time.Sleep(time.Second) // virtual
 }
 
@@ -50,7 +50,7 @@ func TestConflictHoldsUpOnlyOverlappingDirectories(t *testing.T) {
 		w.putRandom(other, "before", 1)
 		w.putRandom(w.dialWriter("a/eval/", true), "filler", dirtyLimit)
 		_, err := stuck.Put(w.ctx, []byte("more"), []byte("x"))
-		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorIs(t, err, kvd.ErrDirtyLimit)
 
 		w.putRandom(other, "after", 1)
 		require.NoError(t, other.Flush(w.ctx, nil, nil))
@@ -75,7 +75,7 @@ func TestDerivedURLDeclaresNoDirectory(t *testing.T) {
 		w.blockUploads(w.dialWriter("step-2/", false))
 		next := w.dialWriter("step-1/", false)
 		w.putRandom(next, "obsolete", 1)
-		require.ErrorIs(t, next.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+		require.ErrorIs(t, next.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
 	})
 }
 
@@ -87,7 +87,7 @@ func TestRevisionFileDeclaresOnlyItsKey(t *testing.T) {
 		w.blockUploads(w.dialWriter("b/data.rev-job/", true))
 
 		files := revisionfile.Store{Config: w.cfg}
-		tuning.Of(&files.Config).DerivedURL = true
+		files.Config.DerivedURL = true
 		require.NoError(t, files.Save(w.ctx, listing, "s3://writable/b/data.rev"))
 		require.FileExists(t, filepath.Join(w.dir, "b/data.rev"))
 	})
@@ -99,14 +99,14 @@ func TestLargeNewFileIsOrderedByItsOpening(t *testing.T) {
 		withWritable(t, nodes, 0, func(t *testing.T, w *writableFixture) {
 			job := w.dialWriter("job/", true)
 			w.write("job/replaced", 1)
-			open := func(key string, size int) *client.Writer {
+			open := func(key string, size int) *core.Writer {
 				file, err := job.Create(w.ctx, []byte(key))
 				require.NoError(t, err)
 				_, err = file.Write(randomValue(size))
 				require.NoError(t, err)
 				return file
 			}
-			files := []*client.Writer{open("small", 1), open("replaced", large), open("new", large)}
+			files := []*core.Writer{open("small", 1), open("replaced", large), open("new", large)}
 			w.blockUploads(job)
 			for _, file := range append(files, open("late", large)) {
 				require.NoError(t, file.Close())
@@ -132,7 +132,7 @@ func TestBlockedJobLeavesRoomOnTheDrives(t *testing.T) {
 		for ; err == nil; saves++ {
 			_, err = stuck.Put(w.ctx, fmt.Append(nil, "step-", saves), randomValue(smallPiece/2))
 		}
-		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorIs(t, err, kvd.ErrDirtyLimit)
 		require.Greater(t, saves, 1)
 
 		other := w.dialWriter("b/", true)

@@ -13,9 +13,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/cluster/controller"
@@ -171,9 +172,9 @@ func TestFullDiskShedsLeadership(t *testing.T) {
 func TestPutOutlastsFullLeader(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 3, func(cfg *Config) { withFakeDisk(cfg, 1<<40) })
-		sdk, err := client.Dial(t.Context(), client.Config{
-			Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC,
-		})
+		sdk, err := core.Dial(t.Context(), core.Config{Config: kvd.Config{
+			Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: kvd.TransportGRPC,
+		}})
 		require.NoError(t, err)
 		defer func() { require.NoError(t, sdk.Close()) }()
 		for _, size := range []int{10, 4 << 20} {
@@ -186,7 +187,7 @@ func TestPutOutlastsFullLeader(t *testing.T) {
 			fillDisk(t, n)
 		}
 		_, err = sdk.Put(t.Context(), []byte(c.keyOf(1, 3)), randomValue(4<<20))
-		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.ErrorIs(t, err, kvd.ErrReadOnly)
 	})
 }
 
@@ -199,9 +200,9 @@ func TestFullDiskAllowsDeletes(t *testing.T) {
 	c := startCluster(t, 1, 1, func(cfg *Config) { disk = withFakeDisk(cfg, 1<<40) })
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)
-	cl, err := client.Dial(testContext(t), client.Config{
+	cl, err := core.Dial(testContext(t), core.Config{Config: kvd.Config{
 		Endpoints: []string{c.nodes[0].Address()}, CallTimeout: 20 * time.Second,
-	})
+	}})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, cl.Close()) }()
 	setFree := func(left uint64) {
@@ -212,12 +213,12 @@ func TestFullDiskAllowsDeletes(t *testing.T) {
 	}
 	setFree(testMinFree - 1)
 	_, err = cl.Put(testContext(t), []byte("key"), []byte("other"))
-	require.ErrorIs(t, err, client.ErrReadOnly)
+	require.ErrorIs(t, err, kvd.ErrReadOnly)
 	_, err = cl.Delete(testContext(t), []byte("key"))
 	require.NoError(t, err)
 	setFree(testMinFree/2 - 1)
 	_, err = cl.Delete(testContext(t), []byte("key"))
-	require.ErrorIs(t, err, client.ErrReadOnly)
+	require.ErrorIs(t, err, kvd.ErrReadOnly)
 }
 
 // Deleting the values that filled the disk frees their disk space, even in shards that receive no
@@ -260,8 +261,12 @@ func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
 				withFakeDisk(cfg, testMinFree/2+room)
 			}
 		})}
-		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC}
-		sdk, err := client.Dial(t.Context(), c.cfg)
+		c.cfg = core.Config{Config: kvd.Config{
+			Endpoints: []string{c.nodes[0].Address()},
+			Dialer:    testDial,
+			Transport: kvd.TransportGRPC,
+		}}
+		sdk, err := core.Dial(t.Context(), c.cfg)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, sdk.Close()) }()
 		small := c.nodes[2]

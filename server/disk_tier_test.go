@@ -12,7 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cache"
@@ -27,7 +27,7 @@ func TestCacheRebuiltNodeKeepsShare(t *testing.T) {
 			drive := t.TempDir()
 			withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 				keys, _ := c.writeSamples(200)
-				c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
+				c.sdk = c.at(c.warm(kvd.WarmOptions{}).Revision)
 				lost := c.dataOnDisk(2)
 				c.stopNode(2)
 				require.NoError(t, os.RemoveAll(c.cfgs[2].DataDir))
@@ -51,7 +51,7 @@ func TestCacheSharesFollowCapacity(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		time.Sleep(2 * time.Second) // for the nodes to register their capacities
 		keys, _ := c.writeSamples(300)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		require.InDelta(t, 200, c.nodes[0].cache.Disk.Stats().Entries, 40)
 		require.Zero(t, c.epoch(c.dial("data"), keys...).Origin, "clients and warm-ups agree on the owners")
 
@@ -144,7 +144,7 @@ func TestScanLeavesAnotherTeamItsWarmDataset(t *testing.T) {
 		})}
 		disk := u.nodes[0].cache.Disk
 		u.sdk = u.team("warm", "warm", false)
-		u.warm(client.WarmOptions{})
+		u.warm(kvd.WarmOptions{})
 		id := u.nodes[0].cluster.Namespaces.ByName(u.sdk.Namespace()).GetId()
 		time.Sleep(70 * time.Second)
 

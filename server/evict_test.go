@@ -10,8 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -21,7 +22,7 @@ func (u urlFixture) evictAs(url string, grants ...admin.Grant) ([]string, error)
 	cfg := u.cfg
 	cfg.Token = token
 	cfg.TokenFile = ""
-	tenant, err := admin.Dial(cfg)
+	tenant, err := admin.Dial(cfg.Config)
 	require.NoError(u.t, err)
 	defer tenant.Close()
 	return tenant.Evict(u.ctx, url, admin.EvictOptions{Force: true})
@@ -47,7 +48,7 @@ func TestEvictErasesEveryVersionWithoutTheBucket(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		const key = "t/secret"
 		var versions [][]byte
-		read := func(cl *client.Client) {
+		read := func(cl *core.Client) {
 			v, err := cl.Get(c.ctx, []byte(key))
 			require.NoError(t, err)
 			versions = append(versions, v.Data)
@@ -65,7 +66,7 @@ func TestEvictErasesEveryVersionWithoutTheBucket(t *testing.T) {
 
 		c.failOrigin(origin.ErrUnavailable)
 		_, err := c.admin.Evict(c.ctx, c.sdk.Origin()+key, admin.EvictOptions{})
-		require.ErrorIs(t, err, client.ErrInvalid, "other objects share the cache")
+		require.ErrorIs(t, err, kvd.ErrInvalid, "other objects share the cache")
 		require.True(t, c.onDrives(versions[0]))
 		_, err = c.admin.Evict(c.ctx, c.sdk.Origin()+key, admin.EvictOptions{Force: true})
 		require.NoError(t, err)
@@ -73,15 +74,15 @@ func TestEvictErasesEveryVersionWithoutTheBucket(t *testing.T) {
 
 		c.restoreOrigin()
 		_, err = snapshot.Get(c.ctx, []byte(key))
-		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorIs(t, err, kvd.ErrChanged)
 		require.Equal(t, revisions, c.revisionIDs())
 		c.epoch(c.sdk, other)
-		require.Equal(t, client.ChunkStats{Memory: 1}, c.epoch(c.sdk, other), "caching has resumed")
+		require.Equal(t, kvd.ChunkStats{Memory: 1}, c.epoch(c.sdk, other), "caching has resumed")
 
 		address := c.nodes[2].Address()
 		c.stopNode(2)
 		_, err = c.admin.Evict(c.ctx, "data", admin.EvictOptions{})
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		require.ErrorContains(t, err, "at "+address)
 	})
 }
@@ -91,13 +92,13 @@ func TestEvictOutlastsALoadInProgress(t *testing.T) {
 		key := c.write("key", 100)
 		snapshot := c.snapshot("")
 		paused, resume := c.pauseOrigin()
-		done := make(chan client.ChunkStats)
+		done := make(chan kvd.ChunkStats)
 		go func() { done <- c.epoch(snapshot, key) }()
 		<-paused
 		c.evict()
 		resume()
 		<-done
-		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(snapshot, key))
+		require.Equal(t, kvd.ChunkStats{Origin: 1}, c.epoch(snapshot, key))
 	})
 }
 
@@ -128,11 +129,11 @@ func TestEvictReachesOverlappingNamespaces(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, []string{u.url("data"), u.url("data/train")}, evicted)
 		u.read(child, "cats/0")
-		require.Equal(t, client.ChunkStats{Origin: 2}, child.Stats().Chunks)
+		require.Equal(t, kvd.ChunkStats{Origin: 2}, child.Stats().Chunks)
 
 		_, err = u.evictAs(u.url("data/train"), u.grant("data/train"), admin.Grant{Namespace: "wide", Read: true})
-		require.ErrorIs(t, err, client.ErrDenied, "the caller could still read the objects")
+		require.ErrorIs(t, err, kvd.ErrDenied, "the caller could still read the objects")
 		_, err = u.evictAs(u.url("data"), u.grant("data2"))
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 	})
 }

@@ -6,9 +6,10 @@ import (
 
 	"google.golang.org/grpc/stats"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -35,7 +36,7 @@ func VirtualConfig(t *testing.T, isServer bool) (cfg Config, skew *atomic.Int64)
 }
 
 // StartWithStore starts a virtual cluster that requires tokens, and returns an operator's configuration.
-func StartWithStore(t *testing.T, nodes int, store origin.Store, change ...func(*Config)) client.Config {
+func StartWithStore(t *testing.T, nodes int, store origin.Store, change ...func(*Config)) core.Config {
 	auth := AuthConfig{
 		Mode:           AuthTokens,
 		RootTokenFile:  secretFile(t, writableRoot),
@@ -46,14 +47,14 @@ func StartWithStore(t *testing.T, nodes int, store origin.Store, change ...func(
 		cfg.Auth = auth
 		cfg.Stores = []origin.Store{store}
 	})...)
-	return client.Config{
+	return core.Config{Config: kvd.Config{
 		Endpoints:           c.cfgs[0].Join,
 		Dialer:              testDial,
-		Transport:           client.TransportGRPC,
+		Transport:           kvd.TransportGRPC,
 		Token:               writableRoot,
 		AllowPlaintextToken: true,
 		Logger:              testLogger(t),
-	}
+	}}
 }
 
 // ObserveRPCs makes the node tell h about the RPCs that it serves.

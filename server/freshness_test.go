@@ -14,9 +14,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -46,16 +46,16 @@ func (c *cacheFixture) requestsOf(f func()) int64 {
 func TestLiveReadsFollowTheOrigin(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(20)
-		require.Equal(t, client.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
+		require.Equal(t, kvd.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
 		require.EqualValues(t, 20, c.driver.requests.Load(), "a first read takes one request")
 		require.Zero(t, c.requestsOf(func() { c.epoch(c.sdk, keys...) }))
 
-		require.ErrorIs(t, c.getErr("late"), client.ErrNotFound)
+		require.ErrorIs(t, c.getErr("late"), kvd.ErrNotFound)
 		c.epoch(c.sdk, c.write("late", 1))
 
 		c.epoch(c.dial("data"), c.write("late", 2))
 		c.write("late", 3)
-		frontend.Reopen(c.sdk)
+		c.sdk.Reopen()
 		c.epoch(c.sdk, []byte("late"))
 
 		c.write("late", 4)
@@ -91,9 +91,9 @@ func TestLiveBatchIsConcurrent(t *testing.T) {
 func TestLiveRanksShareRequests(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("model/weights", 1000)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		c.delayReads(20 * time.Millisecond)
-		var ranks []*client.Client
+		var ranks []*core.Client
 		opening := c.requestsOf(func() {
 			for range liveRanks {
 				ranks = append(ranks, c.dial("s3://files/model"))
@@ -118,7 +118,7 @@ func TestLiveRanksShareRequests(t *testing.T) {
 			var all sync.WaitGroup
 			for _, rank := range ranks {
 				all.Go(func() {
-					for _, err := range rank.List(c.ctx, nil, client.KeysOnly()) {
+					for _, err := range rank.List(c.ctx, nil, core.KeysOnly()) {
 						assert.NoError(t, err)
 					}
 				})
@@ -136,7 +136,7 @@ func TestListingConfirmsVersions(t *testing.T) {
 		for i := range keys {
 			keys[i] = c.write(fmt.Sprintf("train/%05d", i), 10)
 		}
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		c.sdk = c.dial("data")
 		items := c.list("train/")
 		require.Len(t, items, len(keys))
@@ -227,9 +227,9 @@ func TestCleanRecordsNeverHideTheOrigin(t *testing.T) {
 		_, err = w.runs.Append(w.ctx, []byte("run/appended"), []byte("+"))
 		require.NoError(t, err)
 		w.requireValue("run/appended", append(randomValue(9), '+'))
-		_, err = w.runs.Put(w.ctx, []byte("run/conditional"), nil, client.IfVersion(versions["conditional"]))
-		require.ErrorIs(t, err, client.ErrConflict)
-		w.store("run/gone", nil, client.IfAbsent())
+		_, err = w.runs.Put(w.ctx, []byte("run/conditional"), nil, core.IfVersion(versions["conditional"]))
+		require.ErrorIs(t, err, kvd.ErrConflict)
+		w.store("run/gone", nil, core.IfAbsent())
 		_, err = w.runs.Rename(w.ctx, []byte("run/renamed"), []byte("run/target"))
 		require.NoError(t, err)
 		w.requireValue("run/target", randomValue(9))
@@ -238,7 +238,7 @@ func TestCleanRecordsNeverHideTheOrigin(t *testing.T) {
 
 		w.write("run/deleted", 9)
 		require.Equal(t, "run/appended run/conditional run/deleted run/gone run/latest run/listed run/log run/target",
-			w.cacheFixture.names("run/", client.Delimiter([]byte("/"))))
+			w.cacheFixture.names("run/", core.Delimiter([]byte("/"))))
 		require.EqualValues(t, 9, w.list("run/listed")[0].Size)
 	})
 }
@@ -247,7 +247,7 @@ func TestSlowOriginIsNoOutage(t *testing.T) {
 	withCleanRecord(t, func(_ *testing.T, w *recordsFixture) {
 		w.write("run/latest", 9)
 		w.delay.Store(int64(3 * time.Second))
-		w.runs = frontend.CacheListings(w.dial("runs"), time.Second)
+		w.runs = w.dial("runs").CacheListings(time.Second)
 		w.requireValue("run/latest", randomValue(9))
 	})
 }
@@ -282,7 +282,7 @@ func TestChangeAfterAssumptionConflicts(t *testing.T) {
 
 				w.down.Store(false)
 				w.delay.Store(0)
-				require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+				require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
 			})
 		})
 	}
@@ -298,13 +298,13 @@ func TestAssumptionOutlastsTheOutage(t *testing.T) {
 			name:   "a stat corrects the record",
 			key:    "run/latest",
 			before: func(w *recordsFixture) { w.info("run/latest") },
-			want:   client.ErrOriginConflict,
+			want:   kvd.ErrOriginConflict,
 		},
 		{
 			name:   "a listing lacked the key",
 			key:    "run/900/model",
 			before: func(*recordsFixture) {},
-			want:   client.ErrOriginConflict,
+			want:   kvd.ErrOriginConflict,
 		},
 		{name: "the assumption was right", key: "run/101/model", before: func(*recordsFixture) {}},
 		{
@@ -341,7 +341,7 @@ func TestResumeFromRecordsReplacesNothingUnread(t *testing.T) {
 		w.store("run/latest", []byte("200"))
 		w.down.Store(true)
 		w.runs = w.dial("runs")
-		require.NoError(t, frontend.ResumeFromRecords(w.ctx, w.runs, ""))
+		require.NoError(t, w.runs.ResumeFromRecords(w.ctx, ""))
 		require.Equal(t, []string{"held*", "run/latest*"}, w.names(""))
 
 		w.down.Store(false)
@@ -351,17 +351,17 @@ func TestResumeFromRecordsReplacesNothingUnread(t *testing.T) {
 		w.store("run/latest", []byte("300"))
 		w.flush()
 		w.store("other/latest", []byte("1"))
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
 	})
 }
 
 func TestOldAnswerCannotContradictRecord(t *testing.T) {
 	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
-		reader := frontend.CacheListings(w.dial("runs"), time.Minute)
+		reader := w.dial("runs").CacheListings(time.Minute)
 		time.Sleep(time.Second)
 		key := []byte("run/model")
 		_, err := reader.Stat(w.ctx, key)
-		require.ErrorIs(t, err, client.ErrNotFound, "the key's owner remembers this")
+		require.ErrorIs(t, err, kvd.ErrNotFound, "the key's owner remembers this")
 		version := w.store(string(key), []byte("new"))
 		w.flush()
 
@@ -382,7 +382,7 @@ func TestOldAnswerEndsWithRecord(t *testing.T) {
 			keys[i] = w.write(fmt.Sprint("run/old-", i), 1)
 		}
 		w.cfg.TTL = time.Hour
-		reader := frontend.CacheListings(w.dial("runs"), time.Hour)
+		reader := w.dial("runs").CacheListings(time.Hour)
 		time.Sleep(time.Second)
 		_, err := reader.Stat(w.ctx, keys[0])
 		require.NoError(t, err)
@@ -394,6 +394,6 @@ func TestOldAnswerEndsWithRecord(t *testing.T) {
 		_, hasRecord := w.record(string(keys[0]))
 		require.False(t, hasRecord)
 		_, err = reader.Stat(w.ctx, keys[0])
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 	})
 }

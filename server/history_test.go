@@ -14,10 +14,10 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -165,7 +165,7 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		_, err = sdk.Put(c.ctx, []byte("written"), []byte("new"))
 		require.NoError(t, err)
 		require.NoError(t, sdk.Flush(c.ctx, nil, nil))
-		get := func(from *client.Client, key string) error {
+		get := func(from *core.Client, key string) error {
 			v, err := from.Get(c.ctx, []byte(key))
 			if err == nil {
 				assert.Equal(t, randomValue(sizes[key]), v.Data, key)
@@ -173,10 +173,10 @@ func TestTagKeepsItsBytes(t *testing.T) {
 			return err
 		}
 
-		require.ErrorIs(t, get(view, "deleted"), client.ErrChanged, "the revision has no tag")
+		require.ErrorIs(t, get(view, "deleted"), kvd.ErrChanged, "the revision has no tag")
 		_, err = sdk.Tag(c.ctx, "v1", view.Revision())
 		require.NoError(t, err)
-		require.ErrorIs(t, get(sdk, "deleted"), client.ErrNotFound, "the client has not opened a revision")
+		require.ErrorIs(t, get(sdk, "deleted"), kvd.ErrNotFound, "the client has not opened a revision")
 		require.Zero(t, d.searches.Load())
 
 		r, err := view.Open(c.ctx, []byte("replaced"))
@@ -192,7 +192,7 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		require.NoError(t, get(view, "replaced"))
 		require.NoError(t, get(view, "written"))
 
-		info, err := view.Stat(c.ctx, []byte("deleted"), client.WithAttributes())
+		info, err := view.Stat(c.ctx, []byte("deleted"), core.WithAttributes())
 		require.NoError(t, err)
 		require.Equal(t, "text/old", info.ContentType)
 		require.NoError(t, get(view, "deleted"))
@@ -208,28 +208,28 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		follower.Wait()
 
 		err = get(view, "expired")
-		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorIs(t, err, kvd.ErrChanged)
 		require.ErrorContains(t, err, fmt.Sprint("tagged revision ", view.Revision()))
-		require.ErrorIs(t, get(view, "archived"), client.ErrOriginArchived)
+		require.ErrorIs(t, get(view, "archived"), kvd.ErrOriginArchived)
 
-		versioning := func(of *client.Client) frontend.Versioning {
-			v, err := frontend.VersioningOf(c.ctx, of)
+		versioning := func(of *core.Client) core.Versioning {
+			v, err := of.Versioning(c.ctx)
 			require.NoError(t, err)
 			return v
 		}
-		require.Equal(t, frontend.Versioning{}, versioning(c.sdk))
+		require.Equal(t, core.Versioning{}, versioning(c.sdk))
 		d.hidden.Store(true)
 		require.False(t, versioning(sdk).Enabled)
 		require.Contains(t, versioning(sdk).Doubt, "access denied")
 		err = get(view, "expired")
-		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorIs(t, err, kvd.ErrChanged)
 		require.ErrorContains(t, err, "may not look for its old version")
 		require.NotContains(t, err.Error(), "backup")
 	})
 }
 
 // dialDriver returns a client of a new namespace whose origin is d.
-func dialDriver(t *testing.T, d origin.Driver, nodes int) *client.Client {
+func dialDriver(t *testing.T, d origin.Driver, nodes int) *core.Client {
 	store := origin.Store{URL: "s3://custom/", Open: func(string) (origin.Driver, error) { return d, nil }}
 	c := newCacheFixture(t, nodes, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
 	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://custom", Writable: true})
@@ -246,15 +246,15 @@ func TestWarmTaggedRevision(t *testing.T) {
 			d.write(t, key, 10)
 		}
 		sdk := dialDriver(t, d, 3)
-		view, err := sdk.At(ctx, "", client.ForPrefix([]byte("k")))
+		view, err := sdk.At(ctx, "", core.ForPrefix([]byte("k")))
 		require.NoError(t, err)
 		for _, key := range keys {
 			d.retire(t, key)
 			d.write(t, key, 1)
 		}
-		requireWarms := func(c *client.Client, key string) {
+		requireWarms := func(c *core.Client, key string) {
 			t.Helper()
-			job, err := c.Warm(ctx, []byte(key), client.WarmOptions{})
+			job, err := c.Warm(ctx, []byte(key), kvd.WarmOptions{})
 			require.NoError(t, err)
 			listing, err := view.Listing(ctx, []byte(key))
 			require.NoError(t, err)
@@ -263,15 +263,15 @@ func TestWarmTaggedRevision(t *testing.T) {
 			require.EqualValues(t, 10, job.CachedBytes)
 		}
 
-		_, err = view.Warm(ctx, []byte("k"), client.WarmOptions{})
-		require.ErrorIs(t, err, client.ErrChanged, "the revision has no tag")
+		_, err = view.Warm(ctx, []byte("k"), kvd.WarmOptions{})
+		require.ErrorIs(t, err, kvd.ErrChanged, "the revision has no tag")
 		require.ErrorContains(t, err, "without a revision")
 		_, err = sdk.Tag(ctx, "v1", view.Revision())
 		require.NoError(t, err)
 		requireWarms(view, "k-current")
-		mustAt(t, sdk, "", client.ForPrefix([]byte("k")))
+		mustAt(t, sdk, "", core.ForPrefix([]byte("k")))
 		requireWarms(view, "k-earlier")
-		_, err = view.Warm(ctx, []byte("other"), client.WarmOptions{})
-		require.ErrorIs(t, err, client.ErrNotListed)
+		_, err = view.Warm(ctx, []byte("other"), kvd.WarmOptions{})
+		require.ErrorIs(t, err, kvd.ErrNotListed)
 	})
 }

@@ -18,9 +18,10 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/stats"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -51,14 +52,14 @@ func setFault(fault faultfs.Fault, drives ...*faultfs.FS) {
 }
 
 // dialFrom returns a client on the host of the node at index i.
-func (w placedFixture) dialFrom(i int) *client.Client {
+func (w placedFixture) dialFrom(i int) *core.Client {
 	w.cfg.HostID = w.cfgs[i].HostID
 	w.cfg.Endpoints = []string{w.cfgs[i].ListenAddr}
 	return w.dial("runs")
 }
 
 // readFrom checks a value through a new client on the host of the node at index i.
-func (w placedFixture) readFrom(i int, key string, want []byte) client.ChunkStats {
+func (w placedFixture) readFrom(i int, key string, want []byte) kvd.ChunkStats {
 	cl := w.dialFrom(i)
 	got, err := cl.Get(w.ctx, []byte(key))
 	require.NoError(w.t, err)
@@ -121,10 +122,10 @@ func TestSaveFailsClearlyWithoutDrives(t *testing.T) {
 	withDrives(t, 3, func(t *testing.T, w placedFixture, drives []*faultfs.FS) {
 		value := randomValue(4 * smallPiece)
 		err := w.saveWith("k", value, func() { setFault(faultfs.Full, drives[1:]...) })
-		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.ErrorIs(t, err, kvd.ErrReadOnly)
 		require.ErrorContains(t, err, "free disk space")
 		_, err = w.runs.Stat(w.ctx, []byte("k"))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 		w.awaitNoGarbage()
 		require.Empty(t, w.records())
 
@@ -160,7 +161,7 @@ func TestDeadWriterLeavesNothing(t *testing.T) {
 		require.NoError(t, cl.Close())
 		within(t, time.Minute, "the upload to expire", func() bool { return len(w.records()) == 0 })
 		w.awaitNoGarbage()
-		require.ErrorIs(t, writer.Close(), client.ErrClosed)
+		require.ErrorIs(t, writer.Close(), kvd.ErrClosed)
 	}, longPieces)
 }
 
@@ -174,14 +175,14 @@ func TestRestoreReadsTheHostsCopies(t *testing.T) {
 		for _, err := range w.startAll(0, 1, 2, 3) {
 			require.NoError(t, err)
 		}
-		require.Equal(t, client.ChunkStats{Disk: chunks}, w.readFrom(1, "k", value))
-		require.Equal(t, client.ChunkStats{Disk: chunks}, w.readFrom(3, "k", value), "the partner's host")
+		require.Equal(t, kvd.ChunkStats{Disk: chunks}, w.readFrom(1, "k", value))
+		require.Equal(t, kvd.ChunkStats{Disk: chunks}, w.readFrom(3, "k", value), "the partner's host")
 		for _, n := range w.nodes {
 			require.Zero(t, counted(t, n, "kvd_cache_peer_bytes_total", ""))
 		}
 		// What is read again stays in memory.
 		w.readFrom(1, "k", value)
-		require.Equal(t, client.ChunkStats{Memory: chunks}, w.readFrom(1, "k", value))
+		require.Equal(t, kvd.ChunkStats{Memory: chunks}, w.readFrom(1, "k", value))
 
 		w.stopNode(1)
 		w.readFrom(0, "k", value)
@@ -373,13 +374,13 @@ func TestSaveAvoidsGRPC(t *testing.T) {
 			cfg.Providers = append(cfg.Providers, local)
 		}
 	})
-	c.cfg = client.Config{
+	c.cfg = core.Config{Config: kvd.Config{
 		Endpoints: []string{c.nodes[1].Address()},
 		TLS:       ca.Client(ca, time.Now().Add(time.Hour), "client.example"),
 		TokenFile: rootFile,
-	}
+	}}
 	var err error
-	c.admin, err = admin.Dial(c.cfg)
+	c.admin, err = admin.Dial(c.cfg.Config)
 	require.NoError(t, err)
 	defer c.admin.Close()
 	spec := admin.NamespaceSpec{Name: "runs", Origin: "s3://files", Writable: true, RequireTLS: true}

@@ -12,8 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -40,14 +40,14 @@ func TestTouchChangesOnlyTheTime(t *testing.T) {
 			"theirs": randomValue(10), "inline": randomValue(600 << 10), "large": randomValue(2 << 20),
 		}
 		w.write("theirs", 10)
-		w.store("inline", values["inline"], client.ContentType("a/b"))
+		w.store("inline", values["inline"], core.ContentType("a/b"))
 		w.store("large", values["large"])
 		w.flush()
 		w.refusal.Store(&origin.ErrDenied)
 		for key, value := range values {
 			want := w.info(key)
 			want.ModTime = time.UnixMilli(1e12)
-			touched, err := w.runs.Copy(w.ctx, []byte(key), []byte(key), client.ModTime(want.ModTime))
+			touched, err := w.runs.Copy(w.ctx, []byte(key), []byte(key), core.ModTime(want.ModTime))
 			require.NoError(t, err)
 			if key == "theirs" {
 				want.Version = touched.Version
@@ -72,7 +72,7 @@ func TestReaderFollowsARenamedObject(t *testing.T) {
 		w.rename("a", "b")
 		w.rename("b", "c")
 		require.True(t, w.info("c").Dirty)
-		var readers [2]*client.Reader
+		var readers [2]*core.Reader
 		for i := range readers {
 			r, err := w.runs.Open(w.ctx, []byte("c"))
 			require.NoError(t, err)
@@ -116,12 +116,12 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 		w.write("a", 20)
 		w.refusal.Store(nil)
 		_, err := w.runs.Get(w.ctx, []byte("c"))
-		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorIs(t, err, kvd.ErrChanged)
 		require.ErrorContains(t, w.runs.Flush(w.ctx, nil, nil), `"b" is a copy of "a"`)
-		require.ErrorIs(t, frontend.Resolve(w.ctx, w.runs, []byte("b"), frontend.Overwrite), client.ErrInvalid)
+		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("b"), core.Overwrite), kvd.ErrInvalid)
 		for _, key := range []string{"b", "c"} {
-			require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, key)
-			require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte(key), frontend.Discard))
+			require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict, key)
+			require.NoError(t, w.runs.Resolve(w.ctx, []byte(key), core.Discard))
 		}
 		w.flush()
 		w.requireOrigin(map[string][]byte{"a": randomValue(20)})
@@ -130,7 +130,7 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 		w.info("a")
 		require.NoError(t, os.Remove(filepath.Join(w.dir, "a")))
 		_, err = w.runs.Rename(w.ctx, []byte("a"), []byte("d"))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 	})
 }
 
@@ -163,7 +163,7 @@ func TestRenameOfAnEvictedValueAsksTheOrigin(t *testing.T) {
 					require.NoError(t, err)
 					w.requireOrigin(map[string][]byte{"b": randomValue(20)})
 				} else {
-					require.ErrorIs(t, err, client.ErrNotFound)
+					require.ErrorIs(t, err, kvd.ErrNotFound)
 				}
 			})
 		})

@@ -12,9 +12,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -23,12 +24,15 @@ import (
 // damageFixture is a cluster of three nodes and one shard, in virtual time.
 type damageFixture struct {
 	*testCluster
-	cfg client.Config
+	cfg core.Config
 }
 
 func withDamage(t *testing.T, f func(*testing.T, damageFixture)) {
 	virtual(t, func(t *testing.T) {
-		c := damageFixture{startCluster(t, 3, 1), client.Config{Dialer: testDial, Transport: client.TransportGRPC}}
+		c := damageFixture{startCluster(t, 3, 1), core.Config{Config: kvd.Config{
+			Dialer:    testDial,
+			Transport: kvd.TransportGRPC,
+		}}}
 		for _, n := range c.nodes {
 			c.cfg.Endpoints = append(c.cfg.Endpoints, n.Address())
 		}
@@ -44,7 +48,7 @@ func (c damageFixture) write(key, value string) {
 }
 
 func (c damageFixture) requireValue(key, want string) {
-	cl, err := client.Dial(c.t.Context(), c.cfg)
+	cl, err := core.Dial(c.t.Context(), c.cfg)
 	require.NoError(c.t, err)
 	defer func() { require.NoError(c.t, cl.Close()) }()
 	v, err := cl.Get(c.t.Context(), []byte(key))
@@ -53,7 +57,7 @@ func (c damageFixture) requireValue(key, want string) {
 }
 
 func (c damageFixture) admin() *admin.Client {
-	a, err := admin.Dial(c.cfg)
+	a, err := admin.Dial(c.cfg.Config)
 	require.NoError(c.t, err)
 	c.t.Cleanup(func() { require.NoError(c.t, a.Close()) })
 	return a
@@ -347,7 +351,10 @@ func TestDamagedNodeStartsWithIntactShards(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
-				f := damageFixture{startCluster(t, 3, 2), client.Config{Dialer: testDial, Transport: client.TransportGRPC}}
+				f := damageFixture{startCluster(t, 3, 2), core.Config{Config: kvd.Config{
+					Dialer:    testDial,
+					Transport: kvd.TransportGRPC,
+				}}}
 				f.cfg.Endpoints = []string{f.nodes[1].Address()}
 				keys := map[uint32][]string{} // by shard, in order
 				for i := 0; len(keys[1]) < 20 || len(keys[2]) < 20; i++ {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // A promise is something that the guides tell users. This file checks all but the last, which
@@ -86,7 +86,7 @@ func (l *ledger) checkError(job jobSpec, started time.Time, err error) {
 	if a.causes != (causes{}) || started.Before(a.fencedAt) {
 		return
 	}
-	for _, alarm := range []error{client.ErrFenced, client.ErrValueLost, client.ErrOriginConflict} {
+	for _, alarm := range []error{kvd.ErrFenced, kvd.ErrValueLost, kvd.ErrOriginConflict} {
 		if errors.Is(err, alarm) {
 			l.violate(jobsAreIsolated, "nothing has happened to the files under %s, but %s fails: %v", a.root, job.name, err)
 		}

@@ -14,10 +14,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/server"
 )
@@ -285,21 +286,21 @@ func readTags(dataDir string) map[tag]bool {
 	return tags
 }
 
-func (f *fleet) clientConfig(alive context.Context, host, namespace string) client.Config {
-	return client.Config{
+func (f *fleet) clientConfig(alive context.Context, host, namespace string) core.Config {
+	return core.Config{Config: kvd.Config{
 		Endpoints: f.endpoints,
 		Namespace: namespace,
 		HostID:    host,
-		Transport: client.TransportGRPC,
+		Transport: kvd.TransportGRPC,
 		Dialer:    link{alive: alive, traffic: &f.clients}.dial,
-	}
+	}}
 }
 
 // administer calls do with a new connection, as each run of kvctl has.
 func (f *fleet) administer(do func(context.Context, *admin.Client) error) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	a, err := admin.Dial(f.clientConfig(ctx, "operator", ""))
+	a, err := admin.Dial(f.clientConfig(ctx, "operator", "").Config)
 	if err != nil {
 		return err
 	}
@@ -323,7 +324,7 @@ func (f *fleet) checkHealth() health.Report {
 	a := f.monitor.Swap(nil)
 	if a == nil {
 		var err error
-		if a, err = admin.Dial(f.clientConfig(context.Background(), "operator", "")); err != nil {
+		if a, err = admin.Dial(f.clientConfig(context.Background(), "operator", "").Config); err != nil {
 			return report
 		}
 	}

@@ -13,9 +13,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // callTimeout is how long a job waits for a save, a flush or any other step.
@@ -75,7 +76,7 @@ type attempt struct {
 
 // A session is a client of a directory.
 type session struct {
-	*client.Client
+	*core.Client
 	owner, dir string
 	writable   bool
 	opened     time.Time
@@ -96,7 +97,7 @@ func (s *simulation) dial(alive context.Context, host string, c *session) (_ *se
 		cfg.Namespace = urlOf(c.dir)
 	}
 	cfg.Writable = c.writable
-	c.Client, err = client.Dial(alive, cfg)
+	c.Client, err = core.Dial(alive, cfg)
 	c.opened = time.Now()
 	return c, err
 }
@@ -263,7 +264,7 @@ func (a *attempt) pause(d time.Duration) {
 // resume reads the checkpoint with the newest marker.
 func (a *attempt) resume(ctx context.Context) error {
 	newest := 0
-	for item, err := range a.ranks[0].List(ctx, []byte(a.name+"/"), client.KeysOnly()) {
+	for item, err := range a.ranks[0].List(ctx, []byte(a.name+"/"), core.KeysOnly()) {
 		if err != nil {
 			return err
 		}
@@ -410,7 +411,7 @@ func (a *attempt) deleteOld(ctx context.Context) error {
 				_, err := a.ranks[0].Delete(ctx, []byte(key))
 				return err
 			})
-			if err != nil && !errors.Is(err, client.ErrNotFound) {
+			if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 				return err
 			}
 			a.files = slices.DeleteFunc(a.files, func(other string) bool { return other == key })

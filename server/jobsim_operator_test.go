@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // settleTimeout is how long after the end of all faults the jobs must work again. A request to the
@@ -126,14 +126,14 @@ func (o *operator) attend(root string) error {
 	alarm := o.flush(ctx, c)
 	causes := o.ledger.causesOf(root)
 	switch {
-	case errors.Is(alarm, client.ErrPossibleLoss) && !causes.serversLost && !causes.holdersLost:
+	case errors.Is(alarm, kvd.ErrPossibleLoss) && !causes.serversLost && !causes.holdersLost:
 		o.violate(noFalseAlarm, "nothing under %s can have been lost, but: %v", root, alarm)
-	case errors.Is(alarm, client.ErrPossibleLoss):
+	case errors.Is(alarm, kvd.ErrPossibleLoss):
 		err = o.acknowledge(ctx, c)
-	case errors.Is(alarm, client.ErrValueLost) && causes.holdersLost && !o.rollsBack:
+	case errors.Is(alarm, kvd.ErrValueLost) && causes.holdersLost && !o.rollsBack:
 		o.logf("the operator rolls %s back", root)
 		err = o.rollBack(ctx, c)
-	case errors.Is(alarm, client.ErrOriginConflict) && (causes.revived || causes.conflicted):
+	case errors.Is(alarm, kvd.ErrOriginConflict) && (causes.revived || causes.conflicted):
 		err = o.keepWhatTheBucketHas(ctx, c)
 	}
 	return errors.Join(alarm, err)
@@ -148,8 +148,8 @@ func (o *operator) acknowledge(ctx context.Context, c *session) error {
 			o.ledger.lossAcknowledged(root)
 		}
 	}
-	err := frontend.AcknowledgeLoss(ctx, c.Client)
-	if !errors.Is(err, client.ErrPossibleLoss) || c.dir == namespaceOf(c.dir) {
+	err := c.Client.AcknowledgeLoss(ctx)
+	if !errors.Is(err, kvd.ErrPossibleLoss) || c.dir == namespaceOf(c.dir) {
 		return err
 	}
 	whole, err := o.dialKvctl(ctx, namespaceOf(c.dir))
@@ -161,18 +161,18 @@ func (o *operator) acknowledge(ctx context.Context, c *session) error {
 }
 
 func (o *operator) rollBack(ctx context.Context, c *session) error {
-	plan, err := frontend.PlanRollback(ctx, c.Client)
+	plan, err := c.Client.PlanRollback(ctx)
 	if err != nil {
 		return err
 	}
 	o.ledger.rollingBack(c.dir)
-	return frontend.RollBack(ctx, c.Client, plan)
+	return c.Client.RollBack(ctx, plan)
 }
 
 // keepWhatTheBucketHas answers a conflict with a rollback if kvd offers one after a revival, and
 // otherwise discards the changes of the one key.
 func (o *operator) keepWhatTheBucketHas(ctx context.Context, c *session) error {
-	plan, err := frontend.PlanRollback(ctx, c.Client)
+	plan, err := c.Client.PlanRollback(ctx)
 	if err != nil {
 		return err
 	}
@@ -185,10 +185,10 @@ func (o *operator) keepWhatTheBucketHas(ctx context.Context, c *session) error {
 		return err
 	}
 	key := strings.TrimPrefix(backlog.BlockedKey, c.Prefix())
-	if !errors.Is(backlog.Err, client.ErrOriginConflict) {
+	if !errors.Is(backlog.Err, kvd.ErrOriginConflict) {
 		return backlog.Err
 	}
 	o.logf("the operator discards the changes of %s, which conflict", key)
 	o.ledger.discarding(c.dir, key[strings.Index(key, "job-"):])
-	return frontend.Resolve(ctx, c.Client, []byte(key), frontend.Discard)
+	return c.Client.Resolve(ctx, []byte(key), core.Discard)
 }

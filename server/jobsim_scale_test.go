@@ -21,8 +21,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server"
@@ -136,7 +136,7 @@ type largeJob struct {
 	fleet   *fleet
 	bucket  *bucket
 	order   []int // of the dataset's samples in an epoch
-	clients []*client.Client
+	clients []*core.Client
 	step    int // of the latest checkpoint
 }
 
@@ -197,7 +197,7 @@ func atOnce(n int, f func(int) error) error {
 
 func (j *largeJob) eachHost(f func(host int) error) error { return atOnce(len(j.clients), f) }
 
-func (j *largeJob) eachRank(f func(c *client.Client, rank int) error) error {
+func (j *largeJob) eachRank(f func(c *core.Client, rank int) error) error {
 	return atOnce(len(j.clients)*ranksPerHost, func(rank int) error { return f(j.clients[rank/ranksPerHost], rank) })
 }
 
@@ -224,10 +224,10 @@ func (j *largeJob) start(ctx context.Context) error {
 }
 
 func (j *largeJob) dial(ctx context.Context) error {
-	j.clients = make([]*client.Client, len(j.fleet.names))
+	j.clients = make([]*core.Client, len(j.fleet.names))
 	return j.eachHost(func(host int) (err error) {
 		cfg := j.fleet.clientConfig(context.Background(), j.fleet.names[host], largeNamespace)
-		j.clients[host], err = client.Dial(ctx, cfg)
+		j.clients[host], err = core.Dial(ctx, cfg)
 		return err
 	})
 }
@@ -243,7 +243,7 @@ func (j *largeJob) exit() {
 
 // readEpoch has the ranks read the shuffled dataset, each its own share.
 func (j *largeJob) readEpoch(ctx context.Context) error {
-	listings := make([]*client.Listing, len(j.clients))
+	listings := make([]*core.Listing, len(j.clients))
 	err := j.eachHost(func(host int) (err error) {
 		listings[host], err = j.clients[host].Listing(ctx, []byte("samples/"))
 		return err
@@ -252,7 +252,7 @@ func (j *largeJob) readEpoch(ctx context.Context) error {
 		return err
 	}
 	share := len(j.order) / (len(j.clients) * ranksPerHost)
-	return j.eachRank(func(c *client.Client, rank int) error {
+	return j.eachRank(func(c *core.Client, rank int) error {
 		for batch := range slices.Chunk(j.order[rank*share:][:share], batchSamples) {
 			if err := readBatch(ctx, c, listings[rank/ranksPerHost], batch); err != nil {
 				return err
@@ -262,7 +262,7 @@ func (j *largeJob) readEpoch(ctx context.Context) error {
 	})
 }
 
-func readBatch(ctx context.Context, c *client.Client, listing *client.Listing, samples []int) error {
+func readBatch(ctx context.Context, c *core.Client, listing *core.Listing, samples []int) error {
 	var positions []int64
 	for _, sample := range samples {
 		positions = append(positions, int64(sample))
@@ -284,7 +284,7 @@ func readBatch(ctx context.Context, c *client.Client, listing *client.Listing, s
 
 // appendToLogs has each rank append a line per second to a log of its own.
 func (j *largeJob) appendToLogs(ctx context.Context) error {
-	return j.eachRank(func(c *client.Client, rank int) error {
+	return j.eachRank(func(c *core.Client, rank int) error {
 		for line := range logLines {
 			if _, err := c.Append(ctx, []byte(rankLogKey(rank)), logLine(rank, line)); err != nil {
 				return err
@@ -302,7 +302,7 @@ func (j *largeJob) save(ctx context.Context) error {
 	if err := j.writeCheckpoint(ctx); err != nil {
 		return err
 	}
-	return j.eachRank(func(c *client.Client, rank int) error {
+	return j.eachRank(func(c *core.Client, rank int) error {
 		if err := c.Flush(ctx, nil, nil); err != nil {
 			return err
 		}
@@ -315,7 +315,7 @@ func (j *largeJob) save(ctx context.Context) error {
 
 func (j *largeJob) writeCheckpoint(ctx context.Context) error {
 	j.step++
-	err := j.eachRank(func(c *client.Client, rank int) error {
+	err := j.eachRank(func(c *core.Client, rank int) error {
 		key, data := j.shardOf(rank)
 		_, err := c.Put(ctx, []byte(key), data)
 		return err
@@ -362,7 +362,7 @@ func (j *largeJob) resume(ctx context.Context) error {
 	if err := j.dial(ctx); err != nil {
 		return err
 	}
-	err := j.eachRank(func(c *client.Client, rank int) error {
+	err := j.eachRank(func(c *core.Client, rank int) error {
 		var log []byte
 		for line := range logLines {
 			log = append(log, logLine(rank, line)...)
@@ -376,7 +376,7 @@ func (j *largeJob) resume(ctx context.Context) error {
 	return j.readEpoch(ctx)
 }
 
-func checkFile(ctx context.Context, c *client.Client, key string, want []byte) error {
+func checkFile(ctx context.Context, c *core.Client, key string, want []byte) error {
 	value, err := c.Get(ctx, []byte(key))
 	if err == nil && !bytes.Equal(value.Data, want) {
 		return fmt.Errorf("%s has other contents than were written", key)

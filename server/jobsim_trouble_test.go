@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // The events in this file are aimed at one job, which they name by its position in the scenario.
@@ -28,7 +28,7 @@ func (c conflict) run(s *simulation, o *occurrence) {
 		key := fmt.Sprint(j.name, "/config-", o.began.Unix())
 		data := []byte("ours")
 		return j.write(key, data, func() error {
-			if _, err := writer.Put(ctx, []byte(key), data, client.IfAbsent()); err != nil {
+			if _, err := writer.Put(ctx, []byte(key), data, core.IfAbsent()); err != nil {
 				return err
 			}
 			return s.bucket.Add(j.objectOf(key), []byte("theirs"))

@@ -14,9 +14,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -28,8 +29,8 @@ const (
 // largeFixture is a cluster with tiny chunks and a client, in virtual time.
 type largeFixture struct {
 	*testCluster
-	cfg client.Config
-	sdk *client.Client
+	cfg core.Config
+	sdk *core.Client
 	key []byte
 }
 
@@ -44,16 +45,16 @@ func withLargeValues(
 		for shard := range uint32(3) {
 			c.leaderOf(shard + 1)
 		}
-		c.cfg = client.Config{
-			Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC,
-		}
+		c.cfg = core.Config{Config: kvd.Config{
+			Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: kvd.TransportGRPC,
+		}}
 		c.sdk = c.dial()
 		f(t, t.Context(), c)
 	})
 }
 
-func (c *largeFixture) dial() *client.Client {
-	cl, err := client.Dial(c.t.Context(), c.cfg)
+func (c *largeFixture) dial() *core.Client {
+	cl, err := core.Dial(c.t.Context(), c.cfg)
 	require.NoError(c.t, err)
 	c.t.Cleanup(func() { require.NoError(c.t, cl.Close()) })
 	return cl
@@ -71,7 +72,7 @@ func randomValue(size int) []byte {
 }
 
 // write starts writing randomValue(size) without committing it.
-func (c *largeFixture) write(size int, opts ...client.WriteOption) *client.Writer {
+func (c *largeFixture) write(size int, opts ...core.WriteOption) *core.Writer {
 	w, err := c.sdk.Create(c.t.Context(), c.key, opts...)
 	require.NoError(c.t, err)
 	_, err = w.ReadFrom(iotest.OneByteReader(bytes.NewReader(randomValue(size))))
@@ -110,7 +111,7 @@ func TestLargeValueReads(t *testing.T) {
 			c.requireValue(size)
 			info, err := c.sdk.Stat(ctx, c.key)
 			require.NoError(t, err)
-			require.Equal(t, client.Info{
+			require.Equal(t, kvd.Info{
 				Size:    int64(size),
 				Version: version,
 				Digest:  layout.Digest(want),
@@ -122,7 +123,7 @@ func TestLargeValueReads(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, want, v.Data)
 			var listed []string
-			for _, opt := range []client.ListOption{{}, client.KeysOnly()} {
+			for _, opt := range []core.ListOption{{}, core.KeysOnly()} {
 				for it, err := range c.sdk.List(ctx, nil, opt) {
 					require.NoError(t, err)
 					listed = append(listed, fmt.Sprintf("%d %x", it.Size, it.Value))
@@ -136,7 +137,7 @@ func TestLargeValueReads(t *testing.T) {
 			_, err = r.ReadAt([]byte{0}, int64(size)+5000)
 			require.ErrorIs(t, err, io.EOF)
 			_, err = r.Seek(-1, io.SeekStart)
-			require.ErrorIs(t, err, client.ErrInvalid)
+			require.ErrorIs(t, err, kvd.ErrInvalid)
 			require.NoError(t, r.Close())
 			_, err = r.WriteTo(io.Discard)
 			require.ErrorIs(t, err, fs.ErrClosed)
@@ -151,7 +152,7 @@ func TestLargeValueCollection(t *testing.T) {
 		r, err := c.sdk.Open(ctx, c.key)
 		require.NoError(t, err)
 
-		slow := c.write(9000, client.TTL(4*testGrace))
+		slow := c.write(9000, core.TTL(4*testGrace))
 		c.requireStored(21 + 9) // the client renews the unfinished upload, so its chunks are kept
 		c.requireValue(20000)
 		require.NoError(t, slow.Close())
@@ -170,12 +171,12 @@ func TestLargeValueCollection(t *testing.T) {
 func TestLargeValueFailedWrites(t *testing.T) {
 	var setFree func(uint64)
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
-		loser, winner := c.write(3000, client.IfAbsent()), c.write(4000, client.IfAbsent())
+		loser, winner := c.write(3000, core.IfAbsent()), c.write(4000, core.IfAbsent())
 		require.NoError(t, winner.Close())
 		winner.Abort()
-		require.ErrorIs(t, loser.Close(), client.ErrConflict)
-		_, err := c.write(0, client.IfAbsent()).Write(randomValue(3000))
-		require.ErrorIs(t, err, client.ErrConflict, "a conflict is reported before any chunk is sent")
+		require.ErrorIs(t, loser.Close(), kvd.ErrConflict)
+		_, err := c.write(0, core.IfAbsent()).Write(randomValue(3000))
+		require.ErrorIs(t, err, kvd.ErrConflict, "a conflict is reported before any chunk is sent")
 
 		truncated := c.write(3000)
 		_, _ = truncated.ReadFrom(iotest.ErrReader(io.ErrUnexpectedEOF))
@@ -189,7 +190,7 @@ func TestLargeValueFailedWrites(t *testing.T) {
 		full := c.write(3500)
 		setFree(testMinFree / 2)
 		time.Sleep(2 * tickInterval)
-		require.ErrorIs(t, full.Close(), client.ErrReadOnly)
+		require.ErrorIs(t, full.Close(), kvd.ErrReadOnly)
 		c.requireStored(5)
 		c.requireValue(4000)
 	}, func(cfg *Config) { setFree = withFakeDisk(cfg, 1<<40).free.Store })
@@ -232,14 +233,14 @@ func TestUploadProtocolMisuse(t *testing.T) {
 		_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: m, Manifest: true})
 		require.NoError(t, err)
 		_, err = c.sdk.Get(ctx, c.key)
-		require.ErrorIs(t, err, client.ErrCorrupt, "the chunks were never written")
+		require.ErrorIs(t, err, kvd.ErrCorrupt, "the chunks were never written")
 	})
 }
 
 func TestLargeValueExportHold(t *testing.T) {
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		require.NoError(t, c.write(20000).Close())
-		a, err := admin.Dial(c.cfg)
+		a, err := admin.Dial(c.cfg.Config)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, a.Close()) }()
 		importer, err := a.NewImporter(ctx)
@@ -291,7 +292,7 @@ func TestExportReportsManifestWithoutChunks(t *testing.T) {
 			return m
 		}
 		m := commit()
-		a, err := admin.Dial(c.cfg)
+		a, err := admin.Dial(c.cfg.Config)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, a.Close()) }()
 		importer, err := a.NewImporter(ctx)
@@ -303,6 +304,6 @@ func TestExportReportsManifestWithoutChunks(t *testing.T) {
 		items, err := e.Next(ctx)
 		require.NoError(t, err)
 		_, err = e.Span(ctx, importer.Cluster(), items[0], m.SpanAt(0))
-		require.ErrorIs(t, err, client.ErrCorrupt)
+		require.ErrorIs(t, err, kvd.ErrCorrupt)
 	})
 }

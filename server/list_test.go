@@ -8,8 +8,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -60,13 +61,17 @@ func TestListRequests(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := &largeFixture{testCluster: startCluster(t, 3, shards)}
 		c.rotateLeaders(shards, 0)
-		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC}
+		c.cfg = core.Config{Config: kvd.Config{
+			Endpoints: []string{c.nodes[0].Address()},
+			Dialer:    testDial,
+			Transport: kvd.TransportGRPC,
+		}}
 		sdk := c.dial()
 		var all []string
-		var entries []client.Entry
+		var entries []kvd.Entry
 		for i := range keys {
 			all = append(all, fmt.Sprintf("d%d/%04d", i/1000, i))
-			entries = append(entries, client.Entry{Key: []byte(all[i])})
+			entries = append(entries, kvd.Entry{Key: []byte(all[i])})
 		}
 		for _, r := range sdk.PutMany(t.Context(), entries) {
 			require.NoError(t, r.Err)
@@ -74,11 +79,11 @@ func TestListRequests(t *testing.T) {
 		time.Sleep(time.Second) // let the followers catch up, for the stale listing
 
 		afterFirstKey := func() {}
-		list := func(prefix string, want []string, opts ...client.ListOption) int {
+		list := func(prefix string, want []string, opts ...core.ListOption) int {
 			t.Helper()
 			var got []string
 			calls := c.listCalls(func() {
-				for it, err := range sdk.List(t.Context(), []byte(prefix), append(opts, client.KeysOnly())...) {
+				for it, err := range sdk.List(t.Context(), []byte(prefix), append(opts, core.KeysOnly())...) {
 					require.NoError(t, err)
 					if len(got) == 0 {
 						afterFirstKey()
@@ -89,21 +94,21 @@ func TestListRequests(t *testing.T) {
 			require.Equal(t, want, got)
 			return calls
 		}
-		slash := client.Delimiter([]byte("/"))
-		require.Equal(t, 1, list("d1/", all[1000:1001], client.Limit(1)))
-		require.Equal(t, 1, list("absent/", nil, client.Limit(1)))
+		slash := core.Delimiter([]byte("/"))
+		require.Equal(t, 1, list("d1/", all[1000:1001], core.Limit(1)))
+		require.Equal(t, 1, list("absent/", nil, core.Limit(1)))
 		require.Equal(t, 1, list("", []string{"d0/", "d1/", "d2/", "d3/"}, slash))
-		require.Equal(t, 1, list("", []string{"d2/"}, slash, client.StartAfter([]byte("d1/")), client.Limit(1)))
+		require.Equal(t, 1, list("", []string{"d2/"}, slash, core.StartAfter([]byte("d1/")), core.Limit(1)))
 		require.Equal(t, 1, list("d1/", all[1000:2000], slash))
 		require.Equal(t, 2, list("", all), "three nodes return about 3000 keys per page")
-		require.Equal(t, 2, list("", all, client.ListConsistency(client.Stale)))
+		require.Equal(t, 2, list("", all, core.ListConsistency(kvd.Stale)))
 
 		afterFirstKey = func() { c.rotateLeaders(shards, 1) }
 		require.LessOrEqual(t, list("", all), 3, "the second page may be redirected once")
 
 		afterFirstKey = func() { c.stopNode(2) }
 		var got int
-		for _, err := range sdk.List(t.Context(), nil, client.KeysOnly()) {
+		for _, err := range sdk.List(t.Context(), nil, core.KeysOnly()) {
 			require.NoError(t, err)
 			if got == 0 {
 				afterFirstKey()
@@ -118,7 +123,7 @@ func TestListRequestsInCache(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(20)
 		time.Sleep(time.Second) // let the client connect to every node
-		exists := func() { require.Equal(t, "train/0000", c.names("train/", client.Limit(1))) }
+		exists := func() { require.Equal(t, "train/0000", c.names("train/", core.Limit(1))) }
 		require.Zero(t, c.listCalls(exists))
 		require.EqualValues(t, 1, c.driver.requests.Load())
 		c.sdk = c.snapshot("train/")

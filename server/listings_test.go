@@ -21,11 +21,11 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/zeebo/xxh3"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/machine"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -121,7 +121,7 @@ func (c *cacheFixture) dataOnDisk(node int) int {
 
 // lookUp finds and checks random objects of a listing, in batches. Half are found by position, as by a
 // dataset, and half by key, as by a mount.
-func (c *cacheFixture) lookUp(cl *client.Client, l inventedListing, rng *rand.Rand, samples int) {
+func (c *cacheFixture) lookUp(cl *core.Client, l inventedListing, rng *rand.Rand, samples int) {
 	const batch = 50
 	listing, err := cl.Listing(c.ctx, []byte("train/"))
 	require.NoError(c.t, err)
@@ -146,7 +146,7 @@ func (c *cacheFixture) lookUp(cl *client.Client, l inventedListing, rng *rand.Ra
 }
 
 // touchLeaves looks up enough objects to read every block of a listing, as a first epoch does.
-func (c *cacheFixture) touchLeaves(cl *client.Client, l inventedListing) {
+func (c *cacheFixture) touchLeaves(cl *core.Client, l inventedListing) {
 	listing, err := cl.Listing(c.ctx, []byte("train/"))
 	require.NoError(c.t, err)
 	var positions []int64
@@ -281,7 +281,7 @@ func testListingBytesPerSample(t *testing.T, l inventedListing, cacheBytes, samp
 		rng := rand.New(rand.NewPCG(1, 2))
 		laterEpoch := func(transport string, cacheBytes int) (perSample int) {
 			c.cfg.Transport = transport
-			tuning.Of(&c.cfg).IndexCacheBytes = cacheBytes
+			c.cfg.IndexCacheBytes = cacheBytes
 			job := c.at(id)
 			c.touchLeaves(job, l)
 			time.Sleep(reportDelay)
@@ -299,14 +299,14 @@ func testListingBytesPerSample(t *testing.T, l inventedListing, cacheBytes, samp
 				ownedByServers += float64(key.Size)
 			}
 		}
-		for _, transport := range []string{"simnic", client.TransportGRPC} {
+		for _, transport := range []string{"simnic", kvd.TransportGRPC} {
 			perSample := laterEpoch(transport, cacheBytes)
 			share := float64(received.fromServers.Load()) / float64(received.total.Load())
 			t.Logf("%s: %d bytes per sample of an index of %.0f MB; the servers own %.0f%% and sent %.0f%%",
 				transport, perSample, size/1e6, 100*ownedByServers/size, 100*share)
 			require.InDelta(t, 5000, perSample, 1000, "a lookup reads one leaf")
 			require.InDelta(t, ownedByServers/size, share, 0.1)
-			if transport != client.TransportGRPC {
+			if transport != kvd.TransportGRPC {
 				require.Less(t, received.overGRPC.Load(), received.total.Load()/100)
 			}
 		}
@@ -339,7 +339,7 @@ func TestCachedListingOutlivesOwnersAndServers(t *testing.T) {
 			l.id++
 		}
 		id := c.publish(l)
-		tuning.Of(&c.cfg).IndexCacheBytes = 1 << 20
+		c.cfg.IndexCacheBytes = 1 << 20
 		job := c.at(id)
 		c.touchLeaves(job, l)
 		c.stopNode(owner)
@@ -415,7 +415,7 @@ func TestListingIsCachedOnlyUnderItsOwnName(t *testing.T) {
 		require.False(t, served(own, padded, layout.IndexVersion, p.IndexBytes))
 		require.Equal(t, 1, c.nodes[0].cache.Disk.Stats().Entries)
 
-		measured, err := c.sdk.Warm(c.ctx, []byte("t/"), client.WarmOptions{MeasureOnly: true})
+		measured, err := c.sdk.Warm(c.ctx, []byte("t/"), kvd.WarmOptions{MeasureOnly: true})
 		require.NoError(t, err)
 		require.Zero(t, measured.CachedBytes)
 		c.evict()

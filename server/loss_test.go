@@ -10,10 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -62,17 +60,17 @@ func (w placedFixture) loseCheckpoint(old, lost []byte) {
 	time.Sleep(2 * time.Second)
 
 	err := w.runs.Flush(w.ctx, nil, nil)
-	require.ErrorIs(w.t, err, client.ErrValueLost)
+	require.ErrorIs(w.t, err, kvd.ErrValueLost)
 	require.ErrorContains(w.t, err, `"new/data"`)
 	_, err = w.runs.Get(w.ctx, []byte("new/data"))
-	require.ErrorIs(w.t, err, client.ErrValueLost)
+	require.ErrorIs(w.t, err, kvd.ErrValueLost)
 	for _, value := range [][]byte{nil, lost} {
 		_, err = w.runs.Put(w.ctx, []byte("refused"), value)
-		require.ErrorIs(w.t, err, client.ErrValueLost)
+		require.ErrorIs(w.t, err, kvd.ErrValueLost)
 		require.ErrorContains(w.t, err, "kvctl resolve "+w.runs.Origin()+"new/ --rollback")
 	}
 	_, err = w.runs.Delete(w.ctx, []byte("new/done"))
-	require.ErrorIs(w.t, err, client.ErrValueLost)
+	require.ErrorIs(w.t, err, kvd.ErrValueLost)
 	require.FileExists(w.t, filepath.Join(w.dir, "old/data"))
 	require.NoFileExists(w.t, filepath.Join(w.dir, "new/done"))
 }
@@ -81,10 +79,10 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		old := randomValue(2 * smallPiece)
 		w.loseCheckpoint(old, randomValue(3*smallPiece))
-		plan, err := frontend.PlanRollback(w.ctx, w.runs)
+		plan, err := w.runs.PlanRollback(w.ctx)
 		require.NoError(t, err)
 		require.EqualValues(t, 3, plan.Changes)
-		require.NoError(t, frontend.RollBack(w.ctx, w.runs, plan))
+		require.NoError(t, w.runs.RollBack(w.ctx, plan))
 
 		require.Equal(t, []string{"old/data"}, w.names(""))
 		w.requireValue("old/data", old)
@@ -94,8 +92,8 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 		w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
 		w.runs = w.dial("runs")
 		w.store("next", old)
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
-		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, w.runs))
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrPossibleLoss)
+		require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})
 	})
@@ -120,8 +118,8 @@ func TestNamespaceRollsBackByItself(t *testing.T) {
 		w.runs = w.dial("runs")
 		require.Equal(t, []string{"old/data"}, w.names(""))
 		w.store("next", old)
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
-		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, w.runs))
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrPossibleLoss)
+		require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})
 	})
@@ -131,11 +129,11 @@ func TestReturningHolderEndsALoss(t *testing.T) {
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		lost := randomValue(3 * smallPiece)
 		w.loseCheckpoint(randomValue(2*smallPiece), lost)
-		plan, err := frontend.PlanRollback(w.ctx, w.runs)
+		plan, err := w.runs.PlanRollback(w.ctx)
 		require.NoError(t, err)
 		w.mustStart(3)
 		within(t, 10*time.Second, "a flush", func() bool { return w.runs.Flush(w.ctx, nil, nil) == nil })
-		require.ErrorIs(t, frontend.RollBack(w.ctx, w.runs, plan), client.ErrConflict)
+		require.ErrorIs(t, w.runs.RollBack(w.ctx, plan), kvd.ErrConflict)
 		w.requireOrigin(map[string][]byte{"new/data": lost, "new/done": nil})
 	})
 }
@@ -157,13 +155,13 @@ func TestValueThatLostAPieceIsNotAcknowledged(t *testing.T) {
 
 		ctx, cancel := context.WithTimeout(w.ctx, 2*time.Second)
 		defer cancel()
-		_, err = multipart.Complete(ctx, []client.Part{part})
+		_, err = multipart.Complete(ctx, []kvd.Part{part})
 		require.Error(t, err)
 		require.Empty(t, w.names(""))
 
 		w.mustStart(3)
 		time.Sleep(5 * time.Second)
-		_, err = multipart.Complete(w.ctx, []client.Part{part})
+		_, err = multipart.Complete(w.ctx, []kvd.Part{part})
 		require.NoError(t, err)
 		w.requireValue("a", value)
 	})
@@ -215,7 +213,7 @@ func TestHoldersUploadTheirOwnPieces(t *testing.T) {
 			want[key] = randomValue((i + 1) * smallPiece)
 			w.writeFrom(i, key, want[key])
 		}
-		leader := w.leaderOf(diag.ShardOf(w.runs, []byte("k")))
+		leader := w.leaderOf(w.runs.ShardOf([]byte("k")))
 		w.broken[(leader+1)%4].Store(true) // its partner sends for it
 		before := w.peerBytes()
 		w.refusal.Store(nil)

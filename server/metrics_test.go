@@ -12,8 +12,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/clientprom"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Metrics can be gathered from a running node and from a stopped one.
@@ -66,7 +67,10 @@ func TestReferenceMetrics(t *testing.T) {
 	const path = "../docs/reference/metrics.md"
 	c := startCluster(t, 1, 1, withGossip)
 	n := c.nodes[0]
-	cl, err := client.Dial(testContext(t), client.Config{Endpoints: []string{n.Address()}, Logger: testLogger(t)})
+	cl, err := core.Dial(testContext(t), core.Config{Config: kvd.Config{
+		Endpoints: []string{n.Address()},
+		Logger:    testLogger(t),
+	}})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, cl.Close()) }()
 	clientRegistry := prometheus.NewRegistry()

@@ -9,8 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -50,21 +50,21 @@ func TestMissingBucketIsNotADeletedObject(t *testing.T) {
 		}
 		cfg := StartWithStore(t, 1, store)
 		cfg.Namespace = store.URL
-		c, err := client.Dial(t.Context(), cfg)
+		c, err := core.Dial(t.Context(), cfg)
 		require.NoError(t, err)
 		defer c.Close()
 		get := func() error {
-			frontend.Reopen(c)
+			c.Reopen()
 			_, err := c.Get(t.Context(), []byte("sample"))
 			return err
 		}
 		require.NoError(t, get())
 
 		missing.Store(true)
-		require.ErrorIs(t, get(), client.ErrOrigin)
+		require.ErrorIs(t, get(), kvd.ErrOrigin)
 
 		missing.Store(false)
 		require.NoError(t, bucket.Remove("sample"))
-		require.ErrorIs(t, get(), client.ErrNotFound)
+		require.ErrorIs(t, get(), kvd.ErrNotFound)
 	})
 }

@@ -9,12 +9,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func (c *largeFixture) putPart(m *client.Multipart, number int, data []byte) client.Part {
+func (c *largeFixture) putPart(m *core.Multipart, number int, data []byte) kvd.Part {
 	c.t.Helper()
 	part, err := m.PutPart(c.t.Context(), number, data)
 	require.NoError(c.t, err)
@@ -25,7 +26,7 @@ func TestMultipart(t *testing.T) {
 	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		source := randomValue(3000)
 		c.store("src", source)
-		created, err := c.sdk.CreateMultipart(ctx, c.key, client.ContentType("a/b"))
+		created, err := c.sdk.CreateMultipart(ctx, c.key, core.ContentType("a/b"))
 		require.NoError(t, err)
 		third := c.putPart(created, 30, randomValue(2500))
 		c.putPart(created, 1, randomValue(4000)) // replaced below
@@ -56,7 +57,7 @@ func TestMultipart(t *testing.T) {
 		require.Len(t, parts, 5)
 		require.Equal(t, third.ETag, parts[4].ETag)
 		c.requireContents("key", nil)
-		for name, bad := range map[string][]client.Part{
+		for name, bad := range map[string][]kvd.Part{
 			"none":       {},
 			"missing":    {first, {Number: 4}},
 			"repeated":   {first, third, first},
@@ -64,19 +65,19 @@ func TestMultipart(t *testing.T) {
 			"other size": {{Number: 1, Size: 4000}},
 		} {
 			_, err = m.Complete(ctx, bad)
-			require.ErrorIs(t, err, client.ErrInvalidPart, name)
+			require.ErrorIs(t, err, kvd.ErrInvalidPart, name)
 		}
-		selected := []client.Part{first, {Number: 2}, empty, third}
-		_, err = m.Complete(ctx, selected, client.IfVersion(1))
-		require.ErrorIs(t, err, client.ErrConflict)
+		selected := []kvd.Part{first, {Number: 2}, empty, third}
+		_, err = m.Complete(ctx, selected, core.IfVersion(1))
+		require.ErrorIs(t, err, kvd.ErrConflict)
 
-		info, err := m.Complete(ctx, selected, client.IfAbsent())
+		info, err := m.Complete(ctx, selected, core.IfAbsent())
 		require.NoError(t, err)
-		again, err := m.Complete(ctx, selected, client.IfAbsent())
+		again, err := m.Complete(ctx, selected, core.IfAbsent())
 		require.NoError(t, err)
 		require.Equal(t, info.Version, again.Version)
 		require.Equal(t, "a/b", again.ContentType)
-		require.ErrorIs(t, m.Abort(ctx), client.ErrNoSuchUpload)
+		require.ErrorIs(t, m.Abort(ctx), kvd.ErrNoSuchUpload)
 		open, err = c.sdk.ListMultiparts(ctx, nil)
 		require.NoError(t, err)
 		require.Empty(t, open)
@@ -99,7 +100,7 @@ func TestAttributesCountAgainstQuota(t *testing.T) {
 		sdk := c.dial()
 		_, err = sdk.Put(ctx, []byte("filler"), randomValue(1<<20-2500))
 		require.NoError(t, err)
-		metadata := client.Metadata(map[string]string{"note": strings.Repeat("x", 1000)})
+		metadata := core.Metadata(map[string]string{"note": strings.Repeat("x", 1000)})
 		for range 3 { // overwriting frees the old attributes
 			_, err = sdk.Put(ctx, []byte("a"), nil, metadata)
 			require.NoError(t, err)
@@ -107,9 +108,9 @@ func TestAttributesCountAgainstQuota(t *testing.T) {
 		m, err := sdk.CreateMultipart(ctx, []byte("b"), metadata)
 		require.NoError(t, err)
 		_, err = sdk.CreateMultipart(ctx, []byte("c"), metadata)
-		require.ErrorIs(t, err, client.ErrQuotaExceeded)
+		require.ErrorIs(t, err, kvd.ErrQuotaExceeded)
 		_, err = sdk.Put(ctx, []byte("c"), nil, metadata)
-		require.ErrorIs(t, err, client.ErrQuotaExceeded)
+		require.ErrorIs(t, err, kvd.ErrQuotaExceeded)
 		require.NoError(t, m.Abort(ctx))
 		_, err = sdk.Put(ctx, []byte("c"), nil, metadata)
 		require.NoError(t, err)
@@ -123,23 +124,23 @@ func TestMultipartAbort(t *testing.T) {
 		part := c.putPart(m, 1, randomValue(2500))
 		manifest := layout.Manifest{}.Encode()
 		require.EqualValues(t, len(c.key)+2500+len(manifest), c.defaultUsage().Bytes, "parts count against the quota")
-		for _, number := range []int{0, client.MaxParts + 1} {
+		for _, number := range []int{0, kvd.MaxParts + 1} {
 			_, err = m.PutPart(ctx, number, nil)
-			require.ErrorIs(t, err, client.ErrInvalidPart)
+			require.ErrorIs(t, err, kvd.ErrInvalidPart)
 		}
-		for _, other := range []*client.Multipart{c.sdk.Multipart([]byte("other"), m.ID()), c.sdk.Multipart(c.key, "xyz")} {
+		for _, other := range []*core.Multipart{c.sdk.Multipart([]byte("other"), m.ID()), c.sdk.Multipart(c.key, "xyz")} {
 			_, err = other.PutPart(ctx, 1, nil)
-			require.ErrorIs(t, err, client.ErrNoSuchUpload)
-			require.ErrorIs(t, other.Abort(ctx), client.ErrNoSuchUpload)
+			require.ErrorIs(t, err, kvd.ErrNoSuchUpload)
+			require.ErrorIs(t, other.Abort(ctx), kvd.ErrNoSuchUpload)
 		}
 		late, err := m.CreatePart(ctx, 2)
 		require.NoError(t, err)
 		_, _ = late.Write(randomValue(1500))
 
 		require.NoError(t, m.Abort(ctx))
-		require.ErrorIs(t, late.Close(), client.ErrNoSuchUpload)
-		_, err = m.Complete(ctx, []client.Part{part})
-		require.ErrorIs(t, err, client.ErrNoSuchUpload)
+		require.ErrorIs(t, late.Close(), kvd.ErrNoSuchUpload)
+		_, err = m.Complete(ctx, []kvd.Part{part})
+		require.ErrorIs(t, err, kvd.ErrNoSuchUpload)
 		c.requireNothingLeft()
 	})
 }
@@ -147,7 +148,7 @@ func TestMultipartAbort(t *testing.T) {
 func TestOversizedValues(t *testing.T) {
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		// Sharing builds a value of 6 GB from 6,000 extents of the same megabyte.
-		repeat := func(w *client.Writer, key string, times int) (err error) {
+		repeat := func(w *core.Writer, key string, times int) (err error) {
 			r, err := c.sdk.Open(ctx, []byte(key))
 			require.NoError(t, err)
 			defer func() { require.NoError(t, r.Close()) }()
@@ -156,14 +157,14 @@ func TestOversizedValues(t *testing.T) {
 			}
 			return w.Close()
 		}
-		create := func() *client.Writer {
+		create := func() *core.Writer {
 			w, err := c.sdk.Create(ctx, []byte("huge"))
 			require.NoError(t, err)
 			return w
 		}
 		c.store("unit", randomValue(1_000_000))
 		require.NoError(t, repeat(create(), "unit", 6000))
-		require.ErrorIs(t, repeat(create(), "huge", 2), client.ErrTooManyExtents)
+		require.ErrorIs(t, repeat(create(), "huge", 2), kvd.ErrTooManyExtents)
 		info, err := c.sdk.Stat(ctx, []byte("huge"))
 		require.NoError(t, err)
 		require.EqualValues(t, 6e9, info.Size)
@@ -173,8 +174,8 @@ func TestOversizedValues(t *testing.T) {
 		part := c.putPart(m, 1, []byte("intact"))
 		w, err := m.CreatePart(ctx, 1)
 		require.NoError(t, err)
-		require.ErrorIs(t, repeat(w, "huge", 1), client.ErrPartTooLarge)
-		_, err = m.Complete(ctx, []client.Part{part})
+		require.ErrorIs(t, repeat(w, "huge", 1), kvd.ErrValueTooLarge)
+		_, err = m.Complete(ctx, []kvd.Part{part})
 		require.NoError(t, err)
 		c.requireContents("key", []byte("intact"))
 

@@ -9,8 +9,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -26,7 +27,7 @@ const (
 
 // useNamespace creates a namespace and connects c.sdk to it.
 func (c *largeFixture) useNamespace(spec admin.NamespaceSpec) (*admin.Client, uint32) {
-	a, err := admin.Dial(c.cfg)
+	a, err := admin.Dial(c.cfg.Config)
 	require.NoError(c.t, err)
 	c.t.Cleanup(func() { require.NoError(c.t, a.Close()) })
 	ns, err := a.CreateNamespace(c.t.Context(), spec)
@@ -54,7 +55,11 @@ func usageOf(t *testing.T, a *admin.Client, id uint32) admin.Usage {
 func withQuotas(t *testing.T, nodes int, f func(*testing.T, context.Context, *largeFixture)) {
 	virtual(t, func(t *testing.T) {
 		c := &largeFixture{testCluster: startCluster(t, nodes, 3, func(cfg *Config) { cfg.MaxInlineBytes = 64 << 10 })}
-		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial, Transport: client.TransportGRPC}
+		c.cfg = core.Config{Config: kvd.Config{
+			Endpoints: []string{c.nodes[0].Address()},
+			Dialer:    testDial,
+			Transport: kvd.TransportGRPC,
+		}}
 		f(t, t.Context(), c)
 	})
 }
@@ -64,7 +69,7 @@ func withQuotas(t *testing.T, nodes int, f func(*testing.T, context.Context, *la
 func TestStorageQuotaRejectsWrites(t *testing.T) {
 	withQuotas(t, 5, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		a, id := c.useNamespace(admin.NamespaceSpec{Name: "a", StorageQuota: testQuota})
-		require.ErrorIs(t, c.putNumbered(0, 2*testQuota), client.ErrQuotaExceeded)
+		require.ErrorIs(t, c.putNumbered(0, 2*testQuota), kvd.ErrQuotaExceeded)
 		require.NoError(t, c.putNumbered(0, 10*twentieth))
 		for i := range 10 {
 			require.NoError(t, c.putNumbered(1+i, twentieth))
@@ -76,7 +81,7 @@ func TestStorageQuotaRejectsWrites(t *testing.T) {
 		// The bound is loose because the chunks of the rejected upload are still in memory.
 		require.Less(t, u.MemoryBytes, 3*u.StoredBytes, "followers must not keep copies")
 		for i := range 10 {
-			require.ErrorIs(t, c.putNumbered(20+i, twentieth), client.ErrQuotaExceeded)
+			require.ErrorIs(t, c.putNumbered(20+i, twentieth), kvd.ErrQuotaExceeded)
 		}
 		require.NoError(t, c.putNumbered(1, twentieth), "an overwrite needs no more room")
 
@@ -96,7 +101,7 @@ func TestStorageQuotaEvictsColdKeys(t *testing.T) {
 	withQuotas(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		a, id := c.useNamespace(admin.NamespaceSpec{Name: "a", StorageQuota: testQuota, Evict: true})
 		_, err := a.UpdateNamespace(ctx, "a", admin.NamespaceUpdate{StorageQuota: proto.Uint64(0)})
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 		for i := range 50 {
 			require.NoError(t, c.putNumbered(i, twentieth+i%2*twentieth/2)) // every second value is split into chunks
 			_, err := c.sdk.Get(ctx, numberedKey(0))
@@ -117,9 +122,9 @@ func TestDropNamespace(t *testing.T) {
 		}
 		_, err := c.put("other", "value", nil)
 		require.NoError(t, err)
-		require.ErrorIs(t, a.DropNamespace(ctx, "default"), client.ErrInvalid)
+		require.ErrorIs(t, a.DropNamespace(ctx, "default"), kvd.ErrInvalid)
 		require.NoError(t, a.DropNamespace(ctx, "a"))
-		require.ErrorIs(t, a.DropNamespace(ctx, "a"), client.ErrUnknownNamespace)
+		require.ErrorIs(t, a.DropNamespace(ctx, "a"), kvd.ErrUnknownNamespace)
 
 		importer, err := a.NewImporter(ctx)
 		require.NoError(t, err)
@@ -127,7 +132,7 @@ func TestDropNamespace(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, 1, exported)
 		c.requireStored(1)
-		require.ErrorIs(t, c.putNumbered(9, 1), client.ErrUnknownNamespace)
+		require.ErrorIs(t, c.putNumbered(9, 1), kvd.ErrUnknownNamespace)
 		for i, n := range c.nodes {
 			within(t, time.Minute, "memory is released", func() bool { return n.store.Arena.Namespace(id) == nil })
 			require.Zero(t, n.access.Sessions.Count())
@@ -139,7 +144,7 @@ func TestDropNamespace(t *testing.T) {
 		_, again := c.useNamespace(admin.NamespaceSpec{Name: "a"})
 		require.Greater(t, again, id)
 		_, err = c.sdk.Get(ctx, numberedKey(1))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 	})
 }
 
@@ -153,7 +158,10 @@ func TestReadsAfterRegionsAreReleased(t *testing.T) {
 	c := &largeFixture{testCluster: startCluster(t, 1, 2, func(cfg *Config) {
 		cfg.Providers, cfg.MemoryReuseDelay, cfg.MaxRegionBytes = providers, time.Millisecond, 2<<20
 	})}
-	c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Providers: providers, Logger: testLogger(t)}
+	c.cfg = core.Config{Config: kvd.Config{
+		Endpoints: []string{c.nodes[0].Address()},
+		Logger:    testLogger(t),
+	}, Providers: providers}
 	a, id := c.useNamespace(admin.NamespaceSpec{Name: "a"})
 	for i := range keys {
 		require.NoError(t, c.putNumbered(i, twentieth))
@@ -200,7 +208,7 @@ func TestDefaultTTLSparesRenamedAndAppendedValues(t *testing.T) {
 		require.NotZero(t, info.Expires)
 
 		time.Sleep(time.Second)
-		_, err = c.sdk.Copy(ctx, []byte("new"), []byte("new"), client.ContentType("a/b"))
+		_, err = c.sdk.Copy(ctx, []byte("new"), []byte("new"), core.ContentType("a/b"))
 		require.NoError(t, err)
 		edited, err := c.sdk.Stat(ctx, []byte("new"))
 		require.NoError(t, err)

@@ -12,8 +12,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -42,7 +43,7 @@ func (d sickDriver) List(ctx context.Context, q origin.Query) (origin.Page, erro
 // broken on each node.
 type sickFixture struct {
 	*cacheFixture
-	sick   *client.Client
+	sick   *core.Client
 	faults [3]atomic.Pointer[func(context.Context) error]
 }
 
@@ -111,7 +112,7 @@ func TestOriginFailsOnOneNode(t *testing.T) {
 				f.faults[2].Store(&fault)
 				for _, prefix := range []string{"t", "tr", "tra", "trai", "train", "train/", "train/0", "train/00"} {
 					// on various nodes
-					for _, err := range f.sick.List(ctx, []byte(prefix), client.Limit(1)) {
+					for _, err := range f.sick.List(ctx, []byte(prefix), core.Limit(1)) {
 						require.NoError(t, err)
 					}
 				}
@@ -121,7 +122,7 @@ func TestOriginFailsOnOneNode(t *testing.T) {
 					require.NoError(t, err)
 				}
 				f.epoch(f.sick, keys[:20]...)
-				job, err := f.sick.Warm(ctx, []byte("train/"), client.WarmOptions{})
+				job, err := f.sick.Warm(ctx, []byte("train/"), kvd.WarmOptions{})
 				require.NoError(t, err)
 				require.EqualValues(t, len(keys), job.Objects)
 
@@ -140,14 +141,14 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
 		keys, _ := f.writeSamples(30)
 		f.write("other/key", 1)
-		view, err := f.sick.At(f.ctx, "", client.ForPrefix([]byte("train/")))
+		view, err := f.sick.At(f.ctx, "", core.ForPrefix([]byte("train/")))
 		require.NoError(t, err)
 		f.breakAll(func(context.Context) error { return origin.ErrOverloaded })
 
 		short, cancel := context.WithTimeout(f.ctx, 12*time.Second)
 		defer cancel()
 		_, err = f.sick.Listing(short, []byte("other/"))
-		require.ErrorIs(t, err, client.ErrOriginUnavailable)
+		require.ErrorIs(t, err, kvd.ErrOriginUnavailable)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 
 		f.ctx, cancel = context.WithTimeout(f.ctx, time.Hour)
@@ -155,7 +156,7 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 		var calls sync.WaitGroup
 		var warmErr, listErr error
 		calls.Go(func() { f.epoch(view, keys...) })
-		calls.Go(func() { _, warmErr = view.Warm(f.ctx, []byte("train/"), client.WarmOptions{}) })
+		calls.Go(func() { _, warmErr = view.Warm(f.ctx, []byte("train/"), kvd.WarmOptions{}) })
 		calls.Go(func() { _, listErr = f.sick.Listing(f.ctx, []byte("other/")) })
 		time.Sleep(10 * time.Second)
 		require.Len(t, f.reporting(), 3)
@@ -201,7 +202,7 @@ func TestHungOriginAffectsNothingElse(t *testing.T) {
 		defer cancel()
 		buf := make([]byte, 8<<20) // nothing is ever written to it
 		for _, key := range keys {
-			readers.Go(func() { view.GetMany(reading, client.Items(key), buf) })
+			readers.Go(func() { view.GetMany(reading, core.Items(key), buf) })
 			readers.Go(func() { _, _ = f.sick.Listing(reading, key) })
 		}
 		time.Sleep(2 * time.Second)
@@ -231,10 +232,10 @@ func TestCreateNamespaceChecksOrigin(t *testing.T) {
 
 		require.ErrorContains(t, create("typo", "s3://sick/trian"), "check its spelling")
 		for _, name := range []string{"none", "s3://sick/..", "file:///etc", "s3://bucket?endpoint=http://host"} {
-			require.ErrorIs(t, create("invalid", name), client.ErrInvalid, name)
+			require.ErrorIs(t, create("invalid", name), kvd.ErrInvalid, name)
 		}
 		f.breakAll(hang)
 		require.ErrorContains(t, create("hung", "s3://sick/other"), "was not listed within")
-		require.ErrorIs(t, create("train", "s3://sick/train"), client.ErrAlreadyExists)
+		require.ErrorIs(t, create("train", "s3://sick/train"), kvd.ErrAlreadyExists)
 	})
 }

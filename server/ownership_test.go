@@ -11,10 +11,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -27,29 +27,29 @@ func (u urlFixture) grant(path string) admin.Grant {
 }
 
 // team opens a path with a new token that may read and write the granted one.
-func (u urlFixture) team(granted, path string, writable bool) *client.Client {
+func (u urlFixture) team(granted, path string, writable bool) *core.Client {
 	u.t.Helper()
 	c, err := u.job(path, writable, u.grant(granted))
 	require.NoError(u.t, err)
 	return c
 }
 
-func (u urlFixture) write(c *client.Client, key, value string) {
+func (u urlFixture) write(c *core.Client, key, value string) {
 	u.t.Helper()
 	_, err := c.Put(u.ctx, []byte(key), []byte(value))
 	require.NoError(u.t, err)
 }
 
-func (u urlFixture) read(c *client.Client, key string) string {
+func (u urlFixture) read(c *core.Client, key string) string {
 	u.t.Helper()
 	v, err := c.Get(u.ctx, []byte(key))
 	require.NoError(u.t, err)
 	return string(v.Data)
 }
 
-func (u urlFixture) names(c *client.Client, opts ...client.ListOption) (keys []string) {
+func (u urlFixture) names(c *core.Client, opts ...core.ListOption) (keys []string) {
 	u.t.Helper()
-	for item, err := range c.List(u.ctx, nil, append(opts, client.KeysOnly())...) {
+	for item, err := range c.List(u.ctx, nil, append(opts, core.KeysOnly())...) {
 		require.NoError(u.t, err)
 		keys = append(keys, string(item.Key))
 	}
@@ -58,7 +58,7 @@ func (u urlFixture) names(c *client.Client, opts ...client.ListOption) (keys []s
 
 func TestReadersSeeWritesInsideTheirURL(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
-		readers := []*client.Client{u.team("out", "out", false), u.team("", "out", false)}
+		readers := []*core.Client{u.team("out", "out", false), u.team("", "out", false)}
 		for _, c := range readers {
 			require.Equal(t, []string{"a/0", "b/0"}, u.names(c))
 		}
@@ -69,18 +69,18 @@ func TestReadersSeeWritesInsideTheirURL(t *testing.T) {
 		for _, c := range readers {
 			require.Equal(t, "new", u.read(c, "a/0"))
 			require.Equal(t, []string{"a/0", "aa/new/0", "b/0", "b/outside", "z/0"}, u.names(c))
-			dirs := client.Delimiter([]byte("/"))
+			dirs := core.Delimiter([]byte("/"))
 			want := []string{"a/", "aa/", "b/", "z/"}
 			for n := 1; n <= len(want); n++ {
-				require.Equal(t, want[:n], u.names(c, dirs, client.Limit(n)))
-				require.ElementsMatch(t, want[n:], u.names(c, dirs, client.StartAfter([]byte(want[n-1]))))
+				require.Equal(t, want[:n], u.names(c, dirs, core.Limit(n)))
+				require.ElementsMatch(t, want[n:], u.names(c, dirs, core.StartAfter([]byte(want[n-1]))))
 			}
 			require.NoError(t, readers[1].Flush(u.ctx, nil, nil), "the other team waits for the bucket")
 		}
 	})
 }
 
-func recordReads(c *client.Client) (total uint64) {
+func recordReads(c *core.Client) (total uint64) {
 	for _, gets := range c.Stats().Gets {
 		total += gets.Count
 	}
@@ -111,28 +111,28 @@ func TestWriterLeavesOtherDirectoriesAlone(t *testing.T) {
 		require.Equal(t, "out/b/0", u.read(reader, "0"))
 		require.Equal(t, "out/b/0", u.read(writer, "b/0"))
 		_, err := writer.Get(u.ctx, []byte("a/model"))
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 	})
 }
 
 func TestNestedGrantsTakeTurnsAtWriting(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		grants := []string{"out", "out/a"}
-		readers := []*client.Client{u.team(grants[0], "out/a", false), u.team(grants[1], "out/a", false)}
+		readers := []*core.Client{u.team(grants[0], "out/a", false), u.team(grants[1], "out/a", false)}
 		require.NoError(t, u.team("out", "out", true).Close())
 		beside := u.team("out", "out/b", true)
 		for turn := range 4 {
 			other := (turn + 1) % 2
 			writer := u.team(grants[turn%2], "out/a", true)
 			_, err := u.job("out/a", true, u.grant(grants[other]))
-			require.ErrorIs(t, err, client.ErrDenied, "there is a writer")
+			require.ErrorIs(t, err, kvd.ErrDenied, "there is a writer")
 			// The upload of a log waits for a flush.
 			value := fmt.Sprint("turn ", turn)
-			_, err = writer.Put(u.ctx, []byte("0"), []byte(value), client.AsLog(true))
+			_, err = writer.Put(u.ctx, []byte("0"), []byte(value), core.AsLog(true))
 			require.NoError(t, err)
 			require.NoError(t, writer.Close())
 			_, err = u.job("out/a", true, u.grant(grants[other]))
-			require.ErrorIs(t, err, client.ErrDenied, "there is a dirty change")
+			require.ErrorIs(t, err, kvd.ErrDenied, "there is a dirty change")
 
 			require.NoError(t, readers[other].Flush(u.ctx, nil, nil))
 			for _, c := range readers {
@@ -184,9 +184,9 @@ func TestFileLockHasOneHolderUnderNestedGrants(t *testing.T) {
 		first := u.team("out", "out", true)
 		u.cfg.Dialer = dialer
 		_, err := first.Lock(u.ctx, []byte("a/lock"))
-		require.ErrorIs(t, err, client.ErrInvalid, "the fencing tokens of two namespaces have no order")
-		require.NoError(t, frontend.Lock(u.ctx, first, []byte("a/lock"), frontend.Exclusive))
-		_, err = frontend.Reserve(u.ctx, first, []byte("b/new"))
+		require.ErrorIs(t, err, kvd.ErrInvalid, "the fencing tokens of two namespaces have no order")
+		require.NoError(t, first.SetLock(u.ctx, []byte("a/lock"), core.Exclusive))
+		_, err = first.Reserve(u.ctx, []byte("b/new"))
 		require.NoError(t, err)
 
 		link.setDown(true)
@@ -194,21 +194,21 @@ func TestFileLockHasOneHolderUnderNestedGrants(t *testing.T) {
 		unlocked := u.team("out/c", "out/c", true)
 		for _, path := range []string{"out/a", "out/b"} {
 			_, err = u.job(path, true, u.grant(path))
-			require.ErrorIs(t, err, client.ErrDenied, path)
+			require.ErrorIs(t, err, kvd.ErrDenied, path)
 		}
 
 		time.Sleep(u.nodes[0].cfg.LockTTL + 2*time.Second)
 		second := u.team("out/a", "out/a", true)
-		require.NoError(t, frontend.Lock(u.ctx, second, []byte("lock"), frontend.Exclusive))
+		require.NoError(t, second.SetLock(u.ctx, []byte("lock"), core.Exclusive))
 		require.NoError(t, second.Close())
-		require.NoError(t, frontend.Lock(u.ctx, unlocked, []byte("lock"), frontend.Exclusive))
+		require.NoError(t, unlocked.SetLock(u.ctx, []byte("lock"), core.Exclusive))
 
 		link.setDown(false)
 		_, err = first.Put(u.ctx, []byte("a/0"), []byte("stale"))
-		require.ErrorIs(t, err, client.ErrLockLost)
-		require.ErrorIs(t, frontend.Lock(u.ctx, first, []byte("a/lock"), frontend.Unlocked), client.ErrLockLost)
-		require.ErrorIs(t, frontend.Lock(u.ctx, first, []byte("c/lock"), frontend.Exclusive), client.ErrDenied)
-		require.NoError(t, frontend.Lock(u.ctx, first, []byte("a/lock"), frontend.Exclusive))
+		require.ErrorIs(t, err, kvd.ErrLockLost)
+		require.ErrorIs(t, first.SetLock(u.ctx, []byte("a/lock"), core.Unlocked), kvd.ErrLockLost)
+		require.ErrorIs(t, first.SetLock(u.ctx, []byte("c/lock"), core.Exclusive), kvd.ErrDenied)
+		require.NoError(t, first.SetLock(u.ctx, []byte("a/lock"), core.Exclusive))
 	})
 }
 
@@ -219,7 +219,7 @@ func TestGrantOnANameDoesNotWriteToTheBucket(t *testing.T) {
 		ns := u.nodes[0].cluster.Namespaces.ByName("out")
 		for _, grant := range []*kvdv1.Grant{{Namespace: "out", Admin: true}, {Namespace: "*", Write: true}} {
 			_, err := u.job("out", true, admin.Grant{Namespace: grant.Namespace, Write: grant.Write, Admin: grant.Admin})
-			require.ErrorIs(t, err, client.ErrDenied)
+			require.ErrorIs(t, err, kvd.ErrDenied)
 
 			record := &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Grants: []*kvdv1.Grant{grant}}}
 			req := &kvdv1.DeleteRequest{NamespaceId: ns.GetId(), Key: layout.WriteBackKey(ns.GetId(), []byte("model"))}
@@ -249,7 +249,7 @@ func TestOpeningAURLGrantsNothingToOthers(t *testing.T) {
 		_, err := u.open("data/train", false)
 		require.NoError(t, err)
 		_, err = u.job("data2", false, wildcard)
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 
 		require.NoError(t, u.define("data2", "data2", false))
 		c, err := u.job("data2", false, wildcard)

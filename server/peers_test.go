@@ -15,10 +15,11 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -48,7 +49,7 @@ func (p renamedProvider) Name() string { return p.name }
 type hostsFixture struct {
 	*cacheFixture
 	fabric *simnic.Fabric
-	model  client.Item
+	model  kvd.Item
 	hung   atomic.Bool  // nothing passes between the last node and the others
 	lag    atomic.Int64 // delays its responses to them, in nanoseconds
 }
@@ -97,7 +98,7 @@ func withHosts(t *testing.T, transport string, f func(*testing.T, *hostsFixture)
 			}
 		}
 		c.cacheFixture = newCacheFixture(t, 3, append(change, connect)...)
-		c.cfg.Transport = client.TransportAuto
+		c.cfg.Transport = kvd.TransportAuto
 		c.cfg.Providers = []rdma.Provider{
 			renamedProvider{fabric.Host("client memory"), "shm"},
 			renamedProvider{fabric.Host("client"), transport},
@@ -109,7 +110,7 @@ func withHosts(t *testing.T, transport string, f func(*testing.T, *hostsFixture)
 }
 
 // addModel writes and lists a file of which every node owns some chunks.
-func (c *hostsFixture) addModel(prefix string, size int) client.Item {
+func (c *hostsFixture) addModel(prefix string, size int) kvd.Item {
 	for i := 0; ; i++ {
 		key := fmt.Sprint(prefix, i)
 		if c.owned(key, size, 1) > 0 && c.owned(key, size, 2) > 0 && c.owned(key, size, 3) > 0 {
@@ -120,7 +121,7 @@ func (c *hostsFixture) addModel(prefix string, size int) client.Item {
 }
 
 // writeOwnedBy writes and lists some files whose first run a node owns.
-func (c *hostsFixture) writeOwnedBy(node uint64, files, size int) []client.Item {
+func (c *hostsFixture) writeOwnedBy(node uint64, files, size int) []kvd.Item {
 	for i := 0; files > 0; i++ {
 		if key := fmt.Sprint("owned/", i); c.owned(key, layout.ChunkSize, node) == 1 {
 			c.write(key, size)
@@ -151,9 +152,9 @@ func (c *hostsFixture) remoteChunks() int {
 }
 
 // load reads a file, checks it and returns where its chunks came from.
-func (c *cacheFixture) load(sdk *client.Client, item client.Item) client.ChunkStats {
+func (c *cacheFixture) load(sdk *core.Client, item kvd.Item) kvd.ChunkStats {
 	before := sdk.Stats()
-	r := sdk.GetMany(c.ctx, []client.Item{item}, nil)[0]
+	r := sdk.GetMany(c.ctx, []kvd.Item{item}, nil)[0]
 	if assert.NoError(c.t, r.Err) {
 		assert.True(c.t, bytes.Equal(randomValue(c.sizes[string(item.Key)]), r.Value.Data), "wrong contents")
 	}
@@ -181,7 +182,7 @@ func TestRanksShareOneTransfer(t *testing.T) {
 		var ranks sync.WaitGroup
 		for range 3 {
 			sdk := c.dial("data")
-			ranks.Go(func() { assert.Equal(t, client.ChunkStats{Origin: modelChunks}, c.load(sdk, c.model)) })
+			ranks.Go(func() { assert.Equal(t, kvd.ChunkStats{Origin: modelChunks}, c.load(sdk, c.model)) })
 		}
 		ranks.Wait()
 		require.EqualValues(t, modelSize, c.driver.bytesRead.Load())
@@ -189,7 +190,7 @@ func TestRanksShareOneTransfer(t *testing.T) {
 		require.Zero(t, readsFrom(t, c.nodes[1], "origin"), "only the client's node counts a read")
 
 		time.Sleep(2 * time.Minute) // longer than the overflow cache and the sessions last
-		require.Equal(t, client.ChunkStats{OneSided: modelChunks}, c.load(c.dial("data"), c.model), "a late rank")
+		require.Equal(t, kvd.ChunkStats{OneSided: modelChunks}, c.load(c.dial("data"), c.model), "a late rank")
 		require.Equal(t, c.remoteChunks(), peerChunks(t, c.nodes[0], "tcp"))
 		require.Zero(t, peerChunks(t, c.nodes[0], "grpc"))
 	}, func(cfg *Config) { cfg.ArenaBytes = 256 << 20 }) // with slots for the whole model
@@ -200,7 +201,7 @@ func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		samples := [][]byte{c.write("a", layout.ChunkSize), c.write("b", layout.ChunkSize), c.write("c", 100<<10)}
 		c.sdk = c.snapshot("")
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		c.epoch(c.sdk, samples...)
 		r, err := c.sdk.Open(c.ctx, c.model.Key)
 		require.NoError(t, err)
@@ -217,7 +218,7 @@ func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
 		require.NotZero(t, readsFrom(t, c.nodes[0], "peer"))
 	})
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
-		c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
+		c.sdk = c.at(c.warm(kvd.WarmOptions{}).Revision)
 		const part = modelSize/4 + 1000
 		for offset := int64(0); offset < modelSize; offset += part {
 			r, err := c.sdk.Open(c.ctx, c.model.Key)
@@ -248,10 +249,10 @@ func TestRanksShareWhenMemoryIsFull(t *testing.T) {
 		}
 		const size = layout.RunChunks * layout.ChunkSize
 		files := c.writeOwnedBy(2, 5, size)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		evictions := c.nodes[0].store.Arena.Stats().Evictions
 		for _, file := range files {
-			require.Equal(t, client.ChunkStats{Peer: layout.RunChunks}, c.load(c.sdk, file))
+			require.Equal(t, kvd.ChunkStats{Peer: layout.RunChunks}, c.load(c.sdk, file))
 		}
 		other := c.dial("data")
 		for _, file := range files {
@@ -267,7 +268,7 @@ func TestEvictRemovesLocalCopies(t *testing.T) {
 		file := c.writeOwnedBy(2, 1, 2*layout.ChunkSize)[0]
 		c.load(c.sdk, file)
 		c.evict()
-		require.Equal(t, client.ChunkStats{Origin: 2}, c.load(c.sdk, file))
+		require.Equal(t, kvd.ChunkStats{Origin: 2}, c.load(c.sdk, file))
 	})
 }
 
@@ -286,7 +287,7 @@ func (c *hostsFixture) damageMemory() {
 
 func TestDamagedMemoryIsNotServed(t *testing.T) {
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) { // so that the client reads from the owners
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		c.damageMemory()
 		c.load(c.sdk, c.model)
 	})
@@ -316,7 +317,7 @@ func TestReadThroughSurvivesFaults(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
-				c.warm(client.WarmOptions{})
+				c.warm(kvd.WarmOptions{})
 				var want int64
 				if test.lost {
 					want = int64(c.owned(string(c.model.Key), modelSize, 3)) * layout.ChunkSize
@@ -336,7 +337,7 @@ func TestReadThroughAvoidsSlowNode(t *testing.T) {
 	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		items := c.writeOwnedBy(3, 5, 100)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		c.load(c.sdk, c.model)
 		c.lag.Store(int64(2500 * time.Millisecond))
 		began := time.Now()
@@ -374,7 +375,7 @@ func TestReadThroughKeepsTheBytesOfATag(t *testing.T) {
 func TestReadThroughReportsErrorsAndSurvivesItsNode(t *testing.T) {
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		c.failOrigin(origin.ErrDenied)
-		require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{c.model}, nil)[0].Err, client.ErrOriginDenied)
+		require.ErrorIs(t, c.sdk.GetMany(c.ctx, []kvd.Item{c.model}, nil)[0].Err, kvd.ErrOriginDenied)
 		c.restoreOrigin()
 
 		c.onOrigin(func(string) error { time.Sleep(5 * time.Second); return nil })
@@ -392,7 +393,7 @@ func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
 		c.nodes[0].access.Limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
 		ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
 		defer cancel()
-		require.NoError(t, c.sdk.GetMany(ctx, []client.Item{file}, nil)[0].Err)
+		require.NoError(t, c.sdk.GetMany(ctx, []kvd.Item{file}, nil)[0].Err)
 		require.Zero(t, peerChunks(t, c.nodes[0], "tcp"))
 	})
 }
@@ -415,7 +416,7 @@ func TestNodesThatDisagreeAboutTheOwner(t *testing.T) {
 }
 
 // readThrough asks a node for the first chunk of an object, as a client on its host would.
-func (c *cacheFixture) readThrough(node int, item client.Item) *kvdv1.FetchResponse_Result {
+func (c *cacheFixture) readThrough(node int, item kvd.Item) *kvdv1.FetchResponse_Result {
 	m, err := layout.DecodeManifest(item.Handle)
 	require.NoError(c.t, err)
 	ctx, cancel := context.WithCancel(c.ctx)
@@ -439,7 +440,7 @@ func (c *cacheFixture) readThrough(node int, item client.Item) *kvdv1.FetchRespo
 func TestJoinersAskThePreviousOwners(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(80)
-		revision := c.warm(client.WarmOptions{}).Revision
+		revision := c.warm(kvd.WarmOptions{}).Revision
 		for range 3 {
 			i := c.grow(c.nodes[0].Address())
 			c.cfgs[i].Stores = c.cfgs[0].Stores
@@ -452,9 +453,9 @@ func TestJoinersAskThePreviousOwners(t *testing.T) {
 		c.sdk = c.at(revision)
 		c.driver.requests.Store(0)
 		require.NotZero(t, c.epoch(c.sdk, keys[25:50]...).Peer)
-		require.Zero(t, c.warm(client.WarmOptions{}).FetchedBytes)
+		require.Zero(t, c.warm(kvd.WarmOptions{}).FetchedBytes)
 		require.Zero(t, c.driver.requests.Load())
-		require.Equal(t, client.ChunkStats{Memory: 80}, c.epoch(c.sdk, keys...), "the new owners have kept the chunks")
+		require.Equal(t, kvd.ChunkStats{Memory: 80}, c.epoch(c.sdk, keys...), "the new owners have kept the chunks")
 
 		c.stopNode(1) // a previous owner
 		for i := range 20 {
@@ -490,13 +491,13 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 			cfg.Providers = append(cfg.Providers, local)
 		}
 	})
-	c.cfg = client.Config{
+	c.cfg = core.Config{Config: kvd.Config{
 		Endpoints: []string{c.nodes[0].Address()},
 		TLS:       ca.Client(ca, time.Now().Add(time.Hour), "client.example"),
 		TokenFile: rootFile,
-	}
+	}}
 	var err error
-	c.admin, err = admin.Dial(c.cfg)
+	c.admin, err = admin.Dial(c.cfg.Config)
 	require.NoError(t, err)
 	defer c.admin.Close()
 	_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "data", Origin: "s3://files", RequireTLS: true})
@@ -509,8 +510,8 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 		key += "x"
 	}
 	c.write(key, size)
-	c.warm(client.WarmOptions{})
-	require.Equal(t, client.ChunkStats{Peer: 2}, c.load(c.sdk, c.pinned("")[0]))
+	c.warm(kvd.WarmOptions{})
+	require.Equal(t, kvd.ChunkStats{Peer: 2}, c.load(c.sdk, c.pinned("")[0]))
 	require.Equal(t, 2, peerChunks(t, c.nodes[0], "tcp"))
 
 	// An owner that is overloaded refuses other nodes, as it would refuse their clients.

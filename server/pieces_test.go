@@ -13,9 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -63,7 +62,7 @@ func (w placedFixture) records() (pieces []*kvdv1.Piece) {
 			if n == nil {
 				continue
 			}
-			if r := n.store.Replicas.Get(diag.ShardOf(w.runs, []byte("k"))); r != nil && r.ServedTerm() != 0 {
+			if r := n.store.Replicas.Get(w.runs.ShardOf([]byte("k"))); r != nil && r.ServedTerm() != 0 {
 				return r.ScanPieces(func(p *kvdv1.Piece) bool {
 					pieces = append(pieces, p)
 					return true
@@ -390,7 +389,7 @@ func TestSaveNeedsOnlyItsOwnShard(t *testing.T) {
 	testutil.Slow(t)
 	const shards = 12
 	withPlaced(t, 7, func(t *testing.T, w placedFixture) {
-		own := w.replicasOf(diag.ShardOf(w.runs, []byte("k")))
+		own := w.replicasOf(w.runs.ShardOf([]byte("k")))
 		var victims []uint64
 		for shard := uint32(1); len(victims) < 2; shard++ {
 			require.LessOrEqual(t, shard, uint32(shards), "no shard has two other nodes")
@@ -404,7 +403,7 @@ func TestSaveNeedsOnlyItsOwnShard(t *testing.T) {
 		cl := w.dial("runs")
 		_, err := cl.Rename(w.ctx, []byte("step-1/model.tmp"), []byte("step-1/model"))
 		require.NoError(t, err)
-		_, err = w.runs.Put(w.ctx, []byte("step-1/done"), value, client.IfAbsent())
+		_, err = w.runs.Put(w.ctx, []byte("step-1/done"), value, core.IfAbsent())
 		require.NoError(t, err)
 		w.requireValue("step-1/model", value)
 		w.refusal.Store(nil)

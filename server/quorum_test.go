@@ -11,11 +11,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -73,7 +73,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		requireNames(t, job, "t/", "t/first t/second")
 		requireNames(t, job, "u/", "u/unlisted")
 		for name, want := range map[string]string{"": current, "v1": tagged, tagged: tagged} {
-			view, err := job.At(c.ctx, name, client.ForPrefix([]byte("t/")))
+			view, err := job.At(c.ctx, name, core.ForPrefix([]byte("t/")))
 			require.NoError(t, err)
 			require.Equal(t, want, view.Revision())
 			c.epoch(view, first)
@@ -84,23 +84,23 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		require.Equal(t, 1, log.count("cannot reach a quorum"))
 		require.Equal(t, []string{"data"}, c.nodes[0].cache.Revisions.ReadWithoutQuorum())
 
-		linearizable := client.WithConsistency(client.Linearizable)
+		linearizable := core.WithConsistency(kvd.Linearizable)
 		_, err = job.Get(c.ctx, first, linearizable)
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		_, err = job.At(c.ctx, "v1", linearizable)
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		_, err = job.At(c.ctx, "v2")
-		require.ErrorIs(t, err, client.ErrUnavailable, "the tag may exist")
+		require.ErrorIs(t, err, kvd.ErrUnavailable, "the tag may exist")
 		_, err = job.Listing(c.ctx, []byte("u/"))
 		require.ErrorContains(t, err, "which needs a quorum")
 		third := c.write("t/third", 4)
 		_, err = job.Listing(c.ctx, []byte("t/"))
-		require.ErrorIs(t, err, client.ErrUnavailable, "no stored revision equals the listing")
+		require.ErrorIs(t, err, kvd.ErrUnavailable, "no stored revision equals the listing")
 		require.ErrorContains(t, err, current)
 		_, err = job.Tag(c.ctx, "v2", "")
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		_, err = replicated.Get(c.ctx, first)
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 
 		c.mustStart(1, 2)
 		eventually(t, "the outage ends", func() bool { return log.count("reached a quorum again") == 1 })
@@ -121,13 +121,13 @@ func TestWritableNamespaceNeedsQuorumOrRevision(t *testing.T) {
 		view, err := job.At(w.ctx, "v1")
 		require.NoError(t, err)
 		w.epoch(view, key)
-		_, err = job.Get(w.ctx, key, client.WithConsistency(client.Stale))
+		_, err = job.Get(w.ctx, key, core.WithConsistency(kvd.Stale))
 		require.NoError(t, err)
 
 		_, err = job.Get(w.ctx, key)
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		_, err = namesIn(t, job, "t/")
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		require.Equal(t, view.Revision(), mustAt(t, job, "").Revision())
 	})
 }
@@ -154,7 +154,7 @@ func TestReadsWithoutQuorumNeverGoBackward(t *testing.T) {
 }
 
 // requireLatest checks the latest revision that a client knows.
-func (c *cacheFixture) requireLatest(cl *client.Client, want string) {
+func (c *cacheFixture) requireLatest(cl *core.Client, want string) {
 	c.t.Helper()
 	revisions, err := cl.Revisions(c.ctx)
 	require.NoError(c.t, err)
@@ -249,9 +249,9 @@ func TestClientsFollowASuccessor(t *testing.T) {
 		keys, _ := w.writeSamples(3)
 		view := w.at("")
 		replicated := w.dial("default")
-		require.NoError(t, frontend.Lock(w.ctx, w.runs, []byte("lock"), frontend.Exclusive))
+		require.NoError(t, w.runs.SetLock(w.ctx, []byte("lock"), core.Exclusive))
 		writer := w.dial("runs")
-		w.cfg.ClusterID = frontend.ClusterID(w.sdk)
+		w.cfg.ClusterID = w.sdk.ClusterID()
 		pinned := w.dial("data")
 		_, err := writer.Put(w.ctx, []byte("before"), []byte("value"))
 		require.NoError(t, err)
@@ -276,15 +276,15 @@ func TestClientsFollowASuccessor(t *testing.T) {
 		require.ErrorContains(t, <-written, "replaced by a successor")
 		w.epoch(view, keys...)
 		w.epoch(w.sdk, keys...)
-		require.Equal(t, w.nodes[0].ClusterID(), frontend.ClusterID(w.sdk))
+		require.Equal(t, w.nodes[0].ClusterID(), w.sdk.ClusterID())
 		_, err = writer.Put(w.ctx, []byte("after"), []byte("value"))
-		require.ErrorIs(t, err, client.ErrFenced, "the recovered cluster may lack earlier writes")
+		require.ErrorIs(t, err, kvd.ErrFenced, "the recovered cluster may lack earlier writes")
 		time.Sleep(2 * time.Second)
 		_, err = w.runs.Put(w.ctx, []byte("locked"), []byte("value"))
-		require.ErrorIs(t, err, client.ErrLockLost)
-		for _, refusing := range []*client.Client{replicated, pinned} {
+		require.ErrorIs(t, err, kvd.ErrLockLost)
+		for _, refusing := range []*core.Client{replicated, pinned} {
 			_, err = refusing.Get(w.ctx, keys[0])
-			require.ErrorIs(t, err, client.ErrWrongCluster)
+			require.ErrorIs(t, err, kvd.ErrWrongCluster)
 		}
 	})
 }
@@ -312,13 +312,13 @@ func TestCacheNodeFollowsANewClusterButClientsDoNot(t *testing.T) {
 		}
 		c.awaitListed(running, stopped)
 
-		operator, err := admin.Dial(c.cfg)
+		operator, err := admin.Dial(c.cfg.Config)
 		require.NoError(t, err)
 		defer operator.Close()
 		_, err = operator.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "data", Origin: "s3://files"})
 		require.NoError(t, err)
 		time.Sleep(5 * time.Second)
 		_, err = c.sdk.Get(c.ctx, key)
-		require.ErrorIs(t, err, client.ErrWrongCluster, "a cluster without the old one's state is no successor")
+		require.ErrorIs(t, err, kvd.ErrWrongCluster, "a cluster without the old one's state is no successor")
 	})
 }

@@ -14,9 +14,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -31,7 +31,7 @@ const (
 )
 
 // readSmallRanges checks n random small ranges of a value and returns the client's counters for them.
-func readSmallRanges(t *testing.T, cl *client.Client, key, want []byte, n int) client.Stats {
+func readSmallRanges(t *testing.T, cl *core.Client, key, want []byte, n int) kvd.Stats {
 	t.Helper()
 	r, err := cl.Open(t.Context(), key)
 	require.NoError(t, err)
@@ -76,12 +76,12 @@ func TestSmallRangesInMemory(t *testing.T) {
 			return readSmallRanges(t, cl, key, want, 10).Chunks.Memory == 0
 		})
 		s := readSmallRanges(t, cl, key, want, reads)
-		require.Equal(t, client.ChunkStats{OneSided: s.Chunks.OneSided}, s.Chunks)
+		require.Equal(t, kvd.ChunkStats{OneSided: s.Chunks.OneSided}, s.Chunks)
 		require.Less(t, s.ChunkBytes, uint64(reads*smallReadCost))
 	}
 
 	var received atomic.Uint64
-	c.cfg.Transport = client.TransportGRPC
+	c.cfg.Transport = kvd.TransportGRPC
 	c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
 		conn, err := testDial(ctx, addr)
 		return countingConn{conn, &received}, err
@@ -89,7 +89,7 @@ func TestSmallRangesInMemory(t *testing.T) {
 	for _, namespace := range []string{"default", "data"} {
 		received.Store(0)
 		s := readSmallRanges(t, c.dial(namespace), key, want, reads)
-		require.Equal(t, client.ChunkStats{Memory: s.Chunks.Memory}, s.Chunks)
+		require.Equal(t, kvd.ChunkStats{Memory: s.Chunks.Memory}, s.Chunks)
 		require.Less(t, received.Load(), uint64(reads*2*smallRead))
 	}
 }
@@ -98,7 +98,7 @@ func TestSmallRangesOnDisk(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const size, reads = 32 * layout.ChunkSize, 40
 		key, want := c.write("big", size), randomValue(size)
-		warmed := c.warm(client.WarmOptions{})
+		warmed := c.warm(kvd.WarmOptions{})
 		require.Equal(t, warmed.TotalBytes, warmed.CachedBytes)
 		disk := c.nodes[0].cache.Disk
 		before := disk.Stats().ReadBytes
@@ -113,24 +113,24 @@ func TestSmallRangesOnDisk(t *testing.T) {
 func TestSmallRangesLoadChunksIntoFreeMemory(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key, want := c.write("big", layout.ChunkSize), randomValue(layout.ChunkSize)
-		require.Equal(t, client.ChunkStats{Origin: 1, Memory: 9}, readSmallRanges(t, c.sdk, key, want, 10).Chunks)
+		require.Equal(t, kvd.ChunkStats{Origin: 1, Memory: 9}, readSmallRanges(t, c.sdk, key, want, 10).Chunks)
 		c.stopNode(0)
 		require.NoError(t, c.start(0))
-		require.Equal(t, client.ChunkStats{Disk: 1, Memory: 9}, readSmallRanges(t, c.sdk, key, want, 10).Chunks)
+		require.Equal(t, kvd.ChunkStats{Disk: 1, Memory: 9}, readSmallRanges(t, c.sdk, key, want, 10).Chunks)
 	})
 }
 
 // randomRanges returns n ranges of a value, each of the given length.
-func randomRanges(rng *rand.Rand, key []byte, size, length, n int) []client.Range {
-	ranges := make([]client.Range, n)
+func randomRanges(rng *rand.Rand, key []byte, size, length, n int) []kvd.Range {
+	ranges := make([]kvd.Range, n)
 	for i := range ranges {
-		ranges[i] = client.Range{Key: key, Offset: rng.Int64N(int64(size - length + 1)), Length: int64(length)}
+		ranges[i] = kvd.Range{Key: key, Offset: rng.Int64N(int64(size - length + 1)), Length: int64(length)}
 	}
 	return ranges
 }
 
 // checkRanges reads ranges of one value into a buffer, and returns the client's counters for them.
-func checkRanges(t *testing.T, cl *client.Client, value []byte, ranges []client.Range) client.Stats {
+func checkRanges(t *testing.T, cl *core.Client, value []byte, ranges []kvd.Range) kvd.Stats {
 	t.Helper()
 	var want []byte
 	for _, rg := range ranges {
@@ -155,7 +155,7 @@ func TestGetRangesIsOneSided(t *testing.T) {
 		require.EqualValues(t, layout.ChunkSize, c.driver.bytesRead.Load(), "the misses of one chunk are shared")
 		require.Zero(t, cold.ChunkRPCBytes)
 
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		s := c.statsOf(func() {
 			for range 16 {
 				checkRanges(t, c.sdk, value, randomRanges(rng, key, size, sample, batch))
@@ -188,13 +188,13 @@ func TestGetRanges(t *testing.T) {
 			key, value := c.write(fmt.Sprint(size), size), randomValue(size)
 			_, err := replicated.Put(c.ctx, key, value)
 			require.NoError(t, err)
-			for _, cl := range []*client.Client{c.sdk, replicated} {
+			for _, cl := range []*core.Client{c.sdk, replicated} {
 				checkRanges(t, cl, value, slices.Concat(
 					randomRanges(rng, key, size, 1, 200),
 					randomRanges(rng, key, size, size/3, 2),
-					[]client.Range{{Key: key, Length: int64(size)}, {Key: key, Offset: int64(size)}}))
+					[]kvd.Range{{Key: key, Length: int64(size)}, {Key: key, Offset: int64(size)}}))
 
-				results := cl.GetRanges(c.ctx, []client.Range{
+				results := cl.GetRanges(c.ctx, []kvd.Range{
 					{Key: key, Offset: 1, Length: int64(size)},
 					{Key: key, Offset: -1, Length: 1},
 					{Key: key, Length: -1},
@@ -203,8 +203,8 @@ func TestGetRanges(t *testing.T) {
 					{Key: key, Length: 3},
 					{Key: key, Length: 2},
 				}, make([]byte, 2))
-				invalid := client.ErrInvalid
-				for i, want := range []error{invalid, invalid, invalid, invalid, client.ErrNotFound, client.ErrTooSmall, nil} {
+				invalid := kvd.ErrInvalid
+				for i, want := range []error{invalid, invalid, invalid, invalid, kvd.ErrNotFound, kvd.ErrTooSmall, nil} {
 					require.ErrorIs(t, results[i].Err, want, i)
 				}
 			}
@@ -216,10 +216,10 @@ func TestGetRangesOfReplacedObject(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const size = 2 * layout.ChunkSize
 		listed, unlisted := c.write("listed/a", size), c.write("unlisted", size)
-		view, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte("listed/")))
+		view, err := c.sdk.At(c.ctx, "", core.ForPrefix([]byte("listed/")))
 		require.NoError(t, err)
-		ends := func(key []byte) []client.Range {
-			return []client.Range{{Key: key, Length: 100}, {Key: key, Offset: size - 100, Length: 100}}
+		ends := func(key []byte) []kvd.Range {
+			return []kvd.Range{{Key: key, Length: 100}, {Key: key, Offset: size - 100, Length: 100}}
 		}
 		for _, key := range [][]byte{listed, unlisted} {
 			checkRanges(t, c.sdk, randomValue(size), ends(key)[:1])
@@ -227,17 +227,17 @@ func TestGetRangesOfReplacedObject(t *testing.T) {
 		}
 		// The first range is still cached, but must not be returned beside a range of the new version.
 		checkRanges(t, c.sdk, randomValue(size+1), ends(unlisted))
-		require.ErrorIs(t, view.GetRanges(c.ctx, ends(listed), nil)[1].Err, client.ErrChanged)
+		require.ErrorIs(t, view.GetRanges(c.ctx, ends(listed), nil)[1].Err, kvd.ErrChanged)
 	})
 }
 
 func TestHintContinuesAfterError(t *testing.T) {
-	const size = 2 * frontend.RunSize // more than one request may fetch
+	const size = 2 * core.RunSize // more than one request may fetch
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("shard.tar", size)
 		c.sdk = c.snapshot("")
-		ranges := []client.Range{{Key: []byte("missing.tar"), Length: 1}, {Key: key, Length: size}}
-		require.ErrorIs(t, c.sdk.Prefetch(c.ctx, ranges), client.ErrNotFound)
+		ranges := []kvd.Range{{Key: []byte("missing.tar"), Length: 1}, {Key: key, Length: size}}
+		require.ErrorIs(t, c.sdk.Prefetch(c.ctx, ranges), kvd.ErrNotFound)
 		require.GreaterOrEqual(t, c.driver.bytesRead.Load(), int64(size))
 		require.NoError(t, c.sdk.Release(c.ctx, ranges[1:]))
 	})
@@ -281,9 +281,9 @@ func TestOnlyTheOwnerLoadsAChunk(t *testing.T) {
 		c.sdk = c.at("") // so that reads do not need the catalog, whose leader may be the owner
 		// read reads some samples, and returns the bytes that have left the origin since the last call.
 		read := func(key []byte, first, end int64) int {
-			var ranges []client.Range
+			var ranges []kvd.Range
 			for i := first; i < end; i++ {
-				ranges = append(ranges, client.Range{Key: key, Offset: i * sample, Length: sample})
+				ranges = append(ranges, kvd.Range{Key: key, Offset: i * sample, Length: sample})
 			}
 			checkRanges(t, c.sdk, value, ranges)
 			return int(c.driver.bytesRead.Swap(0))
@@ -295,7 +295,7 @@ func TestOnlyTheOwnerLoadsAChunk(t *testing.T) {
 		began := time.Now()
 		require.Equal(t, 3*sample, read(cold, 1, 4), "going around the owner costs only the samples")
 		require.Less(t, time.Since(began), time.Second)
-		require.NoError(t, c.sdk.Prefetch(c.ctx, []client.Range{{Key: hinted, Length: size}}))
+		require.NoError(t, c.sdk.Prefetch(c.ctx, []kvd.Range{{Key: hinted, Length: size}}))
 		require.EqualValues(t, size, c.driver.bytesRead.Swap(0))
 
 		stalled.Store(false)
@@ -332,13 +332,13 @@ func TestColdReadOutlastsPauses(t *testing.T) {
 			}
 		}()
 		defer func() { <-resumed }()
-		checkRanges(t, c.sdk, randomValue(1000), []client.Range{{Key: key, Length: 100}})
+		checkRanges(t, c.sdk, randomValue(1000), []kvd.Range{{Key: key, Length: 100}})
 	})
 }
 
 // With the hints of a read-only token, data several times as large as the cache leaves the origin once per epoch.
 func TestPrefetchedWindows(t *testing.T) {
-	const window, windows, sample = frontend.RunSize, 12, 110 << 10
+	const window, windows, sample = core.RunSize, 12, 110 << 10
 	rootFile := secretFile(t, admin.NewRootToken())
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key, value := c.write("shard.tar", windows*window), randomValue(windows*window)
@@ -348,9 +348,9 @@ func TestPrefetchedWindows(t *testing.T) {
 		require.NoError(t, err)
 		c.cfg.TokenFile = secretFile(t, token)
 		c.sdk = c.at("")
-		var order []client.Range
+		var order []kvd.Range
 		for _, w := range slices.Concat(rng.Perm(windows), rng.Perm(windows)) {
-			order = append(order, client.Range{Key: key, Offset: int64(w) * window, Length: window})
+			order = append(order, kvd.Range{Key: key, Offset: int64(w) * window, Length: window})
 		}
 		for i, current := range order {
 			require.NoError(t, c.sdk.Release(c.ctx, order[max(i-1, 0):i]))

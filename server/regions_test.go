@@ -10,7 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -31,20 +32,19 @@ func TestReadsLoadRegions(t *testing.T) {
 		cfg.HostID = "here"
 		cfg.MaxRegionBytes = 2 << 20
 	}).nodes[0]
-	dial := func(transport string) *client.Client {
-		c, err := client.Dial(t.Context(), client.Config{
+	dial := func(transport string) *core.Client {
+		c, err := core.Dial(t.Context(), core.Config{Config: kvd.Config{
 			Endpoints: []string{node.Address()},
-			Providers: providers,
 			Transport: transport,
 			HostID:    "here",
-		})
+		}, Providers: providers})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, c.Close()) })
 		return c
 	}
 	const values = 56
 	value := func(i int) []byte { return bytes.Repeat([]byte{byte(i)}, 600<<10) }
-	writer := dial(client.TransportGRPC)
+	writer := dial(kvd.TransportGRPC)
 	for i := range values {
 		_, err := writer.Put(t.Context(), []byte{byte(i)}, value(i))
 		require.NoError(t, err)
@@ -52,10 +52,10 @@ func TestReadsLoadRegions(t *testing.T) {
 	require.Greater(t, len(node.store.Arena.Namespace(defaultNamespaceID).Regions()), 16,
 		"a session starts with 16 regions")
 	for _, p := range providers {
-		for _, level := range []client.Consistency{client.Linearizable, client.Stale} {
+		for _, level := range []kvd.Consistency{kvd.Linearizable, kvd.Stale} {
 			c := dial(p.Name())
 			for i := range values {
-				got, err := c.Get(t.Context(), []byte{byte(i)}, client.WithConsistency(level))
+				got, err := c.Get(t.Context(), []byte{byte(i)}, core.WithConsistency(level))
 				require.NoError(t, err)
 				require.True(t, bytes.Equal(value(i), got.Data))
 			}
@@ -80,12 +80,11 @@ func TestReadsSurviveReuseOfRegionID(t *testing.T) {
 	exporter := node.access.Exporter
 	require.NoError(t, exporter.AddRegion(defaultNamespaceID, rdma.MaxRegionID, page))
 	for _, p := range providers {
-		c, err := client.Dial(t.Context(), client.Config{
+		c, err := core.Dial(t.Context(), core.Config{Config: kvd.Config{
 			Endpoints: []string{node.Address()},
-			Providers: providers,
 			Transport: p.Name(),
 			HostID:    "here",
-		})
+		}, Providers: providers})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, c.Close()) })
 		_, err = c.Put(t.Context(), []byte("key"), []byte(p.Name()))
@@ -131,13 +130,12 @@ func benchmarkConnect(b *testing.B, p rdma.Provider, regions int) {
 		require.NoError(b, node.access.Exporter.AddRegion(defaultNamespaceID, rdma.RegionID(i+1), page))
 	}
 	connect := func() {
-		c, err := client.Dial(b.Context(), client.Config{
+		c, err := core.Dial(b.Context(), core.Config{Config: kvd.Config{
 			Endpoints:      []string{node.Address()},
-			Providers:      providers,
 			HostID:         "here",
 			ConnectTimeout: time.Minute,
 			DialTimeout:    time.Minute,
-		})
+		}, Providers: providers})
 		require.NoError(b, err)
 		require.Equal(b, p.Name(), c.Stats().Peers[0].Transport)
 		require.NoError(b, c.Close())

@@ -14,9 +14,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -29,9 +30,9 @@ type portForward struct {
 	warnings atomic.Int32
 }
 
-func (f *portForward) config() client.Config {
+func (f *portForward) config() core.Config {
 	const endpoint = "localhost:1"
-	return client.Config{
+	return core.Config{Config: kvd.Config{
 		Endpoints: []string{endpoint},
 		Logger:    slog.New(slog.NewTextHandler(f, &slog.HandlerOptions{Level: slog.LevelWarn})),
 		Dialer: func(ctx context.Context, addr string) (net.Conn, error) {
@@ -46,7 +47,7 @@ func (f *portForward) config() client.Config {
 			}
 			return nil, syscall.ECONNREFUSED
 		},
-	}
+	}}
 }
 
 func (f *portForward) Write(line []byte) (int, error) {
@@ -67,7 +68,7 @@ func TestRelay(t *testing.T) {
 				exerciseClient(t, sdk)
 				require.EqualValues(t, 1, forward.warnings.Load())
 
-				operator, err := admin.Dial(c.cfg)
+				operator, err := admin.Dial(c.cfg.Config)
 				require.NoError(t, err)
 				defer func() { _ = operator.Close() }()
 				nodes, err := operator.Status(t.Context())
@@ -92,7 +93,7 @@ func TestRelay(t *testing.T) {
 }
 
 // exerciseClient writes, reads, lists and deletes inline and chunked values.
-func exerciseClient(t *testing.T, sdk *client.Client) {
+func exerciseClient(t *testing.T, sdk *core.Client) {
 	ctx := t.Context()
 	var keys [][]byte
 	for i := range 8 {
@@ -100,7 +101,7 @@ func exerciseClient(t *testing.T, sdk *client.Client) {
 		_, err := sdk.Put(ctx, keys[i], randomValue(1+i*testChunkSize/2))
 		require.NoError(t, err)
 	}
-	for i, r := range sdk.GetMany(ctx, client.Items(keys...), nil) {
+	for i, r := range sdk.GetMany(ctx, core.Items(keys...), nil) {
 		require.NoError(t, r.Err)
 		require.Equal(t, randomValue(1+i*testChunkSize/2), r.Value.Data)
 	}
@@ -111,7 +112,7 @@ func exerciseClient(t *testing.T, sdk *client.Client) {
 	}
 	for _, key := range keys {
 		_, err := sdk.Get(ctx, key)
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -38,7 +38,7 @@ type relayFixture struct {
 }
 
 // addFile writes a file of one chunk whose owner and relay have the given indexes.
-func (c *relayFixture) addFile(prefix string, owner, relay int) client.Item {
+func (c *relayFixture) addFile(prefix string, owner, relay int) kvd.Item {
 	reader := c.nodes[relay].cache.Chunks
 	for i := 0; ; i++ {
 		key := fmt.Sprint(prefix, i)
@@ -52,7 +52,7 @@ func (c *relayFixture) addFile(prefix string, owner, relay int) client.Item {
 
 // readOn reads a file through some nodes, one shortly after the other. It returns how many chunks each
 // node has sent.
-func (c *relayFixture) readOn(file client.Item, nodes ...int) (sent [5]int64) {
+func (c *relayFixture) readOn(file kvd.Item, nodes ...int) (sent [5]int64) {
 	var hosts sync.WaitGroup
 	for _, node := range nodes {
 		hosts.Go(func() { assert.Nil(c.t, c.readThrough(node, file).GetError()) })

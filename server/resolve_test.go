@@ -9,9 +9,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -31,10 +31,10 @@ func (c directoryClient) causeConflict(key, file string) {
 	require.NoError(c.t, err)
 	require.NoError(c.t, c.flush())
 	// A log is not uploaded at once, which lets the other program come first.
-	_, err = c.Put(c.t.Context(), []byte(key), []byte("ours"), client.IfVersion(version), client.AsLog(true))
+	_, err = c.Put(c.t.Context(), []byte(key), []byte("ours"), core.IfVersion(version), core.AsLog(true))
 	require.NoError(c.t, err)
 	require.NoError(c.t, os.WriteFile(file, []byte("of another program"), 0o600))
-	require.ErrorIs(c.t, c.flush(), client.ErrOriginConflict)
+	require.ErrorIs(c.t, c.flush(), kvd.ErrOriginConflict)
 }
 
 func TestWiderGrantResolvesConflicts(t *testing.T) {
@@ -46,7 +46,7 @@ func TestWiderGrantResolvesConflicts(t *testing.T) {
 			key := dir + "/latest"
 			inner.causeConflict("latest", u.root+"/out/"+key)
 			require.Equal(t, u.url("out")+key, remedyURL(t, outer.flush(), "--overwrite"))
-			require.NoError(t, frontend.Resolve(u.ctx, outer.Client, []byte(key), frontend.Overwrite))
+			require.NoError(t, outer.Client.Resolve(u.ctx, []byte(key), core.Overwrite))
 			require.NoError(t, outer.flush())
 		}
 	})
@@ -56,10 +56,10 @@ func TestNarrowerGrantIsToldWhatItCannotResolve(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		outer := directoryClient{u.team("out", "out", true), t}
 		inner := u.team("out/a", "out/a", false)
-		require.NoError(t, frontend.AcknowledgeLoss(u.ctx, inner))
+		require.NoError(t, inner.AcknowledgeLoss(u.ctx))
 		outer.causeConflict("a/latest", u.root+"/out/a/latest")
-		require.ErrorIs(t, frontend.Resolve(u.ctx, inner, []byte("latest"), frontend.Discard), client.ErrDenied)
-		require.ErrorIs(t, outer.flush(), client.ErrOriginConflict)
+		require.ErrorIs(t, inner.Resolve(u.ctx, []byte("latest"), core.Discard), kvd.ErrDenied)
+		require.ErrorIs(t, outer.flush(), kvd.ErrOriginConflict)
 	})
 }
 
@@ -84,15 +84,15 @@ func TestWiderGrantResolvesLosses(t *testing.T) {
 		w.refusal.Store(&origin.ErrUnavailable)
 		require.NoError(t, inner.put("final.pt", randomValue(smallPiece)))
 		w.loseHolders()
-		within(t, time.Minute, "the loss", func() bool { return errors.Is(outer.flush(), client.ErrValueLost) })
+		within(t, time.Minute, "the loss", func() bool { return errors.Is(outer.flush(), kvd.ErrValueLost) })
 
 		script := w.dial(remedyURL(t, outer.flush(), "--rollback"))
-		plan, err := frontend.PlanRollback(w.ctx, script)
+		plan, err := script.PlanRollback(w.ctx)
 		require.NoError(t, err)
-		require.NoError(t, frontend.RollBack(w.ctx, script, plan))
-		require.ErrorIs(t, inner.flush(), client.ErrFenced)
+		require.NoError(t, script.RollBack(w.ctx, plan))
+		require.ErrorIs(t, inner.flush(), kvd.ErrFenced)
 		script = w.dial(remedyURL(t, outer.flush(), "--acknowledge"))
-		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, script))
+		require.NoError(t, script.AcknowledgeLoss(w.ctx))
 		require.NoError(t, outer.flush())
 	})
 }

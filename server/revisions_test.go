@@ -17,11 +17,11 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -29,7 +29,7 @@ import (
 )
 
 // listing lists a prefix in the origin, and returns the revision.
-func (c *cacheFixture) listing(prefix string) *client.Listing {
+func (c *cacheFixture) listing(prefix string) *core.Listing {
 	c.t.Helper()
 	listing, err := c.sdk.Listing(c.ctx, []byte(prefix))
 	require.NoError(c.t, err)
@@ -37,24 +37,24 @@ func (c *cacheFixture) listing(prefix string) *client.Listing {
 }
 
 // snapshot returns a view of a new listing of a prefix.
-func (c *cacheFixture) snapshot(prefix string) *client.Client {
+func (c *cacheFixture) snapshot(prefix string) *core.Client {
 	c.t.Helper()
-	view, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte(prefix)))
+	view, err := c.sdk.At(c.ctx, "", core.ForPrefix([]byte(prefix)))
 	require.NoError(c.t, err)
 	return view
 }
 
 // pinned returns the items of a new listing of a prefix, with their handles.
-func (c *cacheFixture) pinned(prefix string) (items []client.Item) {
+func (c *cacheFixture) pinned(prefix string) (items []kvd.Item) {
 	c.t.Helper()
-	for it, err := range c.snapshot(prefix).List(c.ctx, []byte(prefix), client.KeysOnly()) {
+	for it, err := range c.snapshot(prefix).List(c.ctx, []byte(prefix), core.KeysOnly()) {
 		require.NoError(c.t, err)
 		items = append(items, it)
 	}
 	return items
 }
 
-func (c *cacheFixture) at(revision string, opts ...client.ReadOption) *client.Client {
+func (c *cacheFixture) at(revision string, opts ...core.ReadOption) *core.Client {
 	c.t.Helper()
 	view, err := c.dial("data").At(c.ctx, revision, opts...)
 	require.NoError(c.t, err)
@@ -62,9 +62,9 @@ func (c *cacheFixture) at(revision string, opts ...client.ReadOption) *client.Cl
 }
 
 // current returns the ID of the revision that a client gets for a prefix if it names none.
-func (c *cacheFixture) current(cl *client.Client, prefix string) string {
+func (c *cacheFixture) current(cl *core.Client, prefix string) string {
 	c.t.Helper()
-	view, err := cl.At(c.ctx, "", client.ForPrefix([]byte(prefix)))
+	view, err := cl.At(c.ctx, "", core.ForPrefix([]byte(prefix)))
 	require.NoError(c.t, err)
 	return view.Revision()
 }
@@ -120,9 +120,9 @@ func (c *cacheFixture) pauseOrigin() (paused <-chan struct{}, resume func()) {
 	return reached, func() { close(resumed) }
 }
 
-func namesIn(t *testing.T, c *client.Client, prefix string) (string, error) {
+func namesIn(t *testing.T, c *core.Client, prefix string) (string, error) {
 	var names []string
-	for it, err := range c.List(t.Context(), []byte(prefix), client.KeysOnly()) {
+	for it, err := range c.List(t.Context(), []byte(prefix), core.KeysOnly()) {
 		if err != nil {
 			return "", err
 		}
@@ -131,7 +131,7 @@ func namesIn(t *testing.T, c *client.Client, prefix string) (string, error) {
 	return strings.Join(names, " "), nil
 }
 
-func requireNames(t *testing.T, c *client.Client, prefix, want string) {
+func requireNames(t *testing.T, c *core.Client, prefix, want string) {
 	t.Helper()
 	got, err := namesIn(t, c, prefix)
 	require.NoError(t, err)
@@ -142,8 +142,8 @@ func TestRevisionsAndTags(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys := [][]byte{c.write("t/cached", 1), c.write("t/changed", 2), c.write("t/same", 3)}
 		c.write("t/removed", 4)
-		_, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte("empty/")))
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		_, err := c.sdk.At(c.ctx, "", core.ForPrefix([]byte("empty/")))
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 		first := c.listing("t/").Revision()
 		id, err := c.sdk.Tag(c.ctx, "run-1", first)
 		require.NoError(t, err)
@@ -154,13 +154,13 @@ func TestRevisionsAndTags(t *testing.T) {
 		c.write("t/cached", 6)
 		c.write("t/changed", 7)
 		c.remove("t/removed")
-		results := c.at(first).GetMany(c.ctx, client.Items(keys...), nil)
+		results := c.at(first).GetMany(c.ctx, core.Items(keys...), nil)
 		require.Equal(t, randomValue(1), results[0].Value.Data)
-		require.ErrorIs(t, results[1].Err, client.ErrChanged, "a read never moves on to a newer version")
+		require.ErrorIs(t, results[1].Err, kvd.ErrChanged, "a read never moves on to a newer version")
 		require.Equal(t, []string{first}, c.revisionIDs())
 
 		second := c.snapshot("t/")
-		require.Equal(t, client.ChunkStats{Memory: 1, Origin: 2}, c.epoch(second, keys...), "unchanged objects stay cached")
+		require.Equal(t, kvd.ChunkStats{Memory: 1, Origin: 2}, c.epoch(second, keys...), "unchanged objects stay cached")
 		require.Equal(t, second.Revision(), c.listing("t/").Revision())
 		require.Len(t, c.indexKeys(), 2, "an unchanged listing stores nothing")
 		require.Equal(t, []string{second.Revision(), first}, c.revisionIDs())
@@ -168,17 +168,17 @@ func TestRevisionsAndTags(t *testing.T) {
 		old := c.at("run-1")
 		require.Equal(t, first, old.Revision())
 		requireNames(t, old, "t/", "t/cached t/changed t/removed t/same")
-		results = old.GetMany(c.ctx, client.Items(keys[0], keys[1], []byte("t/added"), []byte("other")), nil)
+		results = old.GetMany(c.ctx, core.Items(keys[0], keys[1], []byte("t/added"), []byte("other")), nil)
 		require.Equal(t, randomValue(1), results[0].Value.Data)
-		require.ErrorIs(t, results[1].Err, client.ErrChanged)
-		require.ErrorIs(t, results[2].Err, client.ErrNotFound)
-		require.ErrorIs(t, results[3].Err, client.ErrNotListed)
-		require.NotErrorIs(t, results[3].Err, client.ErrNotFound, "a program would skip it")
+		require.ErrorIs(t, results[1].Err, kvd.ErrChanged)
+		require.ErrorIs(t, results[2].Err, kvd.ErrNotFound)
+		require.ErrorIs(t, results[3].Err, kvd.ErrNotListed)
+		require.NotErrorIs(t, results[3].Err, kvd.ErrNotFound, "a program would skip it")
 		_, err = old.Stat(c.ctx, []byte("t"))
-		require.ErrorIs(t, err, client.ErrNotFound, "the name of a listed directory")
+		require.ErrorIs(t, err, kvd.ErrNotFound, "the name of a listed directory")
 		for _, prefix := range []string{"v/", "t", ""} {
 			_, err = namesIn(t, old, prefix)
-			require.ErrorIs(t, err, client.ErrNotListed, prefix)
+			require.ErrorIs(t, err, kvd.ErrNotListed, prefix)
 		}
 		require.NoError(t, old.Close())
 
@@ -193,7 +193,7 @@ func TestRevisionsAndTags(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, 2, position)
 		_, err = listing.Items(c.ctx, []int64{4})
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 
 		var changes []string
 		for change, err := range c.sdk.Diff(c.ctx, "run-1", "", nil) {
@@ -204,15 +204,15 @@ func TestRevisionsAndTags(t *testing.T) {
 			[]string{"t/added false true", "t/cached true true", "t/changed true true", "t/removed true false"}, changes)
 
 		_, err = c.sdk.Tag(c.ctx, "run-1", "")
-		require.ErrorIs(t, err, client.ErrAlreadyExists)
+		require.ErrorIs(t, err, kvd.ErrAlreadyExists)
 		for _, name := range []string{"", "a b", "-a", "\xff", first, strings.Repeat("a", 65)} {
 			_, err = c.sdk.Tag(c.ctx, name, "")
-			require.ErrorIs(t, err, client.ErrInvalidTag, name)
+			require.ErrorIs(t, err, kvd.ErrInvalidTag, name)
 		}
 		require.NoError(t, c.sdk.DeleteTag(c.ctx, "run-1"))
-		require.ErrorIs(t, c.sdk.DeleteTag(c.ctx, "run-1"), client.ErrUnknownRevision)
+		require.ErrorIs(t, c.sdk.DeleteTag(c.ctx, "run-1"), kvd.ErrUnknownRevision)
 		_, err = c.sdk.At(c.ctx, "run-1")
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 	})
 }
 
@@ -241,16 +241,16 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 		listed := c.listing("").Revision()
 		away := filepath.Join(t.TempDir(), "train")
 		require.NoError(t, os.Rename(filepath.Join(c.dir, "train"), away))
-		for _, r := range c.at(listed).GetMany(c.ctx, client.Items(keys...), nil) {
-			require.ErrorIs(t, r.Err, client.ErrOriginUnavailable)
+		for _, r := range c.at(listed).GetMany(c.ctx, core.Items(keys...), nil) {
+			require.ErrorIs(t, r.Err, kvd.ErrOriginUnavailable)
 		}
 		short, cancel := context.WithTimeout(c.ctx, 10*time.Second)
 		defer cancel()
 		_, err := c.sdk.Listing(short, nil)
-		require.ErrorIs(t, err, client.ErrOriginUnavailable)
+		require.ErrorIs(t, err, kvd.ErrOriginUnavailable)
 		time.Sleep(10 * time.Second)                                       // for the last attempt at the listing to fail
 		require.NoError(t, os.Mkdir(filepath.Join(c.dir, "train"), 0o700)) // a mount point inside the origin
-		_, err = c.sdk.At(c.ctx, "", client.ForPrefix([]byte("train/")))
+		_, err = c.sdk.At(c.ctx, "", core.ForPrefix([]byte("train/")))
 		require.ErrorContains(t, err, "has no objects")
 		require.Equal(t, []string{listed}, c.revisionIDs())
 
@@ -268,9 +268,9 @@ func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
 		c.cfgs[2].Stores = []origin.Store{filesStore(t.TempDir())}
 		require.NoError(t, c.start(2))
 		time.Sleep(5 * time.Second)
-		for i, r := range c.at(listed).GetMany(c.ctx, client.Items(keys...), nil) {
+		for i, r := range c.at(listed).GetMany(c.ctx, core.Items(keys...), nil) {
 			if r.Err != nil {
-				require.ErrorIs(t, r.Err, client.ErrOrigin)
+				require.ErrorIs(t, r.Err, kvd.ErrOrigin)
 			} else {
 				require.Equal(t, randomValue(c.sizes[string(keys[i])]), r.Value.Data)
 			}
@@ -389,7 +389,7 @@ func TestListingIsParallelAndToleratesDisorder(t *testing.T) {
 		second := c.listing("")
 		require.Equal(t, first.Revision(), second.Revision())
 		c.sdk = c.at(first.Revision())
-		require.Equal(t, "0/ 1/ 2/ 3/", c.names("", client.Delimiter([]byte("/"))))
+		require.Equal(t, "0/ 1/ 2/ 3/", c.names("", core.Delimiter([]byte("/"))))
 	})
 }
 
@@ -408,8 +408,8 @@ func TestForgedVersionsAreNotCached(t *testing.T) {
 			forged := genuine
 			forged.OriginVersion += fmt.Sprint(i)
 			forged.ID[0] = byte(i)
-			r := c.sdk.GetMany(c.ctx, []client.Item{{Key: key, Handle: forged.Encode()}}, nil)[0]
-			require.ErrorIs(t, r.Err, client.ErrChanged)
+			r := c.sdk.GetMany(c.ctx, []kvd.Item{{Key: key, Handle: forged.Encode()}}, nil)[0]
+			require.ErrorIs(t, r.Err, kvd.ErrChanged)
 		}
 		time.Sleep(time.Second)
 		require.Equal(t, before.Entries, c.nodes[0].cache.Disk.Stats().Entries)
@@ -424,10 +424,10 @@ func TestDirectoriesAreCheap(t *testing.T) {
 			c.write(key, 1)
 		}
 		check := func() {
-			slash := client.Delimiter([]byte("/"))
+			slash := core.Delimiter([]byte("/"))
 			require.Equal(t, "d/a/ d/b/ d/c-1 d/c-2", c.names("d/", slash))
-			require.Equal(t, "d/b/ d/c-1", c.names("d/", slash, client.StartAfter([]byte("d/a/")), client.Limit(2)))
-			require.Equal(t, "d/b/1 d/c-", c.names("d/", client.Delimiter([]byte("-")), client.StartAfter([]byte("d/a/2"))))
+			require.Equal(t, "d/b/ d/c-1", c.names("d/", slash, core.StartAfter([]byte("d/a/")), core.Limit(2)))
+			require.Equal(t, "d/b/1 d/c-", c.names("d/", core.Delimiter([]byte("-")), core.StartAfter([]byte("d/a/2"))))
 		}
 		check()
 		require.EqualValues(t, 3, c.driver.requests.Load())
@@ -443,22 +443,22 @@ func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
 		for _, key := range []string{"d/good", "d/Icon\r", "e/good", "only/\xff"} {
 			c.write(key, 1)
 		}
-		requireSkipped := func(sdk *client.Client, prefix string, count int64, options ...client.ListOption) {
+		requireSkipped := func(sdk *core.Client, prefix string, count int64, options ...core.ListOption) {
 			t.Helper()
-			var skipped client.Skipped
-			for _, err := range sdk.List(c.ctx, []byte(prefix), append(options, client.CountSkipped(&skipped))...) {
+			var skipped kvd.Skipped
+			for _, err := range sdk.List(c.ctx, []byte(prefix), append(options, core.CountSkipped(&skipped))...) {
 				require.NoError(t, err)
 			}
 			require.Equal(t, count, skipped.Count)
 			require.Equal(t, count > 0, skipped.Example != "")
 		}
-		slash := client.Delimiter([]byte("/"))
-		cached := frontend.CacheListings(c.sdk, time.Hour)
+		slash := core.Delimiter([]byte("/"))
+		cached := c.sdk.CacheListings(time.Hour)
 		requireSkipped(cached, "d/", 1, slash)
 		requireSkipped(cached, "d/", 1, slash)
-		requireSkipped(c.sdk, "d/", 1, client.Limit(10))
+		requireSkipped(c.sdk, "d/", 1, core.Limit(10))
 		requireSkipped(c.sdk, "only/", 1)
-		j := c.warm(client.WarmOptions{})
+		j := c.warm(kvd.WarmOptions{})
 		require.EqualValues(t, 2, j.Skipped)
 		require.Contains(t, j.SkippedExample, "Icon")
 
@@ -490,7 +490,7 @@ func TestWarmUpsDoNotPreventListings(t *testing.T) {
 		c.onOrigin(func(string) error { <-resumed; return nil })
 		for i := range int64(70) {
 			ctx, cancel := context.WithTimeout(c.ctx, 100*time.Millisecond)
-			_, err := view.Warm(ctx, []byte("v/"), client.WarmOptions{BytesPerSecond: i + 1})
+			_, err := view.Warm(ctx, []byte("v/"), kvd.WarmOptions{BytesPerSecond: i + 1})
 			cancel()
 			require.Error(t, err)
 		}
@@ -518,11 +518,11 @@ func TestWarmContinuesPastFailures(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		const size = 2*layout.ChunkSize + 1
 		keys := [][]byte{c.write("a", size), c.write("b", size), c.write("c", size)}
-		require.Zero(t, c.warm(client.WarmOptions{MeasureOnly: true}).CachedBytes)
+		require.Zero(t, c.warm(kvd.WarmOptions{MeasureOnly: true}).CachedBytes)
 		c.sdk = c.snapshot("")
 		c.remove("a")
-		j, err := c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
-		require.ErrorIs(t, err, client.ErrChanged)
+		j, err := c.sdk.Warm(c.ctx, nil, kvd.WarmOptions{})
+		require.ErrorIs(t, err, kvd.ErrChanged)
 		require.Equal(t, []int64{2, 1, 2 * size, 3 * size}, []int64{j.Objects, j.Failed, j.CachedBytes, j.TotalBytes})
 		require.Zero(t, c.epoch(c.sdk, keys[1:]...).Origin)
 	})
@@ -535,9 +535,9 @@ func TestDamagedIndexIsRepairedByAListing(t *testing.T) {
 		c.damageIndex()
 		view := c.at(id)
 		_, err := view.Get(c.ctx, key)
-		require.ErrorIs(t, err, client.ErrDamagedIndex)
+		require.ErrorIs(t, err, kvd.ErrDamagedIndex)
 		_, err = namesIn(t, view, "t/")
-		require.ErrorIs(t, err, client.ErrDamagedIndex)
+		require.ErrorIs(t, err, kvd.ErrDamagedIndex)
 
 		require.Equal(t, id, c.listing("t/").Revision())
 		c.epoch(view, key)
@@ -554,7 +554,7 @@ func TestDamagedIndexCanBeEvicted(t *testing.T) {
 		c.damageIndex()
 		c.epoch(c.sdk, key)
 		c.evict()
-		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
+		require.Equal(t, kvd.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
 	})
 }
 
@@ -593,11 +593,11 @@ func TestUnusedRevisionIsCollected(t *testing.T) {
 		require.Len(t, c.indexKeys(), 2)
 
 		_, err = c.dial("data").At(c.ctx, unused)
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 		_, err = idle.Get(c.ctx, key)
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 		_, err = c.sdk.Tag(c.ctx, "late", unused)
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 		c.epoch(c.at("run-1"), key)
 		c.epoch(c.at(leased), key)
 		c.epoch(idleUnchanged, key) // which lists the origin again
@@ -614,7 +614,7 @@ func TestRanksShareARevisionOfAChangingDataset(t *testing.T) {
 		second, err := c.at(first.Revision()).Listing(c.ctx, []byte("train/"))
 		require.NoError(t, err)
 		require.Equal(t, first.Digest(), second.Digest())
-		ranks := []*client.Listing{first, second}
+		ranks := []*core.Listing{first, second}
 		for position, key := range keys {
 			items, err := ranks[position%2].Items(c.ctx, []int64{int64(position)})
 			require.NoError(t, err)
@@ -658,7 +658,7 @@ func TestNewJobSeesWhatTheBucketHas(t *testing.T) {
 			require.Equal(t, 1+added, u.count("data/train"))
 
 			require.NoError(t, os.WriteFile(fmt.Sprint(u.root, "/data/train/", added), []byte("sample"), 0o600))
-			warmed, err := job.Warm(u.ctx, nil, client.WarmOptions{})
+			warmed, err := job.Warm(u.ctx, nil, kvd.WarmOptions{})
 			require.NoError(t, err)
 			require.EqualValues(t, 2+added, warmed.Objects)
 		}
@@ -698,7 +698,7 @@ func testRanksShareListings(t *testing.T, ranks, files int) {
 			shares[i%ranks] = append(shares[i%ranks], []byte(key))
 		}
 		c.driver.Driver = d
-		warmed := c.warm(client.WarmOptions{})
+		warmed := c.warm(kvd.WarmOptions{})
 		require.EqualValues(t, files, warmed.CachedBytes)
 		requestsOfAJob := func(revision string) int64 {
 			c.driver.requests.Store(0)
@@ -712,7 +712,7 @@ func testRanksShareListings(t *testing.T, ranks, files int) {
 						return
 					}
 					assert.Equal(t, warmed.Revision, view.Revision())
-					for _, r := range view.GetMany(c.ctx, client.Items(keys...), nil) {
+					for _, r := range view.GetMany(c.ctx, core.Items(keys...), nil) {
 						assert.NoError(t, r.Err)
 					}
 				})
@@ -741,7 +741,7 @@ func TestListingSaysWhatItWaitsFor(t *testing.T) {
 
 		c.failOrigin(origin.ErrUnavailable)
 		_, err := c.sdk.At(c.ctx, "")
-		require.ErrorIs(t, err, client.ErrOriginUnavailable)
+		require.ErrorIs(t, err, kvd.ErrOriginUnavailable)
 		require.ErrorContains(t, err, stored)
 		require.NotZero(t, log.count(stored))
 
@@ -763,7 +763,7 @@ func TestListingWarnsOfDirtyFiles(t *testing.T) {
 		}
 		writer, err := u.open("out/b", true)
 		require.NoError(t, err)
-		_, err = writer.Put(u.ctx, []byte("log"), []byte("step"), client.AsLog(true)) // stays dirty
+		_, err = writer.Put(u.ctx, []byte("log"), []byte("step"), core.AsLog(true)) // stays dirty
 		require.NoError(t, err)
 		require.True(t, warns("out/b"))
 		require.True(t, warns("out"))
@@ -790,7 +790,7 @@ func TestCommitIsListedOnce(t *testing.T) {
 		job := c.dial(url)
 		c.epoch(job, keys...)
 		requireNames(t, job, "", "train/0000 train/0001 train/0002")
-		c.epoch(mustAt(t, job, "", client.ForPrefix([]byte("train/"))), keys...)
+		c.epoch(mustAt(t, job, "", core.ForPrefix([]byte("train/"))), keys...)
 		require.Zero(t, c.driver.requests.Load())
 	}, func(cfg *Config) { cfg.Stores = append(cfg.Stores, hub) })
 }

@@ -13,10 +13,11 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
@@ -67,7 +68,7 @@ func (c *testCluster) awaitListed(nodes ...int) {
 }
 
 // dialThrough returns a client whose only endpoint is the node at index i.
-func (c *cacheFixture) dialThrough(i int, namespace string) *client.Client {
+func (c *cacheFixture) dialThrough(i int, namespace string) *core.Client {
 	defer func(endpoints []string) { c.cfg.Endpoints = endpoints }(c.cfg.Endpoints)
 	c.cfg.Endpoints = []string{c.nodes[i].Address()}
 	return c.dial(namespace)
@@ -81,13 +82,13 @@ func TestCacheNodeServesClients(t *testing.T) {
 
 		cfg := c.cfg
 		cfg.Endpoints = []string{c.nodes[i].Address()}
-		operator, err := admin.Dial(cfg)
+		operator, err := admin.Dial(cfg.Config)
 		require.NoError(t, err)
 		defer operator.Close()
 		_, err = operator.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "new", Origin: "s3://files/new"})
 		require.NoError(t, err)
 		sdk := c.dialThrough(i, "new")
-		_, err = sdk.Warm(c.ctx, nil, client.WarmOptions{})
+		_, err = sdk.Warm(c.ctx, nil, kvd.WarmOptions{})
 		require.NoError(t, err)
 		require.Zero(t, c.epoch(sdk, keys...).Origin)
 		require.NotZero(t, c.nodes[i].cache.Disk.Stats().Entries)
@@ -174,7 +175,7 @@ func TestCacheNodeKeepsItsDrive(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		i := c.addCacheNodes(1, func(cfg *Config) { cfg.DiskCacheDirs = []string{drive} })[0]
 		keys, _ := c.writeSamples(100)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		require.NotZero(t, c.nodes[i].cache.Disk.Stats().Entries)
 		c.epoch(c.sdk, keys...)
 		restart := func(wantID uint64) {

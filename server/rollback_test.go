@@ -11,23 +11,23 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // A directoryClient is a client of one directory in the namespace "runs".
 type directoryClient struct {
-	*client.Client
+	*core.Client
 	t testing.TB
 }
 
 // openDirectory returns a client on the host of the node at index i.
 func (w placedFixture) openDirectory(i int, directory string, writable bool) directoryClient {
-	defer func(cfg client.Config) { w.cfg = cfg }(w.cfg)
+	defer func(cfg core.Config) { w.cfg = cfg }(w.cfg)
 	w.cfg.HostID = w.cfgs[i].HostID
 	w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
 	w.cfg.Writable = writable
@@ -83,9 +83,9 @@ func TestLossConcernsOnlyItsDirectory(t *testing.T) {
 		require.NoError(t, a.put("before", nil))
 		w.loseHolders()
 		w.awaitReason(health.ValueLost)
-		require.ErrorIs(t, b.put("refused", nil), client.ErrValueLost)
+		require.ErrorIs(t, b.put("refused", nil), kvd.ErrValueLost)
 		require.NoError(t, a.put("during", value))
-		plan, err := frontend.PlanRollback(w.ctx, a.Client)
+		plan, err := a.Client.PlanRollback(w.ctx)
 		require.NoError(t, err)
 		require.Zero(t, plan.Changes)
 
@@ -95,29 +95,29 @@ func TestLossConcernsOnlyItsDirectory(t *testing.T) {
 		require.NoError(t, a.put("after", nil))
 		require.NoError(t, a.flush())
 		require.NoError(t, w.openDirectory(0, "a/", false).flush())
-		require.ErrorIs(t, b.flush(), client.ErrFenced)
+		require.ErrorIs(t, b.flush(), kvd.ErrFenced)
 		require.ErrorContains(t, b.flush(), `"b/final.pt"`)
 		for _, directory := range []string{"", "b/"} {
 			err := w.openDirectory(0, directory, false).flush()
-			require.ErrorIs(t, err, client.ErrPossibleLoss)
+			require.ErrorIs(t, err, kvd.ErrPossibleLoss)
 			require.ErrorContains(t, err, `"b/final.pt"`)
 		}
 		for _, gateway := range []directoryClient{gateway, w.openGateway()} {
-			require.ErrorIs(t, gateway.put("b/marker", nil), client.ErrPossibleLoss)
+			require.ErrorIs(t, gateway.put("b/marker", nil), kvd.ErrPossibleLoss)
 			require.NoError(t, gateway.put("c/marker", nil))
 		}
 
 		restarted := w.openDirectory(0, "b/", true)
 		require.NoError(t, restarted.put("final.pt", value))
 		require.NoError(t, restarted.flush())
-		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, a.Client))
+		require.NoError(t, a.Client.AcknowledgeLoss(w.ctx))
 		script := w.openDirectory(0, "b/", false)
 		require.ErrorContains(t, script.flush(), `changes of "b/done" in`)
 
-		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, script.Client))
+		require.NoError(t, script.Client.AcknowledgeLoss(w.ctx))
 		require.NoError(t, gateway.put("b/marker", nil))
 		require.NoError(t, script.flush())
-		require.ErrorIs(t, b.put("done", nil), client.ErrFenced)
+		require.ErrorIs(t, b.put("done", nil), kvd.ErrFenced)
 		require.NotContains(t, w.healthCodes(), health.PossibleLoss)
 		w.requireOrigin(map[string][]byte{
 			"a/before":   nil,
@@ -156,9 +156,9 @@ func TestFlushReportsALossAtOnce(t *testing.T) {
 		require.NoError(t, job.put("final.pt", randomValue(smallPiece)))
 		w.loseHolders()
 		within(t, 2*time.Minute, "a loss behind the conflict", func() bool {
-			var reports []client.Backlog
-			err := job.Flush(w.ctx, nil, func(b client.Backlog) { reports = append(reports, b) })
-			return errors.Is(err, client.ErrOriginConflict) && errors.Is(reports[0].Err, client.ErrValueLost)
+			var reports []kvd.Backlog
+			err := job.Flush(w.ctx, nil, func(b kvd.Backlog) { reports = append(reports, b) })
+			return errors.Is(err, kvd.ErrOriginConflict) && errors.Is(reports[0].Err, kvd.ErrValueLost)
 		})
 	})
 }
@@ -210,7 +210,7 @@ func TestLogIsNotRebuiltFromAnotherObject(t *testing.T) {
 		require.NoError(t, job.append("log", []byte("1")))
 		require.NoError(t, os.WriteFile(filepath.Join(w.dir, "a/log"), other, 0o600))
 		w.loseHolders()
-		within(t, time.Minute, "the loss", func() bool { return errors.Is(job.flush(), client.ErrValueLost) })
+		within(t, time.Minute, "the loss", func() bool { return errors.Is(job.flush(), kvd.ErrValueLost) })
 		stored, err := os.ReadFile(filepath.Join(w.dir, "a/log"))
 		require.NoError(t, err)
 		require.True(t, slices.Equal(other, stored))
@@ -226,16 +226,16 @@ func TestOnlyDeletesWaitForALostLog(t *testing.T) {
 		w.awaitReason(health.ValueLost)
 		job := w.openDirectory(2, "a/", true)
 		require.NoError(t, job.put("checkpoint", nil))
-		require.ErrorIs(t, job.delete("checkpoint"), client.ErrValueLost)
+		require.ErrorIs(t, job.delete("checkpoint"), kvd.ErrValueLost)
 
-		plan, err := frontend.PlanRollback(w.ctx, job.Client)
+		plan, err := job.Client.PlanRollback(w.ctx)
 		require.NoError(t, err)
 		require.EqualValues(t, 1, plan.Changes)
-		require.NoError(t, frontend.RollBack(w.ctx, job.Client, plan))
+		require.NoError(t, job.Client.RollBack(w.ctx, plan))
 		job = w.openDirectory(2, "a/", true)
 		require.NoError(t, job.append("log", []byte("more")))
 		require.NoError(t, job.flush())
 		w.requireOrigin(map[string][]byte{"a/log": slices.Concat(log, []byte("more")), "a/checkpoint": nil})
-		require.ErrorIs(t, w.openDirectory(0, "a/", false).flush(), client.ErrPossibleLoss)
+		require.ErrorIs(t, w.openDirectory(0, "a/", false).flush(), kvd.ErrPossibleLoss)
 	})
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -110,7 +110,7 @@ func TestSaveOutlastsItsToken(t *testing.T) {
 			require.NoError(t, saveDuring(func() { tokens.revoke(replace("read,write")) }))
 			require.NoError(t, saveDuring(func() { tokens.revoke(replace("read,write")) }))
 			w.requireValue("model.pt", slices.Concat(half, half))
-			require.ErrorIs(t, saveDuring(func() { tokens.revoke(replace("read")) }), client.ErrDenied)
+			require.ErrorIs(t, saveDuring(func() { tokens.revoke(replace("read")) }), kvd.ErrDenied)
 		}
 	})
 }

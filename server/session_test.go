@@ -20,8 +20,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -498,11 +499,11 @@ func TestSessionKeyRotationUnderLoad(t *testing.T) {
 	for _, n := range c.nodes {
 		endpoints = append(endpoints, n.Address())
 	}
-	dial := func(name string) *client.Client {
-		cl, err := client.Dial(testContext(t), client.Config{
-			Endpoints: endpoints, Providers: []rdma.Provider{f.Host(name)},
-			Logger: testLogger(t), CallTimeout: 20 * time.Second,
-		})
+	dial := func(name string) *core.Client {
+		cl, err := core.Dial(testContext(t), core.Config{Config: kvd.Config{
+			Endpoints: endpoints,
+			Logger:    testLogger(t), CallTimeout: 20 * time.Second,
+		}, Providers: []rdma.Provider{f.Host(name)}})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, cl.Close()) })
 		return cl
@@ -519,7 +520,7 @@ func TestSessionKeyRotationUnderLoad(t *testing.T) {
 	stop := make(chan struct{})
 	var load errgroup.Group
 	var gets atomic.Uint64
-	readers := []*client.Client{dial("reader0"), dial("reader1")}
+	readers := []*core.Client{dial("reader0"), dial("reader1")}
 	for i := range 4 {
 		load.Go(func() error {
 			var seen [keys]uint64
@@ -582,7 +583,7 @@ func TestSessionKeyRotationUnderLoad(t *testing.T) {
 	}
 }
 
-func oneSided(c *client.Client) (n uint64) {
+func oneSided(c *core.Client) (n uint64) {
 	for _, g := range c.Stats().Gets {
 		if g.Transport == "simnic" {
 			n += g.Count

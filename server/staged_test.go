@@ -18,10 +18,11 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -77,7 +78,7 @@ func (c *cacheFixture) warmOverflow() (keys [][]byte) {
 		keys = append(keys, c.write(fmt.Sprintf("s/%02d", i), slotSample+i))
 	}
 	c.sdk = c.snapshot("")
-	c.warm(client.WarmOptions{})
+	c.warm(kvd.WarmOptions{})
 	return keys
 }
 
@@ -112,7 +113,7 @@ func (c *stagedFixture) overflow() [][]byte {
 }
 
 // statsOf returns the counters of the reads that f makes with the fixture's client.
-func (c *cacheFixture) statsOf(f func()) client.Stats {
+func (c *cacheFixture) statsOf(f func()) kvd.Stats {
 	before := c.sdk.Stats()
 	f()
 	return c.sdk.Stats().Sub(before)
@@ -171,8 +172,8 @@ func TestStagedTiers(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		key := c.write("cold", slotSample)
 		c.sdk = c.snapshot("")
-		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
-		require.Equal(t, client.ChunkStats{OneSided: 1}, c.epoch(c.sdk, key))
+		require.Equal(t, kvd.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
+		require.Equal(t, kvd.ChunkStats{OneSided: 1}, c.epoch(c.sdk, key))
 		c.evict()
 		onDisk := c.overflow()
 		node := c.nodes[0]
@@ -246,12 +247,12 @@ func TestStagedReadsExceedSlots(t *testing.T) {
 }
 
 // readLate starts to read a key, and runs meanwhile after the node has answered but before the READ.
-func (c *stagedFixture) readLate(key []byte, meanwhile func()) (client.Stats, error) {
+func (c *stagedFixture) readLate(key []byte, meanwhile func()) (kvd.Stats, error) {
 	items := c.list(string(key)) // a listed item needs no lookup
 	before := c.sdk.Stats()
 	release := c.fabric.Suspend("node")
 	defer release()
-	var result client.Result
+	var result kvd.Result
 	var wg sync.WaitGroup
 	wg.Go(func() { result = c.sdk.GetMany(c.ctx, items, nil)[0] })
 	time.Sleep(50 * time.Millisecond)
@@ -265,7 +266,7 @@ func (c *stagedFixture) readLate(key []byte, meanwhile func()) (client.Stats, er
 }
 
 // stage sends a Fetch request like that of a client with one-sided READs, and never releases its slots.
-func (c *cacheFixture) stage(namespace string, item client.Item) *kvdv1.FetchResponse_Result {
+func (c *cacheFixture) stage(namespace string, item kvd.Item) *kvdv1.FetchResponse_Result {
 	stream := c.beginStaging(namespace, item)
 	for {
 		resp, err := stream.Recv()
@@ -277,7 +278,7 @@ func (c *cacheFixture) stage(namespace string, item client.Item) *kvdv1.FetchRes
 }
 
 // beginStaging sends the request of stage.
-func (c *cacheFixture) beginStaging(namespace string, item client.Item) kvdv1.Cache_FetchClient {
+func (c *cacheFixture) beginStaging(namespace string, item kvd.Item) kvdv1.Cache_FetchClient {
 	m, err := layout.DecodeManifest(item.Handle)
 	require.NoError(c.t, err)
 	stream, err := kvdv1.NewCacheClient(c.conns[0]).Fetch(c.ctx)
@@ -363,7 +364,7 @@ func (c mutedConn) Write(p []byte) (int, error) {
 func TestStagedSlotIsKeptWhileItIsRead(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
-		others := []client.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
+		others := []kvd.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
 		c.skipLookups(onDisk)
 		s, err := c.readLate(onDisk[10], func() {
 			time.Sleep(slotExpiry)
@@ -384,7 +385,7 @@ func TestStagedSlotIsOverwritten(t *testing.T) {
 		}
 		c.sdk = c.dial("data")
 		onDisk := c.overflow()
-		others := []client.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
+		others := []kvd.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
 		c.skipLookups(onDisk)
 		s, err := c.readLate(onDisk[10], func() {
 			muted.Store(true) // so that the client cannot renew its slot
@@ -396,7 +397,7 @@ func TestStagedSlotIsOverwritten(t *testing.T) {
 		})
 		require.NoError(t, err)
 		require.EqualValues(t, 1, s.StagingFailures)
-		require.Equal(t, client.ChunkStats{Disk: 1}, s.Chunks)
+		require.Equal(t, kvd.ChunkStats{Disk: 1}, s.Chunks)
 	})
 }
 
@@ -408,7 +409,7 @@ func TestStagedChunkIsEvicted(t *testing.T) {
 		s, err := c.readLate(onDisk[10], c.evict)
 		require.NoError(t, err)
 		require.Zero(t, s.StagingFailures, "the slot outlives the chunk")
-		require.Equal(t, client.ChunkStats{Disk: 1}, s.Chunks)
+		require.Equal(t, kvd.ChunkStats{Disk: 1}, s.Chunks)
 	})
 }
 
@@ -420,7 +421,7 @@ func TestStagedNamespaceIsDropped(t *testing.T) {
 		c.skipLookups(onDisk)
 		_, err := c.readLate(onDisk[10], func() { require.NoError(t, c.admin.DropNamespace(c.ctx, "data")) })
 		if err != nil {
-			require.ErrorIs(t, err, client.ErrUnknownNamespace)
+			require.ErrorIs(t, err, kvd.ErrUnknownNamespace)
 		}
 		time.Sleep(3 * c.nodes[0].cfg.MemoryReuseDelay)
 		require.Empty(t, memory.Regions())
@@ -451,7 +452,7 @@ func TestStagedSegmentIsCorrupt(t *testing.T) {
 		damageFiles(t, c.cfgs[0].DataDir, ".data")
 		s := c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) })
 		require.EqualValues(t, 1, s.StagingFailures, "the node does not hash what it stages")
-		require.Equal(t, client.ChunkStats{Origin: 1}, s.Chunks)
+		require.Equal(t, kvd.ChunkStats{Origin: 1}, s.Chunks)
 		require.EqualValues(t, 1, c.nodes[0].cache.Disk.Stats().Corruptions)
 		require.Zero(t, c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) }).StagingFailures, "the damaged entry is gone")
 
@@ -459,8 +460,8 @@ func TestStagedSegmentIsCorrupt(t *testing.T) {
 		c.stopNode(0)
 		c.mustStart(0)
 		c.sdk = c.at(c.sdk.Revision())
-		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, onDisk[1]))
-		require.Equal(t, client.ChunkStats{OneSided: 1}, c.epoch(c.sdk, onDisk[1]))
+		require.Equal(t, kvd.ChunkStats{Origin: 1}, c.epoch(c.sdk, onDisk[1]))
+		require.Equal(t, kvd.ChunkStats{OneSided: 1}, c.epoch(c.sdk, onDisk[1]))
 	})
 }
 
@@ -615,9 +616,9 @@ func TestColdReadsFillMemoryAfterwards(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("model", chunks*layout.ChunkSize)
 		c.sdk = c.snapshot("")
-		require.Equal(t, client.ChunkStats{Origin: chunks}, c.epoch(c.sdk, key))
+		require.Equal(t, kvd.ChunkStats{Origin: chunks}, c.epoch(c.sdk, key))
 		time.Sleep(time.Second)
-		require.Equal(t, client.ChunkStats{Memory: chunks}, c.epoch(c.sdk, key))
+		require.Equal(t, kvd.ChunkStats{Memory: chunks}, c.epoch(c.sdk, key))
 	}, func(cfg *Config) { cfg.ArenaBytes = 128 << 20 })
 }
 
@@ -625,12 +626,12 @@ func TestColdReadsFillMemoryAfterwards(t *testing.T) {
 func TestReadersOfOneFileUseAllNodes(t *testing.T) {
 	testutil.Slow(t)
 	const readers, size = 4, 16 * layout.RunChunks * layout.ChunkSize
-	reads := map[string]func(*client.Client, context.Context, []byte) (int64, error){
-		"get": func(sdk *client.Client, ctx context.Context, key []byte) (int64, error) {
+	reads := map[string]func(*core.Client, context.Context, []byte) (int64, error){
+		"get": func(sdk *core.Client, ctx context.Context, key []byte) (int64, error) {
 			v, err := sdk.Get(ctx, key)
 			return int64(len(v.Data)), err
 		},
-		"stream": func(sdk *client.Client, ctx context.Context, key []byte) (int64, error) {
+		"stream": func(sdk *core.Client, ctx context.Context, key []byte) (int64, error) {
 			r, err := sdk.Open(ctx, key)
 			if err != nil {
 				return 0, err
@@ -685,7 +686,7 @@ func TestReadersOfOneFileUseAllNodes(t *testing.T) {
 func TestReadsAvoidSlowNode(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(60)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		items := c.pinned("")
 		slow := c.nodes[2]
 		stalled := c.dialStalling(slow)
@@ -730,7 +731,7 @@ func (c laggingConn) Read(p []byte) (int, error) {
 func TestSlowNodeIsLastResort(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(20)
-		c.warm(client.WarmOptions{})
+		c.warm(kvd.WarmOptions{})
 		items := c.pinned("")
 		var lag atomic.Int64
 		defer lag.Store(0)

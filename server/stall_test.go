@@ -10,7 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A blackHoleConn is stuck from its first large packet on, for as long as the fault lasts.
@@ -46,7 +47,7 @@ func TestLeaderThatSendsOnlySmallPacketsIsReplaced(t *testing.T) {
 				return &blackHoleConn{Conn: conn, faulty: func() bool { return victim.Load() == id }}, nil
 			}
 		})}
-		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
+		c.cfg = core.Config{Config: kvd.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}}
 		sdk := c.dial()
 		leader := c.leaderOf(1)
 		victim.Store(uint64(leader + 1))

@@ -17,10 +17,11 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -203,7 +204,7 @@ type stateCluster struct {
 	*testCluster
 	ctx           context.Context
 	files, states []hookedStore // by node
-	cfg           client.Config
+	cfg           core.Config
 	admin         *admin.Client
 }
 
@@ -221,12 +222,12 @@ func (s *site) configure(nodes int, change ...func(*Config)) *stateCluster {
 		PeerSecretFile: secretFile(s.t, peerSecret),
 		AllowPlaintext: true,
 	}
-	c.cfg = client.Config{
+	c.cfg = core.Config{Config: kvd.Config{
 		Dialer:              testDial,
-		Transport:           client.TransportGRPC,
+		Transport:           kvd.TransportGRPC,
 		TokenFile:           auth.RootTokenFile,
 		AllowPlaintextToken: true,
-	}
+	}}
 	for i := range c.cfgs {
 		cfg := &c.cfgs[i]
 		cfg.Auth = auth
@@ -263,7 +264,7 @@ func (c *stateCluster) run() {
 		all = append(all, i)
 	}
 	c.mustStart(all...)
-	a, err := admin.Dial(c.cfg)
+	a, err := admin.Dial(c.cfg.Config)
 	require.NoError(c.t, err)
 	c.t.Cleanup(func() { require.NoError(c.t, a.Close()) })
 	c.admin = a
@@ -275,18 +276,18 @@ func (c *stateCluster) create(spec admin.NamespaceSpec) {
 	require.NoError(c.t, err)
 }
 
-func (c *stateCluster) dialAs(namespace, token string) (*client.Client, error) {
+func (c *stateCluster) dialAs(namespace, token string) (*core.Client, error) {
 	cfg := c.cfg
 	cfg.Namespace = namespace
 	cfg.TokenFile = secretFile(c.t, token)
-	cl, err := client.Dial(c.ctx, cfg)
+	cl, err := core.Dial(c.ctx, cfg)
 	if err == nil {
 		c.t.Cleanup(func() { require.NoError(c.t, cl.Close()) })
 	}
 	return cl, err
 }
 
-func (c *stateCluster) dial(namespace string) *client.Client {
+func (c *stateCluster) dial(namespace string) *core.Client {
 	c.t.Helper()
 	cl, err := c.dialAs(namespace, writableRoot)
 	require.NoError(c.t, err)
@@ -310,7 +311,7 @@ func (c *stateCluster) requireSamples(name string, count int) (revision string) 
 	return at.Revision()
 }
 
-func (c *stateCluster) requireEpoch(at *client.Client, count int) {
+func (c *stateCluster) requireEpoch(at *core.Client, count int) {
 	c.t.Helper()
 	for item, err := range at.List(c.ctx, nil) {
 		require.NoError(c.t, err)
@@ -320,24 +321,24 @@ func (c *stateCluster) requireEpoch(at *client.Client, count int) {
 	require.Zero(c.t, count)
 }
 
-func (c *stateCluster) save(runs *client.Client, key string) error {
+func (c *stateCluster) save(runs *core.Client, key string) error {
 	_, err := runs.Put(c.ctx, []byte(key), []byte("checkpoint"))
 	return err
 }
 
 // requireSaveTimesOut requires that the cluster refuses a new key until the client gives up.
-func (c *stateCluster) requireSaveTimesOut(runs *client.Client, key string) {
+func (c *stateCluster) requireSaveTimesOut(runs *core.Client, key string) {
 	c.t.Helper()
 	err := c.save(runs, key)
 	// The client cannot know the outcome if its deadline passes before the last refusal arrives.
-	if !errors.Is(err, client.ErrOutcomeUnknown) {
-		require.ErrorIs(c.t, err, client.ErrUnavailable)
+	if !errors.Is(err, kvd.ErrOutcomeUnknown) {
+		require.ErrorIs(c.t, err, kvd.ErrUnavailable)
 	}
 	_, err = runs.Get(c.ctx, []byte(key))
-	require.ErrorIs(c.t, err, client.ErrNotFound)
+	require.ErrorIs(c.t, err, kvd.ErrNotFound)
 }
 
-func (c *stateCluster) flush(runs *client.Client, limit time.Duration) error {
+func (c *stateCluster) flush(runs *core.Client, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(c.ctx, limit)
 	defer cancel()
 	return runs.Flush(ctx, nil, nil)

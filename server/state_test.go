@@ -18,10 +18,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -71,7 +70,7 @@ func TestSuccessorHasTheState(t *testing.T) {
 		require.False(t, next.holds(), "reads do not wait for the lease")
 		next.awaitReasons(health.AwaitingLease)
 		_, err = next.dialAs("data", revoked)
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 
 		n := next.nodes[0]
 		require.Equal(t, spec.GetHashSeed(), n.cluster.Members.Spec().GetHashSeed())
@@ -105,7 +104,7 @@ func TestSuccessorReportsPossibleLoss(t *testing.T) {
 		next := s.start(1)
 		next.awaitReasons(health.PossibleLoss)
 		runs = next.dial("runs")
-		require.ErrorIs(t, next.flush(runs, time.Minute), client.ErrPossibleLoss)
+		require.ErrorIs(t, next.flush(runs, time.Minute), kvd.ErrPossibleLoss)
 		next.acknowledgeLoss()
 
 		// Writes that have long been uploaded are no loss.
@@ -161,7 +160,7 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 		require.Contains(t, second.awaitReasons(health.AwaitingLease), "is running")
 		require.ErrorContains(t, second.save(second.dial("runs"), "refused"), "only serves reads")
 		_, err := second.admin.CreateNamespace(second.ctx, admin.NamespaceSpec{Name: "refused"})
-		require.ErrorIs(t, err, client.ErrAwaitingLease)
+		require.ErrorIs(t, err, kvd.ErrAwaitingLease)
 
 		s.write("data/train/new", "sample")
 		ctx, cancel := context.WithTimeout(second.ctx, testLease)
@@ -177,7 +176,7 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 		second.awaitReasons()
 		second.requireSamples("v2", 21)
 		_, err = second.dial("data").At(second.ctx, "v1")
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 		require.Nil(t, second.nodes[0].cluster.Namespaces.ByName("runs"))
 	})
 }
@@ -197,7 +196,7 @@ func TestRevocationWaitsForTheLease(t *testing.T) {
 		second.awaitReasons()
 		require.NoError(t, second.admin.RevokeToken(second.ctx, info.ID))
 		_, err = second.dialAs("data", reader)
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 	})
 }
 
@@ -226,12 +225,12 @@ func TestReplacedClusterUploadsNothing(t *testing.T) {
 		time.Sleep(testLease)
 		close(resume)
 		require.Contains(t, old.awaitReasons(health.Replaced), next.nodes[0].ClusterID())
-		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReplaced)
+		require.ErrorIs(t, old.save(runs, "refused"), kvd.ErrReplaced)
 		require.ErrorContains(t, old.flush(runs, time.Minute), "was replaced")
 		_, err := old.dial("data").Tag(old.ctx, "refused", "")
-		require.ErrorIs(t, err, client.ErrReplaced)
+		require.ErrorIs(t, err, kvd.ErrReplaced)
 		_, err = old.admin.CreateNamespace(old.ctx, admin.NamespaceSpec{Name: "refused"})
-		require.ErrorIs(t, err, client.ErrReplaced)
+		require.ErrorIs(t, err, kvd.ErrReplaced)
 		old.requireSamples("v1", 20)
 		require.NoError(t, next.save(next.dial("runs"), "accepted"))
 
@@ -257,7 +256,7 @@ func TestReplacedClusterRefusesWritesBeforeItsLeaderKnows(t *testing.T) {
 		s.start(1).awaitReasons()
 
 		setHook(old.states, nil)
-		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReplaced)
+		require.ErrorIs(t, old.save(runs, "refused"), kvd.ErrReplaced)
 	})
 }
 
@@ -278,7 +277,7 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 		old.kill()
 		s.start(1).awaitReasons()
 		old.run()
-		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReplaced)
+		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), kvd.ErrReplaced)
 		old.awaitReasons(health.Replaced)
 		require.NotZero(t, old.nodes[0].access.Trust.Deadline(), "revocations go to the successor")
 	})
@@ -305,11 +304,11 @@ func TestUnreachableState(t *testing.T) {
 					require.NoError(t, c.save(runs, "waits"))
 				}
 				_, err = c.dial("data").Tag(c.ctx, "late", "")
-				require.ErrorIs(t, err, client.ErrNotSaved)
-				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved)
-				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved, "a repeated revocation")
+				require.ErrorIs(t, err, kvd.ErrNotSaved)
+				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), kvd.ErrNotSaved)
+				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), kvd.ErrNotSaved, "a repeated revocation")
 				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "s3://files/data/train"})
-				require.ErrorIs(t, err, client.ErrNotSaved)
+				require.ErrorIs(t, err, kvd.ErrNotSaved)
 				c.awaitReasons(health.StateFailing)
 
 				c.kill()
@@ -482,7 +481,7 @@ func TestJobsCopyASharedState(t *testing.T) {
 		}
 		shared.awaitReasons()
 		_, err = shared.dial("data").At(shared.ctx, "private")
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 
 		// The job's own state is complete.
 		setHook(shared.states, neverAnswer)
@@ -560,7 +559,7 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 			c.mustStart(i)
 		}
 		c.requireEpoch(running, 20)
-		require.Equal(t, c.nodes[0].ClusterID(), frontend.ClusterID(running))
+		require.Equal(t, c.nodes[0].ClusterID(), running.ClusterID())
 		c.requireSamples("", 21)
 	})
 }
@@ -587,7 +586,7 @@ func TestMistypedState(t *testing.T) {
 
 		require.Regexp(t, "WARN.*no cluster has used this state.*states/typo", startEmpty("s3://states/typo"))
 		_, err = running.Get(c.ctx, []byte("train/unread"))
-		require.ErrorIs(t, err, client.ErrWrongCluster)
+		require.ErrorIs(t, err, kvd.ErrWrongCluster)
 		require.ErrorContains(t, err, "began with an empty --state")
 
 		require.NotContains(t, startEmpty("s3://states/main"), "no cluster has used this state")
@@ -630,7 +629,7 @@ func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 		setHook(old.states, nil)
 		old.awaitReasons(health.Replaced)
 		_, err = runs.Put(old.ctx, []byte("refused"), large)
-		require.ErrorIs(t, err, client.ErrReplaced)
+		require.ErrorIs(t, err, kvd.ErrReplaced)
 		time.Sleep(testLease)
 		require.Equal(t, sent, fromServer.Load()+fromHolders.Load())
 	})
@@ -647,7 +646,7 @@ func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
 		_, revoked, err := old.admin.CreateToken(old.ctx, admin.TokenSpec{Name: "revoked", Grants: grants})
 		require.NoError(t, err)
 		setHook(old.states, failWith(origin.ErrDenied))
-		require.ErrorIs(t, old.admin.RevokeToken(old.ctx, revoked.ID), client.ErrNotSaved)
+		require.ErrorIs(t, old.admin.RevokeToken(old.ctx, revoked.ID), kvd.ErrNotSaved)
 		old.kill()
 
 		c := s.configure(1)
@@ -693,7 +692,7 @@ func TestOneClusterUploadsAtATime(t *testing.T) {
 						return
 					case <-time.After(700 * time.Millisecond):
 					}
-					if errors.Is(c.save(runs, fmt.Sprint("step-", name, i)), client.ErrReplaced) {
+					if errors.Is(c.save(runs, fmt.Sprint("step-", name, i)), kvd.ErrReplaced) {
 						return
 					}
 				}

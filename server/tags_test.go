@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -37,7 +37,7 @@ func newSharedBucket(t *testing.T) sharedBucket {
 
 // cluster starts a cluster whose namespaces begin at the given directories. It returns a function that
 // opens a directory by its URL.
-func (b sharedBucket) cluster(dirs ...string) (open func(dir string) *client.Client) {
+func (b sharedBucket) cluster(dirs ...string) (open func(dir string) *core.Client) {
 	drivers := func(dir string) (origin.Driver, error) {
 		current, err := origin.DirStore(filepath.Join(b.dir, dir)).Open("")
 		if err != nil {
@@ -52,10 +52,10 @@ func (b sharedBucket) cluster(dirs ...string) (open func(dir string) *client.Cli
 		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: fmt.Sprint("n", i), Origin: sharedURL + dir})
 		require.NoError(b.t, err)
 	}
-	return func(dir string) *client.Client { return c.dial(sharedURL + dir) }
+	return func(dir string) *core.Client { return c.dial(sharedURL + dir) }
 }
 
-func mustAt(t *testing.T, c *client.Client, name string, opts ...client.ReadOption) *client.Client {
+func mustAt(t *testing.T, c *core.Client, name string, opts ...core.ReadOption) *core.Client {
 	t.Helper()
 	view, err := c.At(t.Context(), name, opts...)
 	require.NoError(t, err)
@@ -70,7 +70,7 @@ func TestClustersAgreeOnRevisions(t *testing.T) {
 		id := mustAt(t, wide("data/train"), "").Revision()
 
 		narrow := b.cluster("data/")
-		view := mustAt(t, narrow("data"), id, client.ForPrefix([]byte("train/")))
+		view := mustAt(t, narrow("data"), id, core.ForPrefix([]byte("train/")))
 		requireNames(t, view, "train/", "train/a train/b")
 
 		b.write(t, "data/train/c", 1)
@@ -80,7 +80,7 @@ func TestClustersAgreeOnRevisions(t *testing.T) {
 		requireNames(t, mustAt(t, wide("data/train"), id), "", "a b")
 
 		_, err := wide("other").At(t.Context(), newer)
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 		revisions, err := wide("other").Revisions(t.Context())
 		require.NoError(t, err)
 		require.Len(t, revisions, 1)
@@ -111,25 +111,25 @@ func TestTagBelongsToItsURL(t *testing.T) {
 			require.NoError(t, err, "the tag unlocks the deleted version")
 			revisions, err := train.Revisions(ctx)
 			require.NoError(t, err)
-			tagged := slices.DeleteFunc(revisions, func(r client.RevisionInfo) bool { return len(r.Tags) == 0 })
+			tagged := slices.DeleteFunc(revisions, func(r kvd.RevisionInfo) bool { return len(r.Tags) == 0 })
 			require.Len(t, tagged, 1)
 			require.EqualValues(t, 2, tagged[0].Objects)
-			require.ErrorIs(t, train.DeleteTag(ctx, "v1"), client.ErrUnknownRevision)
+			require.ErrorIs(t, train.DeleteTag(ctx, "v1"), kvd.ErrUnknownRevision)
 
 			_, err = open("other").At(ctx, "v1")
-			require.ErrorIs(t, err, client.ErrUnknownRevision)
-			for _, c := range []*client.Client{open("other"), train} {
+			require.ErrorIs(t, err, kvd.ErrUnknownRevision)
+			for _, c := range []*core.Client{open("other"), train} {
 				_, err = c.Tag(ctx, "v1", "")
 				require.NoError(t, err)
 			}
 			_, err = train.At(ctx, "v1")
-			require.ErrorIs(t, err, client.ErrInvalidTag)
+			require.ErrorIs(t, err, kvd.ErrInvalidTag)
 			require.ErrorContains(t, err, sharedURL+"data/ and "+sharedURL+"data/train/")
 			requireNames(t, mustAt(t, data, "v1"), "", "train/a train/b val/a")
 
 			require.NoError(t, data.DeleteTag(ctx, "v1"))
 			requireNames(t, mustAt(t, train, "v1"), "", "b")
-			requireNames(t, mustAt(t, data, "v1", client.ForPrefix([]byte("train/"))), "train/", "train/b")
+			requireNames(t, mustAt(t, data, "v1", core.ForPrefix([]byte("train/"))), "train/", "train/b")
 		})
 	}
 }
@@ -143,7 +143,7 @@ func TestTagNeedsObjects(t *testing.T) {
 		b.write(t, "data/val/added", 1)
 		val := open("data/val")
 		_, err := val.Tag(t.Context(), "v1", old)
-		require.ErrorIs(t, err, client.ErrNotListed)
+		require.ErrorIs(t, err, kvd.ErrNotListed)
 
 		_, err = val.Tag(t.Context(), "v1", "")
 		require.NoError(t, err)
@@ -158,7 +158,7 @@ func TestAmbiguousTags(t *testing.T) {
 			c := open(dir)
 			_, err := c.Tag(t.Context(), name, "")
 			require.NoError(t, err)
-			return frontend.AmbiguityWarnings(t.Context(), c, name)
+			return c.AmbiguityWarnings(t.Context(), name)
 		}
 		require.Empty(t, tag("other", "v1"))
 		require.Empty(t, tag("data/train", "v1"))
@@ -168,7 +168,7 @@ func TestAmbiguousTags(t *testing.T) {
 				"ambiguous; run kvctl tag s3://shared/data/ --delete v1, and choose another name",
 		}, tag("data", "v1"))
 		for _, outside := range []string{"", "val/a", "train", "train2/a"} {
-			mustAt(t, open("data"), "v1", client.ForPrefix([]byte(outside)))
+			mustAt(t, open("data"), "v1", core.ForPrefix([]byte(outside)))
 		}
 		require.Len(t, tag("", "v1"), 3)
 		require.Len(t, tag("data/val", "v1"), 2, "the tags above it are in another namespace")
@@ -199,16 +199,16 @@ func TestRevisionFileConcernsOnlyItsReader(t *testing.T) {
 		requireNames(t, part, "", "a b")
 
 		_, err = view.Get(ctx, []byte("val/a"))
-		require.ErrorIs(t, err, client.ErrChanged, "a file unlocks no deleted version")
+		require.ErrorIs(t, err, kvd.ErrChanged, "a file unlocks no deleted version")
 		_, err = view.Tag(ctx, "unlock", view.Revision())
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 		_, err = data.At(ctx, view.Revision())
-		require.ErrorIs(t, err, client.ErrUnknownRevision, "a file answers no lookup of its ID")
+		require.ErrorIs(t, err, kvd.ErrUnknownRevision, "a file answers no lookup of its ID")
 		requireNames(t, data, "", "train/a train/added train/b")
 
 		_, err = open("other").AtFile(ctx, bytes.NewReader(file.Bytes()))
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 		_, err = data.AtFile(ctx, bytes.NewReader(file.Bytes()[:file.Len()-1]))
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 	})
 }

@@ -7,21 +7,20 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // openCommand returns a client like that of a kvctl that is given the URLs of some targets.
 func (w placedFixture) openCommand(i int, targets ...string) directoryClient {
-	tuning.Of(&w.cfg).Targets = targets
-	defer func() { tuning.Of(&w.cfg).Targets = nil }()
+	w.cfg.Targets = targets
+	defer func() { w.cfg.Targets = nil }()
 	return w.openDirectory(i, "", true)
 }
 
 func (c directoryClient) flushTarget(target string) error {
-	return frontend.FlushTarget(c.t.Context(), c.Client, target, time.Minute, nil)
+	return c.Client.FlushTarget(c.t.Context(), target, time.Minute, nil)
 }
 
 func TestCommandTiesNoJobsTogether(t *testing.T) {
@@ -41,19 +40,19 @@ func TestCommandTiesNoJobsTogether(t *testing.T) {
 		w.loseHolders()
 		w.awaitReason(health.ValueLost)
 		require.NoError(t, command.flushTarget("run"))
-		require.ErrorIs(t, lost.flushTarget("lost"), client.ErrValueLost)
+		require.ErrorIs(t, lost.flushTarget("lost"), kvd.ErrValueLost)
 
-		plan, err := frontend.PlanRollback(w.ctx, w.runs)
+		plan, err := w.runs.PlanRollback(w.ctx)
 		require.NoError(t, err)
 		require.EqualValues(t, 2, plan.Changes)
-		require.NoError(t, frontend.RollBack(w.ctx, w.runs, plan))
-		require.ErrorIs(t, lost.flushTarget("lost"), client.ErrFenced)
+		require.NoError(t, w.runs.RollBack(w.ctx, plan))
+		require.ErrorIs(t, lost.flushTarget("lost"), kvd.ErrFenced)
 		require.NoError(t, command.flushTarget("run"))
 		require.NoError(t, w.openGateway().put("run-b/done", nil))
 		require.NoError(t, b.flush())
 		w.requireOrigin(map[string][]byte{"run": nil, "run-b/copy": value, "run-b/model": value, "run-b/done": nil})
 
-		require.ErrorIs(t, w.openDirectory(0, "run-a/model", false).flush(), client.ErrPossibleLoss)
+		require.ErrorIs(t, w.openDirectory(0, "run-a/model", false).flush(), kvd.ErrPossibleLoss)
 		require.NoError(t, w.openDirectory(0, "run-a/mod", false).flush())
 	})
 }
@@ -67,8 +66,8 @@ func TestFlushOfAFileThatAwaitsDeletion(t *testing.T) {
 		require.NoError(t, err)
 
 		file := w.dial("s3://writable/job/old")
-		require.ErrorIs(t, file.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
-		require.NoError(t, frontend.Resolve(w.ctx, job, []byte("taken"), frontend.Discard))
+		require.ErrorIs(t, file.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
+		require.NoError(t, job.Resolve(w.ctx, []byte("taken"), core.Discard))
 		require.NoError(t, file.Flush(w.ctx, nil, nil))
 		require.NoFileExists(t, filepath.Join(w.dir, "job/old"))
 	})
@@ -81,9 +80,9 @@ func TestFlushFailsIfItsChangeIsDiscarded(t *testing.T) {
 		flushed := make(chan error)
 		go func() { flushed <- w.runs.Flush(w.ctx, nil, nil) }()
 		time.Sleep(time.Second)
-		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("run/model"), frontend.Discard))
+		require.NoError(t, w.runs.Resolve(w.ctx, []byte("run/model"), core.Discard))
 		time.Sleep(time.Second)
 		release() // includes a later flush, which succeeds
-		require.ErrorIs(t, <-flushed, client.ErrOriginConflict)
+		require.ErrorIs(t, <-flushed, kvd.ErrOriginConflict)
 	})
 }

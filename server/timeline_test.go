@@ -10,23 +10,23 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // requireFenced checks that a client can make no kind of change and cannot flush, but still reads
 // the given key, which must exist.
-func requireFenced(t *testing.T, c *client.Client, existing string) {
+func requireFenced(t *testing.T, c *core.Client, existing string) {
 	t.Helper()
 	ctx := t.Context()
 	key := []byte(existing)
 	other := []byte("fenced")
 	// A client finds a successor within the lease, which the first flush waits for.
-	within(t, 3*testLease, "the flush is decided", func() bool { return !client.Retryable(c.Flush(ctx, nil, nil)) })
+	within(t, 3*testLease, "the flush is decided", func() bool { return !core.Retryable(c.Flush(ctx, nil, nil)) })
 	errorOf := func(_ any, err error) error { return err }
 	for name, err := range map[string]error{
 		"flush":        c.Flush(ctx, nil, nil),
@@ -37,14 +37,14 @@ func requireFenced(t *testing.T, c *client.Client, existing string) {
 		"copy":         errorOf(c.Copy(ctx, key, other)),
 		"rename":       errorOf(c.Rename(ctx, key, other)),
 		"multipart":    errorOf(c.CreateMultipart(ctx, other)),
-		"many puts":    c.PutMany(ctx, []client.Entry{{Key: other}})[0].Err,
+		"many puts":    c.PutMany(ctx, []kvd.Entry{{Key: other}})[0].Err,
 		"many deletes": c.DeleteMany(ctx, [][]byte{key})[0].Err,
 	} {
-		require.ErrorIs(t, err, client.ErrFenced, name)
-		require.False(t, client.Retryable(err), name)
+		require.ErrorIs(t, err, kvd.ErrFenced, name)
+		require.False(t, core.Retryable(err), name)
 	}
 	require.NoError(t, errorOf(c.Get(ctx, key)))
-	require.ErrorIs(t, errorOf(c.Get(ctx, other)), client.ErrNotFound)
+	require.ErrorIs(t, errorOf(c.Get(ctx, other)), kvd.ErrNotFound)
 }
 
 // wipe starts a successor of a stopped cluster at the same addresses.
@@ -56,16 +56,16 @@ func (c *stateCluster) wipe() {
 }
 
 // redial returns a client that stands in for another, as that of a restarted mount does.
-func (c *stateCluster) redial(timeline client.Timeline) *client.Client {
+func (c *stateCluster) redial(timeline kvd.Timeline) *core.Client {
 	c.cfg.Timeline = timeline
 	defer func() { c.cfg.Timeline = "" }()
 	return c.dial("runs")
 }
 
 // commit saves and flushes a key, once the cluster holds the lease and the client has found it.
-func (c *stateCluster) commit(runs *client.Client, key string) {
+func (c *stateCluster) commit(runs *core.Client, key string) {
 	c.t.Helper()
-	within(c.t, 3*testLease, "the save is decided", func() bool { return !client.Retryable(c.save(runs, key)) })
+	within(c.t, 3*testLease, "the save is decided", func() bool { return !core.Retryable(c.save(runs, key)) })
 	require.NoError(c.t, c.save(runs, key))
 	require.NoError(c.t, c.flush(runs, time.Minute))
 }
@@ -73,7 +73,7 @@ func (c *stateCluster) commit(runs *client.Client, key string) {
 func (c *stateCluster) acknowledgeLoss() {
 	c.t.Helper()
 	runs := c.dial("runs")
-	require.NoError(c.t, frontend.AcknowledgeLoss(c.ctx, runs))
+	require.NoError(c.t, runs.AcknowledgeLoss(c.ctx))
 	require.NoError(c.t, runs.Close())
 }
 
@@ -104,12 +104,12 @@ func TestTakeoverFencesEarlierClients(t *testing.T) {
 
 		restarted := c.dial("runs")
 		require.False(t, c.holds())
-		require.ErrorContains(t, c.redial(frontend.Timeline(idle)).Flush(c.ctx, nil, nil), "until the lease")
+		require.ErrorContains(t, c.redial(idle.Timeline()).Flush(c.ctx, nil, nil), "until the lease")
 		c.awaitReasons(health.PossibleLoss)
 		c.acknowledgeLoss()
 		requireFenced(t, writer, "step-1")
 		requireFenced(t, idle, "step-1")
-		requireFenced(t, c.redial(frontend.Timeline(idle)), "step-1")
+		requireFenced(t, c.redial(idle.Timeline()), "step-1")
 		require.Contains(t, c.fencedClients(), "idle rank")
 		c.commit(restarted, "step-3")
 
@@ -199,7 +199,7 @@ func TestRevivedClusterDoesNotVouchForItsSuccessor(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)
-		timeline := frontend.Timeline(old.dial("runs"))
+		timeline := old.dial("runs").Timeline()
 		old.terminate()
 		next := s.start(1)
 		runs := next.redial(timeline)
@@ -213,7 +213,7 @@ func TestRevivedClusterDoesNotVouchForItsSuccessor(t *testing.T) {
 		runs = old.redial(timeline)
 		require.ErrorContains(t, old.flush(runs, time.Minute), "cannot read whether another has taken it")
 		setHook(old.states, nil)
-		require.ErrorIs(t, old.flush(runs, time.Minute), client.ErrReplaced)
+		require.ErrorIs(t, old.flush(runs, time.Minute), kvd.ErrReplaced)
 	})
 }
 
@@ -226,7 +226,7 @@ func TestUnrelatedClusterFencesEarlierClients(t *testing.T) {
 			old.commit(runs, "step-1")
 			old.terminate()
 			next := s.startFirst(1, func(cfg *Config) { cfg.State = state })
-			requireFenced(t, next.redial(frontend.Timeline(runs)), "step-1")
+			requireFenced(t, next.redial(runs.Timeline()), "step-1")
 		})
 	}
 }
@@ -245,13 +245,13 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 		require.NoError(t, os.RemoveAll(filepath.Join(c.cfgs[0].DataDir, "pieces")))
 		setHook(c.files, nil)
 		c.run()
-		var plan frontend.Rollback
+		var plan core.Rollback
 		within(t, 2*time.Minute, "the loss is noticed", func() bool {
 			time.Sleep(time.Second)
-			plan, _ = frontend.PlanRollback(c.ctx, runs)
+			plan, _ = runs.PlanRollback(c.ctx)
 			return plan.Changes > 0
 		})
-		require.NoError(t, frontend.RollBack(c.ctx, runs, plan))
+		require.NoError(t, runs.RollBack(c.ctx, plan))
 		later := c.dial("runs")
 		c.terminate()
 		c.wipe()
@@ -260,7 +260,7 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 		requireFenced(t, runs, "step-1")
 		c.commit(other, "step-1")
 		err = c.flush(c.dial("runs"), time.Minute)
-		require.ErrorIs(t, err, client.ErrPossibleLoss)
+		require.ErrorIs(t, err, kvd.ErrPossibleLoss)
 		require.ErrorContains(t, err, `"step-2"`)
 
 		c.acknowledgeLoss()
@@ -274,7 +274,7 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
-		put := func(runs *client.Client, value string) {
+		put := func(runs *core.Client, value string) {
 			_, err := runs.Put(t.Context(), []byte("latest"), []byte(value))
 			require.NoError(t, err)
 		}
@@ -307,15 +307,15 @@ func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 		require.NoError(t, err)
 		revived.run()
 		within(t, 2*testLease, "the takeover", func() bool { return revived.holds() })
-		requireFenced(t, revived.redial(frontend.Timeline(runs)), "earlier")
+		requireFenced(t, revived.redial(runs.Timeline()), "earlier")
 		runs = revived.dial("runs")
 		within(t, time.Minute, "a conflict", func() bool {
-			return errors.Is(revived.flush(runs, time.Minute), client.ErrOriginConflict)
+			return errors.Is(revived.flush(runs, time.Minute), kvd.ErrOriginConflict)
 		})
 		requireLatest("900")
 
 		// Its own writes come after the successor's.
-		require.NoError(t, frontend.Resolve(revived.ctx, runs, []byte("latest"), frontend.Discard))
+		require.NoError(t, runs.Resolve(revived.ctx, []byte("latest"), core.Discard))
 		revived.acknowledgeLoss()
 		put(runs, "1000")
 		require.NoError(t, revived.flush(runs, time.Minute))
@@ -340,7 +340,7 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			require.False(t, s.has("runs/"+key))
 			err := c.flush(c.dial("runs"), time.Minute)
-			require.ErrorIs(t, err, client.ErrOriginConflict)
+			require.ErrorIs(t, err, kvd.ErrOriginConflict)
 			require.ErrorContains(t, err, key)
 			require.ErrorContains(t, err, "--rollback")
 		}
@@ -367,7 +367,7 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 
 		first := recoverFrom(old)
 		requireConflict(first, "notes")
-		require.NoError(t, frontend.Resolve(first.ctx, first.dial("runs"), []byte("notes"), frontend.Overwrite))
+		require.NoError(t, first.dial("runs").Resolve(first.ctx, []byte("notes"), core.Overwrite))
 		requireConflict(first, "step-1/DONE")
 		require.True(t, s.has("runs/notes"))
 		first.kill()
@@ -377,12 +377,12 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 		requireConflict(c, "step-1/DONE")
 		runs = c.dial("runs")
 		script := c.dial(remedyURL(t, c.flush(runs, time.Minute), "--rollback"))
-		plan, err := frontend.PlanRollback(c.ctx, script)
+		plan, err := script.PlanRollback(c.ctx)
 		require.NoError(t, err)
 		require.EqualValues(t, 2, plan.Changes)
-		require.NoError(t, frontend.RollBack(c.ctx, script, plan))
+		require.NoError(t, script.RollBack(c.ctx, plan))
 		script = c.dial(remedyURL(t, c.flush(c.dial("runs"), time.Minute), "--acknowledge"))
-		require.NoError(t, frontend.AcknowledgeLoss(c.ctx, script))
+		require.NoError(t, script.AcknowledgeLoss(c.ctx))
 		requireFenced(t, runs, "notes")
 
 		runs = c.dial("runs")

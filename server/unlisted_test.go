@@ -7,8 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/shm"
 )
@@ -24,9 +24,9 @@ func TestLiveReadsCommitNothing(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		before := applied()
-		require.Equal(t, client.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
-		require.Equal(t, client.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
-		require.ErrorIs(t, c.getErr("late"), client.ErrNotFound)
+		require.Equal(t, kvd.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
+		require.Equal(t, kvd.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
+		require.ErrorIs(t, c.getErr("late"), kvd.ErrNotFound)
 		require.EqualValues(t, 21, c.driver.requests.Load())
 		require.Equal(t, before, applied(), "nothing is committed")
 
@@ -38,13 +38,13 @@ func TestLiveReadsCommitNothing(t *testing.T) {
 func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(30)
-		owners, err := frontend.Owners(c.ctx, c.sdk)
+		owners, err := c.sdk.Owners(c.ctx)
 		require.NoError(t, err)
 		require.Len(t, owners, 3)
 		want := make([]float64, len(owners)) // the owners are in the order of the nodes
 		for _, key := range keys {
 			c.epoch(c.sdk, key)
-			want[frontend.OwnerOf(c.sdk, key, 0, owners)] += float64(c.sizes[string(key)])
+			want[c.sdk.OwnerOf(key, 0, owners)] += float64(c.sizes[string(key)])
 		}
 		for i, n := range c.nodes {
 			require.Equal(t, i == 1, owners[i].Local)
@@ -53,7 +53,7 @@ func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
 
 		c.stopNode(2)
 		eventually(t, "the stopped node owns nothing", func() bool {
-			owners, err := frontend.Owners(c.ctx, c.sdk)
+			owners, err := c.sdk.Owners(c.ctx)
 			return err == nil && len(owners) == 2
 		})
 	}, func(cfg *Config) {
@@ -69,7 +69,7 @@ func TestLimitDoesNotCountOmittedKeys(t *testing.T) {
 		c.write("a", 1)
 		c.onOrigin(func(string) error { return os.RemoveAll(c.dir + "/a") }) // once it has been listed
 		var names []string
-		for it, err := range c.sdk.List(c.ctx, nil, client.Limit(1)) {
+		for it, err := range c.sdk.List(c.ctx, nil, core.Limit(1)) {
 			require.NoError(t, err)
 			names = append(names, string(it.Key))
 		}
@@ -87,7 +87,7 @@ func TestLiveKeysStayCached(t *testing.T) {
 			t.Helper()
 			c.driver.requests.Store(0)
 			c.driver.bytesRead.Store(0)
-			require.Equal(t, client.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
+			require.Equal(t, kvd.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
 			require.EqualValues(t, requests, c.driver.requests.Load())
 			require.Zero(t, c.driver.bytesRead.Load())
 		}
@@ -98,6 +98,6 @@ func TestLiveKeysStayCached(t *testing.T) {
 
 		c.write(string(keys[0]), 1)
 		time.Sleep(time.Minute + time.Second)
-		require.Equal(t, client.ChunkStats{Memory: 19, Origin: 1}, c.epoch(c.sdk, keys...))
+		require.Equal(t, kvd.ChunkStats{Memory: 19, Origin: 1}, c.epoch(c.sdk, keys...))
 	})
 }

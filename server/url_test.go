@@ -14,9 +14,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -43,7 +43,7 @@ func withURLsIn(t *testing.T, newStore func(dir string) origin.Store, f func(*te
 }
 
 // open connects to a path under the root, as an operator unless there are grants.
-func (u urlFixture) open(path string, writable bool, grants ...string) (*client.Client, error) {
+func (u urlFixture) open(path string, writable bool, grants ...string) (*core.Client, error) {
 	cfg := u.cfg
 	if len(grants) > 0 {
 		spec := admin.TokenSpec{Name: "job"}
@@ -59,10 +59,10 @@ func (u urlFixture) open(path string, writable bool, grants ...string) (*client.
 	return u.openWith(cfg, path, writable)
 }
 
-func (u urlFixture) openWith(cfg client.Config, path string, writable bool) (*client.Client, error) {
+func (u urlFixture) openWith(cfg core.Config, path string, writable bool) (*core.Client, error) {
 	cfg.Namespace = "file://" + u.root + "/" + path
 	cfg.Writable = writable
-	c, err := client.Dial(u.ctx, cfg)
+	c, err := core.Dial(u.ctx, cfg)
 	if err == nil {
 		u.t.Cleanup(func() { _ = c.Close() })
 	}
@@ -103,18 +103,18 @@ func TestURLChoosesItsNamespace(t *testing.T) {
 		_, err := u.open("..", false)
 		require.ErrorContains(t, err, "not set up to reach this URL")
 		_, err = u.open("out/a", true, "out")
-		require.ErrorIs(t, err, client.ErrDenied, "the token can only read")
+		require.ErrorIs(t, err, kvd.ErrDenied, "the token can only read")
 		_, err = u.open("data", false, "train")
-		require.ErrorIs(t, err, client.ErrDenied)
-		require.ErrorIs(t, u.define("inside", "out/b", true), client.ErrInvalid)
-		require.ErrorIs(t, u.define("around", "", true), client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrDenied)
+		require.ErrorIs(t, u.define("inside", "out/b", true), kvd.ErrInvalid)
+		require.ErrorIs(t, u.define("around", "", true), kvd.ErrInvalid)
 	})
 }
 
 func TestURLCreatesOneNamespace(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		_, err := u.open("out/a", true, "default")
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 		require.ErrorContains(t, err, "the grant "+u.url("out/a")+":read,write")
 
 		before, err := u.admin.Namespaces(u.ctx)
@@ -126,7 +126,7 @@ func TestURLCreatesOneNamespace(t *testing.T) {
 			cfg.Namespace = "file://" + u.root + "/out/a"
 			cfg.Writable = true
 			ranks.Go(func() {
-				if c, err := client.Dial(u.ctx, cfg); assert.NoError(t, err) {
+				if c, err := core.Dial(u.ctx, cfg); assert.NoError(t, err) {
 					assert.NoError(t, c.Close())
 				}
 			})
@@ -175,7 +175,7 @@ func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
 			"data": "train", "data/train": "train", "data/train/cats": "train",
 		} {
 			err := u.define("new", name, true)
-			require.ErrorIs(t, err, client.ErrInvalid, name)
+			require.ErrorIs(t, err, kvd.ErrInvalid, name)
 			require.Regexp(t, "(of writable namespace|has the name) "+other, err, name)
 		}
 		require.NoError(t, u.define("beside", "to-out/b", true))
@@ -223,14 +223,14 @@ func TestOverlapCheckThatTimesOutCanBeRetried(t *testing.T) {
 		err := define("second", second.URL)
 		require.ErrorContains(t, err, "the check for an overlap")
 		// The client retries by itself, so its last attempt may be in flight at the deadline.
-		require.True(t, client.Retryable(err) || errors.Is(err, client.ErrOutcomeUnknown), err)
+		require.True(t, core.Retryable(err) || errors.Is(err, kvd.ErrOutcomeUnknown), err)
 		hung.Store(false)
 		require.NoError(t, define("second", second.URL))
 	})
 }
 
 // job connects to a path with a new token that has the grants.
-func (u urlFixture) job(path string, writable bool, grants ...admin.Grant) (*client.Client, error) {
+func (u urlFixture) job(path string, writable bool, grants ...admin.Grant) (*core.Client, error) {
 	token, _, err := u.admin.CreateToken(u.ctx, admin.TokenSpec{Name: "job-" + rand.Text(), Grants: grants})
 	require.NoError(u.t, err)
 	cfg := u.cfg
@@ -259,7 +259,7 @@ func TestNameIsAnAlias(t *testing.T) {
 		require.Equal(t, running.Namespace(), named.Origin)
 		require.Equal(t, spec.MemoryQuota, named.MemoryQuota)
 		require.ErrorContains(t, u.define("second", "data", false), "already has the name pets")
-		require.ErrorIs(t, u.define("pets", "data2", false), client.ErrAlreadyExists)
+		require.ErrorIs(t, u.define("pets", "data2", false), kvd.ErrAlreadyExists)
 		require.NoError(t, u.define("saves", "out", true))
 		// Clients that were opened before must be able to open new sessions.
 		for _, name := range []string{u.url("data"), "saves"} {
@@ -268,7 +268,7 @@ func TestNameIsAnAlias(t *testing.T) {
 		}
 
 		require.NoError(t, os.RemoveAll(u.root+"/data"))
-		for _, c := range []*client.Client{running, u.dial("pets"), u.mustOpen("data")} {
+		for _, c := range []*core.Client{running, u.dial("pets"), u.mustOpen("data")} {
 			view, err := c.At(u.ctx, "v1")
 			require.NoError(t, err)
 			require.Equal(t, revision, view.Revision())
@@ -305,7 +305,7 @@ func TestGrantOnURL(t *testing.T) {
 		require.Error(t, err, "a link does not lead out of a grant")
 		for path, writable := range map[string]bool{"data2": false, "": false, "data": true} {
 			_, err = u.job(path, writable, data)
-			require.ErrorIs(t, err, client.ErrDenied, path)
+			require.ErrorIs(t, err, kvd.ErrDenied, path)
 		}
 	})
 }
@@ -335,7 +335,7 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		denial := func() string {
 			_, err := u.open("data2", false, "default")
-			require.ErrorIs(t, err, client.ErrDenied)
+			require.ErrorIs(t, err, kvd.ErrDenied)
 			_, text, _ := strings.Cut(err.Error(), "may not")
 			return text
 		}
@@ -349,13 +349,13 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 		for _, path := range []string{"out", "out/secret/1"} {
 			grants := []admin.Grant{{Namespace: u.url(path), Read: true, Write: true}}
 			_, err := u.job(path, true, grants...)
-			require.ErrorIs(t, err, client.ErrDenied)
+			require.ErrorIs(t, err, kvd.ErrDenied)
 			require.NotContains(t, strings.ReplaceAll(err.Error(), u.url(path), ""), "secret")
 		}
 		reader, err := u.job("out", false, admin.Grant{Namespace: "out", Read: true})
 		require.NoError(t, err)
 		_, err = reader.Get(u.ctx, []byte("secret/model"))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 		require.NotContains(t, err.Error(), "secret-runs")
 
 		require.NoError(t, u.define("secret-all", "", false))
@@ -376,16 +376,16 @@ func TestURLInsideANamespace(t *testing.T) {
 
 		for _, object := range []string{"out/a/0", "out/a/model"} {
 			_, err = u.open(object, false)
-			require.ErrorIs(t, err, client.ErrInvalid)
+			require.ErrorIs(t, err, kvd.ErrInvalid)
 			require.ErrorContains(t, err, "names an object")
 		}
 		require.Equal(t, "out:a/model/", u.place("out/a/model/"))
 		require.NoError(t, run.Flush(u.ctx, nil, nil))
-		require.ErrorIs(t, frontend.Resolve(u.ctx, run, []byte("model"), frontend.Discard), client.ErrNotFound)
+		require.ErrorIs(t, run.Resolve(u.ctx, []byte("model"), core.Discard), kvd.ErrNotFound)
 	})
 }
 
-func (u urlFixture) mustOpen(path string) *client.Client {
+func (u urlFixture) mustOpen(path string) *core.Client {
 	u.t.Helper()
 	c, err := u.open(path, false)
 	require.NoError(u.t, err)
@@ -419,7 +419,7 @@ func TestURLTakesThePlaceOfAName(t *testing.T) {
 		ns, err := u.admin.UpdateNamespace(u.ctx, url, admin.NamespaceUpdate{DirtyLimit: new(uint64(1 << 30))})
 		require.NoError(t, err)
 		require.Equal(t, url, ns.Name)
-		require.ErrorIs(t, u.define(u.url("data"), "data2", false), client.ErrInvalid, "a URL can only name itself")
+		require.ErrorIs(t, u.define(u.url("data"), "data2", false), kvd.ErrInvalid, "a URL can only name itself")
 	})
 }
 
@@ -431,7 +431,7 @@ func TestNestedURLs(t *testing.T) {
 			admin.Grant{Namespace: u.url("out"), Read: true},
 			admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true})
 		require.NoError(t, err)
-		require.Equal(t, []string{u.url("out/a")}, frontend.NestedURLs(reader))
-		require.Equal(t, []string{u.url("out/a"), u.url("out/b")}, frontend.NestedURLs(u.mustOpen("out")))
+		require.Equal(t, []string{u.url("out/a")}, reader.NestedURLs())
+		require.Equal(t, []string{u.url("out/a"), u.url("out/b")}, u.mustOpen("out").NestedURLs())
 	})
 }

@@ -13,8 +13,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/urlmodel"
 	"github.com/kvd-io/kvd/server"
@@ -72,7 +72,7 @@ func runURLModel(t *testing.T, seed uint64) {
 // readers use a node of their own, and writers send their changes to the bucket.
 type localCache struct {
 	store origin.Store
-	node  client.Config
+	node  core.Config
 }
 
 func startLocalCache(t *testing.T, store origin.Store) localCache {
@@ -80,7 +80,7 @@ func startLocalCache(t *testing.T, store origin.Store) localCache {
 	return localCache{store: store, node: server.StartWithStore(t, 1, store, oneShard)}
 }
 
-func (l localCache) open(ctx context.Context, cfg client.Config) (urlmodel.Session, error) {
+func (l localCache) open(ctx context.Context, cfg core.Config) (urlmodel.Session, error) {
 	reader := l.node
 	reader.Namespace = cfg.Namespace
 	reader.TTL = cfg.TTL
@@ -89,10 +89,10 @@ func (l localCache) open(ctx context.Context, cfg client.Config) (urlmodel.Sessi
 	}
 	url := strings.TrimSuffix(cfg.Namespace, "/") + "/"
 	dir := strings.TrimSuffix(strings.TrimPrefix(url, l.store.URL), "/")
-	writer := client.Config{Namespace: url, TTL: cfg.TTL}
-	tuning.Of(&writer).Direct = &tuning.Direct{
+	writer := core.Config{Config: kvd.Config{Namespace: url, TTL: cfg.TTL}}
+	writer.Direct = &core.DirectConfig{
 		Store:     origin.Store{URL: url, Open: func(string) (origin.Driver, error) { return l.store.Open(dir) }},
-		DialCache: func(ctx context.Context) (any, error) { return client.Dial(ctx, reader) },
+		DialCache: func(ctx context.Context) (*core.Client, error) { return core.Dial(ctx, reader) },
 		Changed:   func(string) {},
 	}
 	return urlmodel.OpenSDK(ctx, writer)
@@ -104,9 +104,9 @@ func TestWriterCostsACachedEpochNothing(t *testing.T) {
 		const samples, batchSize = 64, 8
 		ctx := t.Context()
 		bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
-		var items []client.Item
+		var items []kvd.Item
 		for i := range samples {
-			items = append(items, client.Item{Key: fmt.Append(nil, "train/", i)})
+			items = append(items, kvd.Item{Key: fmt.Append(nil, "train/", i)})
 			require.NoError(t, bucket.Add(fmt.Sprint("data/train/", i), []byte("sample")))
 		}
 		var fetches atomic.Int64
@@ -118,9 +118,9 @@ func TestWriterCostsACachedEpochNothing(t *testing.T) {
 		})
 		rpcs := &rpcCounter{counts: counts{}}
 		cfg := server.StartWithStore(t, 1, store, func(cfg *server.Config) { cfg.ObserveRPCs(rpcs) })
-		open := func(dir string, writable bool) *client.Client {
+		open := func(dir string, writable bool) *core.Client {
 			cfg.Namespace, cfg.Writable = store.URL+dir, writable
-			c, err := client.Dial(ctx, cfg)
+			c, err := core.Dial(ctx, cfg)
 			require.NoError(t, err)
 			t.Cleanup(func() { require.NoError(t, c.Close()) })
 			return c
@@ -135,7 +135,7 @@ func TestWriterCostsACachedEpochNothing(t *testing.T) {
 		reader := open("data", false)
 		epoch := func() int {
 			before := requests()
-			for _, err := range reader.List(ctx, []byte("train/"), client.KeysOnly()) {
+			for _, err := range reader.List(ctx, []byte("train/"), core.KeysOnly()) {
 				require.NoError(t, err)
 			}
 			for batch := range slices.Chunk(items, batchSize) {

@@ -8,9 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -49,11 +47,11 @@ func TestSaveWaitsForUploadsToMakeRoom(t *testing.T) {
 	withSmallDrives(t, 10*time.Second, func(t *testing.T, w placedFixture) {
 		value := randomValue(3 * smallPiece)
 		w.store("first", value)
-		shard := diag.ShardOf(w.runs, []byte("k"))
+		shard := w.runs.ShardOf([]byte("k"))
 		replica := w.nodes[w.leaderOf(shard)].store.Replicas.Get(shard)
 		before := replica.AppliedIndex()
 		_, err := w.runs.Put(w.ctx, []byte("second"), value)
-		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorIs(t, err, kvd.ErrDirtyLimit)
 		require.ErrorContains(t, err, "uploads to the origin will make room")
 		require.Less(t, replica.AppliedIndex()-before, uint64(35), "retries must not cost log entries")
 
@@ -77,17 +75,17 @@ func testDrivesLoseNothing(t *testing.T, fault faultfs.Fault) {
 		// The origin keeps refusing, because the uploader may already have the value in memory.
 		setFault(fault, drives...)
 		_, err := w.runs.Get(w.ctx, []byte("data"))
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		w.awaitReason(health.LackingCopies)
 		time.Sleep(40 * time.Second) // longer than unreachable holders get
 
 		require.NotContains(t, w.healthCodes(), health.ValueLost)
-		plan, err := frontend.PlanRollback(w.ctx, w.runs)
+		plan, err := w.runs.PlanRollback(w.ctx)
 		require.NoError(t, err)
 		require.Zero(t, plan.Changes)
 		_, err = w.runs.Get(w.ctx, []byte("data"))
-		require.ErrorIs(t, err, client.ErrUnavailable)
-		require.NotErrorIs(t, err, client.ErrValueLost)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
+		require.NotErrorIs(t, err, kvd.ErrValueLost)
 		w.store("done", nil)
 
 		setFault(faultfs.None, drives...)

@@ -14,12 +14,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -34,7 +33,7 @@ func asBucket(s *origin.Store) {
 }
 
 func (w *writableFixture) queueUsage() fsm.Usage {
-	shard := diag.ShardOf(w.runs, []byte("k"))
+	shard := w.runs.ShardOf([]byte("k"))
 	node := w.nodes[w.leaderOf(shard)]
 	return node.store.Replicas.Get(shard).Usage(node.cluster.Namespaces.ByName("runs").GetId())
 }
@@ -59,7 +58,7 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 		longest := strings.Repeat(strings.Repeat("d", 99)+"/", 9) + strings.Repeat("f", 100)
 		for _, key := range []string{strings.Repeat("k", 256), longest + "f"} {
 			_, err := w.runs.Create(w.ctx, []byte(key))
-			require.ErrorIs(t, err, client.ErrKeyTooLong)
+			require.ErrorIs(t, err, kvd.ErrKeyTooLong)
 			// The nodes do not rely on the SDK.
 			stored := layout.WriteBackKey(id, []byte(key))
 			_, err = kvdv1.NewKVClient(w.conns[0]).Put(root, &kvdv1.PutRequest{NamespaceId: id, Key: stored})
@@ -68,11 +67,11 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 			require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_KEY, rpcerr.ReasonOf(err))
 		}
 
-		unsendable := client.Metadata(map[string]string{"two words": "x"})
+		unsendable := core.Metadata(map[string]string{"two words": "x"})
 		_, err := w.runs.Put(w.ctx, []byte("k"), nil, unsendable)
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 		_, err = w.runs.CreateMultipart(w.ctx, []byte("k"), unsendable)
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 
 		key := layout.WriteBackKey(id, []byte("k"))
 		begun, err := uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: key})
@@ -109,7 +108,7 @@ func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
 		w.store("a", nil)
 		w.flush()
 
-		w.stopNode(w.leaderOf(diag.ShardOf(w.runs, []byte("a"))))
+		w.stopNode(w.leaderOf(w.runs.ShardOf([]byte("a"))))
 		require.NoError(t, os.RemoveAll(marks))
 		time.Sleep(10 * time.Second) // the nodes have just seen it
 		w.store("b", nil)
@@ -125,7 +124,7 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 		_, err := w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{StorageQuota: new(uint64(quota))})
 		require.NoError(t, err)
 		chunk := randomValue(layout.ChunkSize)
-		create := func(key string) *client.Writer {
+		create := func(key string) *core.Writer {
 			writer, err := w.runs.Create(w.ctx, []byte(key))
 			require.NoError(t, err)
 			t.Cleanup(writer.Abort)
@@ -133,7 +132,7 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 		}
 
 		// Ranks that close only after a barrier get past the dirty limit together.
-		ranks := []*client.Writer{create("0"), create("1"), create("2")}
+		ranks := []*core.Writer{create("0"), create("1"), create("2")}
 		for range layout.RunChunks {
 			for _, rank := range ranks {
 				_, err := rank.Write(chunk)
@@ -175,7 +174,7 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 		}
 		wg.Wait()
 		for _, err := range errs {
-			require.ErrorIs(t, err, client.ErrQuotaExceeded)
+			require.ErrorIs(t, err, kvd.ErrQuotaExceeded)
 			require.ErrorContains(t, err, "--storage-quota")
 		}
 		require.Zero(t, w.queueUsage().OpenBytes)
@@ -184,9 +183,9 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 
 func TestWritersDoNotWaitForDeferredLogs(t *testing.T) {
 	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
-		w.store("log", []byte("first"), client.AsLog(true))
+		w.store("log", []byte("first"), core.AsLog(true))
 		w.flush()
-		w.store("log", randomValue(2<<20), client.AsLog(true))
+		w.store("log", randomValue(2<<20), core.AsLog(true))
 		time.Sleep(time.Second)
 		require.True(t, w.info("log").Dirty)
 		brief, cancel := context.WithTimeout(w.ctx, 5*time.Second)
@@ -212,7 +211,7 @@ func TestBlockedWritersAreTold(t *testing.T) {
 		require.NotContains(t, w.healthCodes(), health.WritersWaiting)
 
 		_, err := w.runs.Put(w.ctx, []byte("d"), nil)
-		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorIs(t, err, kvd.ErrDirtyLimit)
 		require.ErrorContains(t, err, "access denied")
 		require.Equal(t, 1, strings.Count(log.String(), "waiting for room"))
 		require.Equal(t, []health.Code{health.WritersWaiting, health.UploadBlocked}, w.healthCodes())
@@ -241,7 +240,7 @@ func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
 			w.cfg.Endpoints = []string{w.nodes[0].Address()}
 			w.runs = w.dial("runs")
 			require.NoError(t, w.admin.Close())
-			w.admin, err = admin.Dial(w.cfg) // the fixture closes it
+			w.admin, err = admin.Dial(w.cfg.Config) // the fixture closes it
 			require.NoError(t, err)
 			if nodes == 1 { // the only replica has everything
 				w.flush()
@@ -249,15 +248,15 @@ func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
 			}
 
 			err = w.runs.Flush(w.ctx, nil, nil)
-			require.ErrorIs(t, err, client.ErrPossibleLoss)
+			require.ErrorIs(t, err, kvd.ErrPossibleLoss)
 			require.ErrorContains(t, err, "kvctl resolve "+w.runs.Origin()+" --acknowledge")
-			require.ErrorIs(t, w.runs.Flush(w.ctx, []byte("other/"), nil), client.ErrPossibleLoss)
+			require.ErrorIs(t, w.runs.Flush(w.ctx, []byte("other/"), nil), kvd.ErrPossibleLoss)
 			require.Contains(t, w.healthCodes(), health.PossibleLoss)
 			left := w.nodes[0].Flush(w.ctx, func(*kvdv1.Backlog) {})
 			require.NotNil(t, left[0].GetLoss())
 			require.Empty(t, w.nodes[0].cluster.Namespaces.ByName("data").GetPossibleLoss())
 
-			require.NoError(t, frontend.AcknowledgeLoss(w.ctx, w.runs))
+			require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
 			w.flush()
 			require.NotContains(t, w.healthCodes(), health.PossibleLoss)
 		})
@@ -273,7 +272,7 @@ func TestRestoreReportsAPossibleLoss(t *testing.T) {
 			_, err := w.nodes[0].cluster.Meta.Import(w.ctx, backup)
 			require.NoError(t, err)
 		}
-		require.ErrorIs(t, w.dial("restored").Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
+		require.ErrorIs(t, w.dial("restored").Flush(w.ctx, nil, nil), kvd.ErrPossibleLoss)
 		w.flush()
 	})
 }
@@ -288,9 +287,9 @@ func TestRestoreReportsAPossibleLossUnderURLsThatTheBackupLacks(t *testing.T) {
 
 		job, err := u.job("out/a", false, admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true})
 		require.NoError(t, err)
-		for _, c := range []*client.Client{job, u.mustOpen("out")} {
-			require.ErrorIs(t, c.Flush(u.ctx, nil, nil), client.ErrPossibleLoss)
-			require.NoError(t, frontend.AcknowledgeLoss(u.ctx, c))
+		for _, c := range []*core.Client{job, u.mustOpen("out")} {
+			require.ErrorIs(t, c.Flush(u.ctx, nil, nil), kvd.ErrPossibleLoss)
+			require.NoError(t, c.AcknowledgeLoss(u.ctx))
 			require.NoError(t, c.Flush(u.ctx, nil, nil))
 		}
 

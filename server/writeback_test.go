@@ -15,11 +15,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
@@ -75,7 +74,7 @@ func (d refusingDriver) CopyPart(
 // Its cluster requires tokens, so nodes must authenticate what they ask of each other.
 type writableFixture struct {
 	*cacheFixture
-	runs    *client.Client
+	runs    *core.Client
 	refusal atomic.Pointer[error]
 	parts   atomic.Int64
 	broken  [12]atomic.Bool // by node
@@ -121,7 +120,7 @@ func withWritable(t *testing.T, nodes int, dirtyLimit uint64, f func(*testing.T,
 	virtual(t, func(t *testing.T) { f(t, newWritableFixture(t, nodes, dirtyLimit)) })
 }
 
-func (w *writableFixture) store(key string, value []byte, opts ...client.WriteOption) uint64 {
+func (w *writableFixture) store(key string, value []byte, opts ...core.WriteOption) uint64 {
 	version, err := w.runs.Put(w.ctx, []byte(key), value, opts...)
 	require.NoError(w.t, err)
 	return version
@@ -142,15 +141,15 @@ func (w *writableFixture) requireValue(key string, want []byte) {
 	require.True(w.t, string(want) == string(v.Data), "%s has other contents", key)
 }
 
-func (w *writableFixture) info(key string) client.Info {
+func (w *writableFixture) info(key string) kvd.Info {
 	info, err := w.runs.Stat(w.ctx, []byte(key))
 	require.NoError(w.t, err)
 	return info
 }
 
 // names lists the namespace. Dirty keys end in an asterisk.
-func (w *writableFixture) names(prefix string, opts ...client.ListOption) (names []string) {
-	for item, err := range w.runs.List(w.ctx, []byte(prefix), append(opts, client.KeysOnly())...) {
+func (w *writableFixture) names(prefix string, opts ...core.ListOption) (names []string) {
+	for item, err := range w.runs.List(w.ctx, []byte(prefix), append(opts, core.KeysOnly())...) {
 		require.NoError(w.t, err)
 		name := string(item.Key)
 		if item.Dirty {
@@ -207,7 +206,7 @@ func TestWriteBack(t *testing.T) {
 	open, err := w.runs.ListMultiparts(w.ctx, []byte("step-1/"))
 	require.NoError(t, err)
 	require.Equal(t, "step-1/parts", string(open[0].Key))
-	_, err = w.runs.Multipart([]byte("step-1/parts"), upload.ID()).Complete(w.ctx, []client.Part{part})
+	_, err = w.runs.Multipart([]byte("step-1/parts"), upload.ID()).Complete(w.ctx, []kvd.Part{part})
 	require.NoError(t, err)
 	w.store("empty/", nil)
 	w.store("latest", []byte("1"))
@@ -241,7 +240,7 @@ func TestWriteBack(t *testing.T) {
 	require.NoError(t, err)
 	require.True(t, string(large) == string(read))
 
-	w.store("latest", []byte("22"), client.IfVersion(before.Version))
+	w.store("latest", []byte("22"), core.IfVersion(before.Version))
 	w.remove("step-1/model", "step-1/parts", "pushes-out", "empty/")
 	w.flush()
 	w.requireOrigin(map[string][]byte{"latest": []byte("22")})
@@ -260,34 +259,34 @@ func TestWritesOverlayTheOrigin(t *testing.T) {
 				revision = listing.Revision()
 			}
 			w.refusal.Store(&origin.ErrUnavailable)
-			_, err := w.runs.Put(w.ctx, []byte("replaced"), nil, client.IfAbsent())
-			require.ErrorIs(t, err, client.ErrConflict)
-			w.store("replaced", []byte("new"), client.IfVersion(w.info("replaced").Version))
-			w.store("new/a", []byte("a"), client.IfAbsent())
+			_, err := w.runs.Put(w.ctx, []byte("replaced"), nil, core.IfAbsent())
+			require.ErrorIs(t, err, kvd.ErrConflict)
+			w.store("replaced", []byte("new"), core.IfVersion(w.info("replaced").Version))
+			w.store("new/a", []byte("a"), core.IfAbsent())
 			w.remove("gone/a", "gone/deep/b", "half/a")
 			_, err = w.runs.Delete(w.ctx, []byte("never"))
-			require.ErrorIs(t, err, client.ErrNotFound)
+			require.ErrorIs(t, err, kvd.ErrNotFound)
 			_, err = w.runs.Append(w.ctx, []byte("half/b"), []byte("+"))
 			require.NoError(t, err)
 
 			require.True(t, w.info("replaced").Dirty)
 			require.Equal(t, []string{"half/b*", "kept", "new/a*", "replaced*"}, w.names(""))
-			require.Equal(t, []string{"half/", "kept", "new/", "replaced*"}, w.names("", client.Delimiter([]byte("/"))))
-			require.Equal(t, []string{"half/b*"}, w.names("", client.Limit(1)))
-			require.Equal(t, []string{"replaced*"}, w.names("", client.StartAfter([]byte("new/a"))))
-			results := w.runs.GetMany(w.ctx, client.Items([]byte("replaced"), []byte("gone/a"), []byte("kept"), nil),
+			require.Equal(t, []string{"half/", "kept", "new/", "replaced*"}, w.names("", core.Delimiter([]byte("/"))))
+			require.Equal(t, []string{"half/b*"}, w.names("", core.Limit(1)))
+			require.Equal(t, []string{"replaced*"}, w.names("", core.StartAfter([]byte("new/a"))))
+			results := w.runs.GetMany(w.ctx, core.Items([]byte("replaced"), []byte("gone/a"), []byte("kept"), nil),
 				make([]byte, 13))
 			require.Equal(t, "new", string(results[0].Value.Data))
-			require.ErrorIs(t, results[1].Err, client.ErrNotFound)
+			require.ErrorIs(t, results[1].Err, kvd.ErrNotFound)
 			require.Equal(t, randomValue(10), results[2].Value.Data)
-			require.ErrorIs(t, results[3].Err, client.ErrInvalid)
+			require.ErrorIs(t, results[3].Err, kvd.ErrInvalid)
 			if listed {
 				view, err := w.runs.At(w.ctx, revision)
 				require.NoError(t, err)
 				_, err = view.Get(w.ctx, []byte("gone/a"))
 				require.NoError(t, err)
 				_, err = view.Put(w.ctx, []byte("k"), nil)
-				require.ErrorIs(t, err, client.ErrInvalid)
+				require.ErrorIs(t, err, kvd.ErrInvalid)
 			}
 
 			w.refusal.Store(nil)
@@ -339,7 +338,7 @@ func TestListingCannotHideAWrite(t *testing.T) {
 		view, err := w.runs.At(w.ctx, listing.Revision())
 		require.NoError(t, err)
 		_, err = view.Get(w.ctx, []byte("p/hidden"))
-		require.ErrorIs(t, err, client.ErrNotFound, "a revision has only what the origin lists")
+		require.ErrorIs(t, err, kvd.ErrNotFound, "a revision has only what the origin lists")
 		w.requireValue("p/hidden", []byte("p/hidden"))
 		require.Equal(t, []string{"kept", "p/hidden"}, w.names(""))
 	})
@@ -349,11 +348,11 @@ func TestManyWriteBackKeys(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.refusal.Store(&origin.ErrDenied)
 		w.store("blocker", nil)
-		var entries []client.Entry
+		var entries []kvd.Entry
 		want := []string{"blocker*"}
 		for i := range 1100 {
 			key := fmt.Sprintf("k/%04d", i)
-			entries = append(entries, client.Entry{Key: []byte(key)})
+			entries = append(entries, kvd.Entry{Key: []byte(key)})
 			want = append(want, key+"*")
 			if i%333 == 0 {
 				want = append(want, string(w.write(key+"-theirs", 1)))
@@ -363,7 +362,7 @@ func TestManyWriteBackKeys(t *testing.T) {
 			require.NoError(t, r.Err)
 		}
 		require.Equal(t, want, w.names(""))
-		require.Equal(t, want[1:], w.names("k/", client.Delimiter([]byte("/"))))
+		require.Equal(t, want[1:], w.names("k/", core.Delimiter([]byte("/"))))
 	})
 }
 
@@ -371,18 +370,18 @@ func TestInvalidWritesToAnOrigin(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		for _, key := range []string{"../up", "a//b", "/", "marker/", strings.Repeat("k", 2000), origin.UploadDir + "/k"} {
 			_, err := w.runs.Put(w.ctx, []byte(key), []byte("x"))
-			require.ErrorIs(t, err, client.ErrInvalid, key)
+			require.ErrorIs(t, err, kvd.ErrInvalid, key)
 		}
-		_, err := w.runs.Put(w.ctx, []byte("k"), nil, client.TTL(time.Hour))
-		require.ErrorIs(t, err, client.ErrInvalid)
+		_, err := w.runs.Put(w.ctx, []byte("k"), nil, core.TTL(time.Hour))
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 		_, err = w.dial("default").Put(w.ctx, layout.WriteBackKey(1, []byte("k")), nil)
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "other", Writable: true})
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 		w.refusal.Store(&origin.ErrDenied)
 		require.NoError(t, w.admin.ForceDropNamespace(w.ctx, "runs"))
 		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Origin: "s3://writable", Writable: true})
-		require.ErrorIs(t, err, client.ErrOriginDenied)
+		require.ErrorIs(t, err, kvd.ErrOriginDenied)
 	})
 }
 
@@ -395,27 +394,27 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		w.store("a", value)
 		w.store("b", value)
 		_, err := w.runs.Put(w.ctx, []byte("c"), value)
-		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorIs(t, err, kvd.ErrDirtyLimit)
 		require.ErrorContains(t, err, "s3://writable/")
 		_, err = w.runs.Put(w.ctx, []byte("c"), randomValue(2<<20))
-		require.ErrorIs(t, err, client.ErrDirtyLimit)
+		require.ErrorIs(t, err, kvd.ErrDirtyLimit)
 		require.NoError(t, w.runs.Flush(w.ctx, []byte("done/"), nil))
 		brief, cancel := context.WithTimeout(w.ctx, 10*time.Second)
 		defer cancel()
-		require.ErrorIs(t, w.runs.Flush(brief, nil, nil), client.ErrOriginUnavailable)
+		require.ErrorIs(t, w.runs.Flush(brief, nil, nil), kvd.ErrOriginUnavailable)
 
 		for cause, want := range map[error]error{
-			origin.ErrDenied: client.ErrOriginDenied, origin.ErrFull: client.ErrOriginFull,
+			origin.ErrDenied: kvd.ErrOriginDenied, origin.ErrFull: kvd.ErrOriginFull,
 		} {
 			w.refusal.Store(&cause)
 			require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), want)
 		}
-		require.ErrorIs(t, w.admin.DropNamespace(w.ctx, "runs"), client.ErrDirty)
+		require.ErrorIs(t, w.admin.DropNamespace(w.ctx, "runs"), kvd.ErrConflict)
 		backlogs, err := w.admin.Backlogs(w.ctx)
 		require.NoError(t, err)
 		require.EqualValues(t, 2*len(value), backlogs["runs"].Bytes)
 		require.Equal(t, "a", backlogs["runs"].BlockedKey)
-		leader := w.leaderOf(diag.ShardOf(w.runs, []byte("a")))
+		leader := w.leaderOf(w.runs.ShardOf([]byte("a")))
 
 		// The next leader continues, and a write that waits at the limit succeeds then.
 		w.stopNode(leader)
@@ -444,27 +443,27 @@ func TestOutsideChangesBlockConditionalWrites(t *testing.T) {
 			w.write(key, 10)
 			w.requireValue(key, randomValue(10))
 			seen := w.info(key).Version
-			w.store(key, []byte("written"), client.IfVersion(seen))
+			w.store(key, []byte("written"), core.IfVersion(seen))
 			w.write(key, 20) // before the upload
 		}
 		w.refusal.Store(nil)
 		w.store("marker", nil)
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
 		_, err := w.runs.Listing(w.ctx, nil)
 		require.NoError(t, err)
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, "a listing decides nothing")
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict, "a listing decides nothing")
 		w.requireValue("ours", []byte("written"))
 
-		require.ErrorIs(t, frontend.Resolve(w.ctx, w.runs, []byte("clean"), frontend.Discard), client.ErrNotFound)
-		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("ours"), frontend.Overwrite))
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
-		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("theirs"), frontend.Discard))
+		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("clean"), core.Discard), kvd.ErrNotFound)
+		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours"), core.Overwrite))
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
+		require.NoError(t, w.runs.Resolve(w.ctx, []byte("theirs"), core.Discard))
 		w.flush()
 		w.requireValue("theirs", randomValue(20))
 
 		w.store("ours/below-a-file", nil)
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
-		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("ours/below-a-file"), frontend.Discard))
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
+		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours/below-a-file"), core.Discard))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"ours": []byte("written"), "theirs": randomValue(20), "marker": nil})
 	})
@@ -541,9 +540,9 @@ func TestSharedBytesAreDirtyOnce(t *testing.T) {
 func TestLeaderThatCannotWriteHandsOver(t *testing.T) {
 	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
-		w.broken[w.leaderOf(diag.ShardOf(w.runs, []byte("k")))].Store(true)
+		w.broken[w.leaderOf(w.runs.ShardOf([]byte("k")))].Store(true)
 		w.store("k", []byte("value"))
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginDenied)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginDenied)
 		within(t, time.Minute, "another node to upload", func() bool { return !w.info("k").Dirty })
 		w.requireOrigin(map[string][]byte{"k": []byte("value")})
 	})
@@ -568,11 +567,11 @@ func TestUploadsNeedTheMark(t *testing.T) {
 func TestRotationLeavesNoTombstones(t *testing.T) {
 	testutil.Slow(t)
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
-		var entries []client.Entry
+		var entries []kvd.Entry
 		var keys [][]byte
 		for i := range 1000 {
 			keys = append(keys, fmt.Appendf(nil, "step-%d/", i))
-			entries = append(entries, client.Entry{Key: keys[i]})
+			entries = append(entries, kvd.Entry{Key: keys[i]})
 		}
 		for _, r := range slices.Concat(w.runs.PutMany(w.ctx, entries), w.runs.DeleteMany(w.ctx, keys)) {
 			require.NoError(t, r.Err)
@@ -585,7 +584,7 @@ func TestRotationLeavesNoTombstones(t *testing.T) {
 			_, found := w.record(key)
 			require.False(t, found)
 			_, err := w.runs.Stat(w.ctx, []byte(key))
-			require.ErrorIs(t, err, client.ErrNotFound)
+			require.ErrorIs(t, err, kvd.ErrNotFound)
 		}
 	})
 }
@@ -623,7 +622,7 @@ func TestListingOmitsDirectoriesThatAnUploadLeavesEmpty(t *testing.T) {
 			require.NoError(t, os.MkdirAll(filepath.Join(w.dir, "run", name), 0o700))
 		}
 		require.Equal(t, []string{"run/saved/model*", "run/theirs/"}, w.names("run/"))
-		require.Equal(t, []string{"run/saved/", "run/theirs/"}, w.names("run/", client.Delimiter([]byte("/"))))
+		require.Equal(t, []string{"run/saved/", "run/theirs/"}, w.names("run/", core.Delimiter([]byte("/"))))
 
 		release()
 		require.Equal(t, []string{"run/saved/model", "run/theirs/"}, w.names("run/"))

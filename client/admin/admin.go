@@ -11,14 +11,14 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Client administers one cluster. It needs no namespace or session, so it can inspect a cluster
 // that is unable to serve data. It is safe for concurrent use.
 type Client struct {
-	cfg     client.Config
+	cfg     core.Config
 	pool    *conn.Pool
 	leaders shardLeaders
 	onWait  func(WaitInfo) // may be nil
@@ -35,28 +35,18 @@ type Client struct {
 // report on the first call. A call that reaches another cluster has no effect and fails with
 // [client.ErrWrongCluster].
 func Dial(cfg client.Config) (*Client, error) {
-	if err := cfg.Validate(); err != nil {
+	full := core.Config{Config: cfg}
+	if err := full.Validate(); err != nil {
 		return nil, err
 	}
-	cfg = cfg.WithDefaults()
-	p, err := conn.NewPool(conn.Config{
-		Endpoints:           cfg.Endpoints,
-		ClusterID:           cfg.ClusterID,
-		ConnectTimeout:      cfg.ConnectTimeout,
-		Token:               cfg.Token,
-		TokenFile:           cfg.TokenFile,
-		AllowPlaintextToken: cfg.AllowPlaintextToken,
-		TLS:                 cfg.TLS,
-		RootCAs:             conn.ReloadCAs(cfg.CAFile, cfg.TLS),
-		Requester:           tuning.Of(&cfg).Requester,
-		Dialer:              cfg.Dialer,
-		Connect:             cfg.Connect,
-		Logger:              cfg.Logger.With(conn.LogSource),
-	})
+	full = full.WithDefaults()
+	poolConfig := full.ConnConfig()
+	poolConfig.Logger = full.Logger.With(conn.LogSource)
+	p, err := conn.NewPool(poolConfig)
 	if err != nil {
 		return nil, err
 	}
-	a := &Client{cfg: cfg, pool: p}
+	a := &Client{cfg: full, pool: p}
 	a.mu.members = make(map[uint64]string)
 	return a, nil
 }

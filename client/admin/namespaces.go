@@ -241,7 +241,7 @@ func (a *Client) updateNamespace(
 
 // DropNamespace permanently deletes a namespace and its keys, but never the objects in its origin.
 // The name can be reused at once. Nodes close its sessions and free its memory and disk space in
-// the background. It returns [client.ErrDirty] if the origin lacks some of the namespace's writes.
+// the background. It returns [client.ErrConflict] if the origin lacks some of the namespace's writes.
 func (a *Client) DropNamespace(ctx context.Context, name string) error {
 	return a.dropNamespace(ctx, name, false)
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/leader"
 )
@@ -244,7 +243,7 @@ func (l *shardLeaders) set(shard uint32, addr string) {
 }
 
 func (a *Client) newBackoff(id uint64) *backoff.Backoff {
-	p := tuning.Of(&a.cfg)
+	p := &a.cfg.Params
 	return &backoff.Backoff{Min: p.RetryMin, Max: p.RetryMax, Jitter: func() float64 { return p.Jitter(id) }}
 }
 

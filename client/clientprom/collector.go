@@ -31,7 +31,10 @@ func desc(name, help string, labels ...string) *prometheus.Desc {
 }
 
 // Collector returns a Prometheus collector for c's Stats. It remains usable after c is closed.
-func Collector(c *client.Client) prometheus.Collector { return collector{c.Stats} }
+func Collector(c Source) prometheus.Collector { return collector{c.Stats} }
+
+// A Source has the counters of a client. [*client.Client] implements it.
+type Source interface{ Stats() client.Stats }
 
 type collector struct {
 	stats func() client.Stats

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newAdd(s *settings) *cobra.Command {
@@ -26,8 +26,8 @@ The addition is atomic, and is applied at most once, even if kvctl retries it.`,
 			if err != nil {
 				return usagef("add %q: N must be a signed 64-bit integer", args[1])
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				sum, err := c.Add(ctx, []byte(args[0]), delta, client.TTL(ttl))
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
+				sum, err := c.Add(ctx, []byte(args[0]), delta, core.TTL(ttl))
 				if err != nil {
 					return fmt.Errorf("key %q: %w", args[0], err)
 				}

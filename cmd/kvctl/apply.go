@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
@@ -147,7 +147,7 @@ func (want namespaceSetup) apply(ctx context.Context, a *admin.Client, existing 
 		if have.Origin != want.Origin || have.Writable != want.Writable {
 			return fmt.Errorf("%w: namespace %s has origin %q and writable %t, which cannot change; "+
 				"choose another name, or drop it with kvctl namespace drop",
-				client.ErrConflict, have.Name, have.Origin, have.Writable)
+				kvd.ErrConflict, have.Name, have.Origin, have.Writable)
 		}
 	} else {
 		have, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: want.Name, Origin: want.Origin, Writable: want.Writable})

@@ -19,8 +19,8 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/shellword"
@@ -73,7 +73,7 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 	if !cmd.Flags().Changed("timeout") {
 		cfg.CallTimeout = stepTimeout
 	}
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(cfg.Config)
 	if err != nil {
 		return err
 	}
@@ -87,7 +87,7 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 		return err
 	}
 	err = f(cmd.Context(), first, a)
-	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) &&
+	if errors.Is(err, kvd.ErrUnavailable) && !errors.Is(err, kvd.ErrReadOnly) &&
 		!errors.Is(err, admin.ErrExportLost) && cmd.Context().Err() == nil {
 		err = fmt.Errorf("%w; no progress for %v (--timeout); run kvctl cluster health for details", err, cfg.CallTimeout)
 	}
@@ -115,7 +115,7 @@ func (t *waitReporter) report(w admin.WaitInfo) {
 	}
 	// The message below can be printed without synchronizing with the progress display, because
 	// that display either prints whole lines or redraws itself.
-	if errors.Is(w.Err, client.ErrReadOnly) {
+	if errors.Is(w.Err, kvd.ErrReadOnly) {
 		_, _ = fmt.Fprintf(t.out,
 			"%s: waiting for disk space on the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n",
 			t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
@@ -132,7 +132,7 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 		return err
 	}
 	var b *backupRun
-	var backlogs map[string]client.Backlog
+	var backlogs map[string]kvd.Backlog
 	err = s.withSteps(cmd, func(ctx, first context.Context, a *admin.Client) (err error) {
 		b = &backupRun{admin: a, out: out, progress: newProgress(cmd.ErrOrStderr(), "backup")}
 		defer b.progress.finish()
@@ -455,7 +455,7 @@ func (b *backupRun) page(ctx context.Context, e *admin.Export, page []*kvdv1.Bac
 			n = 1
 			err = b.w.Large(page[0], func(span layout.Span) ([]byte, error) {
 				data, err := e.Span(ctx, b.cluster, page[0], span)
-				if errors.Is(err, client.ErrCorrupt) {
+				if errors.Is(err, kvd.ErrCorrupt) {
 					return nil, fmt.Errorf("%w: %v", backup.ErrOmitted, err)
 				}
 				b.progress.add(uint64(len(data)))

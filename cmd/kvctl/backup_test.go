@@ -11,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -98,7 +98,7 @@ func TestTimeoutOfFirstStep(t *testing.T) {
 		const timeout, hangs = 4 * time.Second, 2 * time.Second
 		_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(),
 			"--connect-timeout", hangs.String())
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 		require.Less(t, n.exportTimeout, timeout-hangs/2)
 	})
 }
@@ -158,7 +158,7 @@ func TestBackupWithoutLeader(t *testing.T) {
 		require.Contains(t, stderr, "injected failure")
 
 		_, _, err = n.run(t, nil, "backup", file, "--timeout", "5s")
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		require.ErrorContains(t, err, "injected failure")
 		require.ErrorContains(t, err, "--timeout")
 		require.Equal(t, exitUnavailable, exitCode(err))

@@ -14,9 +14,9 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/semaphore"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // These constants limit how many tasks of a bulk command run at once. Each running task reserves
@@ -48,8 +48,8 @@ func (e skipError) Error() string { return "skipped: " + string(e) }
 // fatalErrors are the errors that stop a whole bulk command instead of failing one key, because
 // they would affect the remaining keys too.
 var fatalErrors = []error{
-	client.ErrUnavailable, client.ErrOutcomeUnknown, client.ErrExhausted, client.ErrDenied,
-	client.ErrUnknownNamespace, client.ErrWrongCluster, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
+	kvd.ErrUnavailable, kvd.ErrOutcomeUnknown, kvd.ErrExhausted, kvd.ErrDenied,
+	kvd.ErrUnknownNamespace, kvd.ErrWrongCluster, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
 }
 
 // jobCounts is the summary of a job.
@@ -66,7 +66,7 @@ type jobCounts struct {
 type job struct {
 	ctx      context.Context // canceled by the first fatal error
 	stop     context.CancelCauseFunc
-	client   *client.Client
+	client   *core.Client
 	progress *progress
 	window   *semaphore.Weighted
 	tasks    sync.WaitGroup
@@ -80,7 +80,7 @@ type job struct {
 // runJob runs a bulk command. It calls the produce function to start the tasks, waits for them and
 // prints a summary, even after an error. The summary begins with the given verb, such as "loaded".
 func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) error) error {
-	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 		j := &job{
 			client:   c,
 			progress: newProgress(cmd.ErrOrStderr(), cmd.Name()),
@@ -164,9 +164,9 @@ func (j *job) record(name string, size int64, err error) {
 	}
 }
 
-// listInWriteOrder is like frontend.ListInWriteOrder, but warns of the names that the listing omits.
-func (j *job) listInWriteOrder(prefix string) ([]client.Item, error) {
-	items, skipped, err := frontend.ListInWriteOrder(j.ctx, j.client, []byte(prefix), nil)
+// listInWriteOrder is like core.Client.ListInWriteOrder, but warns of the names that the listing omits.
+func (j *job) listInWriteOrder(prefix string) ([]kvd.Item, error) {
+	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
 	if skipped.Count > 0 {
 		j.progress.warn(skippedError(skipped))
 	}
@@ -175,9 +175,9 @@ func (j *job) listInWriteOrder(prefix string) ([]client.Item, error) {
 
 // forEachKey calls f for every key with the prefix. It lists the keys twice: once to compute the
 // total for the ETA, and once to call f. This avoids holding all keys in memory.
-func (j *job) forEachKey(prefix string, f func(client.Item) error) error {
-	var skipped client.Skipped
-	items := j.client.List(j.ctx, []byte(prefix), client.KeysOnly(), client.CountSkipped(&skipped))
+func (j *job) forEachKey(prefix string, f func(kvd.Item) error) error {
+	var skipped kvd.Skipped
+	items := j.client.List(j.ctx, []byte(prefix), core.KeysOnly(), core.CountSkipped(&skipped))
 	var total uint64
 	for it, err := range items {
 		if err != nil {

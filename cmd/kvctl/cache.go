@@ -10,15 +10,16 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // onPrefix sets up cmd as a command that operates on a URL, or a PREFIX in a cache namespace. The
 // run callback receives a client for that namespace and the prefix.
 func (s *settings) onPrefix(
-	cmd *cobra.Command, run func(context.Context, *cobra.Command, *client.Client, []byte) error,
+	cmd *cobra.Command, run func(context.Context, *cobra.Command, *core.Client, []byte) error,
 ) *cobra.Command {
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if len(args) > 1 {
@@ -27,7 +28,7 @@ func (s *settings) onPrefix(
 		prefix := optionalArg(args, 0)
 		ctx, cancel := s.waitContext(cmd)
 		defer cancel()
-		return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
+		return s.withStreamingClient(ctx, func(ctx context.Context, c *core.Client) error {
 			if c.Origin() == "" {
 				return usagef("%s: namespace %s has no origin; name a URL such as s3://bucket/prefix, "+
 					"or select another with -n", cmd.Name(), s.namespace)
@@ -60,7 +61,7 @@ func sizeText(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 
 // explainJob adds to the error of a command whose job is still running. In the local cache, a job ends
 // soon after its command, whose credentials it uses.
-func (s *settings) explainJob(j client.Job, err error) error {
+func (s *settings) explainJob(j kvd.Job, err error) error {
 	if err != nil && j.ID != "" && j.Finished.IsZero() && !s.isLocal() {
 		return fmt.Errorf("%w; the job continues in the cluster: see %s jobs, or stop it with %[2]s jobs --cancel %s",
 			err, cliflags.Kvctl(s.namespace), j.ID)
@@ -71,11 +72,11 @@ func (s *settings) explainJob(j client.Job, err error) error {
 // warnSkipped reports the names in an origin that a listing has omitted.
 func warnSkipped(cmd *cobra.Command, skipped int64, example string) {
 	if skipped > 0 {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", skippedError(client.Skipped{Count: skipped, Example: example}))
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", skippedError(kvd.Skipped{Count: skipped, Example: example}))
 	}
 }
 
-func skippedError(s client.Skipped) error {
+func skippedError(s kvd.Skipped) error {
 	return fmt.Errorf("skipped %s that kvd cannot serve; for example: %s",
 		plural(uint64(s.Count), "name"), s.Example)
 }
@@ -83,7 +84,7 @@ func skippedError(s client.Skipped) error {
 func newWarm(s *settings) *cobra.Command {
 	var rate uint64
 	var revision string
-	var opts client.WarmOptions
+	var opts kvd.WarmOptions
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "warm [URL | PREFIX]",
 		Short: "Fetch objects into the cache",
@@ -96,10 +97,10 @@ The command exits with code 8 if the objects do not all fit in the cache.`,
   kvctl warm s3://bucket/imagenet --rate 200MiB
   kvctl warm s3://bucket/imagenet --revision run-42
   kvctl -n imagenet warm train/ --status`,
-	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
+	}, func(ctx context.Context, cmd *cobra.Command, c *core.Client, prefix []byte) error {
 		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
-		warm := func(ctx context.Context, c *client.Client) error { return s.warm(ctx, cmd, c, prefix, opts) }
-		return s.atRevision(revision, string(prefix), client.DefaultConsistency, warm)(ctx, c)
+		warm := func(ctx context.Context, c *core.Client) error { return s.warm(ctx, cmd, c, prefix, opts) }
+		return s.atRevision(revision, string(prefix), kvd.DefaultConsistency, warm)(ctx, c)
 	})
 	addRevisionFlag(cmd, &revision)
 	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate",
@@ -109,13 +110,13 @@ The command exits with code 8 if the objects do not all fit in the cache.`,
 }
 
 func (s *settings) warm(
-	ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte, opts client.WarmOptions,
+	ctx context.Context, cmd *cobra.Command, c *core.Client, prefix []byte, opts kvd.WarmOptions,
 ) error {
 	bar := newProgress(cmd.ErrOrStderr(), "warm")
 	start := time.Now()
 	var shown int64 // a job that changes nodes starts counting again
 	sized := false
-	opts.Progress = func(j client.Job) {
+	opts.Progress = func(j kvd.Job) {
 		if j.TotalBytes == 0 || opts.MeasureOnly {
 			bar.note("listed %s", plural(uint64(j.TotalObjects), "object"))
 			return
@@ -138,13 +139,13 @@ func (s *settings) warm(
 		return s.explainJob(j, err)
 	case j.TotalObjects == 0:
 		return fmt.Errorf("warm: %w: %s has no objects with prefix %q",
-			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix))
+			kvd.ErrNotFound, c.Origin(), c.Prefix()+string(prefix))
 	case opts.MeasureOnly:
 		return s.printResult(cmd, j, "%s of %s is cached (%s)",
 			sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
 	case j.CachedBytes < j.TotalBytes:
 		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the bucket; raise --disk-cache "+
-			"or the storage quota, or warm again if a node failed", client.ErrExhausted,
+			"or the storage quota, or warm again if a node failed", kvd.ErrExhausted,
 			sizeText(j.TotalBytes-j.CachedBytes), sizeText(j.TotalBytes))
 	}
 	return s.printResult(cmd, j, "warmed %s (%s) in %v; fetched %s",
@@ -181,7 +182,7 @@ func (s *settings) evict(cmd *cobra.Command, opts admin.EvictOptions) error {
 		return err
 	}
 	defer release()
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(cfg.Config)
 	if err != nil {
 		return err
 	}

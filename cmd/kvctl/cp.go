@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const transferHelp = `
@@ -74,7 +74,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		}
 		c := copier{
 			rename:    rename,
-			opts:      append(opts, client.IfSourceVersion(*sourceVersion)),
+			opts:      append(opts, core.IfSourceVersion(*sourceVersion)),
 			modifies:  slices.ContainsFunc([]string{"ttl", "content-type", "metadata"}, flags.Changed),
 			unordered: len(s.targets) > 0 && !s.isLocal(),
 			flush:     s.flushTargets,
@@ -83,7 +83,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 			s.targets = []string{dst} // a copy does not change its source, and must not wait for its job
 		}
 		if !*prefix {
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *core.Client) error {
 				info, err := c.copyAndFlush(ctx, sdk, []byte(src), []byte(dst))
 				if err != nil {
 					return fmt.Errorf("%s %q %q: %w", cmd.Name(), src, dst, err)
@@ -113,7 +113,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 				found = len(items) > 0
 				return c.inOrder(j, items, src, dst)
 			}
-			return j.forEachKey(src, func(it client.Item) error {
+			return j.forEachKey(src, func(it kvd.Item) error {
 				found = true
 				target := append([]byte(dst), it.Key[len(src):]...)
 				return j.start(string(it.Key), it.Size, func() error {
@@ -123,7 +123,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 			})
 		})
 		if err == nil && !found {
-			return fmt.Errorf("%s: %w: no key starts with %q", cmd.Name(), client.ErrNotFound, src)
+			return fmt.Errorf("%s: %w: no key starts with %q", cmd.Name(), kvd.ErrNotFound, src)
 		}
 		return err
 	}
@@ -133,14 +133,14 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 // copier copies or renames keys.
 type copier struct {
 	rename   bool
-	opts     []client.WriteOption
+	opts     []core.WriteOption
 	modifies bool // opts give the destination other attributes than the source
 
-	unordered bool                                        // the source and the destination are separate targets
-	flush     func(context.Context, *client.Client) error // see flushTargets
+	unordered bool                                      // the source and the destination are separate targets
+	flush     func(context.Context, *core.Client) error // see flushTargets
 }
 
-func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (client.Info, error) {
+func (c copier) copy(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
 	if c.rename {
 		return sdk.Rename(ctx, src, dst, c.opts...)
 	}
@@ -148,47 +148,47 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 }
 
 // copyAndFlush copies or renames a single key.
-func (c copier) copyAndFlush(ctx context.Context, sdk *client.Client, src, dst []byte) (client.Info, error) {
+func (c copier) copyAndFlush(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
 	write := c.copy
 	if c.rename && c.unordered && !bytes.Equal(src, dst) { // Rename refuses equal keys
 		write = c.renameUnordered
 	}
 	info, err := write(ctx, sdk, src, dst)
 	if err != nil {
-		return client.Info{}, err
+		return kvd.Info{}, err
 	}
 	return info, c.flush(ctx, sdk)
 }
 
 // renameUnordered is like Client.Rename, but deletes the source only once the bucket has the destination.
-func (c copier) renameUnordered(ctx context.Context, sdk *client.Client, src, dst []byte) (client.Info, error) {
-	source, err := sdk.Stat(ctx, src, client.WithConsistency(client.Linearizable))
+func (c copier) renameUnordered(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
+	source, err := sdk.Stat(ctx, src, core.WithConsistency(kvd.Linearizable))
 	if err != nil {
-		return client.Info{}, err
+		return kvd.Info{}, err
 	}
-	defaults := []client.WriteOption{client.ModTime(source.ModTime), client.IfSourceVersion(source.Version)}
+	defaults := []core.WriteOption{core.ModTime(source.ModTime), core.IfSourceVersion(source.Version)}
 	info, err := sdk.Copy(ctx, src, dst, slices.Concat(defaults, c.opts)...)
 	if err != nil {
-		return client.Info{}, err
+		return kvd.Info{}, err
 	}
 	if err := c.flush(ctx, sdk); err != nil {
-		return client.Info{}, fmt.Errorf("%w; the source was not deleted", err)
+		return kvd.Info{}, fmt.Errorf("%w; the source was not deleted", err)
 	}
-	_, err = sdk.Delete(ctx, src, client.IfUnchanged(source.Version))
-	if err != nil && !errors.Is(err, client.ErrConflict) {
+	_, err = sdk.Delete(ctx, src, core.IfUnchanged(source.Version))
+	if err != nil && !errors.Is(err, kvd.ErrConflict) {
 		// Do not wrap the cause, which may claim that the command had no effect.
-		return client.Info{}, fmt.Errorf("%w (%v); delete the source or rename it again", client.ErrSourceRemains, err)
+		return kvd.Info{}, fmt.Errorf("%w (%v); delete the source or rename it again", kvd.ErrSourceRemains, err)
 	}
 	return info, nil
 }
 
 // listSources lists the keys with a prefix in the order of their writes. A rename fails if that
 // omits any names, because it would split the directory in two.
-func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
+func (c copier) listSources(j *job, prefix string) ([]kvd.Item, error) {
 	if !c.rename {
 		return j.listInWriteOrder(prefix)
 	}
-	items, skipped, err := frontend.ListInWriteOrder(j.ctx, j.client, []byte(prefix), nil)
+	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
 	if err == nil && skipped.Count > 0 {
 		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
 			"fix that in the bucket, or rename the directory there",
@@ -197,9 +197,9 @@ func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
 	return items, err
 }
 
-// inOrder copies or renames the items of frontend.ListInWriteOrder. It stops at the first error, because
+// inOrder copies or renames the items of core.Client.ListInWriteOrder. It stops at the first error, because
 // a later item may mark the earlier ones as complete.
-func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
+func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
 	for i, it := range items {
 		one := copier{opts: c.opts, modifies: c.modifies}
 		if c.rename {
@@ -209,7 +209,7 @@ func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
 				return fmt.Errorf("%q: %w", it.Key, err)
 			}
 			items[i].Version = source.Version
-			one.opts = append(slices.Clip(c.opts), client.ModTime(it.ModTime), client.IfSourceVersion(source.Version))
+			one.opts = append(slices.Clip(c.opts), core.ModTime(it.ModTime), core.IfSourceVersion(source.Version))
 		}
 		err := one.resume(j.ctx, j.client, it.Key, append([]byte(dst), it.Key[len(src):]...))
 		if err != nil && !errors.Is(err, errUnchanged) {
@@ -231,18 +231,18 @@ func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
 
 // resume is like copy, but recognizes a destination that an interrupted run has written. With
 // --if-absent, that would otherwise be a conflict.
-func (c copier) resume(ctx context.Context, sdk *client.Client, src, dst []byte) error {
+func (c copier) resume(ctx context.Context, sdk *core.Client, src, dst []byte) error {
 	version, err := c.copiedVersion(ctx, sdk, src, dst)
 	switch {
 	case err != nil:
 	case version == 0:
 		_, err = c.copy(ctx, sdk, src, dst)
 	case c.rename:
-		_, err = sdk.Delete(ctx, src, client.IfUnchanged(version))
+		_, err = sdk.Delete(ctx, src, core.IfUnchanged(version))
 	default:
 		err = errUnchanged
 	}
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return skipError("deleted since it was listed")
 	}
 	return err
@@ -250,18 +250,18 @@ func (c copier) resume(ctx context.Context, sdk *client.Client, src, dst []byte)
 
 // copiedVersion returns the version of src if dst is already what copying it would produce, and 0
 // otherwise.
-func (c copier) copiedVersion(ctx context.Context, sdk *client.Client, src, dst []byte) (uint64, error) {
+func (c copier) copiedVersion(ctx context.Context, sdk *core.Client, src, dst []byte) (uint64, error) {
 	if c.modifies {
 		return 0, nil
 	}
-	to, err := sdk.Stat(ctx, dst, client.WithAttributes())
-	if errors.Is(err, client.ErrNotFound) {
+	to, err := sdk.Stat(ctx, dst, core.WithAttributes())
+	if errors.Is(err, kvd.ErrNotFound) {
 		return 0, nil
 	}
 	if err != nil {
 		return 0, err
 	}
-	from, err := sdk.Stat(ctx, src, client.WithAttributes())
+	from, err := sdk.Stat(ctx, src, core.WithAttributes())
 	if err != nil {
 		return 0, err
 	}

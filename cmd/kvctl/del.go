@@ -9,7 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newDel(s *settings) *cobra.Command {
@@ -44,16 +45,16 @@ at a time from the newest, so that a marker leaves the bucket before its shards.
 			if len(args) == 0 {
 				return s.runJob(cmd, "deleted", func(j *job) error { return deletePrefix(j, prefix) })
 			}
-			var opts []client.WriteOption
+			var opts []core.WriteOption
 			if cmd.Flags().Changed("if-version") {
 				if ifVersion == 0 {
 					return usagef("--if-version 0: version 0 means that the key is absent, so there is nothing to delete")
 				}
-				opts = append(opts, client.IfVersion(ifVersion))
+				opts = append(opts, core.IfVersion(ifVersion))
 			}
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 				v, err := c.Delete(ctx, []byte(args[0]), opts...)
-				if err == nil || errors.Is(err, client.ErrNotFound) { // an earlier deletion may still be dirty
+				if err == nil || errors.Is(err, kvd.ErrNotFound) { // an earlier deletion may still be dirty
 					err = cmp.Or(s.flushTargets(ctx, c), err)
 				}
 				if err != nil {
@@ -75,12 +76,12 @@ at a time from the newest, so that a marker leaves the bucket before its shards.
 	return cmd
 }
 
-// deleteNewestFirst deletes the items of frontend.ListInWriteOrder, except those that have changed since.
-func deleteNewestFirst(j *job, items []client.Item) error {
+// deleteNewestFirst deletes the items of core.Client.ListInWriteOrder, except those that have changed since.
+func deleteNewestFirst(j *job, items []kvd.Item) error {
 	for _, it := range slices.Backward(items) {
-		_, err := j.client.Delete(j.ctx, it.Key, client.IfUnchanged(it.Version))
+		_, err := j.client.Delete(j.ctx, it.Key, core.IfUnchanged(it.Version))
 		switch {
-		case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrConflict):
+		case errors.Is(err, kvd.ErrNotFound), errors.Is(err, kvd.ErrConflict):
 			err = skipError("changed since it was listed")
 		case err != nil:
 			return fmt.Errorf("%q: %w", it.Key, err)
@@ -104,7 +105,7 @@ func deletePrefix(j *job, prefix string) error {
 	var sizes []int64
 	flush := func() error {
 		for i, r := range j.client.DeleteMany(j.ctx, keys) {
-			if errors.Is(r.Err, client.ErrNotFound) {
+			if errors.Is(r.Err, kvd.ErrNotFound) {
 				r.Err = errUnchanged
 			}
 			j.record(string(keys[i]), sizes[i], r.Err)
@@ -113,7 +114,7 @@ func deletePrefix(j *job, prefix string) error {
 		keys, sizes = keys[:0], sizes[:0]
 		return j.ctx.Err()
 	}
-	err := j.forEachKey(prefix, func(it client.Item) error {
+	err := j.forEachKey(prefix, func(it kvd.Item) error {
 		keys = append(keys, it.Key)
 		sizes = append(sizes, it.Size)
 		if len(keys) < batchSize {

@@ -12,8 +12,8 @@ import (
 	"github.com/schollz/progressbar/v3"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/drain"
 )
@@ -56,7 +56,7 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 				}
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, "+
-						"start it with --join and an empty data directory", client.ErrConflict, d.node)
+						"start it with --join and an empty data directory", kvd.ErrConflict, d.node)
 				}
 				if err := a.Drain(ctx, d.node, admin.DrainOptions{LeadersOnly: leadersOnly, Undo: undo}); err != nil {
 					return err

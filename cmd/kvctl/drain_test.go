@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -35,7 +35,7 @@ func TestDrainRejected(t *testing.T) {
 	n.drainErr = injectedError(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	for _, args := range [][]string{{"drain", "1", "--yes"}, {"drain", "1", "--undo"}, {"decommission", "1", "--yes"}} {
 		_, _, err := n.run(t, nil, args...)
-		require.ErrorIs(t, err, client.ErrConflict, "%q", args)
+		require.ErrorIs(t, err, kvd.ErrConflict, "%q", args)
 		require.ErrorContains(t, err, "injected failure")
 		require.Equal(t, exitConflict, exitCode(err))
 	}
@@ -150,7 +150,7 @@ func TestDrainTimeout(t *testing.T) {
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
 	n.members[0].Replicas, n.members[0].Leaders = 3, 1
 	_, _, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "1ms")
-	require.ErrorIs(t, err, client.ErrUnavailable)
+	require.ErrorIs(t, err, kvd.ErrUnavailable)
 	require.Equal(t, exitUnavailable, exitCode(err))
 	require.ErrorContains(t, err, "3 replicas and leadership of 1 shard")
 }
@@ -164,16 +164,16 @@ func TestDrainCountsReplicas(t *testing.T) {
 	n.members[0].Replicas, n.members[0].Leaders = 3, 1
 	n.members[2].Live = false // the meta group now needs node 1's vote
 	_, stderr, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "1ms")
-	require.ErrorIs(t, err, client.ErrUnavailable)
+	require.ErrorIs(t, err, kvd.ErrUnavailable)
 	require.Contains(t, string(stderr),
 		"3 replicas, leadership of 1 shard and a vote in the meta group (3 of 3 replicas left): ")
 	n.members[2].Live = true
 	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "1ms")
-	require.ErrorIs(t, err, client.ErrUnavailable)
+	require.ErrorIs(t, err, kvd.ErrUnavailable)
 	require.Contains(t, string(stderr), "has leadership of 1 shard (1 of 1 leader left)\n")
 	n.members[0].Replicas, n.members[0].Leaders, n.members[2].Live = 0, 0, false
 	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--wait", "1ms")
-	require.ErrorIs(t, err, client.ErrUnavailable)
+	require.ErrorIs(t, err, kvd.ErrUnavailable)
 	require.Contains(t, string(stderr), "has a vote in the meta group: ")
 	require.NotContains(t, string(stderr), " left)")
 }
@@ -194,7 +194,7 @@ func TestDrainAwaitsMetaLeadership(t *testing.T) {
 			}
 			n.members[0].Node.Address = n.addr
 			out, _, err := n.run(t, nil, "drain", "1", "--yes", flag, "--wait", "1ms")
-			require.ErrorIs(t, err, client.ErrUnavailable)
+			require.ErrorIs(t, err, kvd.ErrUnavailable)
 			require.ErrorContains(t, err, "leadership of the meta group")
 			require.Empty(t, string(out))
 			require.Empty(t, n.transfers)
@@ -248,7 +248,7 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	nodes[1].replicas = []*kvdv1.ShardReplica{meta, lead}
 	drain := []string{"drain", "1", "--leaders-only", "--yes", "--wait", "1ms"}
 	_, _, err := nodes[0].run(t, nil, drain...)
-	require.ErrorIs(t, err, client.ErrUnavailable)
+	require.ErrorIs(t, err, kvd.ErrUnavailable)
 	require.ErrorContains(t, err, "a vote needed for the quorum of 1 shard: other voters of shard 1")
 	nodes[1].mu.Lock()
 	lead.Followers[1].Snapshot = false

@@ -14,8 +14,8 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/semaphore"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A dump of a cache namespace may have to wait for the origin, so it gets at least minWindowBytes for each
@@ -39,7 +39,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 		Args: exactArgs("PREFIX", "DIR"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			prefix, dir := args[0], args[1]
-			if client.IsURL(dir) {
+			if core.IsURL(dir) {
 				return usagef("dump writes to a local directory, and %s is a URL. To write to a bucket, "+
 					"run kvctl load DIR --prefix URL --writable with the dumped files",
 					withoutQuery(dir))
@@ -64,7 +64,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 					j.window = semaphore.NewWeighted(max(windowBytes(), nodes*minWindowBytes))
 				}
 				d := &dumper{job: j, root: root}
-				return j.forEachKey(prefix, func(it client.Item) error {
+				return j.forEachKey(prefix, func(it kvd.Item) error {
 					found = true
 					name := string(it.Key[strings.LastIndex(prefix, "/")+1:])
 					if it.Size == 0 && strings.HasSuffix(string(it.Key), "/") {
@@ -74,7 +74,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 				})
 			})
 			if err == nil && !found {
-				return fmt.Errorf("dump: %w: no key starts with %q", client.ErrNotFound, prefix)
+				return fmt.Errorf("dump: %w: no key starts with %q", kvd.ErrNotFound, prefix)
 			}
 			return err
 		},
@@ -85,15 +85,15 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 
 // dumpSource returns the client from which to dump a prefix. Unless clients write there, that
 // is a view of a revision that lists the whole prefix.
-func (s *settings) dumpSource(ctx context.Context, c *client.Client, revision, prefix string) (*client.Client, error) {
+func (s *settings) dumpSource(ctx context.Context, c *core.Client, revision, prefix string) (*core.Client, error) {
 	if revision != "" {
-		view, err := s.revisionFiles().At(ctx, c, revision, client.ForPrefix([]byte(prefix)))
+		view, err := s.revisionFiles().At(ctx, c, revision, core.ForPrefix([]byte(prefix)))
 		if err != nil {
 			return nil, err
 		}
 		c = view
 	}
-	if written, err := frontend.CheckWritten(ctx, c, prefix); err != nil || written || c.Writable() {
+	if written, err := c.CheckWritten(ctx, prefix); err != nil || written || c.Writable() {
 		return c, err
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))
@@ -108,9 +108,9 @@ func (s *settings) dumpSource(ctx context.Context, c *client.Client, revision, p
 		return nil, skippedError(skipped)
 	}
 	if listing.Len() == 0 {
-		return nil, fmt.Errorf("%w: no key starts with %q", client.ErrNotFound, prefix)
+		return nil, fmt.Errorf("%w: no key starts with %q", kvd.ErrNotFound, prefix)
 	}
-	return c.At(ctx, listing.Revision(), client.ForPrefix([]byte(prefix)))
+	return c.At(ctx, listing.Revision(), core.ForPrefix([]byte(prefix)))
 }
 
 // dumper writes values to files. It opens them through an os.Root, so that symbolic links cannot
@@ -136,7 +136,7 @@ func (d *dumper) dump(key []byte, name string) error {
 		return fmt.Errorf("the key is not a canonical path, so its file could collide with %q", clean)
 	}
 	r, err := d.client.Open(d.ctx, key)
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return skipError("deleted during the dump")
 	}
 	if err != nil {
@@ -159,14 +159,14 @@ func (d *dumper) dump(key []byte, name string) error {
 	if err == nil {
 		err = d.root.Rename(partial, name)
 	}
-	if resumable := d.ctx.Err() != nil || client.Retryable(err); err != nil && !resumable {
+	if resumable := d.ctx.Err() != nil || core.Retryable(err); err != nil && !resumable {
 		_ = d.root.Remove(partial)
 	}
 	return err
 }
 
 // matches reports whether name is a regular file with the given size and digest.
-func (d *dumper) matches(name string, want client.Info) bool {
+func (d *dumper) matches(name string, want kvd.Info) bool {
 	if info, err := d.root.Lstat(name); err != nil || !info.Mode().IsRegular() || info.Size() != want.Size {
 		return false
 	}
@@ -182,7 +182,7 @@ func (d *dumper) matches(name string, want client.Info) bool {
 
 // download copies the value from r to the named file, resuming after any bytes already in the file.
 // It verifies the digest of the complete file.
-func (d *dumper) download(name string, r *client.Reader, flag int) (err error) {
+func (d *dumper) download(name string, r *core.Reader, flag int) (err error) {
 	if !hasDigest(r.Info()) {
 		flag = os.O_TRUNC // start over: the partial file could hold another version of the value
 	}

@@ -12,9 +12,9 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newExplain(s *settings) *cobra.Command {
@@ -32,7 +32,7 @@ served from memory, disk or the bucket. No data is fetched.`,
   kvctl explain model/step --transport tcp`,
 		Args: exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 				return s.explain(ctx, cmd, c, []byte(args[0]))
 			})
 		},
@@ -77,17 +77,17 @@ type explainJSON struct {
 	Replicas  []explainReplica `json:"replicas"`
 
 	Origin string          `json:"origin,omitempty"`
-	Chunks *diag.Residency `json:"chunks,omitempty"`
+	Chunks *core.Residency `json:"chunks,omitempty"`
 }
 
-func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Client, key []byte) error {
+func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *core.Client, key []byte) error {
 	// Capture the statistics of a single get before sending any other requests.
 	_, err := c.Stat(ctx, key)
-	if err != nil && !errors.Is(err, client.ErrNotFound) {
+	if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 		return fmt.Errorf("explain %q: %w", key, err)
 	}
 	st := c.Stats()
-	x, err := diag.Explain(ctx, c, key)
+	x, err := c.Explain(ctx, key)
 	if err != nil {
 		return fmt.Errorf("explain %q: %w", key, err)
 	}
@@ -106,12 +106,12 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 	}
 	j.Origin = c.Origin()
 	if j.Origin != "" {
-		switch r, err := diag.Locate(ctx, c, key); {
+		switch r, err := c.Locate(ctx, key); {
 		case err == nil:
 			j.Chunks = &r
-		case errors.Is(err, client.ErrInvalid):
+		case errors.Is(err, kvd.ErrInvalid):
 			j.Origin = "" // the value was written to the namespace, and is still replicated
-		case !errors.Is(err, client.ErrNotFound):
+		case !errors.Is(err, kvd.ErrNotFound):
 			return fmt.Errorf("explain %q: %w", key, err)
 		}
 	}
@@ -125,7 +125,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 }
 
 // describeGet summarizes the statistics of a single get.
-func describeGet(st client.Stats) string {
+func describeGet(st kvd.Stats) string {
 	var parts []string
 	for _, g := range st.Gets {
 		parts = append(parts, "served via "+g.Transport)
@@ -139,7 +139,7 @@ func describeGet(st client.Stats) string {
 	return strings.Join(parts, ", ")
 }
 
-func explainRow(r diag.ReplicaExplanation, leader uint64) explainReplica {
+func explainRow(r core.ReplicaExplanation, leader uint64) explainReplica {
 	row := explainReplica{
 		Node:            r.NodeID,
 		Address:         r.Address,
@@ -222,7 +222,7 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 	return nil
 }
 
-func printResidency(out io.Writer, origin string, r *diag.Residency) {
+func printResidency(out io.Writer, origin string, r *core.Residency) {
 	switch {
 	case r != nil:
 		_, _ = fmt.Fprintf(out, "origin: %s, version %s\n", origin, printableKey([]byte(r.OriginVersion)))

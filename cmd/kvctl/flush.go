@@ -12,11 +12,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // answerInterval is the longest time between two reports of a healthy cluster during a flush.
@@ -37,7 +37,7 @@ fails (1) if a write has lost its data, if a rollback has discarded changes unde
 recovery or restore may have lost some. The error names the files and the kvctl resolve to run.`,
 		Example: `  kvctl flush s3://bucket/runs
   kvctl -n runs flush run-42/ --wait 10m`,
-	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
+	}, func(ctx context.Context, cmd *cobra.Command, c *core.Client, prefix []byte) error {
 		if wait < 0 {
 			return usagef("--wait %v: must not be negative", wait)
 		}
@@ -55,7 +55,7 @@ recovery or restore may have lost some. The error names the files and the kvctl 
 	return cmd
 }
 
-func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
+func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *core.Client, prefix []byte) error {
 	url := c.Origin() + c.Prefix()
 	start := time.Now()
 	p := &flushProgress{bar: newProgress(cmd.ErrOrStderr(), "flush")}
@@ -66,7 +66,7 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 			// The request that the deadline cut short says nothing about its node.
 			err = fmt.Errorf("%s is slow or does not answer", url)
 		}
-		err = fmt.Errorf("%w: timed out: %v", client.ErrUnavailable, err) // whatever the bucket's last error was
+		err = fmt.Errorf("%w: timed out: %v", kvd.ErrUnavailable, err) // whatever the bucket's last error was
 	}
 	if err != nil {
 		return withBacklog(err, p.left)
@@ -88,14 +88,14 @@ keeps trying to upload it. With -n, the command returns when the cluster has the
 
 // flushTargets waits until the bucket has the changes of the keys and directories that the command's URL
 // arguments name, whoever made them. Nothing else orders those changes with a script's next command.
-func (s *settings) flushTargets(ctx context.Context, c *client.Client) error {
-	timeout := frontend.DefaultFlushTimeout
+func (s *settings) flushTargets(ctx context.Context, c *core.Client) error {
+	timeout := core.DefaultFlushTimeout
 	if s.command.Flags().Changed("timeout") {
 		timeout = s.timeout
 	}
 	for _, target := range s.targets {
 		p := &flushProgress{bar: newProgress(s.command.ErrOrStderr(), "upload")}
-		err := frontend.FlushTarget(ctx, c, target, timeout, p.update)
+		err := c.FlushTarget(ctx, target, timeout, p.update)
 		p.bar.finish()
 		if err != nil {
 			return withBacklog(err, p.left)
@@ -105,8 +105,8 @@ func (s *settings) flushTargets(ctx context.Context, c *client.Client) error {
 }
 
 // withBacklog adds to the error of a flush that the remaining changes are kept, if they are.
-func withBacklog(err error, left client.Backlog) error {
-	lost := errors.Is(err, client.ErrValueLost) || errors.Is(err, client.ErrFenced)
+func withBacklog(err error, left kvd.Backlog) error {
+	lost := errors.Is(err, kvd.ErrValueLost) || errors.Is(err, kvd.ErrFenced)
 	if lost || left.Changes == 0 {
 		return err
 	}
@@ -115,7 +115,7 @@ func withBacklog(err error, left client.Backlog) error {
 
 // noteReplaced mentions the last object of another program that was replaced, if it has the flushed prefix.
 // The cluster counts such objects only for the whole origin.
-func noteReplaced(out io.Writer, b client.Backlog, origin, prefix string) {
+func noteReplaced(out io.Writer, b kvd.Backlog, origin, prefix string) {
 	if b.Replaced == 0 || !strings.HasPrefix(b.LastReplaced, prefix) {
 		return
 	}
@@ -126,20 +126,20 @@ func noteReplaced(out io.Writer, b client.Backlog, origin, prefix string) {
 // flushProgress shows the backlogs that a flush reports.
 type flushProgress struct {
 	bar         *progress
-	first, left client.Backlog
+	first, left kvd.Backlog
 	shown       int64 // bytes; an upload that starts again does not move the bar back
 	warned      time.Time
 	updated     time.Time
 }
 
-func (p *flushProgress) update(b client.Backlog) {
+func (p *flushProgress) update(b kvd.Backlog) {
 	if p.first.Changes == 0 && b.Changes > 0 {
 		p.first = b
 		p.bar.setTotal(uint64(b.Bytes))
 	}
 	p.left = b
 	p.updated = time.Now()
-	if client.Retryable(b.Err) && time.Since(p.warned) >= 6*progressInterval {
+	if core.Retryable(b.Err) && time.Since(p.warned) >= 6*progressInterval {
 		p.warned = time.Now()
 		p.bar.warn(fmt.Errorf("waiting: %w", b.Err))
 	}
@@ -149,7 +149,7 @@ func (p *flushProgress) update(b client.Backlog) {
 	p.shown = done
 }
 
-func backlogText(b client.Backlog) string {
+func backlogText(b kvd.Backlog) string {
 	return fmt.Sprintf("%s (%s)", plural(uint64(b.Changes), "change"), sizeText(b.Bytes))
 }
 
@@ -211,7 +211,7 @@ Requires permission to write.`,
 				return exactArgs("KEY")(cmd, args)
 			case overwrite, discard, rollback && acknowledge:
 				return usagef("choose one of --overwrite, --discard, --rollback and --acknowledge")
-			case len(args) > 1, len(args) == 1 && (!client.IsURL(args[0]) || s.selectsNamespace(cmd)):
+			case len(args) > 1, len(args) == 1 && (!core.IsURL(args[0]) || s.selectsNamespace(cmd)):
 				return usagef("--rollback and --acknowledge apply to a directory; name it either by its URL or with -n")
 			}
 			return nil
@@ -220,7 +220,7 @@ Requires permission to write.`,
 			if overwrite == discard && !rollback && !acknowledge {
 				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the bucket's")
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 				if c.Origin() == "" {
 					return usagef("resolve: %s uploads nothing; name a writable URL", objecturl.Describe(s.namespace))
 				}
@@ -252,8 +252,8 @@ Requires permission to write.`,
 	return cmd
 }
 
-func (s *settings) acknowledgeLoss(ctx context.Context, cmd *cobra.Command, c *client.Client) error {
-	if err := frontend.AcknowledgeLoss(ctx, c); err != nil {
+func (s *settings) acknowledgeLoss(ctx context.Context, cmd *cobra.Command, c *core.Client) error {
+	if err := c.AcknowledgeLoss(ctx); err != nil {
 		return err
 	}
 	url := c.Origin() + c.Prefix()
@@ -262,8 +262,8 @@ func (s *settings) acknowledgeLoss(ctx context.Context, cmd *cobra.Command, c *c
 
 // rollBack is kvctl resolve --rollback. ctx limits only the plan, because the operator and the bucket take
 // their time.
-func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.Client, yes bool) error {
-	plan, err := frontend.PlanRollback(ctx, c)
+func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *core.Client, yes bool) error {
+	plan, err := c.PlanRollback(ctx)
 	if err != nil {
 		return err
 	}
@@ -273,7 +273,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	}
 	out := cmd.ErrOrStderr()
 	printRollback(out, plan)
-	amount := backlogText(client.Backlog{Changes: plan.Changes, Bytes: plan.Bytes})
+	amount := backlogText(kvd.Backlog{Changes: plan.Changes, Bytes: plan.Bytes})
 	if err := confirm(cmd, yes, "discard "+amount); err != nil {
 		return err
 	}
@@ -282,7 +282,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	}
 	waiting, cancel := s.waitContext(cmd)
 	defer cancel()
-	if err := frontend.RollBack(waiting, c, plan); err != nil {
+	if err := c.RollBack(waiting, plan); err != nil {
 		return err
 	}
 	fmt.Fprintf(out, "note: restart the job and its mounts, which are now fenced, "+
@@ -290,7 +290,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	return s.printResult(cmd, plan, "discarded %s; those files are now as %s has them", amount, url)
 }
 
-func printRollback(out io.Writer, plan frontend.Rollback) {
+func printRollback(out io.Writer, plan core.Rollback) {
 	for _, c := range plan.Listed {
 		key := printableKey([]byte(c.Key))
 		switch {
@@ -313,13 +313,13 @@ type resolved struct {
 	format string // of the message, with a verb for the key
 }
 
-func overwriteKey(ctx context.Context, c *client.Client, key []byte) (resolved, error) {
-	return resolved{"cluster", "kept the cluster's version of %s"}, frontend.Resolve(ctx, c, key, frontend.Overwrite)
+func overwriteKey(ctx context.Context, c *core.Client, key []byte) (resolved, error) {
+	return resolved{"cluster", "kept the cluster's version of %s"}, c.Resolve(ctx, key, core.Overwrite)
 }
 
-func discardKey(ctx context.Context, c *client.Client, key []byte) (resolved, error) {
+func discardKey(ctx context.Context, c *core.Client, key []byte) (resolved, error) {
 	before := peek(ctx, c, key)
-	if err := frontend.Resolve(ctx, c, key, frontend.Discard); err != nil {
+	if err := c.Resolve(ctx, key, core.Discard); err != nil {
 		return resolved{}, err
 	}
 	return describeDiscard(before, peek(ctx, c, key)), nil
@@ -332,11 +332,11 @@ type keyState struct {
 }
 
 // peek looks a key up without waiting for an origin that is down.
-func peek(ctx context.Context, c *client.Client, key []byte) keyState {
+func peek(ctx context.Context, c *core.Client, key []byte) keyState {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	info, err := c.Stat(ctx, key, client.WithConsistency(client.Linearizable))
-	return keyState{known: err == nil || errors.Is(err, client.ErrNotFound), version: info.Version}
+	info, err := c.Stat(ctx, key, core.WithConsistency(kvd.Linearizable))
+	return keyState{known: err == nil || errors.Is(err, kvd.ErrNotFound), version: info.Version}
 }
 
 // describeDiscard relies on a key getting a new version when its last change is discarded.

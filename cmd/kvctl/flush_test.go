@@ -6,11 +6,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 func TestNoteReplaced(t *testing.T) {
-	backlog := client.Backlog{Replaced: 2, LastReplaced: "runs/c/x"}
+	backlog := kvd.Backlog{Replaced: 2, LastReplaced: "runs/c/x"}
 	var out strings.Builder
 	noteReplaced(&out, backlog, "s3://bucket/", "runs/j10/")
 	require.Empty(t, out.String())

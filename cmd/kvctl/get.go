@@ -14,7 +14,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newGet(s *settings) *cobra.Command {
@@ -39,13 +40,13 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 				return err
 			}
 			return s.withStreamingClient(cmd.Context(), s.atRevision(revision, args[0], l, func(
-				ctx context.Context, c *client.Client,
+				ctx context.Context, c *core.Client,
 			) error {
-				open := func() (*client.Reader, error) { return c.Open(ctx, []byte(args[0]), client.WithConsistency(l)) }
-				err := readCurrent(open, func(r *client.Reader) error { return s.writeValue(cmd, args[0], r, file) })
-				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" && revision == "" {
+				open := func() (*core.Reader, error) { return c.Open(ctx, []byte(args[0]), core.WithConsistency(l)) }
+				err := readCurrent(open, func(r *core.Reader) error { return s.writeValue(cmd, args[0], r, file) })
+				if errors.Is(err, kvd.ErrNotFound) && c.Origin() != "" && revision == "" {
 					err = fmt.Errorf("%w in %s", err, c.Origin()+c.Prefix())
-				} else if errors.Is(err, client.ErrChanged) && revision == "" {
+				} else if errors.Is(err, kvd.ErrChanged) && revision == "" {
 					err = fmt.Errorf("%w; run the command again to read the new version", err)
 				}
 				if err != nil {
@@ -75,20 +76,20 @@ func readCurrent[R io.ReadSeekCloser](open func() (R, error), read func(R) error
 		err = read(r)
 		position, _ := r.Seek(0, io.SeekCurrent) // never fails
 		_ = r.Close()
-		if retried || position > 0 || !errors.Is(err, client.ErrChanged) {
+		if retried || position > 0 || !errors.Is(err, kvd.ErrChanged) {
 			return err
 		}
 	}
 }
 
 // hasDigest reports whether the value has a digest to verify. Objects from an origin have none.
-func hasDigest(info client.Info) bool { return info.Digest != [16]byte{} }
+func hasDigest(info kvd.Info) bool { return info.Digest != [16]byte{} }
 
 // maxJSONValue limits the size of a value that is encoded in memory for -o json.
 const maxJSONValue = 64 << 20
 
 // writeValue streams r to the named file, or to standard output if the file name is empty.
-func (s *settings) writeValue(cmd *cobra.Command, key string, r *client.Reader, file string) error {
+func (s *settings) writeValue(cmd *cobra.Command, key string, r *core.Reader, file string) error {
 	p := newValueProgress(cmd.ErrOrStderr(), "get", r.Size())
 	write := func(w io.Writer) error {
 		defer p.finish()
@@ -106,15 +107,15 @@ func (s *settings) writeValue(cmd *cobra.Command, key string, r *client.Reader, 
 	if err := write(&data); err != nil {
 		return err
 	}
-	v := client.Value{Data: data.Bytes(), Version: r.Info().Version, Expires: r.Info().Expires}
+	v := kvd.Value{Data: data.Bytes(), Version: r.Info().Version, Expires: r.Info().Expires}
 	return printJSON(cmd.OutOrStdout(), valueJSON(key, v))
 }
 
-var errDigest = fmt.Errorf("%w: the value does not match its stored digest", client.ErrCorrupt)
+var errDigest = fmt.Errorf("%w: the value does not match its stored digest", kvd.ErrCorrupt)
 
 // copyVerified copies the rest of r to w and checks the value's digest. The caller must already
 // have written the bytes before r's position to the hasher.
-func copyVerified(w io.Writer, r *client.Reader, hash *xxh3.Hasher) error {
+func copyVerified(w io.Writer, r *core.Reader, hash *xxh3.Hasher) error {
 	if _, err := r.WriteTo(io.MultiWriter(w, hash)); err != nil {
 		return err
 	}
@@ -131,8 +132,8 @@ func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
 		cobra.FixedCompletions([]string{"linearizable", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
-func parseConsistency(name string) (client.Consistency, error) {
-	l, err := client.ParseConsistency(name)
+func parseConsistency(name string) (kvd.Consistency, error) {
+	l, err := kvd.ParseConsistency(name)
 	if err != nil {
 		return 0, usageError{err}
 	}
@@ -141,9 +142,9 @@ func parseConsistency(name string) (client.Consistency, error) {
 
 // explainRead says how a value was read. For one that is stored as chunks, the gets in st only found
 // its version, and may have taken another path than its data.
-func explainRead(w io.Writer, st client.Stats) {
+func explainRead(w io.Writer, st kvd.Stats) {
 	subject := ""
-	if n := st.Chunks; n != (client.ChunkStats{}) {
+	if n := st.Chunks; n != (kvd.ChunkStats{}) {
 		subject = "lookup "
 		fmt.Fprintf(w, "data: %s by one-sided READs, %s over gRPC\n",
 			humanize.IBytes(st.ChunkBytes-st.ChunkRPCBytes), humanize.IBytes(st.ChunkRPCBytes))

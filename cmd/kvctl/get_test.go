@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 func TestCheckFileRejectsDevice(t *testing.T) {
@@ -30,8 +30,8 @@ func TestReadCurrent(t *testing.T) {
 	}{
 		"unchanged":         {output: "first"},
 		"replaced":          {gone: 1, output: "second"},
-		"replaced twice":    {gone: 2, err: client.ErrChanged},
-		"replaced mid-read": {gone: 1, after: 2, output: "fi", err: client.ErrChanged},
+		"replaced twice":    {gone: 2, err: kvd.ErrChanged},
+		"replaced mid-read": {gone: 1, after: 2, output: "fi", err: kvd.ErrChanged},
 	} {
 		t.Run(name, func(t *testing.T) {
 			versions := []string{"first", "second", "third"}
@@ -48,7 +48,7 @@ func TestReadCurrent(t *testing.T) {
 				}
 				_, err := io.CopyN(&output, f, tt.after)
 				require.NoError(t, err)
-				return client.ErrChanged
+				return kvd.ErrChanged
 			})
 			require.ErrorIs(t, err, tt.err)
 			require.Equal(t, tt.output, output.String())
@@ -57,7 +57,7 @@ func TestReadCurrent(t *testing.T) {
 }
 
 func TestExplainReadSeparatesDataFromLookup(t *testing.T) {
-	st := client.Stats{Gets: []client.GetCount{{Transport: "grpc", Count: 1}}, Fallbacks: map[string]uint64{"no_table": 1}}
+	st := kvd.Stats{Gets: []kvd.GetCount{{Transport: "grpc", Count: 1}}, Fallbacks: map[string]uint64{"no_table": 1}}
 	var small, large strings.Builder
 	explainRead(&small, st)
 	require.Regexp(t, `^served via grpc .*\nfell back to gRPC 1 time: no_table\n$`, small.String())

@@ -10,7 +10,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
 )
@@ -108,7 +108,7 @@ func verdictError(r health.Report) error {
 	case health.Healthy:
 		return nil
 	case health.Unavailable:
-		class = client.ErrUnavailable
+		class = kvd.ErrUnavailable
 	}
 	more := ""
 	if n := len(r.Reasons) - 1; n > 0 {

@@ -17,8 +17,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newLoad(s *settings) *cobra.Command {
@@ -36,7 +36,7 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
   zcat shard-*.tar.gz | kvctl load -`,
 		Args: exactArgs("SOURCE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if client.IsURL(args[0]) {
+			if core.IsURL(args[0]) {
 				return usagef("load reads a local directory or archive, and %s is a URL. To cache a bucket, "+
 					"run kvctl warm URL", withoutQuery(args[0]))
 			}
@@ -266,10 +266,10 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 				return err
 			}
 		}
-	case !errors.Is(err, client.ErrNotFound):
+	case !errors.Is(err, kvd.ErrNotFound):
 		return err
 	}
-	w, err := l.client.Create(tuning.WithExpectedSize(l.ctx, size), []byte(key))
+	w, err := l.client.Create(l.ctx, []byte(key), core.ExpectedSize(size))
 	if err != nil {
 		return err
 	}
@@ -289,7 +289,7 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	case stored.Digest == w.Info().Digest:
 		return nil
 	case stored.Version != w.Info().Version:
-		return fmt.Errorf("%w: another writer replaced the value before it could be verified", client.ErrConflict)
+		return fmt.Errorf("%w: another writer replaced the value before it could be verified", kvd.ErrConflict)
 	}
 	return errDigest
 }
@@ -298,7 +298,7 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 // errUnchanged if they are equal. Otherwise it returns a reader for all of r's contents. Because r
 // may be a pipe that cannot be rewound, the returned reader takes the prefix that already matched
 // from the stored value and the rest from r.
-func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, error) {
+func unlessEqual(r io.Reader, old *core.Reader, blockSize int) (io.Reader, error) {
 	block := make([]byte, blockSize)
 	stored := make([]byte, blockSize)
 	for matched := int64(0); ; {

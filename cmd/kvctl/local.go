@@ -8,9 +8,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 var (
@@ -27,13 +28,13 @@ var (
 func (s *settings) isLocal() bool {
 	configured := cliflags.NamesCluster(s.command.Flags(), &s.credentials) ||
 		s.clusterID != "" || s.rdma || s.dialer != nil
-	return client.IsURL(s.namespace) && !configured && !s.actsOnUploads()
+	return core.IsURL(s.namespace) && !configured && !s.actsOnUploads()
 }
 
 func (s *settings) actsOnUploads() bool { return slices.Contains(uploadCommands, s.command.Name()) }
 
 // withLocalClient is withStreamingClient for a host without a cluster.
-func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
+func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, *core.Client) error) error {
 	if slices.Contains(writeCommands, s.command.Name()) {
 		return s.withDirect(ctx, f)
 	}
@@ -59,20 +60,20 @@ func localOptions() local.Options {
 
 // adminConfig returns the configuration for a command that manages the cluster or, given a URL and no cluster, the
 // local cache. The caller must call release afterwards.
-func (s *settings) adminConfig(ctx context.Context) (cfg client.Config, release func(), err error) {
+func (s *settings) adminConfig(ctx context.Context) (cfg core.Config, release func(), err error) {
 	if !s.isLocal() {
 		return s.config(), func() {}, nil
 	}
 	handle, err := s.openCache(ctx)
 	if err != nil {
-		return client.Config{}, nil, err
+		return core.Config{}, nil, err
 	}
 	return handle.Configure(s.config()), handle.Close, nil
 }
 
 // withHandle calls f with a client of handle, which it closes.
 func (s *settings) withHandle(
-	ctx context.Context, handle local.Backend, f func(context.Context, *client.Client) error,
+	ctx context.Context, handle local.Backend, f func(context.Context, *core.Client) error,
 ) error {
 	defer handle.Close()
 	ctx, cancel := context.WithCancel(ctx)
@@ -84,18 +85,18 @@ func (s *settings) withHandle(
 		err = f(ctx, c)
 	}
 	if err != nil && handle.Lost().Err() != nil {
-		return fmt.Errorf("%w: %w; run the command again", client.ErrUnavailable, context.Cause(handle.Lost()))
+		return fmt.Errorf("%w: %w; run the command again", kvd.ErrUnavailable, context.Cause(handle.Lost()))
 	}
 	return err
 }
 
 // withDirect calls f with a client that writes straight to the origin.
-func (s *settings) withDirect(ctx context.Context, f func(context.Context, *client.Client) error) error {
+func (s *settings) withDirect(ctx context.Context, f func(context.Context, *core.Client) error) error {
 	// Opening the URL would create a missing directory.
 	dir, isDir := strings.CutPrefix(local.LocationOf(s.namespace).Path, "file://")
 	if isDir && slices.Contains(sourceCommands, s.command.Name()) {
 		if _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) {
-			return fmt.Errorf("%s: %w: the directory %s does not exist", s.command.Name(), client.ErrNotFound, dir)
+			return fmt.Errorf("%s: %w: the directory %s does not exist", s.command.Name(), kvd.ErrNotFound, dir)
 		}
 	}
 	handle, err := local.OpenDirect(s.namespace, localOptions())

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // commandError is the failure of a command that kvctl has run, and whose exit code it passes on.
@@ -45,11 +45,11 @@ The process group is also killed when the command or kvctl ends. If kvctl is pau
 			if _, err := exec.LookPath(args[1]); err != nil {
 				return usageError{err}
 			}
-			var opts []client.LockOption
+			var opts []core.LockOption
 			if noWait {
-				opts = append(opts, client.NoWait())
+				opts = append(opts, core.NoWait())
 			}
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 				wait, cancel := s.waitContext(cmd)
 				defer cancel()
 				lock, err := c.Lock(wait, []byte(args[0]), opts...)

@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // startWatchdog starts a member of a process group that kills the group if kvctl dies, which it notices
@@ -26,7 +26,7 @@ func startWatchdog(group int) (*exec.Cmd, error) {
 }
 
 // runLocked runs a command in its own process group, which does not outlive the lock.
-func runLocked(ctx context.Context, lock *client.Lock, args []string) error {
+func runLocked(ctx context.Context, lock *core.Lock, args []string) error {
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Env = append(os.Environ(), fmt.Sprint("FENCING_TOKEN=", lock.Token()))
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr

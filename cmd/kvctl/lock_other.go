@@ -5,9 +5,9 @@ package main
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-func runLocked(context.Context, *client.Lock, []string) error {
+func runLocked(context.Context, *core.Lock, []string) error {
 	return usagef("lock requires Linux")
 }

@@ -12,7 +12,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newLs(s *settings) *cobra.Command {
@@ -48,17 +49,17 @@ concurrent writes may or may not appear.`,
 				return usagef("--limit %d: must not be negative", limit)
 			}
 			prefix := optionalArg(args, 0)
-			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l), client.Delimiter([]byte(delimiter))}
-			var skipped client.Skipped
-			opts = append(opts, client.CountSkipped(&skipped))
+			opts := []core.ListOption{core.KeysOnly(), core.ListConsistency(l), core.Delimiter([]byte(delimiter))}
+			var skipped kvd.Skipped
+			opts = append(opts, core.CountSkipped(&skipped))
 			if limit > 0 {
-				opts = append(opts, client.Limit(limit))
+				opts = append(opts, core.Limit(limit))
 			}
 			if after != "" {
-				opts = append(opts, client.StartAfter([]byte(after)))
+				opts = append(opts, core.StartAfter([]byte(after)))
 			}
 			return s.withStreamingClient(cmd.Context(), s.atRevision(revision, prefix, l, func(
-				ctx context.Context, c *client.Client,
+				ctx context.Context, c *core.Client,
 			) error {
 				p := newListPrinter(cmd.OutOrStdout(), s.output, long, c.Origin() != "")
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
@@ -116,7 +117,7 @@ func (p *listPrinter) row(key, size, version, modified, etag, expires, uploaded 
 	_, _ = fmt.Fprintln(p.tab, strings.Join(cells, "\t")) // flush reports write errors
 }
 
-func (p *listPrinter) item(it client.Item) error {
+func (p *listPrinter) item(it kvd.Item) error {
 	switch j := itemJSON(it, p.writesBack); {
 	case p.json != nil:
 		return p.json.Encode(j)
@@ -167,7 +168,7 @@ func (j listJSON) uploadedText() string {
 	return "no"
 }
 
-func itemJSON(it client.Item, writesBack bool) listJSON {
+func itemJSON(it kvd.Item, writesBack bool) listJSON {
 	j := listJSON{
 		Key:       keyJSON(string(it.Key)),
 		KeyBase64: keyBase64(it.Key),

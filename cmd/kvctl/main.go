@@ -19,10 +19,10 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // The Makefile sets these at link time.
@@ -102,26 +102,26 @@ func exitCode(err error) int {
 		return exitProblems
 	case errors.Is(err, errDegraded):
 		return exitDegraded
-	case errors.As(err, &usage), errors.Is(err, client.ErrInvalid), errors.Is(err, cliflags.ErrTLSRequired):
+	case errors.As(err, &usage), errors.Is(err, kvd.ErrInvalid), errors.Is(err, cliflags.ErrTLSRequired):
 		return exitUsage
-	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrNotListed),
-		errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
+	case errors.Is(err, kvd.ErrNotFound), errors.Is(err, kvd.ErrNotListed),
+		errors.Is(err, kvd.ErrUnknownNamespace), errors.Is(err, kvd.ErrUnknownRevision):
 		return exitNotFound
-	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists),
-		errors.Is(err, client.ErrLocked), errors.Is(err, client.ErrLockLost),
-		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):
+	case errors.Is(err, kvd.ErrConflict), errors.Is(err, kvd.ErrAlreadyExists),
+		errors.Is(err, kvd.ErrLocked), errors.Is(err, kvd.ErrLockLost),
+		errors.Is(err, kvd.ErrOriginConflict):
 		return exitConflict
-	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied),
-		errors.Is(err, client.ErrWrongCluster), errors.Is(err, client.ErrReplaced):
+	case errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrOriginDenied),
+		errors.Is(err, kvd.ErrWrongCluster), errors.Is(err, kvd.ErrReplaced):
 		return exitDenied
-	case errors.Is(err, client.ErrOutcomeUnknown):
+	case errors.Is(err, kvd.ErrOutcomeUnknown):
 		return exitUnknown
-	case errors.Is(err, client.ErrAwaitingLease):
+	case errors.Is(err, kvd.ErrAwaitingLease):
 		return exitUnavailable
-	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded),
-		errors.Is(err, client.ErrOriginFull):
+	case errors.Is(err, kvd.ErrExhausted), errors.Is(err, kvd.ErrReadOnly), errors.Is(err, kvd.ErrQuotaExceeded),
+		errors.Is(err, kvd.ErrOriginFull):
 		return exitExhausted
-	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrIncompatible),
+	case errors.Is(err, kvd.ErrUnavailable), errors.Is(err, kvd.ErrIncompatible),
 		errors.Is(err, context.DeadlineExceeded):
 		return exitUnavailable
 	}
@@ -129,7 +129,7 @@ func exitCode(err error) int {
 }
 
 // transports lists the valid values of --transport.
-var transports = []string{client.TransportAuto, "shm", "verbs", "tcp", client.TransportGRPC}
+var transports = []string{kvd.TransportAuto, "shm", "verbs", "tcp", kvd.TransportGRPC}
 
 // settings holds the global flags.
 type settings struct {
@@ -335,8 +335,8 @@ func (s *settings) loadCredentials(cmd *cobra.Command) error {
 	return s.credentials.Load(s.warnings)
 }
 
-func (s *settings) config() client.Config {
-	cfg := client.Config{
+func (s *settings) config() core.Config {
+	cfg := core.Config{Config: kvd.Config{
 		Endpoints:      s.endpoints,
 		Namespace:      s.namespace,
 		Writable:       s.writable || s.writesToURL(),
@@ -348,8 +348,8 @@ func (s *settings) config() client.Config {
 		ConnectTimeout: s.connectTimeout,
 		Dialer:         s.dialer,
 		Logger:         s.warnings,
-	}
-	tuning.Of(&cfg).Targets = s.targets
+	}}
+	cfg.Targets = s.targets
 	s.credentials.Apply(&cfg)
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
@@ -363,7 +363,7 @@ const urlTimeout = time.Minute
 
 // requestTimeout returns --timeout, or its default for the selected namespace.
 func (s *settings) requestTimeout() time.Duration {
-	if client.IsURL(s.namespace) && s.command != nil && !s.command.Flags().Changed("timeout") {
+	if core.IsURL(s.namespace) && s.command != nil && !s.command.Flags().Changed("timeout") {
 		return urlTimeout
 	}
 	return s.timeout
@@ -384,19 +384,19 @@ func (s *settings) waitContext(cmd *cobra.Command) (context.Context, context.Can
 }
 
 // withClient calls f with a client and a context bounded by --timeout.
-func (s *settings) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
+func (s *settings) withClient(ctx context.Context, f func(context.Context, *core.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.requestTimeout())
 	defer cancel()
 	return s.withStreamingClient(ctx, f)
 }
 
 // withStreamingClient is like withClient, but --timeout bounds each request instead of all of f.
-func (s *settings) withStreamingClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
+func (s *settings) withStreamingClient(ctx context.Context, f func(context.Context, *core.Client) error) error {
 	if s.isLocal() {
 		return s.withLocalClient(ctx, f)
 	}
-	c, err := client.Dial(ctx, s.config())
-	if errors.Is(err, client.ErrUnavailable) && s.actsOnUploads() {
+	c, err := core.Dial(ctx, s.config())
+	if errors.Is(err, kvd.ErrUnavailable) && s.actsOnUploads() {
 		return fmt.Errorf("%s needs the cluster that took the writes; writes without one are in the bucket already: %w",
 			s.command.Name(), err)
 	}
@@ -417,14 +417,14 @@ func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *admin
 		return err
 	}
 	defer release()
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(cfg.Config)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = a.Close() }()
 	a.OnWait(s.waits.report)
 	err = f(ctx, a)
-	if errors.Is(err, client.ErrNoLeader) && !errors.Is(err, errDegraded) {
+	if errors.Is(err, kvd.ErrNoLeader) && !errors.Is(err, errDegraded) {
 		err = fmt.Errorf("%w; run kvctl cluster health for details", err)
 	}
 	return err

@@ -23,8 +23,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -394,7 +394,7 @@ func TestConnectTimeout(t *testing.T) {
 		t.Cleanup(func() { require.NoError(t, l.Close()) })
 		n := &fakeNode{addr: l.Addr().String()}
 		_, _, err = n.run(t, nil, "--timeout", "1h", "--connect-timeout", "100ms", "status")
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		_, _, err = n.run(t, nil, "--connect-timeout", "0s", "status")
 		require.ErrorContains(t, err, "--connect-timeout")
 	})

@@ -11,8 +11,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
 )
@@ -262,7 +262,7 @@ func findNode(ctx context.Context, a *admin.Client, node uint64) (*kvdv1.NodeRec
 			return m.GetNode(), nil
 		}
 	}
-	return nil, fmt.Errorf("%w: node %d does not exist; see kvctl members", client.ErrNotFound, node)
+	return nil, fmt.Errorf("%w: node %d does not exist; see kvctl members", kvd.ErrNotFound, node)
 }
 
 func nodeOrNone(id uint64) string {

@@ -7,8 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 )
 
 // The cluster protocol version is the minimum over all members, or unknown if one is unreachable.
@@ -100,7 +100,7 @@ func TestMembersWithoutLeader(t *testing.T) {
 			n.leaderless = true
 			// The timeout must allow at least one response on a busy machine.
 			_, _, err := n.run(t, nil, append(args, "--timeout", "4s")...)
-			require.ErrorIs(t, err, client.ErrNoLeader)
+			require.ErrorIs(t, err, kvd.ErrNoLeader)
 			require.ErrorContains(t, err, "injected failure")
 			require.ErrorContains(t, err, "kvctl cluster health")
 			require.Equal(t, exitUnavailable, exitCode(err))

@@ -10,7 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
@@ -139,7 +139,7 @@ the namespace was created with --evict.`,
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
-				if errors.Is(err, client.ErrUnknownNamespace) && objecturl.Is(args[0]) {
+				if errors.Is(err, kvd.ErrUnknownNamespace) && objecturl.Is(args[0]) {
 					return explainNoNamespace(ctx, a, args[0])
 				}
 				if err != nil {
@@ -173,7 +173,7 @@ func explainNoNamespace(ctx context.Context, a *admin.Client, rawURL string) err
 	if closest != "" {
 		remedy = "to change all of the one that contains it, run kvctl namespace set " + shellword.Quote(closest)
 	}
-	return fmt.Errorf("%w: none begins at %s; %s with the same flags", client.ErrUnknownNamespace, url, remedy)
+	return fmt.Errorf("%w: none begins at %s; %s with the same flags", kvd.ErrUnknownNamespace, url, remedy)
 }
 
 func newNamespaceDrop(s *settings) *cobra.Command {
@@ -321,7 +321,7 @@ type usageJSON struct {
 	ReadFromDisk   uint64 `json:"disk_read_bytes"`
 	ReadFromOrigin uint64 `json:"origin_read_bytes"`
 
-	Backlog *client.Backlog `json:"backlog,omitempty"`
+	Backlog *kvd.Backlog `json:"backlog,omitempty"`
 }
 
 // printNamespaces prints each namespace's settings. If usage is not nil, it also prints the usage

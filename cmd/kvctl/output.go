@@ -15,7 +15,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"golang.org/x/term"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // errWriter records the first write error, which the table renderer would otherwise discard.
@@ -75,7 +75,7 @@ func keyBase64(key []byte) string {
 	return base64.StdEncoding.EncodeToString(key)
 }
 
-func valueJSON(key string, v client.Value) any {
+func valueJSON(key string, v kvd.Value) any {
 	j := struct {
 		Key       string `json:"key"`
 		KeyBase64 string `json:"key_base64,omitempty"`

@@ -10,8 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newPut(s *settings) *cobra.Command {
@@ -54,8 +53,8 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
 				return err
 			}
 			defer func() { _ = in.Close() }()
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				w, err := c.Create(tuning.WithExpectedSize(ctx, in.size), []byte(args[0]), opts...)
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
+				w, err := c.Create(ctx, []byte(args[0]), append(opts, core.ExpectedSize(in.size))...)
 				if err == nil {
 					p := newValueProgress(cmd.ErrOrStderr(), "put", in.size)
 					_, _ = w.ReadFrom(io.TeeReader(&contextReader{ctx: ctx, r: in}, p)) // Close returns any error

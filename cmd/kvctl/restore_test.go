@@ -12,8 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -30,7 +30,7 @@ func TestRestoreResume(t *testing.T) {
 	_, _, err = n.run(t, dump, "restore", "-", "--parallel", "1")
 	require.ErrorContains(t, err, "partially restored")
 	require.ErrorContains(t, err, "--continue")
-	require.ErrorIs(t, err, client.ErrInvalid)
+	require.ErrorIs(t, err, kvd.ErrInvalid)
 	some := len(n.imported)
 	require.NotZero(t, some)
 	require.Less(t, some, 45)
@@ -51,7 +51,7 @@ func TestRestoreIntoFullDisks(t *testing.T) {
 		require.NoError(t, err)
 		n.pages, n.diskFull = map[uint32][][]*kvdv1.BackupItem{}, true
 		_, stderr, err := n.run(t, dump, "restore", "-", "--timeout", "2s")
-		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.ErrorIs(t, err, kvd.ErrReadOnly)
 		require.Equal(t, exitExhausted, exitCode(err))
 		require.ErrorContains(t, err, "injected failure")
 		require.ErrorContains(t, err, "--continue")
@@ -135,6 +135,6 @@ func TestRestoreFailsWhileInputWaits(t *testing.T) {
 	n.mu.Unlock()
 	in := newStallingReader(t, dump[:len(dump)-1], func() { close(n.importGate) })
 	_, _, err = n.runFrom(t.Context(), in, "restore", "--continue", "-", "--parallel", "64")
-	require.ErrorIs(t, err, client.ErrInvalid)
+	require.ErrorIs(t, err, kvd.ErrInvalid)
 	require.NotErrorIs(t, err, context.Canceled)
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // addRevisionFlag adds --revision to a command that reads.
@@ -44,14 +44,14 @@ func (s *settings) revisionFiles() revisionfile.Store {
 
 // atRevision adapts f, which reads a key or prefix, so that it receives a view of the revision, if one is named.
 func (s *settings) atRevision(
-	revision, prefix string, consistency client.Consistency, f func(context.Context, *client.Client) error,
-) func(context.Context, *client.Client) error {
+	revision, prefix string, consistency kvd.Consistency, f func(context.Context, *core.Client) error,
+) func(context.Context, *core.Client) error {
 	if revision == "" {
 		return f
 	}
-	return func(ctx context.Context, c *client.Client) error {
+	return func(ctx context.Context, c *core.Client) error {
 		view, err := s.revisionFiles().At(ctx, c, revision,
-			client.ForPrefix([]byte(prefix)), client.WithConsistency(consistency))
+			core.ForPrefix([]byte(prefix)), core.WithConsistency(consistency))
 		if err != nil {
 			return err
 		}
@@ -104,8 +104,8 @@ or cluster. A path must contain a slash, as in ./data.rev.`,
 			if err != nil {
 				return err
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				revisions, err := c.Revisions(ctx, client.WithConsistency(l))
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
+				revisions, err := c.Revisions(ctx, core.WithConsistency(l))
 				if err != nil {
 					return err
 				}
@@ -128,7 +128,7 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 	}
 	ctx, cancel := s.waitContext(cmd)
 	defer cancel()
-	return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
+	return s.withStreamingClient(ctx, func(ctx context.Context, c *core.Client) error {
 		view, err := s.revisionFiles().At(ctx, c, revision)
 		if err != nil {
 			return err
@@ -146,10 +146,10 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 	})
 }
 
-func (s *settings) printRevisions(cmd *cobra.Command, revisions []client.RevisionInfo) error {
+func (s *settings) printRevisions(cmd *cobra.Command, revisions []kvd.RevisionInfo) error {
 	out := cmd.OutOrStdout()
 	if s.output == "json" {
-		return printJSON(out, map[string]any{"revisions": append([]client.RevisionInfo{}, revisions...)})
+		return printJSON(out, map[string]any{"revisions": append([]kvd.RevisionInfo{}, revisions...)})
 	}
 	t := newTable(out, "revision", "age", "objects", "size", "prefix", "tags")
 	for _, r := range revisions {
@@ -181,7 +181,7 @@ types or metadata. Requires write permission.`,
 			if remove && len(args) > 1 {
 				return usagef("unexpected argument %q", args[1])
 			}
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 				if remove {
 					if err := c.DeleteTag(ctx, name); err != nil {
 						return err
@@ -193,14 +193,14 @@ types or metadata. Requires write permission.`,
 					return err
 				}
 				id, err := view.Tag(ctx, name, view.Revision())
-				if errors.Is(err, client.ErrAlreadyExists) {
+				if errors.Is(err, kvd.ErrAlreadyExists) {
 					return fmt.Errorf("%w; choose another name, or run %s tag --delete %s", err, cliflags.Kvctl(s.namespace), name)
 				}
 				if err != nil {
 					return err
 				}
 				warnAmbiguousTag(ctx, cmd, c, name)
-				versioning, err := frontend.VersioningOf(ctx, c)
+				versioning, err := c.Versioning(ctx)
 				if err != nil { // the tag exists all the same
 					versioning.Doubt = err.Error()
 				}
@@ -213,13 +213,13 @@ types or metadata. Requires write permission.`,
 }
 
 // warnAmbiguousTag warns of each tag that makes the client's new one ambiguous.
-func warnAmbiguousTag(ctx context.Context, cmd *cobra.Command, c *client.Client, name string) {
-	for _, warning := range frontend.AmbiguityWarnings(ctx, c, name) {
+func warnAmbiguousTag(ctx context.Context, cmd *cobra.Command, c *core.Client, name string) {
+	for _, warning := range c.AmbiguityWarnings(ctx, name) {
 		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
 	}
 }
 
-func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning frontend.Versioning) error {
+func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning core.Versioning) error {
 	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
 	text := fmt.Sprintf("tagged revision %s as %s", id, name)
 	if versioning.Enabled {
@@ -244,7 +244,7 @@ file. TO is a new listing by default. With -o json, print one object per line.`,
   kvctl diff s3://bucket/imagenet run-41 run-42 --prefix train/`,
 		Args: oneOrTwoArgs("FROM", "TO"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 				for change, err := range s.revisionFiles().Diff(ctx, c, args[0], optionalArg(args, 1), []byte(prefix)) {
 					if err != nil {
 						return err
@@ -261,7 +261,7 @@ file. TO is a new listing by default. With -o json, print one object per line.`,
 	return cmd
 }
 
-func (s *settings) printChange(cmd *cobra.Command, change client.Change) error {
+func (s *settings) printChange(cmd *cobra.Command, change kvd.Change) error {
 	kind := "changed"
 	if change.Old == nil {
 		kind = "added"
@@ -286,7 +286,7 @@ interrupted. Canceling one requires write permission.`,
   kvctl jobs s3://bucket/imagenet --cancel 5f3a9c0d12e47b61`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
 				if cmd.Flags().Changed("cancel") {
 					if err := c.CancelJob(ctx, cancel); err != nil {
 						return err
@@ -304,9 +304,9 @@ interrupted. Canceling one requires write permission.`,
 	return cmd
 }
 
-func (s *settings) printJobs(cmd *cobra.Command, jobs []client.Job) error {
+func (s *settings) printJobs(cmd *cobra.Command, jobs []kvd.Job) error {
 	type jobJSON struct {
-		client.Job
+		kvd.Job
 		Error string `json:"error,omitempty"`
 	}
 	rows := []jobJSON{}

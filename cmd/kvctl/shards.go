@@ -11,8 +11,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
@@ -68,7 +68,7 @@ to its leader) or unreachable (not responding to kvctl).`,
 				rows := shardRows(nodes)
 				for _, n := range only {
 					if !slices.ContainsFunc(rows, func(r shardRow) bool { return r.Shard == n }) {
-						return fmt.Errorf("%w: no reachable node has a replica of shard %d", client.ErrNotFound, n)
+						return fmt.Errorf("%w: no reachable node has a replica of shard %d", kvd.ErrNotFound, n)
 					}
 				}
 				return s.printShardRows(cmd, nodes, rows)

@@ -12,7 +12,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newStat(s *settings) *cobra.Command {
@@ -27,15 +28,15 @@ has the value.`,
 		Example: `  kvctl stat s3://bucket/runs/model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withClient(cmd.Context(), s.atRevision(revision, args[0], client.DefaultConsistency, func(
-				ctx context.Context, c *client.Client,
+			return s.withClient(cmd.Context(), s.atRevision(revision, args[0], kvd.DefaultConsistency, func(
+				ctx context.Context, c *core.Client,
 			) error {
 				key := []byte(args[0])
-				info, err := c.Stat(ctx, key, client.WithAttributes())
+				info, err := c.Stat(ctx, key, core.WithAttributes())
 				if err != nil {
 					return fmt.Errorf("stat %q: %w", key, err)
 				}
-				j := itemJSON(client.Item{
+				j := itemJSON(kvd.Item{
 					Key:     key,
 					Size:    info.Size,
 					Version: info.Version,

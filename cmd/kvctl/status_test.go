@@ -5,7 +5,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // The status command prints nothing if the endpoints belong to different clusters.
@@ -17,7 +17,7 @@ func TestStatusOfTwoClusters(t *testing.T) {
 		{"--cluster-id", "other", "-o", "json", "status"},
 	} {
 		out, _, err := n.run(t, nil, append([]string{"--endpoints", n.addr + "," + other.addr}, args...)...)
-		require.ErrorIs(t, err, client.ErrWrongCluster, "%q", args)
+		require.ErrorIs(t, err, kvd.ErrWrongCluster, "%q", args)
 		require.Equal(t, exitDenied, exitCode(err), "%q", args)
 		require.Empty(t, string(out), "%q", args)
 	}

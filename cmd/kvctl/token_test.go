@@ -5,7 +5,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -15,7 +15,7 @@ func TestRevokeUnknownTokenWhileElecting(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		n := newFakeNode(t)
 		out, _, err := n.run(t, nil, "--connect-timeout", "300ms", "token", "revoke", "0123456789abcdef")
-		require.ErrorIs(t, err, client.ErrNotFound, string(out))
+		require.ErrorIs(t, err, kvd.ErrNotFound, string(out))
 	})
 }
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
@@ -46,8 +46,8 @@ func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *admin.Cl
 		return err
 	}
 	if err := a.TransferLeader(ctx, shard, node); err != nil {
-		if errors.Is(err, client.ErrConflict) {
-			if _, findErr := findNode(ctx, a, node); errors.Is(findErr, client.ErrNotFound) {
+		if errors.Is(err, kvd.ErrConflict) {
+			if _, findErr := findNode(ctx, a, node); errors.Is(findErr, kvd.ErrNotFound) {
 				err = findErr
 			}
 		}
@@ -79,7 +79,7 @@ func fetchShard(ctx context.Context, a *admin.Client, shard uint32) (shardRow, e
 	rows := shardRows(nodes)
 	if len(rows) == 0 {
 		return shardRow{}, fmt.Errorf("%w: no reachable node has a replica of shard %d; see kvctl shards",
-			client.ErrNotFound, shard)
+			kvd.ErrNotFound, shard)
 	}
 	return rows[0], nil
 }

@@ -5,8 +5,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -41,6 +41,6 @@ func TestTransferCodes(t *testing.T) {
 		// the transfer's own error is returned.
 		n.leaderless = true
 		_, _, err = n.run(t, nil, "transfer", "1", "99", "--timeout", "2s")
-		require.ErrorIs(t, err, client.ErrConflict)
+		require.ErrorIs(t, err, kvd.ErrConflict)
 	})
 }

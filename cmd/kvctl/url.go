@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
@@ -39,7 +39,7 @@ func (s *settings) withURLs(translate translation, cmd *cobra.Command) *cobra.Co
 		}
 		err = run(cmd, keys)
 		mayLackScheme := s.namespace == defaultNamespace && len(args) > 0 && strings.Contains(args[0], "/")
-		noCluster := !s.connected && errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrNoRDMA)
+		noCluster := !s.connected && errors.Is(err, kvd.ErrUnavailable) && !errors.Is(err, kvd.ErrNoRDMA)
 		if mayLackScheme && noCluster && cmd.Name() != "load" {
 			return fmt.Errorf("%w\nif %q is in a bucket, it lacks a scheme, as in s3://bucket/prefix", err, args[0])
 		}

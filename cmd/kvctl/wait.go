@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newWait(s *settings) *cobra.Command {
@@ -21,7 +21,7 @@ func newWait(s *settings) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			ctx, cancel := s.waitContext(cmd)
 			defer cancel()
-			return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(ctx, func(ctx context.Context, c *core.Client) error {
 				current, err := c.Wait(ctx, []byte(args[0]), old)
 				if err != nil {
 					return err

@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // writeFlags are the conditions and attributes of a command that writes values.
@@ -32,7 +32,7 @@ func addWriteFlags(fs *pflag.FlagSet, target string) *writeFlags {
 }
 
 // options returns the options that the parsed flags select.
-func (f *writeFlags) options() ([]client.WriteOption, error) {
+func (f *writeFlags) options() ([]core.WriteOption, error) {
 	hasVersion := f.flags.Changed("if-version")
 	if f.ifAbsent && hasVersion {
 		return nil, usagef("--if-absent and --if-version are mutually exclusive")
@@ -40,9 +40,9 @@ func (f *writeFlags) options() ([]client.WriteOption, error) {
 	if f.ttl < 0 {
 		return nil, usagef("--ttl %v: must not be negative", f.ttl)
 	}
-	opts := []client.WriteOption{client.TTL(f.ttl), client.ContentType(f.contentType)}
+	opts := []core.WriteOption{core.TTL(f.ttl), core.ContentType(f.contentType)}
 	if f.ifAbsent || hasVersion {
-		opts = append(opts, client.IfVersion(f.ifVersion))
+		opts = append(opts, core.IfVersion(f.ifVersion))
 	}
 	if len(f.metadata) == 0 {
 		return opts, nil
@@ -58,5 +58,5 @@ func (f *writeFlags) options() ([]client.WriteOption, error) {
 		}
 		metadata[name] = value
 	}
-	return append(opts, client.Metadata(metadata)), nil
+	return append(opts, core.Metadata(metadata)), nil
 }

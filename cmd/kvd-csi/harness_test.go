@@ -24,9 +24,9 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/issuer"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 	"github.com/kvd-io/kvd/internal/test/testenv"
@@ -114,7 +114,7 @@ func startHost(t *testing.T, nodes int, args ...string) *host {
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = h.cluster.Kill() })
-	operator, err := admin.Dial(h.creds.Operator(h.cluster.Endpoints()))
+	operator, err := admin.Dial(h.creds.Operator(h.cluster.Endpoints()).Config)
 	require.NoError(t, err)
 	defer func() { _ = operator.Close() }()
 	data := admin.NamespaceSpec{Name: "data", Origin: "file://" + h.path("origin")}
@@ -180,7 +180,7 @@ func (h *host) tryKvctl(args ...string) (string, error) {
 func (h *host) stored(key string) string {
 	cfg := h.creds.Operator(h.cluster.Endpoints())
 	cfg.Namespace = "runs"
-	c, err := client.Dial(h.t.Context(), cfg)
+	c, err := core.Dial(h.t.Context(), cfg)
 	require.NoError(h.t, err)
 	defer func() { _ = c.Close() }()
 	v, err := c.Get(h.t.Context(), []byte(key))

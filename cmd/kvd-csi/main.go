@@ -14,11 +14,12 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/mounter"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/plugin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // The Makefile sets these at link time.
@@ -71,8 +72,8 @@ func newPlugin(dir *ipc.Dir, log *slog.Logger) *cobra.Command {
 	cfg := plugin.Config{Version: version, Logger: log}
 	var endpoints []string
 	var credentials cliflags.Credentials
-	cfg.Cluster = func() (client.Config, error) {
-		cluster := client.Config{Endpoints: endpoints}
+	cfg.Cluster = func() (core.Config, error) {
+		cluster := core.Config{Config: kvd.Config{Endpoints: endpoints}}
 		current := credentials // the CA may have been renewed
 		err := current.Load(log)
 		current.Apply(&cluster)

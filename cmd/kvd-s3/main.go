@@ -10,9 +10,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/frontend/s3gateway"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Set by the linker.
@@ -48,7 +49,7 @@ only the S3 credentials that derive from it.`,
 }
 
 func newCredentials() *cobra.Command {
-	cfg := client.Config{Token: os.Getenv("KVD_TOKEN")}
+	cfg := core.Config{Config: kvd.Config{Token: os.Getenv("KVD_TOKEN")}}
 	var gatewayKeyFile string
 	cmd := &cobra.Command{
 		Use:   "credentials",
@@ -86,7 +87,7 @@ func credentialVariables(c s3gateway.Credentials) string {
 }
 
 // loadKeyring returns the keyring for the token in cfg and the key in a file, if they are set.
-func loadKeyring(cfg client.Config, gatewayKeyFile string) (*s3gateway.Keyring, error) {
+func loadKeyring(cfg core.Config, gatewayKeyFile string) (*s3gateway.Keyring, error) {
 	token, err := readSecret(cfg.TokenFile)
 	if err != nil {
 		return nil, fmt.Errorf("read token: %w", err)

@@ -13,9 +13,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -92,7 +93,11 @@ func TestCheckCluster(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		s := settings{gatewayKeyFile: "gateway.key"}
 		var network memnet.Network
-		cfg := client.Config{Endpoints: []string{"127.0.0.1:1"}, CallTimeout: time.Second, Dialer: network.Dial}
+		cfg := core.Config{Config: kvd.Config{
+			Endpoints:   []string{"127.0.0.1:1"},
+			CallTimeout: time.Second,
+			Dialer:      network.Dial,
+		}}
 		err := s.checkCluster(t.Context(), cfg)
 		require.ErrorContains(t, err, "127.0.0.1:1")
 	})

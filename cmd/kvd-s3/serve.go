@@ -22,12 +22,12 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/cmd/internal/ownuser"
 	"github.com/kvd-io/kvd/internal/frontend/s3gateway"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -51,7 +51,7 @@ type settings struct {
 	maxRequests           int
 	gatewayKeyFile        string
 	credentials           cliflags.Credentials
-	client                client.Config
+	client                core.Config
 }
 
 func (s *settings) addFlags(fs *pflag.FlagSet) {
@@ -74,7 +74,7 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Cluster", func() {
 		cliflags.EndpointsVar(fs, &s.client.Endpoints,
 			"addresses of one or more nodes (KVD_ENDPOINTS)")
-		fs.StringVar(&s.client.Transport, "transport", client.TransportAuto,
+		fs.StringVar(&s.client.Transport, "transport", kvd.TransportAuto,
 			"how to read values: auto, verbs, shm, tcp or grpc")
 		fs.BoolVar(&s.client.RequireRDMA, "require-rdma", false,
 			"fail requests unless the nodes can be read through an RDMA device")
@@ -151,7 +151,7 @@ func (s *settings) config(log *slog.Logger, registry *prometheus.Registry) (s3ga
 	s.credentials.Apply(&cfg.Client)
 	cfg.Client.Logger = log
 	for _, file := range []string{s.gatewayKeyFile, s.tlsKey} {
-		if why := diag.SecretFileWarning(file); file != "" && why != "" {
+		if why := core.SecretFileWarning(file); file != "" && why != "" {
 			log.Warn(why)
 		}
 	}
@@ -177,14 +177,14 @@ func exportedSecret(path string) string {
 
 // checkCluster returns why requests would fail. Clients often cannot tell: their first request is
 // a HEAD, whose response has no message.
-func (s *settings) checkCluster(ctx context.Context, cfg client.Config) error {
-	a, err := admin.Dial(cfg)
+func (s *settings) checkCluster(ctx context.Context, cfg core.Config) error {
+	a, err := admin.Dial(cfg.Config)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = a.Close() }()
 	_, err = a.Namespaces(ctx)
-	if s.gatewayKeyFile != "" && errors.Is(err, client.ErrUnauthenticated) {
+	if s.gatewayKeyFile != "" && errors.Is(err, kvd.ErrUnauthenticated) {
 		return nil // callers bring their own tokens
 	}
 	return cliflags.WithRemedy(err, cfg.Namespace)
@@ -234,7 +234,7 @@ func (s *settings) serverTLS() (*tls.Config, error) {
 		return nil, errors.New("--tls-cert and --tls-key must be set together")
 	}
 	// The SDK's loader reloads the files when they change.
-	loader, err := client.LoadTLS(client.TLSFiles{Cert: s.tlsCert, Key: s.tlsKey})
+	loader, err := core.LoadTLS(kvd.TLSFiles{Cert: s.tlsCert, Key: s.tlsKey})
 	if err != nil {
 		return nil, err
 	}

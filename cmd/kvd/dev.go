@@ -16,11 +16,12 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -162,7 +163,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 			err = s.dataKept(dir, errors.New("some writes arrived too late to be uploaded"))
 		}
 	}()
-	cluster := client.Config{Endpoints: c.Endpoints()}
+	cluster := core.Config{Config: kvd.Config{Endpoints: c.Endpoints()}}
 	if err := s.checkStores(start, cluster); err != nil {
 		fmt.Fprintf(errOut, "warning: %v\n", err)
 	}
@@ -212,8 +213,8 @@ func (s *devSettings) passStores() error {
 }
 
 // checkStores returns an error if a namespace from an earlier run needs a store that this run lacks.
-func (s *devSettings) checkStores(ctx context.Context, cluster client.Config) error {
-	a, err := admin.Dial(cluster)
+func (s *devSettings) checkStores(ctx context.Context, cluster core.Config) error {
+	a, err := admin.Dial(cluster.Config)
 	if err != nil {
 		return err
 	}

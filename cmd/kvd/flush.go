@@ -12,10 +12,11 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -53,10 +54,10 @@ func untilSecondSignal(running context.Context) (context.Context, context.Cancel
 // flushCluster waits for the origins of a cluster that is about to stop, for as long as they make
 // progress. After an error, the cluster may hold the only copy of some writes. running is the context
 // that the first signal ends; a second one ends the wait.
-func flushCluster(running context.Context, cfg client.Config, out io.Writer) error {
+func flushCluster(running context.Context, cfg core.Config, out io.Writer) error {
 	ctx, stop := untilSecondSignal(running)
 	defer stop()
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(cfg.Config)
 	if err != nil {
 		return err
 	}
@@ -81,14 +82,14 @@ func flushCluster(running context.Context, cfg client.Config, out io.Writer) err
 
 // flushNamespace waits for one origin.
 func flushNamespace(
-	ctx context.Context, cfg client.Config, left client.Backlog, out io.Writer,
+	ctx context.Context, cfg core.Config, left kvd.Backlog, out io.Writer,
 ) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	stalled := time.AfterFunc(flushStallTimeout, func() { cancel(fmt.Errorf("no progress for %v", flushStallTimeout)) })
 	defer stalled.Stop()
 	var reported time.Time
-	progress := func(b client.Backlog) {
+	progress := func(b kvd.Backlog) {
 		if b.Changes < left.Changes || b.SentBytes > left.SentBytes {
 			stalled.Reset(flushStallTimeout)
 		}
@@ -102,7 +103,7 @@ func flushNamespace(
 			}
 		}
 	}
-	c, err := client.Dial(ctx, cfg)
+	c, err := core.Dial(ctx, cfg)
 	if err == nil {
 		defer func() { _ = c.Close() }()
 		err = c.Flush(ctx, nil, progress)
@@ -116,7 +117,7 @@ func flushNamespace(
 	return fmt.Errorf("not uploaded: %s of %s: %w", backlogText(left), objecturl.Describe(cfg.Namespace), err)
 }
 
-func backlogText(b client.Backlog) string {
+func backlogText(b kvd.Backlog) string {
 	noun := "changes"
 	if b.Changes == 1 {
 		noun = "change"

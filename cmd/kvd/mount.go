@@ -15,14 +15,14 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
@@ -38,7 +38,7 @@ type mountSettings struct {
 	stopTimeout time.Duration
 	ignoreTerm  ignoreSIGTERM
 
-	cluster     client.Config
+	cluster     core.Config
 	credentials cliflags.Credentials
 	local       bool // the source is a URL, and there is no cluster
 }
@@ -138,7 +138,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		cliflags.EndpointsVar(fs, &s.cluster.Endpoints,
 			"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 		fs.StringVar(&s.cluster.ClusterID, "cluster-id", "", "fail unless the cluster has this ID")
-		fs.StringVar(&s.cluster.Transport, "transport", client.TransportAuto, "read transport: auto, shm, verbs, tcp or grpc")
+		fs.StringVar(&s.cluster.Transport, "transport", kvd.TransportAuto, "read transport: auto, shm, verbs, tcp or grpc")
 		fs.BoolVar(&s.cluster.RequireRDMA, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	})
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -200,7 +200,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 			source)
 	case objecturl.CheckScheme(source) != nil:
 		problem = objecturl.CheckScheme(source).Error()
-	case !client.IsURL(source) && s.writable:
+	case !core.IsURL(source) && s.writable:
 		problem = "--writable applies only if the source is a URL"
 	default:
 		return errors.Join(rejectZeros(fs), validateDurations(fs))
@@ -211,7 +211,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 // isLocal reports whether the source is served without a cluster. Only the configuration decides that.
 func (s *mountSettings) isLocal(fs *pflag.FlagSet, source string) bool {
 	configured := cliflags.NamesCluster(fs, &s.credentials) || s.cluster.ClusterID != "" || s.cluster.RequireRDMA
-	return client.IsURL(source) && !configured
+	return core.IsURL(source) && !configured
 }
 
 // run connects to the source and serves it, until the mount ends or is left to another process.
@@ -257,14 +257,14 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	dial.Logger = cfg.Logger
 	dial.Timeline = p.session.Timeline()
 	c, err := b.dial(ctx, dial)
-	if cfg.Prefix != "" && (errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrUnknownNamespace)) {
+	if cfg.Prefix != "" && (errors.Is(err, kvd.ErrUnavailable) || errors.Is(err, kvd.ErrUnknownNamespace)) {
 		return fmt.Errorf("%w\nif %q is in a bucket, it lacks a scheme, as in s3://bucket/prefix", err, cfg.Source)
 	}
 	if err != nil {
 		return explainSource(err, source, s.revision)
 	}
 	defer func() { _ = c.Close() }()
-	if cfg.AllowOther && frontend.Unconfined(c) {
+	if cfg.AllowOther && c.Unconfined() {
 		return usageError{fmt.Errorf("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
 			"could read any file that its user can; start the cluster with --credentials, or stop it to use the local cache",
 			cfg.Source)}
@@ -287,7 +287,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
 	}
 	remedy := ""
-	if client.IsURL(source) && !s.writable && cfg.Client.Revision() == "" {
+	if core.IsURL(source) && !s.writable && cfg.Client.Revision() == "" {
 		remedy = cliflags.OutageRemedy(source)
 	}
 	m, err := p.start(ctx, point, cfg, remedy)
@@ -312,7 +312,7 @@ func hasPath(source string) bool {
 
 // warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them.
 // It ignores errors, because the mount also reports such names when their directory is listed.
-func warnOfSkipped(ctx context.Context, c *client.Client, prefix string, log *slog.Logger) {
+func warnOfSkipped(ctx context.Context, c *core.Client, prefix string, log *slog.Logger) {
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()
 	listing, err := c.Listing(ctx, []byte(prefix))
@@ -335,13 +335,13 @@ func (s *mountSettings) errEmpty(source string) error {
 // explainSource adds a remedy to an error in opening source. An unknown --revision of a Hub repository has its
 // own, because the Hub's libraries use that word for a branch, tag or commit.
 func explainSource(err error, source, revision string) error {
-	if !errors.Is(err, client.ErrUnknownRevision) || !strings.HasPrefix(source, "hf://") {
+	if !errors.Is(err, kvd.ErrUnknownRevision) || !strings.HasPrefix(source, "hf://") {
 		namespace, _ := splitSource(source)
 		return cliflags.WithRemedy(err, namespace)
 	}
 	return fmt.Errorf("%w %q: --revision takes one of kvd's own revisions; for a branch, tag or commit of the Hub, "+
 		"put it after the repository's name, as in hf://ORG/MODEL@%s, and use --snapshot",
-		client.ErrUnknownRevision, revision, url.PathEscape(revision))
+		kvd.ErrUnknownRevision, revision, url.PathEscape(revision))
 }
 
 // nested reports whether one of two absolute paths lies in the other.
@@ -354,7 +354,7 @@ func nested(a, b string) bool {
 // splitSource splits NAMESPACE[/PREFIX]. The prefix that it returns is empty or ends in a slash.
 // The cluster splits a URL.
 func splitSource(source string) (namespace, prefix string) {
-	if client.IsURL(source) {
+	if core.IsURL(source) {
 		return source, ""
 	}
 	namespace, prefix, _ = strings.Cut(strings.TrimRight(source, "/")+"/", "/")
@@ -363,8 +363,8 @@ func splitSource(source string) (namespace, prefix string) {
 
 // view returns the client that the mount reads.
 func (s *mountSettings) view(
-	ctx context.Context, files revisionfile.Store, c *client.Client, source, prefix string,
-) (*client.Client, error) {
+	ctx context.Context, files revisionfile.Store, c *core.Client, source, prefix string,
+) (*core.Client, error) {
 	switch {
 	case !s.snapshot && s.revision == "":
 		return c, nil
@@ -373,7 +373,7 @@ func (s *mountSettings) view(
 			errors.New("--revision and --snapshot need a cache namespace; a replicated one has no revisions"),
 		}
 	case s.revision != "":
-		return files.At(ctx, c, s.revision, client.ForPrefix([]byte(prefix)))
+		return files.At(ctx, c, s.revision, core.ForPrefix([]byte(prefix)))
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))
 	if err != nil {
@@ -390,5 +390,5 @@ func (s *mountSettings) view(
 	if listing.Len() == 0 {
 		return nil, fmt.Errorf("take a snapshot: %w", s.errEmpty(source))
 	}
-	return c.At(ctx, listing.Revision(), client.ForPrefix([]byte(prefix)))
+	return c.At(ctx, listing.Revision(), core.ForPrefix([]byte(prefix)))
 }

@@ -5,16 +5,15 @@ import (
 	"fmt"
 	"os"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A backend is what serves a mount's source: a cluster, or the origin and the local cache.
 type backend struct {
-	config client.Config
-	dial   func(context.Context, client.Config) (*client.Client, error)
+	config core.Config
+	dial   func(context.Context, core.Config) (*core.Client, error)
 	// failed delivers an error if the mount needs a new serving process.
 	failed <-chan error
 	// close releases the backend after its client.
@@ -29,12 +28,12 @@ func (s *mountSettings) openCluster(source string, cfg *mount.Config, restart fu
 		return backend{}, usageError{err}
 	}
 	failed := make(chan error, 1)
-	dial := func(ctx context.Context, cfg client.Config) (*client.Client, error) {
-		c, err := client.Dial(ctx, cfg)
+	dial := func(ctx context.Context, cfg core.Config) (*core.Client, error) {
+		c, err := core.Dial(ctx, cfg)
 		if err != nil {
 			return nil, err
 		}
-		grants := frontend.WatchGrants(c)
+		grants := c.WatchGrants()
 		context.AfterFunc(grants.Ending, restart)
 		context.AfterFunc(grants.Ended, func() { failed <- context.Cause(grants.Ended) })
 		return c, nil

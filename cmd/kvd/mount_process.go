@@ -16,11 +16,12 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // "kvd mount" is two processes. The one that the user starts holds the mount, and runs the same
@@ -141,18 +142,18 @@ func (p *servingProcess) requestRestart() {
 // mayResume reports whether a mount that is in use should try again after a failure to start. The denial of a URL
 // can end by itself, when what was written under the token's previous grant has been uploaded.
 func mayResume(source string, err error) bool {
-	awaitsUploads := client.IsURL(source) && errors.Is(err, client.ErrDenied)
+	awaitsUploads := core.IsURL(source) && errors.Is(err, kvd.ErrDenied)
 	return awaitsUploads || !isPermanent(err)
 }
 
 // isPermanent reports whether waiting would not cure a failure to start.
 func isPermanent(err error) bool {
-	if errors.Is(err, client.ErrUnauthenticated) || errors.Is(err, client.ErrOriginCredentials) {
+	if errors.Is(err, kvd.ErrUnauthenticated) || errors.Is(err, kvd.ErrOriginCredentials) {
 		return false
 	}
 	for _, class := range []error{
-		client.ErrDenied, client.ErrOriginDenied, client.ErrUnknownNamespace, client.ErrUnknownRevision,
-		client.ErrWrongCluster, client.ErrIncompatible,
+		kvd.ErrDenied, kvd.ErrOriginDenied, kvd.ErrUnknownNamespace, kvd.ErrUnknownRevision,
+		kvd.ErrWrongCluster, kvd.ErrIncompatible,
 	} {
 		if errors.Is(err, class) {
 			return true
@@ -182,8 +183,8 @@ func (p *servingProcess) keptRevision(point mount.Point, cfg mount.Config) strin
 // reopenRevision opens the revision that the mount has shown so far. If its file has been replaced or
 // removed since, the cache may still find the ID.
 func (s *mountSettings) reopenRevision(
-	ctx context.Context, files revisionfile.Store, c *client.Client, id, prefix string,
-) (*client.Client, error) {
+	ctx context.Context, files revisionfile.Store, c *core.Client, id, prefix string,
+) (*core.Client, error) {
 	if revisionfile.Is(s.revision) {
 		view, err := files.At(ctx, c, s.revision)
 		if err == nil {
@@ -192,7 +193,7 @@ func (s *mountSettings) reopenRevision(
 			return nil, err
 		}
 	}
-	return c.At(ctx, id, client.ForPrefix([]byte(prefix)))
+	return c.At(ctx, id, core.ForPrefix([]byte(prefix)))
 }
 
 // reportKept explains the outcome of reopenRevision.

@@ -6,7 +6,7 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 func TestSettingsOfAClusterRuleOutTheLocalCache(t *testing.T) {
@@ -29,9 +29,9 @@ func TestSettingsOfAClusterRuleOutTheLocalCache(t *testing.T) {
 }
 
 func TestUnknownRevisionOfHubURL(t *testing.T) {
-	err := explainSource(client.ErrUnknownRevision, "hf://org/name", "feature/x")
-	require.ErrorIs(t, err, client.ErrUnknownRevision)
+	err := explainSource(kvd.ErrUnknownRevision, "hf://org/name", "feature/x")
+	require.ErrorIs(t, err, kvd.ErrUnknownRevision)
 	require.ErrorContains(t, err, "hf://ORG/MODEL@feature%2Fx")
-	require.ErrorContains(t, explainSource(client.ErrUnknownRevision, "s3://b", "main"), "kvctl -n s3://b revisions")
+	require.ErrorContains(t, explainSource(kvd.ErrUnknownRevision, "s3://b", "main"), "kvctl -n s3://b revisions")
 	require.NoError(t, explainSource(nil, "hf://org/name", "run-42"))
 }

@@ -10,9 +10,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func newStatus() *cobra.Command {
@@ -58,12 +59,16 @@ and it stops a minute after the last. It takes its settings from the program tha
 
 // askNodes asks each node of a cluster for its status. It fails if none answers.
 func askNodes(ctx context.Context, endpoints []string, credentials *cliflags.Credentials) ([]admin.NodeStatus, error) {
-	cfg := client.Config{Endpoints: endpoints, CallTimeout: askTimeout, Logger: slog.New(slog.DiscardHandler)}
+	cfg := core.Config{Config: kvd.Config{
+		Endpoints:   endpoints,
+		CallTimeout: askTimeout,
+		Logger:      slog.New(slog.DiscardHandler),
+	}}
 	if err := credentials.Load(cfg.Logger); err != nil {
 		return nil, usageError{err}
 	}
 	credentials.Apply(&cfg)
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(cfg.Config)
 	if err != nil {
 		return nil, usageError{err}
 	}

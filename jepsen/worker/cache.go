@@ -9,10 +9,10 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -97,7 +97,7 @@ func (s *server) createCache(ctx context.Context) error {
 	}
 	for {
 		_, err := s.admin.CreateNamespace(ctx, spec)
-		if err == nil || errors.Is(err, client.ErrAlreadyExists) {
+		if err == nil || errors.Is(err, kvd.ErrAlreadyExists) {
 			return nil
 		}
 		if !syncutil.Sleep(ctx, 50*time.Millisecond) {
@@ -108,7 +108,7 @@ func (s *server) createCache(ctx context.Context) error {
 
 // run executes an operation for which [history.Kind.Cached] is true, and fills in its result and
 // timestamps. An operation that fails keeps what it has observed.
-func (o Origin) run(ctx context.Context, c *client.Client, op *history.Op) {
+func (o Origin) run(ctx context.Context, c *core.Client, op *history.Op) {
 	op.Call = Now()
 	var err error
 	switch op.Kind {
@@ -127,18 +127,18 @@ func (o Origin) run(ctx context.Context, c *client.Client, op *history.Op) {
 		op.Outcome = history.Fail
 		op.Err = err.Error()
 	}
-	if errors.Is(err, client.ErrCorrupt) {
+	if errors.Is(err, kvd.ErrCorrupt) {
 		op.Corruption = err.Error()
 	}
 }
 
 // browse lists the prefix op.Key and reads op.Keys without a revision.
-func browse(ctx context.Context, c *client.Client, op *history.Op) error {
+func browse(ctx context.Context, c *core.Client, op *history.Op) error {
 	if op.Reopens {
-		frontend.Reopen(c)
+		c.Reopen()
 	}
-	var listed []client.Item
-	for item, err := range c.List(ctx, []byte(op.Key), client.KeysOnly()) {
+	var listed []kvd.Item
+	for item, err := range c.List(ctx, []byte(op.Key), core.KeysOnly()) {
 		if err != nil {
 			return err
 		}
@@ -148,8 +148,8 @@ func browse(ctx context.Context, c *client.Client, op *history.Op) error {
 }
 
 // epoch lists op.Revision, or a new revision if that is empty, and reads op.Keys from it.
-func epoch(ctx context.Context, c *client.Client, op *history.Op) error {
-	view, err := c.At(ctx, op.Revision, client.ForPrefix([]byte(history.OriginPrefix)))
+func epoch(ctx context.Context, c *core.Client, op *history.Op) error {
+	view, err := c.At(ctx, op.Revision, core.ForPrefix([]byte(history.OriginPrefix)))
 	if err != nil {
 		return err
 	}
@@ -162,9 +162,9 @@ func epoch(ctx context.Context, c *client.Client, op *history.Op) error {
 }
 
 // readFiles records a listing in op, and reads op.Keys.
-func readFiles(ctx context.Context, c *client.Client, listed []client.Item, op *history.Op) error {
+func readFiles(ctx context.Context, c *core.Client, listed []kvd.Item, op *history.Op) error {
 	op.Listing = map[string]uint64{}
-	byKey := map[string]client.Item{}
+	byKey := map[string]kvd.Item{}
 	last := ""
 	for _, item := range listed {
 		key := string(item.Key)
@@ -177,7 +177,7 @@ func readFiles(ctx context.Context, c *client.Client, listed []client.Item, op *
 	}
 
 	// Read half of the keys as listed items, and look the others up.
-	items := make([]client.Item, len(op.Keys))
+	items := make([]kvd.Item, len(op.Keys))
 	for i, key := range op.Keys {
 		if i%2 == 0 {
 			items[i] = byKey[key]
@@ -190,9 +190,9 @@ func readFiles(ctx context.Context, c *client.Client, listed []client.Item, op *
 		switch {
 		case r.Err == nil:
 			it.Got, it.Corruption = Identify(r.Value.Data)
-		case errors.Is(r.Err, client.ErrChanged):
+		case errors.Is(r.Err, kvd.ErrChanged):
 			it.Changed = true
-		case !errors.Is(r.Err, client.ErrNotFound):
+		case !errors.Is(r.Err, kvd.ErrNotFound):
 			it.Failed = true
 			failures = append(failures, r.Err)
 		}
@@ -201,7 +201,7 @@ func readFiles(ctx context.Context, c *client.Client, listed []client.Item, op *
 	return errors.Join(failures...)
 }
 
-func listByPosition(ctx context.Context, view *client.Client) ([]client.Item, error) {
+func listByPosition(ctx context.Context, view *core.Client) ([]kvd.Item, error) {
 	listing, err := view.Listing(ctx, []byte(history.OriginPrefix))
 	if err != nil {
 		return nil, err

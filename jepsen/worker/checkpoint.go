@@ -4,7 +4,8 @@ import (
 	"context"
 	"errors"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -16,7 +17,7 @@ const blockedDirtyLimit = 256 << 20
 
 // runWriteBack executes an operation for which [history.Kind.WritesBack] is true, and fills in its
 // result and timestamps.
-func runWriteBack(ctx context.Context, c *client.Client, op *history.Op) {
+func runWriteBack(ctx context.Context, c *core.Client, op *history.Op) {
 	key := []byte(op.Key)
 	op.Call = Now()
 	var err error
@@ -26,7 +27,7 @@ func runWriteBack(ctx context.Context, c *client.Client, op *history.Op) {
 	case history.Move:
 		_, err = c.Rename(ctx, []byte(op.Source), key)
 	case history.Erase:
-		if _, err = c.Delete(ctx, key); errors.Is(err, client.ErrNotFound) {
+		if _, err = c.Delete(ctx, key); errors.Is(err, kvd.ErrNotFound) {
 			err = nil // an earlier attempt has deleted it
 		}
 	case history.Flush:
@@ -46,9 +47,9 @@ func runWriteBack(ctx context.Context, c *client.Client, op *history.Op) {
 	}
 }
 
-func survey(ctx context.Context, c *client.Client, op *history.Op) error {
+func survey(ctx context.Context, c *core.Client, op *history.Op) error {
 	var keys []string
-	for item, err := range c.List(ctx, []byte(op.Key), client.KeysOnly()) {
+	for item, err := range c.List(ctx, []byte(op.Key), core.KeysOnly()) {
 		if err != nil {
 			return err
 		}

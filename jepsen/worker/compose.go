@@ -8,8 +8,8 @@ import (
 	"io"
 	"strconv"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -24,8 +24,8 @@ func ComposedMetadata(op *history.Op) map[string]string {
 
 // RunComposed executes an operation for which [history.Op.Composed] is true, and fills in its
 // result. It leaves the timestamps to the caller.
-func RunComposed(ctx context.Context, c *client.Client, op *history.Op) {
-	op.Shard = diag.ShardOf(c, []byte(op.Key))
+func RunComposed(ctx context.Context, c *core.Client, op *history.Op) {
+	op.Shard = c.ShardOf([]byte(op.Key))
 	var err error
 	if op.Kind == history.Get {
 		err = getComposed(ctx, c, op)
@@ -36,7 +36,7 @@ func RunComposed(ctx context.Context, c *client.Client, op *history.Op) {
 	if op.Kind.Stores() && (op.Outcome == history.Absent || op.Outcome == history.Conflict) {
 		op.Outcome = history.Fail // the source was missing or had changed, so nothing was written
 	}
-	if errors.Is(err, client.ErrSourceRemains) {
+	if errors.Is(err, kvd.ErrSourceRemains) {
 		op.Outcome = history.Unknown
 	}
 	if err != nil {
@@ -45,13 +45,13 @@ func RunComposed(ctx context.Context, c *client.Client, op *history.Op) {
 	}
 }
 
-func writeComposed(ctx context.Context, c *client.Client, op *history.Op) (version uint64, err error) {
+func writeComposed(ctx context.Context, c *core.Client, op *history.Op) (version uint64, err error) {
 	key := []byte(op.Key)
-	opts := []client.WriteOption{client.Metadata(ComposedMetadata(op))}
+	opts := []core.WriteOption{core.Metadata(ComposedMetadata(op))}
 	if op.Expect != 0 {
-		opts = append(opts, client.IfSourceVersion(op.Expect))
+		opts = append(opts, core.IfSourceVersion(op.Expect))
 	}
-	var info client.Info
+	var info kvd.Info
 	switch op.Kind {
 	case history.Put:
 		return c.Put(ctx, key, Value(op.Value, op.Size), opts...)
@@ -64,19 +64,19 @@ func writeComposed(ctx context.Context, c *client.Client, op *history.Op) (versi
 	case history.Rename:
 		info, err = c.Rename(ctx, []byte(op.Source), key, opts...)
 	default:
-		err = fmt.Errorf("%w: worker: operation %q is not defined for composed values", client.ErrInvalid, op.Kind)
+		err = fmt.Errorf("%w: worker: operation %q is not defined for composed values", kvd.ErrInvalid, op.Kind)
 	}
 	return info.Version, err
 }
 
 // getComposed reads through a Reader, which returns the metadata and the contents of one version.
-func getComposed(ctx context.Context, c *client.Client, op *history.Op) error {
+func getComposed(ctx context.Context, c *core.Client, op *history.Op) error {
 	key := []byte(op.Key)
-	level, err := client.ParseConsistency(op.Consistency)
+	level, err := kvd.ParseConsistency(op.Consistency)
 	if err != nil {
 		return err
 	}
-	r, err := c.Open(ctx, key, client.WithConsistency(level))
+	r, err := c.Open(ctx, key, core.WithConsistency(level))
 	if err != nil {
 		return err
 	}
@@ -87,20 +87,20 @@ func getComposed(ctx context.Context, c *client.Client, op *history.Op) error {
 		return err
 	}
 	if info.AttributesUnknown {
-		return client.ErrUnavailable
+		return kvd.ErrUnavailable
 	}
 	op.Version = info.Version
 	data := make([]byte, info.Size)
 	_, err = io.ReadFull(r, data)
-	if errors.Is(err, client.ErrChanged) {
+	if errors.Is(err, kvd.ErrChanged) {
 		// A replaced value may lose its chunks if faults kept the Reader from holding it. Only Get
 		// can tell that case from the loss of a live value's chunk.
 		_, getErr := c.Get(ctx, key)
-		if errors.Is(getErr, client.ErrCorrupt) {
+		if errors.Is(getErr, kvd.ErrCorrupt) {
 			err = getErr
 		}
 	}
-	if errors.Is(err, client.ErrCorrupt) {
+	if errors.Is(err, kvd.ErrCorrupt) {
 		op.Corruption = err.Error()
 		return nil
 	}

@@ -6,7 +6,8 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -15,7 +16,7 @@ const lockWait = 300 * time.Millisecond
 
 // runCoordination executes an operation for which [history.Kind.Coordinates] is true, and fills in its
 // result and timestamps.
-func runCoordination(ctx context.Context, c *client.Client, op *history.Op) {
+func runCoordination(ctx context.Context, c *core.Client, op *history.Op) {
 	op.Call = Now()
 	var err error
 	switch op.Kind {
@@ -33,9 +34,9 @@ func runCoordination(ctx context.Context, c *client.Client, op *history.Op) {
 	}
 }
 
-func count(ctx context.Context, c *client.Client, op *history.Op) error {
+func count(ctx context.Context, c *core.Client, op *history.Op) error {
 	v, err := c.Get(ctx, []byte(op.Key))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return nil
 	}
 	if err != nil {
@@ -49,7 +50,7 @@ func count(ctx context.Context, c *client.Client, op *history.Op) error {
 
 // holdLock records the interval in which the SDK says that the lock is held. Each time is read before
 // the SDK is asked, so a pause of this process cannot extend the interval.
-func holdLock(ctx context.Context, c *client.Client, op *history.Op) error {
+func holdLock(ctx context.Context, c *core.Client, op *history.Op) error {
 	wait, cancel := context.WithTimeout(ctx, lockWait)
 	defer cancel()
 	lock, err := c.Lock(wait, []byte(op.Key))

@@ -19,12 +19,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -72,15 +71,15 @@ type server struct {
 
 	// connections is held for reading by each request, and for writing to replace clients and admin.
 	connections sync.RWMutex
-	clients     []*client.Client
-	caches      []*client.Client // one for each of the clients, if there is an origin
+	clients     []*core.Client
+	caches      []*core.Client // one for each of the clients, if there is an origin
 	admin       *admin.Client
 	tls         *tls.Config
 	token       string // of the clients
 	log         *slog.Logger
 
-	rmu    sync.Mutex     // guards reader
-	reader *client.Client // created by the first call to server.read
+	rmu    sync.Mutex   // guards reader
+	reader *core.Client // created by the first call to server.read
 
 	mu  sync.Mutex // guards enc
 	enc *gob.Encoder
@@ -93,7 +92,7 @@ func (s *server) respond(r response) error {
 }
 
 func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
-	if s.tls, err = client.LoadTLS(client.TLSFiles{CA: s.cfg.CAFile}); err != nil {
+	if s.tls, err = core.LoadTLS(kvd.TLSFiles{CA: s.cfg.CAFile}); err != nil {
 		return err
 	}
 	if s.admin, err = s.dialAdmin(); err != nil {
@@ -126,7 +125,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 }
 
 func (s *server) dialAdmin() (*admin.Client, error) {
-	return admin.Dial(client.Config{
+	return admin.Dial(kvd.Config{
 		Endpoints:   s.cfg.Endpoints,
 		TLS:         s.tls,
 		Token:       s.cfg.RootToken,
@@ -180,12 +179,12 @@ func (s *server) createToken(ctx context.Context) (string, error) {
 // node does not have the new token yet.
 func (s *server) dialOne(
 	ctx context.Context, c ClientConfig, namespace string, log *slog.Logger,
-) (*client.Client, error) {
+) (*core.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
-	cfg := client.Config{
+	cfg := core.Config{Config: kvd.Config{
 		Endpoints:      s.cfg.Endpoints,
 		Transport:      c.Transport,
 		ClientName:     c.Name,
@@ -196,11 +195,11 @@ func (s *server) dialOne(
 		CallTimeout:    s.cfg.CallTimeout,
 		ConnectTimeout: s.cfg.ConnectTimeout,
 		Logger:         log.With("client", c.Name),
-	}
-	tuning.Of(&cfg).HedgeMin = s.cfg.HedgeMin
+	}}
+	cfg.HedgeMin = s.cfg.HedgeMin
 	for {
-		cl, err := client.Dial(ctx, cfg)
-		early := errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrDenied)
+		cl, err := core.Dial(ctx, cfg)
+		early := errors.Is(err, kvd.ErrUnavailable) || errors.Is(err, kvd.ErrDenied)
 		if !early || ctx.Err() != nil {
 			return cl, err
 		}
@@ -299,7 +298,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 
 // clientFor returns the client that reaches the keys of a request. Probes test the default namespace,
 // because it has keys in every shard.
-func (s *server) clientFor(req *request) *client.Client {
+func (s *server) clientFor(req *request) *core.Client {
 	isProbe := req.Op != nil && strings.HasPrefix(req.Op.Key, ProbePrefix)
 	if s.cfg.Pieces && !isProbe {
 		return s.caches[req.Client]
@@ -321,14 +320,14 @@ func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, 
 	}
 	var keys [][]byte
 	for n := 0; len(keys) < len(shards); n++ {
-		if key := fmt.Appendf(nil, "nothing/%d", n); diag.ShardOf(s.reader, key) == shards[len(keys)] {
+		if key := fmt.Appendf(nil, "nothing/%d", n); s.reader.ShardOf(key) == shards[len(keys)] {
 			keys = append(keys, key)
 		}
 	}
 	before := s.reader.Stats()
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
-	s.reader.GetMany(ctx, client.Items(keys...), nil)
+	s.reader.GetMany(ctx, core.Items(keys...), nil)
 	gets := map[string]uint64{}
 	for _, g := range s.reader.Stats().Sub(before).Gets {
 		gets[g.Transport] += g.Count
@@ -471,38 +470,38 @@ func fillShard(ctx context.Context, c store, f Fill) (int, error) {
 	return int(done.Load()), nil
 }
 
-func deleteAll(ctx context.Context, c *client.Client) error {
+func deleteAll(ctx context.Context, c *core.Client) error {
 	ctx, cancel := context.WithTimeout(ctx, deleteAllTimeout)
 	defer cancel()
 	var keys [][]byte
-	for item, err := range c.List(ctx, nil, client.KeysOnly()) {
+	for item, err := range c.List(ctx, nil, core.KeysOnly()) {
 		if err != nil {
 			return err
 		}
 		keys = append(keys, item.Key)
 	}
 	for _, r := range c.DeleteMany(ctx, keys) {
-		if r.Err != nil && !errors.Is(r.Err, client.ErrNotFound) {
+		if r.Err != nil && !errors.Is(r.Err, kvd.ErrNotFound) {
 			return r.Err
 		}
 	}
 	return c.Flush(ctx, nil, nil)
 }
 
-// store is the subset of *client.Client that operations use.
+// store is the subset of *core.Client that operations use.
 type store interface {
-	Get(ctx context.Context, key []byte, opts ...client.ReadOption) (client.Value, error)
-	GetMany(ctx context.Context, items []client.Item, dst []byte, opts ...client.ReadOption) []client.Result
-	List(ctx context.Context, prefix []byte, opts ...client.ListOption) iter.Seq2[client.Item, error]
-	Put(ctx context.Context, key, value []byte, opts ...client.WriteOption) (version uint64, err error)
-	Delete(ctx context.Context, key []byte, opts ...client.WriteOption) (version uint64, err error)
+	Get(ctx context.Context, key []byte, opts ...core.ReadOption) (kvd.Value, error)
+	GetMany(ctx context.Context, items []kvd.Item, dst []byte, opts ...core.ReadOption) []kvd.Result
+	List(ctx context.Context, prefix []byte, opts ...core.ListOption) iter.Seq2[kvd.Item, error]
+	Put(ctx context.Context, key, value []byte, opts ...core.WriteOption) (version uint64, err error)
+	Delete(ctx context.Context, key []byte, opts ...core.WriteOption) (version uint64, err error)
 	ShardOf(key []byte) uint32
 }
 
 // sdkStore is the store of a real client.
-type sdkStore struct{ *client.Client }
+type sdkStore struct{ *core.Client }
 
-func (s sdkStore) ShardOf(key []byte) uint32 { return diag.ShardOf(s.Client, key) }
+func (s sdkStore) ShardOf(key []byte) uint32 { return s.Client.ShardOf(key) }
 
 // run executes op and fills in its result and timestamps.
 func run(ctx context.Context, c store, op *history.Op) {
@@ -521,22 +520,22 @@ func run(ctx context.Context, c store, op *history.Op) {
 	case history.Put:
 		op.Version, err = c.Put(ctx, []byte(op.Key), Value(op.Value, op.Size))
 	case history.Add:
-		op.Version, err = c.Put(ctx, []byte(op.Key), Value(op.Value, op.Size), client.IfAbsent())
+		op.Version, err = c.Put(ctx, []byte(op.Key), Value(op.Value, op.Size), core.IfAbsent())
 	case history.Swap:
-		op.Version, err = c.Put(ctx, []byte(op.Key), Value(op.Value, op.Size), client.IfVersion(op.Expect))
+		op.Version, err = c.Put(ctx, []byte(op.Key), Value(op.Value, op.Size), core.IfVersion(op.Expect))
 	case history.Del:
 		op.Version, err = c.Delete(ctx, []byte(op.Key))
 	case history.Drop:
-		op.Version, err = c.Delete(ctx, []byte(op.Key), client.IfVersion(op.Expect))
+		op.Version, err = c.Delete(ctx, []byte(op.Key), core.IfVersion(op.Expect))
 	default:
-		err = fmt.Errorf("%w: worker: unknown operation %q", client.ErrInvalid, op.Kind)
+		err = fmt.Errorf("%w: worker: unknown operation %q", kvd.ErrInvalid, op.Kind)
 	}
 	op.Return = Now()
 	op.Outcome = Classify(op.Kind, err)
 	if err == nil {
 		return
 	}
-	var conflict *client.ConflictError
+	var conflict *kvd.ConflictError
 	if errors.As(err, &conflict) {
 		op.Version = conflict.Current
 	}
@@ -551,24 +550,24 @@ func Classify(kind history.Kind, err error) history.Outcome {
 	switch {
 	case err == nil:
 		return history.OK
-	case errors.Is(err, client.ErrOutcomeUnknown) && kind.Writes():
+	case errors.Is(err, kvd.ErrOutcomeUnknown) && kind.Writes():
 		return history.Unknown
-	case errors.Is(err, client.ErrNotFound):
+	case errors.Is(err, kvd.ErrNotFound):
 		return history.Absent
 	case !kind.Writes():
 		return history.Fail
-	case errors.Is(err, client.ErrConflict):
+	case errors.Is(err, kvd.ErrConflict):
 		return history.Conflict
-	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrExhausted),
-		errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrLockLost):
+	case errors.Is(err, kvd.ErrUnavailable), errors.Is(err, kvd.ErrExhausted),
+		errors.Is(err, kvd.ErrInvalid), errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrLockLost):
 		return history.Fail
 	}
 	return history.Unknown
 }
 
-func readOption(op *history.Op) (client.ReadOption, error) {
-	level, err := client.ParseConsistency(op.Consistency)
-	return client.WithConsistency(level), err
+func readOption(op *history.Op) (core.ReadOption, error) {
+	level, err := kvd.ParseConsistency(op.Consistency)
+	return core.WithConsistency(level), err
 }
 
 func get(ctx context.Context, c store, op *history.Op) error {
@@ -577,7 +576,7 @@ func get(ctx context.Context, c store, op *history.Op) error {
 		return err
 	}
 	v, err := c.Get(ctx, []byte(op.Key), o)
-	if errors.Is(err, client.ErrCorrupt) { // record corruption so that the checker reports it
+	if errors.Is(err, kvd.ErrCorrupt) { // record corruption so that the checker reports it
 		op.Corruption = err.Error()
 		return nil
 	}
@@ -594,7 +593,7 @@ func many(ctx context.Context, c store, op *history.Op) {
 	for i, k := range op.Keys {
 		keys[i] = []byte(k)
 	}
-	for i, r := range c.GetMany(ctx, client.Items(keys...), nil) {
+	for i, r := range c.GetMany(ctx, core.Items(keys...), nil) {
 		it := history.Item{Key: op.Keys[i], Shard: c.ShardOf(keys[i])}
 		switch Classify(history.Get, r.Err) {
 		case history.OK:
@@ -615,7 +614,7 @@ func list(ctx context.Context, c store, op *history.Op) error {
 	for after := op.After; len(op.Items) < limit; after = op.Items[len(op.Items)-1].Key {
 		want := min(cmp.Or(op.Page, math.MaxInt), limit-len(op.Items))
 		got := 0
-		for item, err := range c.List(ctx, []byte(op.Key), client.StartAfter([]byte(after)), client.Limit(want)) {
+		for item, err := range c.List(ctx, []byte(op.Key), core.StartAfter([]byte(after)), core.Limit(want)) {
 			if err != nil {
 				op.Items = nil
 				return err

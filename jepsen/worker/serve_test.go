@@ -11,7 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
@@ -31,35 +32,35 @@ func (s *slowStore) hold() {
 	s.over = Now()
 }
 
-func (s *slowStore) value() client.Value { return client.Value{Data: Value(7, 64), Version: 3} }
+func (s *slowStore) value() kvd.Value { return kvd.Value{Data: Value(7, 64), Version: 3} }
 
-func (s *slowStore) Get(context.Context, []byte, ...client.ReadOption) (client.Value, error) {
+func (s *slowStore) Get(context.Context, []byte, ...core.ReadOption) (kvd.Value, error) {
 	s.hold()
 	return s.value(), s.err
 }
 
-func (s *slowStore) GetMany(_ context.Context, items []client.Item, _ []byte, _ ...client.ReadOption) []client.Result {
+func (s *slowStore) GetMany(_ context.Context, items []kvd.Item, _ []byte, _ ...core.ReadOption) []kvd.Result {
 	s.hold()
-	out := make([]client.Result, len(items))
+	out := make([]kvd.Result, len(items))
 	for i := range out {
-		out[i] = client.Result{Value: s.value(), Err: s.err}
+		out[i] = kvd.Result{Value: s.value(), Err: s.err}
 	}
 	return out
 }
 
-func (s *slowStore) List(context.Context, []byte, ...client.ListOption) iter.Seq2[client.Item, error] {
-	return func(yield func(client.Item, error) bool) {
+func (s *slowStore) List(context.Context, []byte, ...core.ListOption) iter.Seq2[kvd.Item, error] {
+	return func(yield func(kvd.Item, error) bool) {
 		s.hold()
-		yield(client.Item{Key: []byte("k"), Value: Value(7, 64), Version: 3}, s.err)
+		yield(kvd.Item{Key: []byte("k"), Value: Value(7, 64), Version: 3}, s.err)
 	}
 }
 
-func (s *slowStore) Put(context.Context, []byte, []byte, ...client.WriteOption) (uint64, error) {
+func (s *slowStore) Put(context.Context, []byte, []byte, ...core.WriteOption) (uint64, error) {
 	s.hold()
 	return 3, s.err
 }
 
-func (s *slowStore) Delete(context.Context, []byte, ...client.WriteOption) (uint64, error) {
+func (s *slowStore) Delete(context.Context, []byte, ...core.WriteOption) (uint64, error) {
 	s.hold()
 	return 3, s.err
 }
@@ -73,7 +74,7 @@ func TestTimesEncloseTheCall(t *testing.T) {
 		history.Get, history.Many, history.List, history.Put, history.Add, history.Swap, history.Del, history.Drop,
 	}
 	for _, kind := range kinds {
-		for _, err := range []error{nil, errors.New("lost"), client.ErrUnavailable} {
+		for _, err := range []error{nil, errors.New("lost"), kvd.ErrUnavailable} {
 			t.Run(fmt.Sprintf("%s/%v", kind, err), func(t *testing.T) {
 				s := &slowStore{err: err, entered: make(chan struct{}), release: make(chan struct{})}
 				op := &history.Op{Kind: kind, Key: "k", Keys: []string{"k", "l"}, Value: 7, Size: 64, Expect: 2}
@@ -105,7 +106,7 @@ type stallingStore struct {
 
 func (*stallingStore) ShardOf([]byte) uint32 { return 1 }
 
-func (m *stallingStore) Put(ctx context.Context, _, _ []byte, _ ...client.WriteOption) (uint64, error) {
+func (m *stallingStore) Put(ctx context.Context, _, _ []byte, _ ...core.WriteOption) (uint64, error) {
 	if m.left.Add(-1) >= 0 {
 		return 1, nil
 	}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -45,20 +45,20 @@ func TestClassify(t *testing.T) {
 		write, read history.Outcome
 	}{
 		{err: nil, write: history.OK, read: history.OK},
-		{err: fmt.Errorf("x: %w", client.ErrNotFound), write: history.Absent, read: history.Absent},
-		{err: &client.ConflictError{Current: 4}, write: history.Conflict, read: history.Fail},
-		{err: client.ErrUnavailable, write: history.Fail, read: history.Fail},
-		{err: client.ErrExhausted, write: history.Fail, read: history.Fail},
-		{err: client.ErrReadOnly, write: history.Fail, read: history.Fail},
-		{err: client.ErrOutcomeUnknown, write: history.Unknown, read: history.Fail},
+		{err: fmt.Errorf("x: %w", kvd.ErrNotFound), write: history.Absent, read: history.Absent},
+		{err: &kvd.ConflictError{Current: 4}, write: history.Conflict, read: history.Fail},
+		{err: kvd.ErrUnavailable, write: history.Fail, read: history.Fail},
+		{err: kvd.ErrExhausted, write: history.Fail, read: history.Fail},
+		{err: kvd.ErrReadOnly, write: history.Fail, read: history.Fail},
+		{err: kvd.ErrOutcomeUnknown, write: history.Unknown, read: history.Fail},
 		{
-			err:   fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, client.ErrUnavailable),
+			err:   fmt.Errorf("%w: %w", kvd.ErrOutcomeUnknown, kvd.ErrUnavailable),
 			write: history.Unknown,
 			read:  history.Fail,
 		},
 		{err: context.DeadlineExceeded, write: history.Unknown, read: history.Fail},
-		{err: client.ErrClosed, write: history.Unknown, read: history.Fail},
-		{err: client.ErrCorrupt, write: history.Unknown, read: history.Fail},
+		{err: kvd.ErrClosed, write: history.Unknown, read: history.Fail},
+		{err: kvd.ErrCorrupt, write: history.Unknown, read: history.Fail},
 		{err: errors.New("anything else"), write: history.Unknown, read: history.Fail},
 	} {
 		require.Equal(t, c.write, Classify(history.Put, c.err), "%v", c.err)

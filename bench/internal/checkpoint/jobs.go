@@ -8,10 +8,11 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
@@ -60,7 +61,7 @@ func (b *benchmark) jobs(ctx context.Context, r *harness.Run) error {
 		return err
 	}
 	r.Add("Save and flush a small file, alone", harness.KVD, "s", alone)
-	err = s.run(ctx, "backlog/", func(job *client.Client) error { return putFiles(ctx, job, 0, b.backlog) })
+	err = s.run(ctx, "backlog/", func(job *core.Client) error { return putFiles(ctx, job, 0, b.backlog) })
 	if err != nil {
 		return err
 	}
@@ -82,9 +83,9 @@ type sharedBucket struct {
 }
 
 // run calls job with a client that has declared a directory.
-func (s sharedBucket) run(ctx context.Context, directory string, job func(*client.Client) error) error {
+func (s sharedBucket) run(ctx context.Context, directory string, job func(*core.Client) error) error {
 	url := harness.BucketURL + "/" + directory
-	c, err := client.Dial(ctx, client.Config{Endpoints: s.endpoints, Namespace: url, Writable: true})
+	c, err := core.Dial(ctx, core.Config{Config: kvd.Config{Endpoints: s.endpoints, Namespace: url, Writable: true}})
 	if err != nil {
 		return err
 	}
@@ -93,7 +94,7 @@ func (s sharedBucket) run(ctx context.Context, directory string, job func(*clien
 }
 
 // putFiles writes the small files with the numbers from first up to end, one after the other.
-func putFiles(ctx context.Context, job *client.Client, first, end int) error {
+func putFiles(ctx context.Context, job *core.Client, first, end int) error {
 	for i := first; i < end; i++ {
 		if _, err := job.Put(ctx, fmt.Append(nil, i), []byte("contents")); err != nil {
 			return err
@@ -103,7 +104,7 @@ func putFiles(ctx context.Context, job *client.Client, first, end int) error {
 }
 
 // flush flushes a job, and checks that the bucket has its first files.
-func (s sharedBucket) flush(ctx context.Context, job *client.Client, files int) error {
+func (s sharedBucket) flush(ctx context.Context, job *core.Client, files int) error {
 	if err := job.Flush(ctx, nil, nil); err != nil {
 		return err
 	}
@@ -119,7 +120,7 @@ func (s sharedBucket) flush(ctx context.Context, job *client.Client, files int) 
 // saveSeconds returns the median time for writing a small file and flushing it.
 func (s sharedBucket) saveSeconds(ctx context.Context, directory string) (float64, error) {
 	seconds := make([]float64, timedSaves)
-	err := s.run(ctx, directory, func(job *client.Client) error {
+	err := s.run(ctx, directory, func(job *core.Client) error {
 		for i := range seconds {
 			start := time.Now()
 			if err := putFiles(ctx, job, i, i+1); err != nil {
@@ -138,7 +139,7 @@ func (s sharedBucket) saveSeconds(ctx context.Context, directory string) (float6
 // uploadRate returns how many small files reach the bucket per second from a number of jobs.
 func (s sharedBucket) uploadRate(ctx context.Context, jobs int) (float64, error) {
 	g, ctx := errgroup.WithContext(ctx)
-	save := func(job *client.Client) error {
+	save := func(job *core.Client) error {
 		if err := putFiles(ctx, job, 0, filesPerJob); err != nil {
 			return err
 		}
@@ -155,8 +156,8 @@ func (s sharedBucket) uploadRate(ctx context.Context, jobs int) (float64, error)
 // closeRanks opens a large file for each rank, closes one after the other, and returns the duration of
 // the flush that follows.
 func (s sharedBucket) closeRanks(ctx context.Context) (took time.Duration, err error) {
-	err = s.run(ctx, "ranks/", func(job *client.Client) error {
-		var files []*client.Writer
+	err = s.run(ctx, "ranks/", func(job *core.Client) error {
+		var files []*core.Writer
 		for rank := range closingRanks {
 			file, err := job.Create(ctx, fmt.Append(nil, rank))
 			if err != nil {

@@ -7,9 +7,8 @@ import (
 	"io"
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
 )
 
 func init() {
@@ -128,9 +127,9 @@ type AwaitNodes struct{}
 func (AwaitNodes) Run(ctx context.Context, s *harness.WorkerState) (any, error) {
 	sdk := s.Client.(*reader).source.(kvdSource).sdk
 	return nil, harness.WaitReady(ctx, "the client", nil, func(ctx context.Context) error {
-		diag.ConnectAll(ctx, sdk)
+		sdk.ConnectAll(ctx)
 		for _, peer := range sdk.Stats().Peers {
-			if !peer.Connected || peer.Transport == client.TransportGRPC {
+			if !peer.Connected || peer.Transport == kvd.TransportGRPC {
 				return fmt.Errorf("connect to node %d: %s", peer.NodeID, peer.Reason)
 			}
 		}

@@ -13,8 +13,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A Source is a way to read samples.
@@ -76,17 +77,17 @@ func readConcurrently(limit int, keys, values [][]byte, read func(key string, va
 // kvdSource reads the bucket through a cluster. Unless it is writable, it reads one revision and
 // lists the samples first, like a Python dataset.
 type kvdSource struct {
-	sdk    *client.Client
-	listed map[string]client.Item
+	sdk    *core.Client
+	listed map[string]kvd.Item
 }
 
 func (c Connect) dialKVD(ctx context.Context) (sampleSource, error) {
-	sdk, err := client.Dial(ctx, client.Config{
+	sdk, err := core.Dial(ctx, core.Config{Config: kvd.Config{
 		Endpoints: c.Addresses,
 		Namespace: cmp.Or(c.URL, harness.BucketURL),
 		Transport: c.Transport,
 		Writable:  c.Writable,
-	})
+	}})
 	if err != nil {
 		return nil, err
 	}
@@ -97,8 +98,8 @@ func (c Connect) dialKVD(ctx context.Context) (sampleSource, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := kvdSource{sdk: view, listed: map[string]client.Item{}}
-	for item, err := range view.List(ctx, []byte(samplePrefix), client.KeysOnly()) {
+	s := kvdSource{sdk: view, listed: map[string]kvd.Item{}}
+	for item, err := range view.List(ctx, []byte(samplePrefix), core.KeysOnly()) {
 		if err != nil {
 			return nil, err
 		}
@@ -108,7 +109,7 @@ func (c Connect) dialKVD(ctx context.Context) (sampleSource, error) {
 }
 
 func (s kvdSource) readBatch(ctx context.Context, keys, values [][]byte) error {
-	items := make([]client.Item, len(keys))
+	items := make([]kvd.Item, len(keys))
 	for n, key := range keys {
 		items[n] = s.listed[string(key)]
 	}

@@ -12,9 +12,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
@@ -95,14 +96,14 @@ func (r *Run) StartCluster(ctx context.Context, nodes, shards int, args ...strin
 
 // touchShards writes enough keys to reach nearly every shard.
 func touchShards(ctx context.Context, c *devcluster.Cluster, shards int) error {
-	sdk, err := client.Dial(ctx, client.Config{Endpoints: c.Endpoints()})
+	sdk, err := core.Dial(ctx, core.Config{Config: kvd.Config{Endpoints: c.Endpoints()}})
 	if err != nil {
 		return err
 	}
 	defer sdk.Close()
-	entries := make([]client.Entry, 4*shards)
+	entries := make([]kvd.Entry, 4*shards)
 	for i := range entries {
-		entries[i] = client.Entry{Key: fmt.Appendf(nil, "touch-%d", i), Value: []byte("value")}
+		entries[i] = kvd.Entry{Key: fmt.Appendf(nil, "touch-%d", i), Value: []byte("value")}
 	}
 	for _, result := range sdk.PutMany(ctx, entries) {
 		if result.Err != nil {
@@ -114,7 +115,7 @@ func touchShards(ctx context.Context, c *devcluster.Cluster, shards int) error {
 
 // Warm loads everything under a URL into a cluster's cache, and returns the ID of that revision.
 func Warm(ctx context.Context, endpoints []string, url string) (string, error) {
-	sdk, err := client.Dial(ctx, client.Config{Endpoints: endpoints, Namespace: url})
+	sdk, err := core.Dial(ctx, core.Config{Config: kvd.Config{Endpoints: endpoints, Namespace: url}})
 	if err != nil {
 		return "", err
 	}
@@ -123,7 +124,7 @@ func Warm(ctx context.Context, endpoints []string, url string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	_, err = view.Warm(ctx, nil, client.WarmOptions{})
+	_, err = view.Warm(ctx, nil, kvd.WarmOptions{})
 	return view.Revision(), err
 }
 

@@ -12,10 +12,11 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
@@ -112,7 +113,7 @@ type kvdHosts struct {
 
 	endpoints []string
 	admin     *admin.Client
-	sdk       *client.Client
+	sdk       *core.Client
 }
 
 func (s *kvdHosts) start(ctx context.Context, r *harness.Run, hosts []*host) error {
@@ -124,8 +125,8 @@ func (s *kvdHosts) start(ctx context.Context, r *harness.Run, hosts []*host) err
 		return err
 	}
 	// This process is outside the network, so it connects from the first host.
-	cfg := client.Config{Endpoints: s.endpoints, Transport: client.TransportGRPC, Dialer: hosts[0].Dial}
-	if s.admin, err = admin.Dial(cfg); err != nil {
+	cfg := core.Config{Config: kvd.Config{Endpoints: s.endpoints, Transport: kvd.TransportGRPC, Dialer: hosts[0].Dial}}
+	if s.admin, err = admin.Dial(cfg.Config); err != nil {
 		return err
 	}
 	r.Cleanup(func() { _ = s.admin.Close() })
@@ -134,7 +135,7 @@ func (s *kvdHosts) start(ctx context.Context, r *harness.Run, hosts []*host) err
 	}
 	cfg.Namespace = harness.BucketURL
 	cfg.Writable = s.writable
-	if s.sdk, err = client.Dial(ctx, cfg); err != nil {
+	if s.sdk, err = core.Dial(ctx, cfg); err != nil {
 		return err
 	}
 	r.Cleanup(func() { _ = s.sdk.Close() })
@@ -218,7 +219,7 @@ func (s *kvdHosts) connect(*host) dataset.Connect {
 }
 
 func (s *kvdHosts) warm(ctx context.Context) error {
-	_, err := s.sdk.Warm(ctx, nil, client.WarmOptions{})
+	_, err := s.sdk.Warm(ctx, nil, kvd.WarmOptions{})
 	return err
 }
 

@@ -13,9 +13,10 @@ import (
 	"github.com/bradfitz/gomemcache/memcache"
 	"github.com/redis/go-redis/v9"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -68,7 +69,7 @@ func startKVD(ctx context.Context, r *harness.Run) (harness.Servers, error) {
 	if err != nil {
 		return nodes, err
 	}
-	a, err := admin.Dial(client.Config{Endpoints: nodes.Addresses})
+	a, err := admin.Dial(kvd.Config{Endpoints: nodes.Addresses})
 	if err != nil {
 		return nodes, err
 	}
@@ -77,17 +78,17 @@ func startKVD(ctx context.Context, r *harness.Run) (harness.Servers, error) {
 	return nodes, err
 }
 
-type kvdConn struct{ client *client.Client }
+type kvdConn struct{ client *core.Client }
 
 func dialKVD(ctx context.Context, w workload) (conn, error) {
-	cfg := client.Config{Endpoints: w.Addresses, Transport: "tcp"}
+	cfg := core.Config{Config: kvd.Config{Endpoints: w.Addresses, Transport: "tcp"}}
 	if w.SharedMemory {
 		cfg.Transport = "shm"
 	}
 	if w.Immutable {
 		cfg.Namespace = immutableNamespace
 	}
-	sdk, err := client.Dial(ctx, cfg)
+	sdk, err := core.Dial(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -114,7 +115,7 @@ func (c kvdConn) put(ctx context.Context, k key, value []byte) error {
 }
 
 func (c kvdConn) getMany(ctx context.Context, keys []key, values [][]byte) error {
-	items := make([]client.Item, len(keys))
+	items := make([]kvd.Item, len(keys))
 	for i, k := range keys {
 		items[i].Key = k.bytes
 	}

@@ -9,8 +9,8 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // EndpointsVar defines --endpoints, which overrides KVD_ENDPOINTS.
@@ -34,7 +34,7 @@ var ErrTLSRequired = errors.New("--require-tls requires --tls or --ca")
 // Credentials holds the TLS and token flags of a client.
 type Credentials struct {
 	tls        bool
-	files      client.TLSFiles
+	files      kvd.TLSFiles
 	requireTLS bool
 	plainReads bool
 
@@ -71,7 +71,7 @@ func NamesCluster(fs *pflag.FlagSet, c *Credentials) bool {
 
 // Given reports whether a flag or variable has set a token or asked for TLS.
 func (c *Credentials) Given() bool {
-	return c.token != "" || c.tokenFile != "" || c.tls || c.requireTLS || c.files != (client.TLSFiles{})
+	return c.token != "" || c.tokenFile != "" || c.tls || c.requireTLS || c.files != (kvd.TLSFiles{})
 }
 
 // Load reads the TLS files and warns about insecure file modes. A token file overrides KVD_TOKEN.
@@ -80,23 +80,23 @@ func (c *Credentials) Load(log *slog.Logger) error {
 		c.token = ""
 	}
 	for _, file := range []string{c.tokenFile, c.files.Key} {
-		if why := diag.SecretFileWarning(file); file != "" && why != "" {
+		if why := core.SecretFileWarning(file); file != "" && why != "" {
 			log.Warn(why)
 		}
 	}
-	if !c.tls && c.files == (client.TLSFiles{}) {
+	if !c.tls && c.files == (kvd.TLSFiles{}) {
 		if c.requireTLS {
 			return ErrTLSRequired
 		}
 		return nil
 	}
 	var err error
-	c.loaded, err = client.LoadTLS(c.files)
+	c.loaded, err = core.LoadTLS(c.files)
 	return err
 }
 
 // Apply copies the loaded credentials to cfg.
-func (c *Credentials) Apply(cfg *client.Config) {
+func (c *Credentials) Apply(cfg *core.Config) {
 	cfg.TLS = c.loaded
 	cfg.CAFile = c.files.CA
 	cfg.RequireTLS = c.requireTLS

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/shellword"
 )
 
@@ -15,12 +15,12 @@ func Kvctl(namespace string) string { return "kvctl -n " + shellword.Quote(names
 // that to it where the remedy depends on flags, or on the namespace or URL by which the user has named the data.
 func WithRemedy(err error, namespace string) error {
 	switch {
-	case errors.Is(err, client.ErrUnauthenticated):
+	case errors.Is(err, kvd.ErrUnauthenticated):
 		return fmt.Errorf(
 			"%w; check --token-file, KVD_TOKEN_FILE or KVD_TOKEN, and the client's certificate if it needs one", err)
-	case errors.Is(err, client.ErrNotListed):
+	case errors.Is(err, kvd.ErrNotListed):
 		return fmt.Errorf("%w; name a revision that has it, or none", err)
-	case errors.Is(err, client.ErrUnknownRevision):
+	case errors.Is(err, kvd.ErrUnknownRevision):
 		return fmt.Errorf("%w; see %s revisions, or name a revision file by a path with a slash", err, Kvctl(namespace))
 	}
 	return err

@@ -13,41 +13,40 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // settings configures an SDK client, including its credentials. The agent reads no credentials for a
 // cluster from its own environment, so one connection can never use another's. Those for an origin do
 // come from there, so Python starts an agent for each environment that uses the local cache.
 type settings struct {
-	Endpoints           string          `json:"endpoints"`
-	Namespace           string          `json:"namespace"`
-	Writable            bool            `json:"writable"`
-	Local               bool            `json:"local"` // no cluster is configured
-	ClusterID           string          `json:"cluster_id"`
-	Timeline            client.Timeline `json:"timeline"` // empty for a new Python client
-	Transport           string          `json:"transport"`
-	RequireRDMA         bool            `json:"require_rdma"`
-	Timeout             time.Duration   `json:"timeout"`
-	Token               string          `json:"token"`
-	TokenFile           string          `json:"token_file"`
-	AllowPlaintextToken bool            `json:"allow_plaintext_token"`
-	TLS                 bool            `json:"tls"`
-	CA                  string          `json:"ca"`
-	Cert                string          `json:"cert"`
-	Key                 string          `json:"key"`
-	ServerName          string          `json:"server_name"`
-	RequireTLS          bool            `json:"require_tls"`
-	AllowPlaintextReads bool            `json:"allow_plaintext_reads"`
+	Endpoints           string        `json:"endpoints"`
+	Namespace           string        `json:"namespace"`
+	Writable            bool          `json:"writable"`
+	Local               bool          `json:"local"` // no cluster is configured
+	ClusterID           string        `json:"cluster_id"`
+	Timeline            kvd.Timeline  `json:"timeline"` // empty for a new Python client
+	Transport           string        `json:"transport"`
+	RequireRDMA         bool          `json:"require_rdma"`
+	Timeout             time.Duration `json:"timeout"`
+	Token               string        `json:"token"`
+	TokenFile           string        `json:"token_file"`
+	AllowPlaintextToken bool          `json:"allow_plaintext_token"`
+	TLS                 bool          `json:"tls"`
+	CA                  string        `json:"ca"`
+	Cert                string        `json:"cert"`
+	Key                 string        `json:"key"`
+	ServerName          string        `json:"server_name"`
+	RequireTLS          bool          `json:"require_tls"`
+	AllowPlaintextReads bool          `json:"allow_plaintext_reads"`
 }
 
 const redialInterval = 250 * time.Millisecond
 
-func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*client.Client, error) {
+func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*core.Client, error) {
 	cfg, err := s.config(name, log)
 	if err != nil {
 		return nil, err
@@ -56,16 +55,16 @@ func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*cli
 	isReturningWriter := s.Writable && s.Timeline != ""
 	deadline := time.Now().Add(s.Timeout)
 	for {
-		c, err := client.Dial(ctx, cfg)
-		mayEnd := isReturningWriter && errors.Is(err, client.ErrDenied) && !errors.Is(err, client.ErrUnauthenticated)
+		c, err := core.Dial(ctx, cfg)
+		mayEnd := isReturningWriter && errors.Is(err, kvd.ErrDenied) && !errors.Is(err, kvd.ErrUnauthenticated)
 		if !mayEnd || time.Now().After(deadline) || !syncutil.Sleep(ctx, redialInterval) {
 			return c, err
 		}
 	}
 }
 
-func (s settings) config(name string, log *slog.Logger) (_ client.Config, err error) {
-	cfg := client.Config{
+func (s settings) config(name string, log *slog.Logger) (_ core.Config, err error) {
+	cfg := core.Config{Config: kvd.Config{
 		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, Writable: s.Writable,
 		ClusterID: s.ClusterID, Timeline: s.Timeline,
 		Transport: s.Transport, RequireRDMA: s.RequireRDMA,
@@ -73,12 +72,12 @@ func (s settings) config(name string, log *slog.Logger) (_ client.Config, err er
 		Token: s.Token, TokenFile: s.TokenFile, AllowPlaintextToken: s.AllowPlaintextToken,
 		RequireTLS: s.RequireTLS, AllowPlaintextReads: s.AllowPlaintextReads,
 		ClientName: name, Logger: log,
-	}
+	}}
 	// fsspec also opens the URLs that it finds in paths, but never as writable.
-	tuning.Of(&cfg).DerivedURL = !s.Writable
-	files := client.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}
-	if s.TLS || files != (client.TLSFiles{}) {
-		cfg.TLS, err = client.LoadTLS(files)
+	cfg.DerivedURL = !s.Writable
+	files := kvd.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}
+	if s.TLS || files != (kvd.TLSFiles{}) {
+		cfg.TLS, err = core.LoadTLS(files)
 		cfg.CAFile = s.CA
 	}
 	return cfg, err
@@ -98,7 +97,7 @@ type backend struct {
 	cancel context.CancelFunc // cancels the dial and ends the reports
 	done   chan struct{}      // closed once the reports have ended
 	ready  chan struct{}      // closed once client or err is set
-	client *client.Client
+	client *core.Client
 	node   local.Backend   // nil if the client has a cluster
 	ended  context.Context // set with client; see lost
 	err    error
@@ -138,13 +137,13 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 		set.release(b)
 		return nil, err
 	}
-	if s.Timeline == frontend.Timeline(b.client) {
+	if s.Timeline == b.client.Timeline() {
 		return b, nil
 	}
 	// A new Python client of a writable namespace must not inherit the timeline of an earlier one, which
 	// may be fenced. Its backend is therefore filed under the timeline that it got, where no new client
 	// finds it, and yields to an older backend with the same one.
-	s.Timeline = frontend.Timeline(b.client)
+	s.Timeline = b.client.Timeline()
 	set.mu.Lock()
 	b.key = s
 	set.mu.Unlock()
@@ -179,7 +178,7 @@ func startBackend(s settings, name string) *backend {
 		case s.Local:
 			b.ended = b.node.Lost()
 		default:
-			b.ended = frontend.WatchGrants(b.client).Ended
+			b.ended = b.client.WatchGrants().Ended
 		}
 		close(b.ready)
 		if b.err == nil {

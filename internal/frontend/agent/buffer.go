@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // buffer is memory that the agent shares with the Python client of one connection. The zero value
@@ -24,10 +24,10 @@ type buffer struct {
 func (b *buffer) alloc(size int, owner *backend) (fd int, err error) {
 	b.free()
 	if fd, err = unix.MemfdCreate("kvd-buffer", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING); err != nil {
-		return -1, fmt.Errorf("%w: create shared memory: %w", client.ErrExhausted, err)
+		return -1, fmt.Errorf("%w: create shared memory: %w", kvd.ErrExhausted, err)
 	}
 	if b.mem, err = mapSealed(fd, size); err != nil {
-		err = fmt.Errorf("%w: map %d bytes of shared memory: %w", client.ErrExhausted, size, err)
+		err = fmt.Errorf("%w: map %d bytes of shared memory: %w", kvd.ErrExhausted, size, err)
 		return -1, errors.Join(err, unix.Close(fd))
 	}
 	if b.deregister, err = owner.client.RegisterMemory(b.mem); err != nil {

@@ -12,9 +12,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // disconnectInterval bounds how long a request keeps running after its client has disconnected.
@@ -27,14 +26,14 @@ type conn struct {
 	req      request
 	resp     response
 
-	backend     *backend       // set by the opHello request
-	client      *client.Client // the backend's client, or its view of the request's revision
-	revision    string         // the encoded reference of that view
+	backend     *backend     // set by the opHello request
+	client      *core.Client // the backend's client, or its view of the request's revision
+	revision    string       // the encoded reference of that view
 	lastListing prefixListing
 
 	buffers [numSlots]buffer
 	readers *readerTable // set by the opHello request
-	writer  *client.Writer
+	writer  *core.Writer
 	held    *heldLock
 
 	closeMeter func() // set by the opMeter request
@@ -236,7 +235,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	}
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
-	cluster := frontend.ClusterID(c.client)
+	cluster := c.client.ClusterID()
 	c.unwatch = context.AfterFunc(c.backend.ended, c.cancel)
 	if c.backend.node != nil {
 		cluster = "" // each host has its own, but their ranks must still compare their listings
@@ -244,8 +243,8 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.resp.Result = map[string]any{
 		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"url":         c.client.Origin() + c.client.Prefix(),
-		"nested_urls": frontend.NestedURLs(c.client),
-		"writes_back": c.client.WritesBack(), "timeline": frontend.Timeline(c.client),
+		"nested_urls": c.client.NestedURLs(),
+		"writes_back": c.client.WritesBack(), "timeline": c.client.Timeline(),
 	}
 	return nil
 }
@@ -253,7 +252,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 // reopen makes the backend use no earlier answer of the origin. Python clients share a backend, and
 // each must see what the origin had after it was created.
 func (c *conn) reopen(context.Context) error {
-	frontend.Reopen(c.backend.client)
+	c.backend.client.Reopen()
 	return nil
 }
 

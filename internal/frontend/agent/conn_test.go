@@ -18,7 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server"
@@ -36,7 +36,7 @@ func FuzzRequests(f *testing.F) {
 	endpoint := startNode(f)
 	var backends backendSet
 	hellos := map[bool][]byte{}
-	var listed client.Item
+	var listed kvd.Item
 	var revision string
 	for isCache, namespace := range map[bool]string{false: "default", true: "cache"} {
 		s := settings{Endpoints: endpoint, Namespace: namespace, Timeout: testutil.WaitTimeout}
@@ -68,7 +68,7 @@ func FuzzRequests(f *testing.F) {
 }
 
 // seedRequests returns sequences of requests that together use every operation.
-func seedRequests(listed client.Item, revision string) [][]byte {
+func seedRequests(listed kvd.Item, revision string) [][]byte {
 	mapped := func(requests ...[]byte) []byte {
 		return slices.Concat(encodeRequest(opMap, "", "4096"), slices.Concat(requests...))
 	}
@@ -152,7 +152,7 @@ func startNode(t testing.TB) string {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, node.Stop(context.Background())) })
 
-	operator, err := admin.Dial(client.Config{Endpoints: []string{node.Address()}, CallTimeout: testutil.WaitTimeout})
+	operator, err := admin.Dial(kvd.Config{Endpoints: []string{node.Address()}, CallTimeout: testutil.WaitTimeout})
 	require.NoError(t, err)
 	defer operator.Close()
 	_, err = operator.CreateNamespace(t.Context(), admin.NamespaceSpec{Name: "cache", Origin: "file://" + dir})

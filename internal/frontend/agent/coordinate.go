@@ -9,7 +9,7 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // deadlineInterval is how often the agent publishes a lock's deadline. It is well below the shortest
@@ -48,14 +48,14 @@ func (c *conn) add(ctx context.Context) (err error) {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	c.resp.Result, err = c.backend.client.Add(ctx, c.req.field(0), args.Delta, client.TTL(args.TTL))
+	c.resp.Result, err = c.backend.client.Add(ctx, c.req.field(0), args.Delta, core.TTL(args.TTL))
 	return err
 }
 
 // A heldLock is the lock of a connection. Its deadline is in shared memory, in nanoseconds of
 // CLOCK_MONOTONIC, so that Python learns of a loss in time even if the agent is stopped or dead.
 type heldLock struct {
-	*client.Lock
+	*core.Lock
 	shared    buffer
 	publisher sync.WaitGroup
 }
@@ -71,9 +71,9 @@ func (c *conn) lock(ctx context.Context) error {
 	if err != nil || c.held != nil || len(c.buffers[c.req.slot].mem) < 8 {
 		return errMalformed
 	}
-	var opts []client.LockOption
+	var opts []core.LockOption
 	if !args.Blocking {
-		opts = append(opts, client.NoWait())
+		opts = append(opts, core.NoWait())
 	}
 	ctx, cancel := withWait(ctx, args.Wait)
 	defer cancel()

@@ -5,7 +5,7 @@ package agent
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // copy copies or renames the key in the request's first field to the key in the second, and
@@ -22,7 +22,7 @@ func (c *conn) copy(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	opts = append(opts, client.IfSourceVersion(args.IfSourceVersion))
+	opts = append(opts, core.IfSourceVersion(args.IfSourceVersion))
 	call := c.backend.client.Copy
 	if args.Rename {
 		call = c.backend.client.Rename

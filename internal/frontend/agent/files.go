@@ -5,7 +5,7 @@ package agent
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // closeFile aborts the connection's writer, if it has one.
@@ -25,7 +25,7 @@ func (c *conn) create(ctx context.Context) error {
 	}
 	opts, err := c.req.writeOptions()
 	if err == nil {
-		c.writer, err = c.backend.client.Create(tuning.WithExpectedSize(ctx, args.Size), c.req.field(0), opts...)
+		c.writer, err = c.backend.client.Create(ctx, c.req.field(0), append(opts, core.ExpectedSize(args.Size))...)
 	}
 	return err
 }

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // flush waits for the origin to have the prefix in the request's first field. The result of each part
@@ -21,7 +21,7 @@ func (c *conn) flush(ctx context.Context) error {
 	}
 	ctx, cancel := withWait(ctx, args.Wait)
 	defer cancel()
-	err := c.client.Flush(ctx, c.req.field(0), func(b client.Backlog) {
+	err := c.client.Flush(ctx, c.req.field(0), func(b kvd.Backlog) {
 		fields := map[string]any{
 			"changes": b.Changes, "bytes": b.Bytes, "sent_bytes": b.SentBytes, "age_seconds": b.Age.Seconds(), "error": nil,
 		}

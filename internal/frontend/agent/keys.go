@@ -10,20 +10,20 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // get reads the values of the requested keys into a shared buffer. The response body holds each
 // value's start and end offset in that buffer.
 func (c *conn) get(ctx context.Context) error {
-	c.resp.appendReads(c.getMany(ctx, client.Items(c.req.fields...)))
+	c.resp.appendReads(c.getMany(ctx, core.Items(c.req.fields...)))
 	return nil
 }
 
 // getMany reads items into the request's shared buffer.
-func (c *conn) getMany(ctx context.Context, items []client.Item) []client.Result {
-	return c.client.GetMany(ctx, items, c.destination(), client.WithConsistency(c.req.consistency))
+func (c *conn) getMany(ctx context.Context, items []kvd.Item) []kvd.Result {
+	return c.client.GetMany(ctx, items, c.destination(), core.WithConsistency(c.req.consistency))
 }
 
 // destination returns the request's shared buffer. It is never nil, because the SDK would then allocate
@@ -36,16 +36,16 @@ func (c *conn) destination() []byte {
 }
 
 // getListed is like get but reads the object versions that a listing returned. Each request field
-// holds the length of a client.Item.Handle (16 bits, big-endian), the handle, and then the key.
+// holds the length of a kvd.Item.Handle (16 bits, big-endian), the handle, and then the key.
 func (c *conn) getListed(ctx context.Context) error {
-	items := make([]client.Item, len(c.req.fields))
+	items := make([]kvd.Item, len(c.req.fields))
 	for i, field := range c.req.fields {
 		if len(field) < 2 || len(field)-2 < int(binary.BigEndian.Uint16(field)) {
 			return errMalformed
 		}
 		end := 2 + int(binary.BigEndian.Uint16(field))
 		c.req.fields[i] = field[end:]
-		items[i] = client.Item{Handle: field[2:end], Key: field[end:]}
+		items[i] = kvd.Item{Handle: field[2:end], Key: field[end:]}
 	}
 	c.resp.appendReads(c.getVersions(ctx, items))
 	return nil
@@ -78,14 +78,14 @@ func (c *conn) getAt(ctx context.Context) error {
 }
 
 // getVersions is getMany for a dataset.
-func (c *conn) getVersions(ctx context.Context, items []client.Item) []client.Result {
+func (c *conn) getVersions(ctx context.Context, items []kvd.Item) []kvd.Result {
 	return withDatasetRemedy(c.getMany(ctx, items))
 }
 
 // withDatasetRemedy adds to the results what the user of a dataset can do if an object has changed.
-func withDatasetRemedy(results []client.Result) []client.Result {
+func withDatasetRemedy(results []kvd.Result) []kvd.Result {
 	for i := range results {
-		if err := results[i].Err; errors.Is(err, client.ErrChanged) {
+		if err := results[i].Err; errors.Is(err, kvd.ErrChanged) {
 			results[i].Err = fmt.Errorf("%w; create the dataset again, at a new revision", err)
 		}
 	}
@@ -98,14 +98,14 @@ func (r *response) appendKey(key []byte) {
 	r.buf = append(r.buf, 0)
 }
 
-func (r *response) appendReads(results []client.Result) {
+func (r *response) appendReads(results []kvd.Result) {
 	for i, result := range results {
 		r.append(uint64(result.Offset), uint64(result.Offset+len(result.Value.Data)))
 		r.recordKey(i, result.Err)
 	}
 }
 
-func (q *request) writeOptions() ([]client.WriteOption, error) {
+func (q *request) writeOptions() ([]core.WriteOption, error) {
 	var args struct {
 		TTL             time.Duration
 		IfVersion       *uint64 `json:"if_version"`
@@ -113,14 +113,14 @@ func (q *request) writeOptions() ([]client.WriteOption, error) {
 		attributes
 	}
 	err := q.decodeArgs(&args)
-	opts := []client.WriteOption{
-		client.TTL(args.TTL), client.ContentType(args.ContentType), client.Metadata(args.Metadata),
+	opts := []core.WriteOption{
+		core.TTL(args.TTL), core.ContentType(args.ContentType), core.Metadata(args.Metadata),
 	}
 	if args.IfVersion != nil {
-		opts = append(opts, client.IfVersion(*args.IfVersion))
+		opts = append(opts, core.IfVersion(*args.IfVersion))
 	}
 	if args.OrderedByCommit {
-		opts = append(opts, frontend.OrderedByCommit())
+		opts = append(opts, core.OrderedByCommit())
 	}
 	return opts, err
 }
@@ -132,9 +132,9 @@ func (c *conn) put(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	entries := make([]client.Entry, len(c.req.fields)/2)
+	entries := make([]kvd.Entry, len(c.req.fields)/2)
 	for i := range entries {
-		entries[i] = client.Entry{Key: c.req.fields[2*i], Value: c.req.fields[2*i+1]}
+		entries[i] = kvd.Entry{Key: c.req.fields[2*i], Value: c.req.fields[2*i+1]}
 	}
 	results := c.backend.client.PutMany(ctx, entries, opts...)
 	c.resp.appendWrites(results)
@@ -152,7 +152,7 @@ func (c *conn) delete(ctx context.Context) error {
 	return nil
 }
 
-func (r *response) appendWrites(results []client.WriteResult) {
+func (r *response) appendWrites(results []kvd.WriteResult) {
 	for i, result := range results {
 		r.append(result.Version)
 		r.recordKey(i, result.Err)
@@ -167,13 +167,13 @@ func (c *conn) stat(ctx context.Context) error {
 			return err
 		}
 	}
-	opts := []client.ReadOption{client.WithConsistency(c.req.consistency)}
+	opts := []core.ReadOption{core.WithConsistency(c.req.consistency)}
 	if args.Attributes {
-		opts = append(opts, client.WithAttributes())
+		opts = append(opts, core.WithAttributes())
 	}
 	info, err := c.client.Stat(ctx, c.req.field(0), opts...)
 	if info.AttributesUnknown {
-		err = fmt.Errorf("get the attributes: %w; kvctl cluster health shows why", client.ErrOrigin)
+		err = fmt.Errorf("get the attributes: %w; kvctl cluster health shows why", kvd.ErrOrigin)
 	}
 	if err == nil {
 		c.resp.appendInfo(c.req.field(0), info)
@@ -188,12 +188,12 @@ type attributes struct {
 	Metadata    map[string]string `json:"metadata,omitzero"`
 }
 
-func (r *response) appendInfo(key []byte, info client.Info) {
+func (r *response) appendInfo(key []byte, info kvd.Info) {
 	var encoded []byte
 	if info.ContentType != "" || info.Metadata != nil {
 		encoded, _ = json.Marshal(attributes{info.ContentType, info.Metadata}) // strings always encode
 	}
-	r.appendItem(client.Item{
+	r.appendItem(kvd.Item{
 		Key:     key,
 		Size:    info.Size,
 		Version: info.Version,
@@ -206,7 +206,7 @@ func (r *response) appendInfo(key []byte, info client.Info) {
 
 // appendItem appends item to the response in the encoding of the Python class kvd.Info. Its
 // attributes are JSON, or empty if there are none.
-func (r *response) appendItem(item client.Item, attributes []byte) {
+func (r *response) appendItem(item kvd.Item, attributes []byte) {
 	const isPrefix, isDirty = 1, 2
 	var flags uint64
 	if item.IsPrefix {

@@ -9,9 +9,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // list responds with the items of one listing. The request's fields are the prefix, the key to start
@@ -24,10 +24,10 @@ func (c *conn) list(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	var skipped client.Skipped
-	opts := []client.ListOption{
-		client.StartAfter(c.req.field(1)), client.Delimiter(c.req.field(2)), client.KeysOnly(),
-		client.Limit(args.Limit), client.ListConsistency(c.req.consistency), client.CountSkipped(&skipped),
+	var skipped kvd.Skipped
+	opts := []core.ListOption{
+		core.StartAfter(c.req.field(1)), core.Delimiter(c.req.field(2)), core.KeysOnly(),
+		core.Limit(args.Limit), core.ListConsistency(c.req.consistency), core.CountSkipped(&skipped),
 	}
 	ctx, dog := watchListing(ctx, string(c.req.field(0)), c.req.timeout)
 	defer dog.stop()
@@ -63,7 +63,7 @@ func (c *conn) writeOrder(ctx context.Context) error {
 		wanted[key] = true
 	}
 	isWanted := func(key []byte) bool { return wanted[string(key)] }
-	items, _, err := frontend.ListInWriteOrder(ctx, c.client, c.req.field(0), isWanted)
+	items, _, err := c.client.ListInWriteOrder(ctx, c.req.field(0), isWanted)
 	if err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (c *conn) writeOrder(ctx context.Context) error {
 	return nil
 }
 
-func skippedResult(s client.Skipped) map[string]any {
+func skippedResult(s kvd.Skipped) map[string]any {
 	return map[string]any{"count": s.Count, "example": s.Example}
 }
 
@@ -118,19 +118,19 @@ func (c *conn) listing(ctx context.Context) error {
 
 // prefixListing is the listing of a prefix in one revision.
 type prefixListing struct {
-	*client.Listing
+	*core.Listing
 	prefix   string
 	revision string // see conn.revision
 }
 
 // openListing returns the listing of prefix in the request's revision, or else a new one. It keeps
 // the last one, because a dataset names the same listing in each of its requests.
-func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing, error) {
+func (c *conn) openListing(ctx context.Context, prefix []byte) (*core.Listing, error) {
 	last := c.lastListing
 	if last.Listing != nil && last.prefix == string(prefix) && c.revision != "" && last.revision == c.revision {
 		return last.Listing, nil
 	}
-	listing, err := c.client.Listing(ctx, prefix, client.WithConsistency(c.req.consistency))
+	listing, err := c.client.Listing(ctx, prefix, core.WithConsistency(c.req.consistency))
 	if err != nil {
 		return nil, err
 	}
@@ -165,7 +165,7 @@ func watchListing(ctx context.Context, prefix string, timeout time.Duration) (co
 			last = items
 		}
 	}()
-	return frontend.WithJobTrace(w.ctx, func() { w.items.Add(1) }), w
+	return core.WithJobTrace(w.ctx, func() { w.items.Add(1) }), w
 }
 
 func (w *watchdog) stop() { w.cancel(nil) }

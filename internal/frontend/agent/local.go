@@ -7,14 +7,15 @@ import (
 	"log/slog"
 	"sync"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // localNotice tells a job once that it has no cluster, however many URLs it opens.
 var localNotice sync.Once
 
-func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*client.Client, local.Backend, error) {
+func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*core.Client, local.Backend, error) {
 	var handle local.Backend
 	var err error
 	if s.Writable {
@@ -25,12 +26,12 @@ func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) 
 	if err != nil {
 		return nil, nil, err
 	}
-	c, err := handle.Dial(ctx, client.Config{
+	c, err := handle.Dial(ctx, core.Config{Config: kvd.Config{
 		DialTimeout: s.Timeout,
 		CallTimeout: s.Timeout,
 		ClientName:  name,
 		Logger:      log,
-	})
+	}})
 	if err != nil {
 		handle.Close()
 		return nil, nil, err

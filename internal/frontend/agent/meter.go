@@ -14,9 +14,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -79,10 +78,10 @@ type meter struct {
 }
 
 // sample returns the usage since the previous sample, without Elapsed.
-func (m *meter) sample(now time.Duration) frontend.LoaderUsage {
+func (m *meter) sample(now time.Duration) core.LoaderUsage {
 	waitWord := m.words.wait.Load()
 	// Python reads the time before it stops a clock, so a total can appear to step back.
-	u := frontend.LoaderUsage{
+	u := core.LoaderUsage{
 		Wait:      max(0, readClock(waitWord, now)-m.wait),
 		Transform: max(0, readClock(m.words.transform.Load(), now)-m.transform),
 		Samples:   uint64(max(0, m.words.samples.Load()-m.samples)),
@@ -90,7 +89,7 @@ func (m *meter) sample(now time.Duration) frontend.LoaderUsage {
 	m.wait += u.Wait
 	m.transform += u.Transform
 	m.samples += int64(u.Samples)
-	if u != (frontend.LoaderUsage{}) {
+	if u != (core.LoaderUsage{}) {
 		m.changed = now
 	}
 	if waitWord != m.waitWord {
@@ -104,11 +103,11 @@ func (m *meter) sample(now time.Duration) frontend.LoaderUsage {
 }
 
 // usageByRank accumulates the usage of data loaders.
-type usageByRank map[rankID]frontend.LoaderUsage
+type usageByRank map[rankID]core.LoaderUsage
 
-func (r usageByRank) add(id rankID, u frontend.LoaderUsage) {
+func (r usageByRank) add(id rankID, u core.LoaderUsage) {
 	sum := r[id]
-	r[id] = frontend.LoaderUsage{
+	r[id] = core.LoaderUsage{
 		Job: id.Job, Rank: id.Rank,
 		Samples:   sum.Samples + u.Samples,
 		Elapsed:   sum.Elapsed + u.Elapsed,
@@ -121,8 +120,8 @@ func (r usageByRank) add(id rankID, u frontend.LoaderUsage) {
 	}
 }
 
-func (r usageByRank) sorted() []frontend.LoaderUsage {
-	return slices.SortedFunc(maps.Values(r), func(a, b frontend.LoaderUsage) int {
+func (r usageByRank) sorted() []core.LoaderUsage {
+	return slices.SortedFunc(maps.Values(r), func(a, b core.LoaderUsage) int {
 		return cmp.Or(cmp.Compare(a.Job, b.Job), cmp.Compare(a.Rank, b.Rank))
 	})
 }
@@ -169,7 +168,7 @@ func (s *meterSet) sampleLocked() {
 			u.Elapsed = now - s.sampled
 		}
 		if m.id.Loop {
-			u = frontend.LoaderUsage{LoopElapsed: u.Elapsed, LoopWait: u.Wait}
+			u = core.LoaderUsage{LoopElapsed: u.Elapsed, LoopWait: u.Wait}
 		}
 		s.total.add(m.id.rankID, u)
 		s.unreported.add(m.id.rankID, u)
@@ -178,7 +177,7 @@ func (s *meterSet) sampleLocked() {
 }
 
 // totals returns the usage since the set was created.
-func (s *meterSet) totals() []frontend.LoaderUsage {
+func (s *meterSet) totals() []core.LoaderUsage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.sampleLocked()
@@ -186,7 +185,7 @@ func (s *meterSet) totals() []frontend.LoaderUsage {
 }
 
 // drain returns the usage since the previous call.
-func (s *meterSet) drain() []frontend.LoaderUsage {
+func (s *meterSet) drain() []core.LoaderUsage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.sampleLocked()
@@ -195,12 +194,12 @@ func (s *meterSet) drain() []frontend.LoaderUsage {
 }
 
 // runReports sends the usage to the cluster periodically, and once more when ctx is done.
-func (s *meterSet) runReports(ctx context.Context, c *client.Client) {
+func (s *meterSet) runReports(ctx context.Context, c *core.Client) {
 	report := func(ctx context.Context, timeout time.Duration) {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		if usage := s.drain(); len(usage) > 0 {
-			_ = frontend.ReportLoaders(ctx, c, usage) // a lost report affects only statistics
+			_ = c.ReportLoaders(ctx, usage) // a lost report affects only statistics
 		}
 	}
 	for syncutil.Sleep(ctx, reportInterval) {
@@ -230,7 +229,7 @@ func (c *conn) meter(context.Context) error {
 }
 
 // loaderStats returns the fields of the Python class kvd.LoaderStats for each rank.
-func loaderStats(totals []frontend.LoaderUsage) []map[string]any {
+func loaderStats(totals []core.LoaderUsage) []map[string]any {
 	stats := []map[string]any{}
 	for _, u := range totals {
 		stats = append(stats, map[string]any{

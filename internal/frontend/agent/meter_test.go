@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func TestMeterSet(t *testing.T) {
@@ -24,18 +24,18 @@ func TestMeterSet(t *testing.T) {
 	reading.wait.Add(-int64(now))
 	decoding.transform.Add(-int64(now))
 	now += 2 * s
-	require.Equal(t, []frontend.LoaderUsage{{Job: "job", Rank: 1, Elapsed: 4 * s, Wait: 2 * s, Transform: 2 * s}},
+	require.Equal(t, []core.LoaderUsage{{Job: "job", Rank: 1, Elapsed: 4 * s, Wait: 2 * s, Transform: 2 * s}},
 		set.drain(), "phases count before they end, and each thread's time counts once")
 
 	decoding.transform.Add(int64(now + s))
 	decoding.samples.Add(8)
 	now += 2 * s
 	require.Equal(t,
-		[]frontend.LoaderUsage{{Job: "job", Rank: 1, Samples: 8, Elapsed: 4 * s, Wait: 2 * s, Transform: s, Blocked: 2 * s}},
+		[]core.LoaderUsage{{Job: "job", Rank: 1, Samples: 8, Elapsed: 4 * s, Wait: 2 * s, Transform: s, Blocked: 2 * s}},
 		set.drain())
 
 	now += 20 * s
-	require.Equal(t, []frontend.LoaderUsage{{Job: "job", Rank: 1, Elapsed: 20 * s, Wait: 20 * s, Blocked: 22 * s}},
+	require.Equal(t, []core.LoaderUsage{{Job: "job", Rank: 1, Elapsed: 20 * s, Wait: 20 * s, Blocked: 22 * s}},
 		set.drain(), "an idle thread does not dilute the others")
 
 	stopReading()
@@ -56,5 +56,5 @@ func TestMeterSetKeepsLoopApartFromWorkers(t *testing.T) {
 	worker.wait.Add(int64(s))
 	loop.wait.Add(int64(2 * s))
 	now += 4 * s
-	require.Equal(t, []frontend.LoaderUsage{{Elapsed: 4 * s, Wait: s, LoopElapsed: 4 * s, LoopWait: 2 * s}}, set.drain())
+	require.Equal(t, []core.LoaderUsage{{Elapsed: 4 * s, Wait: s, LoopElapsed: 4 * s, LoopWait: 2 * s}}, set.drain())
 }

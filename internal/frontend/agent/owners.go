@@ -10,15 +10,15 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // ownersBlock is the number of positions that one goroutine looks up at a time.
 const ownersBlock = 8192
 
-// owners responds with the result of frontend.Owners.
+// owners responds with the result of core.Client.Owners.
 func (c *conn) owners(ctx context.Context) (err error) {
-	c.resp.Result, err = frontend.Owners(ctx, c.client)
+	c.resp.Result, err = c.client.Owners(ctx)
 	return err
 }
 
@@ -26,7 +26,7 @@ func (c *conn) owners(ctx context.Context) (err error) {
 // the request's fields or, if it has a count, that many objects of the listing of its first field.
 func (c *conn) ownerOf(ctx context.Context) error {
 	var args struct {
-		Owners       []frontend.Owner
+		Owners       []core.Owner
 		Start, Count int64
 	}
 	if err := c.req.decodeArgs(&args); err != nil {
@@ -38,7 +38,7 @@ func (c *conn) ownerOf(ctx context.Context) error {
 	indexes := make([]uint16, args.Count)
 	if args.Count == 0 {
 		for _, key := range c.req.fields {
-			indexes = append(indexes, uint16(frontend.OwnerOf(c.client, key, 0, args.Owners)))
+			indexes = append(indexes, uint16(c.client.OwnerOf(key, 0, args.Owners)))
 		}
 	} else if err := c.findListedOwners(ctx, args.Owners, args.Start, indexes); err != nil {
 		return err
@@ -50,7 +50,7 @@ func (c *conn) ownerOf(ctx context.Context) error {
 }
 
 // findListedOwners fills indexes for the objects from position start on.
-func (c *conn) findListedOwners(ctx context.Context, owners []frontend.Owner, start int64, indexes []uint16) error {
+func (c *conn) findListedOwners(ctx context.Context, owners []core.Owner, start int64, indexes []uint16) error {
 	listing, err := c.openListing(ctx, c.req.field(0))
 	if err != nil {
 		return err
@@ -65,7 +65,7 @@ func (c *conn) findListedOwners(ctx context.Context, owners []frontend.Owner, st
 			}
 			items, err := listing.Items(ctx, positions)
 			for i, item := range items {
-				indexes[first+i] = uint16(frontend.OwnerOf(c.client, item.Key, 0, owners))
+				indexes[first+i] = uint16(c.client.OwnerOf(item.Key, 0, owners))
 			}
 			return err
 		})

@@ -12,7 +12,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 type op uint8
@@ -71,12 +71,12 @@ const (
 	maxRequestBytes = 256 << 20
 )
 
-var errMalformed = fmt.Errorf("%w: malformed agent request", client.ErrInvalid)
+var errMalformed = fmt.Errorf("%w: malformed agent request", kvd.ErrInvalid)
 
 // request is a decoded request. Its fields are valid until the next call to read.
 type request struct {
 	op          op
-	consistency client.Consistency
+	consistency kvd.Consistency
 	slot        int
 	timeout     time.Duration
 	revision    []byte // an encoded reference; empty for a live read
@@ -92,7 +92,7 @@ func (q *request) read(r io.Reader) (err error) {
 		return err
 	}
 	q.op = op(q.header[0])
-	q.consistency = client.Consistency(q.header[1])
+	q.consistency = kvd.Consistency(q.header[1])
 	q.slot = int(binary.NativeEndian.Uint16(q.header[2:]))
 	n := binary.NativeEndian.Uint32(q.header[4:])
 	q.timeout = time.Duration(binary.NativeEndian.Uint64(q.header[8:]))
@@ -141,7 +141,7 @@ func (q *request) field(i int) []byte {
 
 func (q *request) decodeArgs(into any) error {
 	if err := json.Unmarshal(q.args, into); err != nil {
-		return fmt.Errorf("%w: %w", client.ErrInvalid, err)
+		return fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
 	return nil
 }
@@ -202,51 +202,51 @@ var exceptions = []struct {
 	err   error
 	class string
 }{
-	{client.ErrOutcomeUnknown, "OutcomeUnknownError"},
-	{client.ErrSourceRemains, "OutcomeUnknownError"},
-	{client.ErrDirtyLimit, "DirtyLimitError"},
-	{client.ErrFenced, "FencedError"},
-	{client.ErrPossibleLoss, "PossibleLossError"},
-	{client.ErrValueLost, "ValueLostError"},
-	{client.ErrOriginConflict, "OriginConflictError"},
-	{client.ErrOriginArchived, "OriginArchivedError"},
-	{client.ErrOriginFull, "OriginFullError"},
-	{client.ErrOriginDenied, "OriginDeniedError"},
-	{client.ErrOriginUnavailable, "OriginUnavailableError"},
-	{client.ErrOrigin, "OriginError"},
-	{client.ErrTooSmall, "TooSmallError"},
-	{client.ErrUnknownRevision, "UnknownRevisionError"},
-	{client.ErrNotListed, "NotListedError"},
-	{client.ErrInvalidTag, "InvalidTagError"},
-	{client.ErrDamagedIndex, "DamagedIndexError"},
-	{client.ErrAlreadyExists, "AlreadyExistsError"},
-	{client.ErrNotFound, "NotFoundError"},
-	{client.ErrConflict, "ConflictError"},
-	{client.ErrLocked, "LockedError"},
-	{client.ErrLockLost, "LockLostError"},
-	{client.ErrChanged, "ChangedError"},
-	{client.ErrUnknownNamespace, "UnknownNamespaceError"},
-	{client.ErrWrongCluster, "WrongClusterError"},
-	{client.ErrReplaced, "WrongClusterError"},
-	{client.ErrDenied, "DeniedError"},
-	{client.ErrInvalid, "InvalidError"},
-	{client.ErrIncompatible, "IncompatibleError"},
-	{client.ErrCorrupt, "CorruptError"},
-	{client.ErrExhausted, "ExhaustedError"},
-	{client.ErrQuotaExceeded, "ExhaustedError"},
-	{client.ErrReadOnly, "ExhaustedError"},
+	{kvd.ErrOutcomeUnknown, "OutcomeUnknownError"},
+	{kvd.ErrSourceRemains, "OutcomeUnknownError"},
+	{kvd.ErrDirtyLimit, "DirtyLimitError"},
+	{kvd.ErrFenced, "FencedError"},
+	{kvd.ErrPossibleLoss, "PossibleLossError"},
+	{kvd.ErrValueLost, "ValueLostError"},
+	{kvd.ErrOriginConflict, "OriginConflictError"},
+	{kvd.ErrOriginArchived, "OriginArchivedError"},
+	{kvd.ErrOriginFull, "OriginFullError"},
+	{kvd.ErrOriginDenied, "OriginDeniedError"},
+	{kvd.ErrOriginUnavailable, "OriginUnavailableError"},
+	{kvd.ErrOrigin, "OriginError"},
+	{kvd.ErrTooSmall, "TooSmallError"},
+	{kvd.ErrUnknownRevision, "UnknownRevisionError"},
+	{kvd.ErrNotListed, "NotListedError"},
+	{kvd.ErrInvalidTag, "InvalidTagError"},
+	{kvd.ErrDamagedIndex, "DamagedIndexError"},
+	{kvd.ErrAlreadyExists, "AlreadyExistsError"},
+	{kvd.ErrNotFound, "NotFoundError"},
+	{kvd.ErrConflict, "ConflictError"},
+	{kvd.ErrLocked, "LockedError"},
+	{kvd.ErrLockLost, "LockLostError"},
+	{kvd.ErrChanged, "ChangedError"},
+	{kvd.ErrUnknownNamespace, "UnknownNamespaceError"},
+	{kvd.ErrWrongCluster, "WrongClusterError"},
+	{kvd.ErrReplaced, "WrongClusterError"},
+	{kvd.ErrDenied, "DeniedError"},
+	{kvd.ErrInvalid, "InvalidError"},
+	{kvd.ErrIncompatible, "IncompatibleError"},
+	{kvd.ErrCorrupt, "CorruptError"},
+	{kvd.ErrExhausted, "ExhaustedError"},
+	{kvd.ErrQuotaExceeded, "ExhaustedError"},
+	{kvd.ErrReadOnly, "ExhaustedError"},
 	{context.DeadlineExceeded, "TimedOutError"},
-	{client.ErrUnavailable, "UnavailableError"},
+	{kvd.ErrUnavailable, "UnavailableError"},
 }
 
 // remedyFor returns what a Python program can do about err, or "" if its message says all there is.
 func remedyFor(err error) string {
 	switch {
-	case errors.Is(err, client.ErrUnauthenticated):
+	case errors.Is(err, kvd.ErrUnauthenticated):
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
-	case errors.Is(err, client.ErrNotListed):
+	case errors.Is(err, kvd.ErrNotListed):
 		return "use a revision of the whole dataset, or name none"
-	case errors.Is(err, client.ErrUnknownRevision):
+	case errors.Is(err, kvd.ErrUnknownRevision):
 		return "Client.revisions shows those that exist, and a file from save_revision is named by a path with a slash"
 	}
 	return ""
@@ -267,10 +267,10 @@ func newFailure(err error) *failure {
 			break
 		}
 	}
-	if e, ok := errors.AsType[*client.ConflictError](err); ok {
+	if e, ok := errors.AsType[*kvd.ConflictError](err); ok {
 		f.Version = e.Current
 	}
-	if e, ok := errors.AsType[*client.TooSmallError](err); ok {
+	if e, ok := errors.AsType[*kvd.TooSmallError](err); ok {
 		f.Size = e.Size
 	}
 	return f

@@ -10,8 +10,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // rangeSize is the size of an encoded range: the length of its key, its offset and its length.
@@ -23,19 +23,19 @@ const releaseHeadStart = time.Second
 
 // ranges decodes two fields, starting with the given one. The first holds the ranges, and the second their
 // concatenated keys.
-func (q *request) ranges(field int) ([]client.Range, error) {
+func (q *request) ranges(field int) ([]kvd.Range, error) {
 	encoded := q.field(field)
 	keys := q.field(field + 1)
 	if len(encoded)%rangeSize != 0 {
 		return nil, errMalformed
 	}
-	ranges := make([]client.Range, 0, len(encoded)/rangeSize)
+	ranges := make([]kvd.Range, 0, len(encoded)/rangeSize)
 	for b := range slices.Chunk(encoded, rangeSize) {
 		n := binary.NativeEndian.Uint64(b)
 		if n > uint64(len(keys)) {
 			return nil, errMalformed
 		}
-		ranges = append(ranges, client.Range{
+		ranges = append(ranges, kvd.Range{
 			Key:    keys[:n:n],
 			Offset: int64(binary.NativeEndian.Uint64(b[8:])),
 			Length: int64(binary.NativeEndian.Uint64(b[16:])),
@@ -51,7 +51,7 @@ func (c *conn) getRanges(ctx context.Context) error {
 	if err != nil || len(ranges) > maxFields {
 		return errMalformed
 	}
-	results := c.client.GetRanges(ctx, ranges, c.destination(), client.WithConsistency(c.req.consistency))
+	results := c.client.GetRanges(ctx, ranges, c.destination(), core.WithConsistency(c.req.consistency))
 	if len(c.req.revision) > 0 {
 		results = withDatasetRemedy(results)
 	}
@@ -86,7 +86,7 @@ func (c *conn) prefetch(ctx context.Context) error {
 
 // runOwners responds with an index into the given owners, in 16 bits, for each run that each range overlaps.
 func (c *conn) runOwners(context.Context) error {
-	var args struct{ Owners []frontend.Owner }
+	var args struct{ Owners []core.Owner }
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
@@ -96,14 +96,14 @@ func (c *conn) runOwners(context.Context) error {
 	}
 	for _, rg := range ranges {
 		end := rg.Offset + rg.Length
-		if rg.Offset < 0 || end < rg.Offset || rg.Length/frontend.RunSize > int64(maxRequestBytes-len(c.resp.buf))/2 {
+		if rg.Offset < 0 || end < rg.Offset || rg.Length/core.RunSize > int64(maxRequestBytes-len(c.resp.buf))/2 {
 			return errMalformed
 		}
 		if rg.Length == 0 {
 			continue
 		}
-		for run := rg.Offset / frontend.RunSize; run <= (end-1)/frontend.RunSize; run++ {
-			owner := frontend.OwnerOf(c.client, rg.Key, run*frontend.RunSize, args.Owners)
+		for run := rg.Offset / core.RunSize; run <= (end-1)/core.RunSize; run++ {
+			owner := c.client.OwnerOf(rg.Key, run*core.RunSize, args.Owners)
 			c.resp.buf = binary.NativeEndian.AppendUint16(c.resp.buf, uint16(owner))
 		}
 	}

@@ -8,7 +8,8 @@ import (
 	"fmt"
 	"sync"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // readerTable holds the files that one Python client has open for reading in one process. Any of
@@ -22,7 +23,7 @@ type readerTable struct {
 }
 
 type openReader struct {
-	*client.Reader
+	*core.Reader
 	cancel context.CancelFunc
 }
 
@@ -98,7 +99,7 @@ func (c *conn) open(ctx context.Context) error {
 	// The reader outlives this request, which may cancel only the lookup.
 	lifetime, cancel := context.WithCancel(context.Background())
 	detach := context.AfterFunc(ctx, cancel)
-	r, err := c.client.Open(lifetime, c.req.field(0), client.WithConsistency(c.req.consistency))
+	r, err := c.client.Open(lifetime, c.req.field(0), core.WithConsistency(c.req.consistency))
 	if !detach() {
 		if err == nil {
 			_ = r.Close() // never fails
@@ -133,7 +134,7 @@ func (c *conn) read(ctx context.Context) error {
 		return nil
 	}
 	_, err = r.ReadAtContext(ctx, mem[:args.Size], args.Offset)
-	if errors.Is(err, client.ErrChanged) {
+	if errors.Is(err, kvd.ErrChanged) {
 		return fmt.Errorf("%w; open the key again", err)
 	}
 	return err

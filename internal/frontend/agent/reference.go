@@ -8,8 +8,8 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A reference says how to open a revision again. Python sends one with each request, so a dataset still
@@ -42,7 +42,7 @@ func parseReference(s string) reference {
 // revisionFiles keeps a view of each file that a backend has read, for all workers to share.
 type revisionFiles struct {
 	mu    sync.Mutex
-	views map[revisionFile]*client.Client
+	views map[revisionFile]*core.Client
 }
 
 func (b *backend) fileStore() (revisionfile.Store, error) {
@@ -51,7 +51,7 @@ func (b *backend) fileStore() (revisionfile.Store, error) {
 }
 
 // openFile returns a view of a revision file. It reads the file unless it has done so with the given ID.
-func (b *backend) openFile(ctx context.Context, file revisionFile) (*client.Client, error) {
+func (b *backend) openFile(ctx context.Context, file revisionFile) (*core.Client, error) {
 	b.files.mu.Lock()
 	defer b.files.mu.Unlock()
 	if view := b.files.views[file]; view != nil {
@@ -66,7 +66,7 @@ func (b *backend) openFile(ctx context.Context, file revisionFile) (*client.Clie
 		return nil, err
 	}
 	if b.files.views == nil {
-		b.files.views = map[revisionFile]*client.Client{}
+		b.files.views = map[revisionFile]*core.Client{}
 	}
 	b.files.views[revisionFile{file.name, view.Revision()}] = view
 	return view, nil
@@ -96,10 +96,10 @@ func (c *conn) selectRevision(ctx context.Context) (err error) {
 
 // at is like from.At. It may have to list the origin, so the request's timeout applies only while that
 // makes no progress.
-func (c *conn) at(ctx context.Context, from *client.Client, name, prefix string) (*client.Client, error) {
+func (c *conn) at(ctx context.Context, from *core.Client, name, prefix string) (*core.Client, error) {
 	ctx, dog := watchListing(ctx, prefix, c.req.timeout)
 	defer dog.stop()
-	view, err := from.At(ctx, name, client.ForPrefix([]byte(prefix)), client.WithConsistency(c.req.consistency))
+	view, err := from.At(ctx, name, core.ForPrefix([]byte(prefix)), core.WithConsistency(c.req.consistency))
 	if err != nil {
 		return nil, dog.explain(err)
 	}
@@ -108,7 +108,7 @@ func (c *conn) at(ctx context.Context, from *client.Client, name, prefix string)
 
 // openRevision opens the revision of a prefix that has an ID or a tag, or is in a file. Without a
 // name, it lists the origin.
-func (c *conn) openRevision(ctx context.Context, name, prefix string) (*client.Client, reference, error) {
+func (c *conn) openRevision(ctx context.Context, name, prefix string) (*core.Client, reference, error) {
 	if revisionfile.Is(name) {
 		view, err := c.backend.openFile(ctx, revisionFile{name: name})
 		if err != nil {

@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // resolve responds with a reference to a revision. The request's fields are its name and a prefix.
@@ -36,7 +36,7 @@ func (c *conn) saveRevision(ctx context.Context) error {
 
 // revisions responds with the fields of the Python class kvd.Revision for each revision.
 func (c *conn) revisions(ctx context.Context) error {
-	infos, err := c.client.Revisions(ctx, client.WithConsistency(c.req.consistency))
+	infos, err := c.client.Revisions(ctx, core.WithConsistency(c.req.consistency))
 	revisions := []map[string]any{}
 	for _, r := range infos {
 		revisions = append(revisions, map[string]any{
@@ -62,8 +62,8 @@ func (c *conn) tag(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	warnings := frontend.AmbiguityWarnings(ctx, c.client, name)
-	versioning, err := frontend.VersioningOf(ctx, c.client)
+	warnings := c.client.AmbiguityWarnings(ctx, name)
+	versioning, err := c.client.Versioning(ctx)
 	if err != nil { // the tag exists all the same
 		versioning.Doubt = err.Error()
 	}
@@ -89,8 +89,8 @@ func (c *conn) diff(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		c.resp.appendItem(*cmp.Or(change.Old, &client.Item{}), nil)
-		c.resp.appendItem(*cmp.Or(change.New, &client.Item{}), nil)
+		c.resp.appendItem(*cmp.Or(change.Old, &kvd.Item{}), nil)
+		c.resp.appendItem(*cmp.Or(change.New, &kvd.Item{}), nil)
 		if len(c.resp.buf) < partSize {
 			continue
 		}
@@ -114,11 +114,11 @@ func (c *conn) warm(ctx context.Context) error {
 	}
 	ctx, cancel := withWait(ctx, args.Wait)
 	defer cancel()
-	progress := func(job client.Job) {
+	progress := func(job kvd.Job) {
 		c.resp.Result = jobFields(job)
 		_ = c.sendPart() // if the client has disconnected, ctx ends
 	}
-	job, err := c.client.Warm(ctx, c.req.field(0), client.WarmOptions{
+	job, err := c.client.Warm(ctx, c.req.field(0), kvd.WarmOptions{
 		BytesPerSecond: args.BytesPerSecond, MeasureOnly: args.MeasureOnly, Progress: progress,
 	})
 	if err != nil && ctx.Err() != nil && job.ID != "" {
@@ -129,7 +129,7 @@ func (c *conn) warm(ctx context.Context) error {
 }
 
 // jobFields returns the fields of the Python class kvd.Job.
-func jobFields(j client.Job) map[string]any {
+func jobFields(j kvd.Job) map[string]any {
 	return map[string]any{
 		"id": j.ID, "revision": j.Revision, "objects": j.Objects, "bytes": j.Bytes, "skipped": j.Skipped,
 		"total_objects": j.TotalObjects, "total_bytes": j.TotalBytes, "failed": j.Failed,

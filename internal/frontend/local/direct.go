@@ -11,24 +11,24 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/origin"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 // A Backend serves a URL without a cluster. It is a [Handle], which documents the methods, or a
-// [Direct].
+// [DirectBackend].
 type Backend interface {
-	Dial(context.Context, client.Config) (*client.Client, error)
+	Dial(context.Context, core.Config) (*core.Client, error)
 	Lost() context.Context
 	Close()
 }
 
-// A Direct serves one client that writes straight to the origin of a URL. It opens the local cache
+// A DirectBackend serves one client that writes straight to the origin of a URL. It opens the local cache
 // only when that client first reads a value or a revision.
-type Direct struct {
+type DirectBackend struct {
 	url   string // of a directory
 	opts  Options
 	store origin.Store
@@ -40,19 +40,19 @@ type Direct struct {
 // DefaultSpoolDir returns the directory for writes that do not fit in memory. /tmp is often memory too.
 func DefaultSpoolDir() string { return cmp.Or(os.Getenv("TMPDIR"), "/var/tmp") }
 
-// OpenDirect returns a Direct for a URL. It does not contact a bucket.
-func OpenDirect(rawURL string, opts Options) (*Direct, error) {
+// OpenDirect returns a DirectBackend for a URL. It does not contact a bucket.
+func OpenDirect(rawURL string, opts Options) (*DirectBackend, error) {
 	store, err := cloud.NewStore(rawURL)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", client.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
 	if !opts.Confined {
 		store = store.Unconfined()
 	}
 	if err := createDirectory(store.URL); err != nil {
-		return nil, fmt.Errorf("%w: create %s: %w", client.ErrOrigin, store.URL, err)
+		return nil, fmt.Errorf("%w: create %s: %w", kvd.ErrOrigin, store.URL, err)
 	}
-	d := &Direct{url: store.URL, opts: opts, store: store}
+	d := &DirectBackend{url: store.URL, opts: opts, store: store}
 	if u, _ := objecturl.Parse(rawURL); u.Query != "" { // NewStore has checked the URL
 		d.url += "?" + u.Query
 	}
@@ -81,16 +81,16 @@ func createDirectory(url string) error {
 }
 
 // Dial returns the client. cfg.CallTimeout limits the time for which its calls make no progress.
-func (d *Direct) Dial(ctx context.Context, cfg client.Config) (*client.Client, error) {
+func (d *DirectBackend) Dial(ctx context.Context, cfg core.Config) (*core.Client, error) {
 	cfg.Writable = false
 	direct := cfg.WithDefaults()
 	direct.Namespace = d.store.URL
 	location := LocationOf(d.url)
-	tuning.Of(&direct).Direct = &tuning.Direct{
+	direct.Direct = &core.DirectConfig{
 		Store:     d.store,
 		SpoolDir:  cmp.Or(d.opts.SpoolDir, DefaultSpoolDir()),
 		Check:     d.opts.CheckWritable,
-		DialCache: func(ctx context.Context) (any, error) { return d.dialCache(ctx, cfg) },
+		DialCache: func(ctx context.Context) (*core.Client, error) { return d.dialCache(ctx, cfg) },
 		Changed: func(key string) {
 			if err := location.Invalidate(key); err != nil {
 				direct.Logger.Warn("other programs on this host may not see a change until their TTL has passed",
@@ -98,10 +98,10 @@ func (d *Direct) Dial(ctx context.Context, cfg client.Config) (*client.Client, e
 			}
 		},
 	}
-	return client.Dial(ctx, direct)
+	return core.Dial(ctx, direct)
 }
 
-func (d *Direct) dialCache(ctx context.Context, cfg client.Config) (*client.Client, error) {
+func (d *DirectBackend) dialCache(ctx context.Context, cfg core.Config) (*core.Client, error) {
 	handle, err := Open(ctx, d.url, d.opts)
 	if err != nil {
 		return nil, err
@@ -117,10 +117,10 @@ func (d *Direct) dialCache(ctx context.Context, cfg client.Config) (*client.Clie
 }
 
 // Lost is like [Handle.Lost].
-func (d *Direct) Lost() context.Context { return d.lost }
+func (d *DirectBackend) Lost() context.Context { return d.lost }
 
 // Close releases the local cache. Close the client first.
-func (d *Direct) Close() {
+func (d *DirectBackend) Close() {
 	if handle := d.cache.Load(); handle != nil {
 		handle.Close()
 	}

@@ -12,10 +12,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
@@ -24,7 +24,7 @@ const (
 	// Notice tells a user that a URL is served by the local cache.
 	Notice = "no cluster is configured; using the local cache"
 	// Endpoint stands for the address of a node that has only a Unix socket.
-	Endpoint = tuning.LocalEndpoint
+	Endpoint = core.LocalEndpoint
 
 	// StartTimeout limits the start of a node.
 	StartTimeout = 20 * time.Second
@@ -65,19 +65,19 @@ type Handle struct {
 }
 
 // Configure returns cfg with the fields that select a cluster and a namespace set to the URL's.
-func (h *Handle) Configure(cfg client.Config) client.Config {
+func (h *Handle) Configure(cfg core.Config) core.Config {
 	cfg.Endpoints = []string{Endpoint}
 	cfg.Dialer = h.dial
 	cfg.Namespace = h.namespace
-	tuning.Of(&cfg).Requester = h.requester
-	tuning.Of(&cfg).Invalidations = h.invalidations
+	cfg.Requester = h.requester
+	cfg.Invalidations = h.invalidations
 	return cfg
 }
 
 // Dial returns a client of the URL, with the other settings in cfg.
-func (h *Handle) Dial(ctx context.Context, cfg client.Config) (*client.Client, error) {
-	c, err := client.Dial(ctx, h.Configure(cfg))
-	if errors.Is(err, client.ErrOrigin) {
+func (h *Handle) Dial(ctx context.Context, cfg core.Config) (*core.Client, error) {
+	c, err := core.Dial(ctx, h.Configure(cfg))
+	if errors.Is(err, kvd.ErrOrigin) {
 		return nil, originError{err}
 	}
 	return c, err
@@ -94,12 +94,12 @@ func (h *Handle) Close() { h.release() }
 // who has named only a URL.
 type originError struct{ error }
 
-func (e originError) Error() string { return client.Cause(e.error) }
+func (e originError) Error() string { return core.Cause(e.error) }
 func (e originError) Unwrap() error { return e.error }
 
 // MayBeOutage reports whether a read through the local cache may have failed because the origin is down or stalls.
 func MayBeOutage(err error) bool {
-	return errors.Is(err, client.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
+	return errors.Is(err, kvd.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
 }
 
 // Open returns a Handle for reading a URL through the local cache, which it starts if necessary. It does not contact

@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
@@ -70,33 +70,32 @@ type Status struct {
 // A Failure is an error that can be sent to another process.
 type Failure struct {
 	Message string
-	Class   string // the text of one of failureClasses
+	Class   int // an index in failureClasses
 }
 
+// failureClasses ends with the class of all other errors. Its order is part of the protocol.
 var failureClasses = []error{
-	client.ErrOriginDenied, client.ErrOriginFull, client.ErrOriginUnavailable, client.ErrOrigin,
-	client.ErrInvalid, client.ErrUnavailable,
+	kvd.ErrOriginDenied, kvd.ErrOriginFull, kvd.ErrOriginUnavailable, kvd.ErrOrigin,
+	kvd.ErrInvalid, kvd.ErrUnavailable,
 }
 
 // NewFailure returns a Failure with the text of err, which matches the same error of package client.
 func NewFailure(err error) *Failure {
-	for _, class := range failureClasses {
+	for i, class := range failureClasses {
 		if errors.Is(err, class) {
-			return &Failure{Message: err.Error(), Class: class.Error()}
+			return &Failure{Message: err.Error(), Class: i}
 		}
 	}
-	return &Failure{Message: err.Error(), Class: client.ErrUnavailable.Error()}
+	return &Failure{Message: err.Error(), Class: len(failureClasses) - 1}
 }
 
 func (f *Failure) Error() string { return f.Message }
 
 func (f *Failure) Unwrap() error {
-	for _, class := range failureClasses {
-		if class.Error() == f.Class {
-			return class
-		}
+	if f.Class < 0 || f.Class >= len(failureClasses) {
+		return nil
 	}
-	return nil
+	return failureClasses[f.Class]
 }
 
 // Ask sends a request to the cache in a directory. It fails if none is running.

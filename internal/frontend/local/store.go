@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
@@ -33,11 +33,11 @@ type Store struct {
 func resolveStore(rawURL string, confined bool) (Store, cloud.CredentialSource, error) {
 	u, err := objecturl.Parse(rawURL)
 	if err != nil {
-		return Store{}, nil, fmt.Errorf("%w: %w", client.ErrInvalid, err)
+		return Store{}, nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
 	if !slices.Contains(origin.Schemes, u.Scheme) {
 		return Store{}, nil, fmt.Errorf("%w: %s:// is not supported; use one of %s://",
-			client.ErrInvalid, u.Scheme, strings.Join(origin.Schemes, "://, "))
+			kvd.ErrInvalid, u.Scheme, strings.Join(origin.Schemes, "://, "))
 	}
 	if u.Scheme == "file" {
 		return directoryStore(u, confined), nil, nil
@@ -47,7 +47,7 @@ func resolveStore(rawURL string, confined bool) (Store, cloud.CredentialSource, 
 		_, err = access.NewStore(rawURL) // to report a mistake before a cache is started
 	}
 	if err != nil {
-		return Store{}, nil, fmt.Errorf("%w: %w", client.ErrInvalid, err)
+		return Store{}, nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
 	s := Store{Scheme: u.Scheme, Query: u.Query, Settings: access.Settings, Service: access.Service()}
 	if slices.ContainsFunc([]string{access.Endpoint, access.Proxy.HTTPProxy, access.Proxy.HTTPSProxy}, isLoopback) {

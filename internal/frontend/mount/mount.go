@@ -9,11 +9,11 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // idleTime is how long a mount must go unused before Stop considers its programs finished. A
@@ -78,7 +78,7 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	cfg.Client = frontend.CacheListings(cfg.Client, filesystem.SplitTTL(cfg.TTL).Short)
+	cfg.Client = cfg.Client.CacheListings(filesystem.SplitTTL(cfg.TTL).Short)
 	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
 		if err := check(ctx, fs, point, cfg); err != nil {
@@ -86,7 +86,7 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 		}
 	}
 	// Programs such as os.walk take an error for a missing file, and would see part of a dataset.
-	frontend.AwaitCredentials(cfg.Client)
+	cfg.Client.AwaitCredentials()
 	if err := fs.Restore(session.state.fileSystem()); err != nil {
 		return nil, err
 	}
@@ -124,8 +124,8 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 	}
 	// Probe for write permission by testing the lock of an arbitrary key. That request needs the
 	// permission but changes nothing.
-	_, err := frontend.ConflictingLock(ctx, cfg.Client, []byte("any"), frontend.Shared)
-	if errors.Is(err, client.ErrDenied) {
+	_, err := cfg.Client.ConflictingLock(ctx, []byte("any"), core.Shared)
+	if errors.Is(err, kvd.ErrDenied) {
 		cfg.Logger.Warn("mounting read-only; to write, mount with a token that has write permission", "err", err)
 		return true, nil
 	}
@@ -140,7 +140,7 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 // problem later would get only an errno.
 func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) error {
 	if !cfg.ReadOnly {
-		if err := frontend.ResumeFromRecords(ctx, cfg.Client, cfg.Prefix); err != nil {
+		if err := cfg.Client.ResumeFromRecords(ctx, cfg.Prefix); err != nil {
 			return fmt.Errorf("read %s: %w", cfg.Source, err)
 		}
 	}

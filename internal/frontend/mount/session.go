@@ -14,8 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
 
@@ -110,8 +109,8 @@ func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revi
 
 // Timeline returns the timeline of the mount's last client, or "" if the mount is new. A later
 // client must be dialed with it, or a restart would let a running job write on after a loss.
-func (s *Session) Timeline() client.Timeline {
-	return client.Timeline(unix.ByteSliceToString(s.state.timeline[:]))
+func (s *Session) Timeline() kvd.Timeline {
+	return kvd.Timeline(unix.ByteSliceToString(s.state.timeline[:]))
 }
 
 // Point returns the mount point. If nothing is mounted yet, it checks path as [Prepare] does.
@@ -140,7 +139,7 @@ func (s *Session) Unblock() { s.unblock.Do(s.conn.FailWaiting) }
 // mount in the state file for later serving processes.
 func (s *Session) attach(point Point, cfg Config) error {
 	// A later client has another timeline if the token's grants have led it to another namespace.
-	if err := s.state.setTimeline(frontend.Timeline(cfg.Client)); err != nil {
+	if err := s.state.setTimeline(cfg.Client.Timeline()); err != nil {
 		return err
 	}
 	if s.resumed {

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
@@ -42,7 +42,7 @@ type stateHeader struct {
 
 	init     [256]byte // the kernel's INIT request, which it sends only once
 	revision [256]byte
-	timeline [client.MaxTimelineSize]byte
+	timeline [kvd.MaxTimelineSize]byte
 	readOnly bool
 	point    [unix.PathMax]byte // the mount point; empty until the file system is mounted
 
@@ -96,7 +96,7 @@ func openState(file *os.File) (*state, error) {
 }
 
 // setTimeline uses a system call, which a kill cannot interrupt halfway as it could a copy.
-func (s *state) setTimeline(t client.Timeline) error {
+func (s *state) setTimeline(t kvd.Timeline) error {
 	padded := make([]byte, len(s.timeline))
 	copy(padded, t)
 	if _, err := s.file.WriteAt(padded, int64(unsafe.Offsetof(stateHeader{}.timeline))); err != nil {

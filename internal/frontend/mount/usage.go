@@ -4,17 +4,16 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // reportInterval is the time between two reports of a mount's usage to the cluster.
 const reportInterval = 2 * time.Second
 
 // reportUsage tells the cluster how long programs wait for the mount, until ctx is done.
-func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, job string) {
+func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *core.Client, job string) {
 	last := time.Now()
 	for syncutil.Sleep(ctx, reportInterval) {
 		usage := c.TakeUsage(time.Since(last))
@@ -26,7 +25,7 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 		if usage.Reads == 0 && usage.Wait <= usage.Elapsed/10 {
 			continue
 		}
-		loader := frontend.LoaderUsage{
+		loader := core.LoaderUsage{
 			Job:     job,
 			Wait:    usage.Wait,
 			Elapsed: usage.Elapsed,
@@ -34,7 +33,7 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 		}
 		report, cancel := context.WithTimeout(ctx, reportInterval)
 		// The error is ignored, because a lost report affects only statistics.
-		_ = frontend.ReportLoaders(report, cluster, []frontend.LoaderUsage{loader})
+		_ = cluster.ReportLoaders(report, []core.LoaderUsage{loader})
 		cancel()
 	}
 }

@@ -13,11 +13,10 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Is reports whether the name of a revision is the path or URL of a file. Tags and IDs have no slash.
@@ -26,24 +25,24 @@ func Is(name string) bool { return strings.Contains(name, "/") }
 // A Store reaches files in buckets in the same way as its program reaches the dataset, and so needs no
 // further credentials.
 type Store struct {
-	Config client.Config // the dataset's
-	Local  bool          // there is no cluster
+	Config core.Config // the dataset's
+	Local  bool        // there is no cluster
 }
 
-// At is like [client.Client.At], but the name may also be that of a file.
+// At is like [core.Client.At], but the name may also be that of a file.
 func (s Store) At(
-	ctx context.Context, c *client.Client, name string, opts ...client.ReadOption,
-) (*client.Client, error) {
+	ctx context.Context, c *core.Client, name string, opts ...core.ReadOption,
+) (*core.Client, error) {
 	if !Is(name) {
 		return c.At(ctx, name, opts...)
 	}
-	var view *client.Client
+	var view *core.Client
 	err := s.read(ctx, name, func(r io.Reader) (err error) {
 		view, err = c.AtFile(ctx, r)
 		return err
 	})
-	if errors.Is(err, os.ErrNotExist) || errors.Is(err, client.ErrNotFound) {
-		return nil, fmt.Errorf("read revision file %s: %w: %v", name, client.ErrUnknownRevision, err)
+	if errors.Is(err, os.ErrNotExist) || errors.Is(err, kvd.ErrNotFound) {
+		return nil, fmt.Errorf("read revision file %s: %w: %v", name, kvd.ErrUnknownRevision, err)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read revision file %s: %w", name, err)
@@ -51,17 +50,17 @@ func (s Store) At(
 	return view, nil
 }
 
-// Diff is like [client.Client.Diff], but the names may also be those of files.
+// Diff is like [core.Client.Diff], but the names may also be those of files.
 func (s Store) Diff(
-	ctx context.Context, c *client.Client, from, to string, prefix []byte,
-) iter.Seq2[client.Change, error] {
+	ctx context.Context, c *core.Client, from, to string, prefix []byte,
+) iter.Seq2[kvd.Change, error] {
 	for _, name := range []*string{&from, &to} {
 		if !Is(*name) {
 			continue
 		}
 		view, err := s.At(ctx, c, *name)
 		if err != nil {
-			return func(yield func(client.Change, error) bool) { yield(client.Change{}, err) }
+			return func(yield func(kvd.Change, error) bool) { yield(kvd.Change{}, err) }
 		}
 		c = view // which knows the file's revision by its ID
 		*name = view.Revision()
@@ -71,9 +70,9 @@ func (s Store) Diff(
 
 // Save writes the revision of a listing to a file, which it replaces atomically. Once it returns, the
 // file is on its drive or in its bucket.
-func (s Store) Save(ctx context.Context, listing *client.Listing, name string) error {
+func (s Store) Save(ctx context.Context, listing *core.Listing, name string) error {
 	if listing.Len() == 0 {
-		return fmt.Errorf("save revision file %s: %w: the dataset has no objects", name, client.ErrNotFound)
+		return fmt.Errorf("save revision file %s: %w: the dataset has no objects", name, kvd.ErrNotFound)
 	}
 	if err := s.write(ctx, name, func(w io.Writer) error { return listing.Save(ctx, w) }); err != nil {
 		return fmt.Errorf("save revision file %s: %w", name, err)
@@ -82,7 +81,7 @@ func (s Store) Save(ctx context.Context, listing *client.Listing, name string) e
 }
 
 func (s Store) read(ctx context.Context, name string, use func(io.Reader) error) error {
-	if !client.IsURL(name) {
+	if !core.IsURL(name) {
 		f, err := os.Open(name)
 		if err != nil {
 			return err
@@ -91,7 +90,7 @@ func (s Store) read(ctx context.Context, name string, use func(io.Reader) error)
 		return use(f)
 	}
 	s.Config.Writable = false
-	return s.withClient(ctx, name, func(c *client.Client, key []byte) error {
+	return s.withClient(ctx, name, func(c *core.Client, key []byte) error {
 		r, err := c.Open(ctx, key)
 		if err != nil {
 			return err
@@ -102,11 +101,11 @@ func (s Store) read(ctx context.Context, name string, use func(io.Reader) error)
 }
 
 func (s Store) write(ctx context.Context, name string, fill func(io.Writer) error) error {
-	if !client.IsURL(name) {
+	if !core.IsURL(name) {
 		return writeFile(name, fill)
 	}
 	s.Config.Writable = true
-	return s.withClient(ctx, name, func(c *client.Client, key []byte) error {
+	return s.withClient(ctx, name, func(c *core.Client, key []byte) error {
 		w, err := c.Create(ctx, key)
 		if err != nil {
 			return err
@@ -118,14 +117,14 @@ func (s Store) write(ctx context.Context, name string, fill func(io.Writer) erro
 		if err := w.Close(); err != nil {
 			return err
 		}
-		return frontend.FlushTarget(ctx, c, string(key), frontend.DefaultFlushTimeout, nil)
+		return c.FlushTarget(ctx, string(key), core.DefaultFlushTimeout, nil)
 	})
 }
 
 // writeFile replaces a file atomically. Several ranks may do so at once.
 func writeFile(name string, fill func(io.Writer) error) error {
 	if info, err := os.Stat(name); err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("%w: it is not a regular file", client.ErrInvalid)
+		return fmt.Errorf("%w: it is not a regular file", kvd.ErrInvalid)
 	}
 	dir, err := os.Open(filepath.Dir(name))
 	if err != nil {
@@ -147,17 +146,17 @@ func writeFile(name string, fill func(io.Writer) error) error {
 }
 
 // withClient calls f with a client of the directory of a URL, and the key that the URL has there.
-func (s Store) withClient(ctx context.Context, url string, f func(c *client.Client, key []byte) error) error {
+func (s Store) withClient(ctx context.Context, url string, f func(c *core.Client, key []byte) error) error {
 	parsed, err := objecturl.Parse(url)
 	if err != nil {
-		return fmt.Errorf("%w: %w", client.ErrInvalid, err)
+		return fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
 	dir, key := parsed.Split()
 	cfg := s.Config
 	cfg.Namespace = dir.String()
 	cfg.Timeline = ""
-	tuning.Of(&cfg).Targets = []string{key}
-	dial := client.Dial
+	cfg.Targets = []string{key}
+	dial := core.Dial
 	if s.Local {
 		cfg.Endpoints = nil
 		backend, err := openLocal(ctx, cfg)
@@ -175,7 +174,7 @@ func (s Store) withClient(ctx context.Context, url string, f func(c *client.Clie
 	return f(c, []byte(key))
 }
 
-func openLocal(ctx context.Context, cfg client.Config) (local.Backend, error) {
+func openLocal(ctx context.Context, cfg core.Config) (local.Backend, error) {
 	opts := local.Options{User: cfg.ClientName}
 	if cfg.Writable {
 		return local.OpenDirect(cfg.Namespace, opts)

@@ -17,45 +17,45 @@ import (
 	"github.com/versity/versitygw/s3response"
 	"golang.org/x/net/http/httpguts"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 const defaultContentType = "binary/octet-stream"
 
 // requestHeaders are stored with an object if its request has them.
 var requestHeaders = []string{
-	client.HeaderCacheControl, client.HeaderContentDisposition, client.HeaderContentEncoding,
-	client.HeaderContentLanguage, client.HeaderExpires, client.HeaderRedirect, client.HeaderStorageClass,
-	client.HeaderTagging,
+	kvd.HeaderCacheControl, kvd.HeaderContentDisposition, kvd.HeaderContentEncoding,
+	kvd.HeaderContentLanguage, kvd.HeaderExpires, kvd.HeaderRedirect, kvd.HeaderStorageClass,
+	kvd.HeaderTagging,
 }
 
 // encryptionHeaders can come only from an origin, because checkSupported rejects them in requests.
 var encryptionHeaders = []string{
-	client.HeaderEncryption, client.HeaderEncryptionKey, client.HeaderEncryptionContext, client.HeaderBucketKey,
+	kvd.HeaderEncryption, kvd.HeaderEncryptionKey, kvd.HeaderEncryptionContext, kvd.HeaderBucketKey,
 }
 
 // storageClasses are those of S3 and Google Cloud Storage.
 var storageClasses = append(types.StorageClass("").Values(), "NEARLINE", "COLDLINE", "ARCHIVE")
 
 // attributesOf returns the attributes in a request, given its user-defined metadata.
-func attributesOf(c fiber.Ctx, user map[string]string) (client.Info, error) {
-	info := client.Info{ContentType: c.Get("Content-Type"), Metadata: map[string]string{}, Headers: map[string]string{}}
+func attributesOf(c fiber.Ctx, user map[string]string) (kvd.Info, error) {
+	info := kvd.Info{ContentType: c.Get("Content-Type"), Metadata: map[string]string{}, Headers: map[string]string{}}
 	maps.Copy(info.Metadata, user)
 	for _, name := range requestHeaders {
 		value := c.Get(name)
-		if name == client.HeaderContentEncoding {
+		if name == kvd.HeaderContentEncoding {
 			value = withoutChunkEncoding(value)
 		}
 		if value != "" {
 			info.Headers[name] = value
 		}
 	}
-	class := types.StorageClass(info.Headers[client.HeaderStorageClass])
+	class := types.StorageClass(info.Headers[kvd.HeaderStorageClass])
 	if class != "" && !slices.Contains(storageClasses, class) {
-		return client.Info{}, apiError(http.StatusBadRequest, "InvalidStorageClass",
+		return kvd.Info{}, apiError(http.StatusBadRequest, "InvalidStorageClass",
 			"The storage class is not one of S3 or Google Cloud Storage. Use one such as STANDARD, or none.")
 	}
-	tags, err := backend.ParseObjectTags(info.Headers[client.HeaderTagging])
+	tags, err := backend.ParseObjectTags(info.Headers[kvd.HeaderTagging])
 	if err == nil && len(tags) > maxTags {
 		err = s3err.GetAPIError(s3err.ErrObjectTaggingLimited)
 	}
@@ -68,7 +68,7 @@ const maxTags = 10
 // attributesOfCopy combines the attributes of a copy's source and of its request, as the request's
 // directives say. Unlike in S3, a copy keeps its source's encryption, which a request cannot ask for, and
 // by default its storage class.
-func attributesOfCopy(source, request client.Info, in s3response.CopyObjectInput) client.Info {
+func attributesOfCopy(source, request kvd.Info, in s3response.CopyObjectInput) kvd.Info {
 	result := source
 	if in.MetadataDirective == types.MetadataDirectiveReplace {
 		result = request
@@ -79,23 +79,23 @@ func attributesOfCopy(source, request client.Info, in s3response.CopyObjectInput
 	for _, name := range encryptionHeaders {
 		headers[name] = source.Headers[name]
 	}
-	headers[client.HeaderStorageClass] = cmp.Or(
-		request.Headers[client.HeaderStorageClass], source.Headers[client.HeaderStorageClass])
-	headers[client.HeaderRedirect] = request.Headers[client.HeaderRedirect]
-	headers[client.HeaderTagging] = source.Headers[client.HeaderTagging]
+	headers[kvd.HeaderStorageClass] = cmp.Or(
+		request.Headers[kvd.HeaderStorageClass], source.Headers[kvd.HeaderStorageClass])
+	headers[kvd.HeaderRedirect] = request.Headers[kvd.HeaderRedirect]
+	headers[kvd.HeaderTagging] = source.Headers[kvd.HeaderTagging]
 	if in.TaggingDirective == types.TaggingDirectiveReplace {
-		headers[client.HeaderTagging] = request.Headers[client.HeaderTagging]
+		headers[kvd.HeaderTagging] = request.Headers[kvd.HeaderTagging]
 	}
 	maps.DeleteFunc(headers, func(_, value string) bool { return value == "" })
 	result.Headers = headers
 	return result
 }
 
-func tagsOf(info client.Info) map[string]string {
-	if info.Headers[client.HeaderTagging] == "" {
+func tagsOf(info kvd.Info) map[string]string {
+	if info.Headers[kvd.HeaderTagging] == "" {
 		return nil
 	}
-	values, _ := url.ParseQuery(info.Headers[client.HeaderTagging]) // a client of the SDK can store anything
+	values, _ := url.ParseQuery(info.Headers[kvd.HeaderTagging]) // a client of the SDK can store anything
 	tags := map[string]string{}
 	for name := range values {
 		tags[name] = values.Get(name)
@@ -104,7 +104,7 @@ func tagsOf(info client.Info) map[string]string {
 }
 
 // setEncryptionHeaders adds the headers that versitygw does not take from an operation's output.
-func setEncryptionHeaders(c fiber.Ctx, info client.Info) {
+func setEncryptionHeaders(c fiber.Ctx, info kvd.Info) {
 	for _, name := range encryptionHeaders {
 		if value := info.Headers[name]; value != "" {
 			c.Set(name, value)
@@ -122,7 +122,7 @@ func withoutChunkEncoding(header string) string {
 
 // userMetadata returns the metadata to send as X-Amz-Meta headers. The SDK allows names that HTTP
 // does not.
-func userMetadata(info client.Info) map[string]string {
+func userMetadata(info kvd.Info) map[string]string {
 	var user map[string]string
 	for name, value := range info.Metadata {
 		if !httpguts.ValidHeaderFieldName(name) {

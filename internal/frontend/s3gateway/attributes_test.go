@@ -10,8 +10,8 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
@@ -84,7 +84,7 @@ func TestOriginAttributes(t *testing.T) {
 	// Cached data does not depend on the origin, even if its attributes do.
 	c.origin.SetFaults(s3test.Faults{Failure: s3test.Denied})
 	e.requireObject("cache--at-v1", "cached", []byte("data"))
-	info, err := sdk.Stat(ctx, []byte("cached"), client.WithAttributes())
+	info, err := sdk.Stat(ctx, []byte("cached"), core.WithAttributes())
 	require.NoError(t, err)
 	require.True(t, info.AttributesUnknown)
 	c.origin.SetFaults(s3test.Faults{})

@@ -15,8 +15,9 @@ import (
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // bucketBackend implements backend.Backend. Its state is the request in each call's context.
@@ -41,7 +42,7 @@ func (bucketBackend) ListBuckets(
 		if strings.Contains(ns.Name, revisionSeparator) {
 			continue // as a bucket, this name means a revision
 		}
-		if client.IsURL(ns.Name) {
+		if core.IsURL(ns.Name) {
 			continue // a URL becomes a bucket only once an operator names it
 		}
 		if len(buckets) > 0 && len(buckets) == int(in.MaxBuckets) {
@@ -73,10 +74,10 @@ func checkBucket(r *request, name string) error {
 	defer cancel()
 	namespaces, err := r.clients.namespaces(ctx, r.token)
 	switch {
-	case client.Retryable(err): // this needs a quorum, but the reads that follow may not
+	case core.Retryable(err): // this needs a quorum, but the reads that follow may not
 		return nil
 	case err == nil && !slices.ContainsFunc(namespaces, func(ns admin.Namespace) bool { return ns.Name == name }):
-		return client.ErrUnknownNamespace
+		return kvd.ErrUnknownNamespace
 	}
 	return err
 }
@@ -89,7 +90,7 @@ func createBucket(_ api, c fiber.Ctx) (*controllers.Response, error) {
 	switch {
 	case err == nil:
 		return nil, s3err.GetBucketErr(s3err.ErrBucketAlreadyOwnedByYou, name)
-	case errors.Is(err, client.ErrUnknownNamespace):
+	case errors.Is(err, kvd.ErrUnknownNamespace):
 		return nil, apiError(http.StatusNotImplemented, "NotImplemented",
 			"Buckets are namespaces; create one with kvctl namespace create.")
 	}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/versity/versitygw/s3err"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 var (
@@ -26,32 +26,31 @@ var s3Errors = []struct {
 	sdk error
 	s3  s3err.APIError
 }{
-	{client.ErrUnknownNamespace, s3err.GetAPIError(s3err.ErrNoSuchBucket)},
-	{client.ErrUnknownRevision, apiError(http.StatusNotFound, "NoSuchBucket", "")},
-	{client.ErrNoSuchUpload, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
+	{kvd.ErrUnknownNamespace, s3err.GetAPIError(s3err.ErrNoSuchBucket)},
+	{kvd.ErrUnknownRevision, apiError(http.StatusNotFound, "NoSuchBucket", "")},
+	{kvd.ErrNoSuchUpload, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
 	// Not NoSuchKey: some loaders skip missing objects, and would silently train on fewer.
-	{client.ErrChanged, apiError(http.StatusConflict, "OperationAborted", "")},
-	{client.ErrNotListed, apiError(http.StatusBadRequest, "InvalidRequest", "")},
-	{client.ErrNotFound, s3err.GetAPIError(s3err.ErrNoSuchKey)},
-	{client.ErrConflict, s3err.GetAPIError(s3err.ErrPreconditionFailed)},
-	{client.ErrDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
-	{client.ErrOriginDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
-	{client.ErrOriginArchived, apiError(http.StatusForbidden, "InvalidObjectState", "")},
+	{kvd.ErrChanged, apiError(http.StatusConflict, "OperationAborted", "")},
+	{kvd.ErrNotListed, apiError(http.StatusBadRequest, "InvalidRequest", "")},
+	{kvd.ErrNotFound, s3err.GetAPIError(s3err.ErrNoSuchKey)},
+	{kvd.ErrConflict, s3err.GetAPIError(s3err.ErrPreconditionFailed)},
+	{kvd.ErrDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
+	{kvd.ErrOriginDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
+	{kvd.ErrOriginArchived, apiError(http.StatusForbidden, "InvalidObjectState", "")},
 	// Not InternalError, which clients would retry and often report without its message.
-	{client.ErrValueLost, apiError(http.StatusConflict, "ValueLost", "")},
-	{client.ErrPossibleLoss, apiError(http.StatusConflict, "PossibleLoss", "")},
-	{client.ErrFenced, apiError(http.StatusConflict, "ClientFenced", "")},
-	{client.ErrQuotaExceeded, apiError(http.StatusForbidden, "QuotaExceeded", "")},
-	{client.ErrOutcomeUnknown, apiError(http.StatusInternalServerError, "InternalError", "")},
-	{client.ErrExhausted, apiError(http.StatusServiceUnavailable, "SlowDown", "")},
-	{client.ErrUnavailable, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},
-	{client.ErrClosed, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},
+	{kvd.ErrValueLost, apiError(http.StatusConflict, "ValueLost", "")},
+	{kvd.ErrPossibleLoss, apiError(http.StatusConflict, "PossibleLoss", "")},
+	{kvd.ErrFenced, apiError(http.StatusConflict, "ClientFenced", "")},
+	{kvd.ErrQuotaExceeded, apiError(http.StatusForbidden, "QuotaExceeded", "")},
+	{kvd.ErrOutcomeUnknown, apiError(http.StatusInternalServerError, "InternalError", "")},
+	{kvd.ErrExhausted, apiError(http.StatusServiceUnavailable, "SlowDown", "")},
+	{kvd.ErrUnavailable, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},
+	{kvd.ErrClosed, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},
 	{context.DeadlineExceeded, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},
-	{client.ErrInvalidPart, s3err.GetAPIError(s3err.ErrInvalidPart)},
-	{client.ErrPartTooLarge, apiError(http.StatusBadRequest, "EntityTooLarge", "")},
-	{client.ErrValueTooLarge, apiError(http.StatusBadRequest, "EntityTooLarge", "")},
-	{client.ErrKeyTooLong, apiError(http.StatusBadRequest, "KeyTooLongError", "")},
-	{client.ErrInvalid, apiError(http.StatusBadRequest, "InvalidRequest", "")},
+	{kvd.ErrInvalidPart, s3err.GetAPIError(s3err.ErrInvalidPart)},
+	{kvd.ErrValueTooLarge, apiError(http.StatusBadRequest, "EntityTooLarge", "")},
+	{kvd.ErrKeyTooLong, apiError(http.StatusBadRequest, "KeyTooLongError", "")},
+	{kvd.ErrInvalid, apiError(http.StatusBadRequest, "InvalidRequest", "")},
 }
 
 // toS3Error returns the S3 error for err.
@@ -59,7 +58,7 @@ func toS3Error(err error) s3err.S3Error {
 	if failure, ok := errors.AsType[s3err.S3Error](err); ok {
 		return failure
 	}
-	if conflict, ok := errors.AsType[*client.ConflictError](err); ok && conflict.Immutable {
+	if conflict, ok := errors.AsType[*kvd.ConflictError](err); ok && conflict.Immutable {
 		return apiError(http.StatusForbidden, "AccessDenied", err.Error())
 	}
 	for _, e := range s3Errors {

@@ -16,19 +16,20 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"strings"
 	"time"
 
 	"github.com/gofiber/fiber/v3"
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/valyala/fasthttp"
 	"github.com/versity/versitygw/s3api/controllers"
 	"github.com/versity/versitygw/s3api/middlewares"
 	"github.com/versity/versitygw/s3api/utils"
 	"github.com/versity/versitygw/s3err"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/hostcheck"
 	"github.com/kvd-io/kvd/internal/base/logutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -59,7 +60,7 @@ const (
 // Config configures a Gateway.
 type Config struct {
 	// Client describes the cluster. The gateway sets its namespace and token for each caller.
-	Client client.Config
+	Client core.Config
 	// Keyring identifies callers.
 	Keyring *Keyring
 	// AllowedHosts are public DNS names under which a gateway with an open Keyring is used.
@@ -96,7 +97,7 @@ func New(cfg Config) *Gateway {
 	g := &Gateway{
 		cfg:        cfg,
 		log:        logutil.RateLimited(cfg.Logger),
-		controller: controllers.New(bucketBackend{}, nil, nil, nil, nil, readOnly, disableACL, "", client.MaxParts),
+		controller: controllers.New(bucketBackend{}, nil, nil, nil, nil, readOnly, disableACL, "", kvd.MaxParts),
 		hosts:      hostcheck.New(cfg.AllowedHosts...),
 		clients:    newPool(cfg.Client, cfg.Registry),
 		metrics:    newMetrics(cfg.Registry),
@@ -116,6 +117,11 @@ func New(cfg Config) *Gateway {
 		ErrorHandler:                 rejectMalformed,
 	})
 	g.app.Server().Logger = slog.NewLogLogger(cfg.Logger.Handler(), slog.LevelDebug)
+	reject := g.app.Server().ErrorHandler
+	g.app.Server().ErrorHandler = func(request *fasthttp.RequestCtx, err error) {
+		request.SetUserValue(parseErrorKey{}, err)
+		reject(request, err)
+	}
 	g.app.Use(g.recoverPanic, middlewares.DrainRequestBody(), decodePath)
 	g.app.All("/:bucket/*", g.serve)
 	g.app.All("/*", g.serve)
@@ -220,14 +226,18 @@ func decodePath(c fiber.Ctx) error {
 	return c.Next()
 }
 
+// parseErrorKey is the key under which a request has the error of the HTTP server, of which fiber keeps only the text.
+type parseErrorKey struct{}
+
 // rejectMalformed answers requests that could not be parsed or routed.
 func rejectMalformed(c fiber.Ctx, err error) error {
+	cause, _ := c.Locals(parseErrorKey{}).(error)
 	switch {
 	case errors.Is(err, fiber.ErrRequestHeaderFieldsTooLarge):
 		return respondError(c, s3err.GetRequestHeaderSectionTooLargeErr(maxHeaderBytes))
 	case errors.Is(err, fiber.ErrRequestTimeout):
 		return respondError(c, errRequestTimeout)
-	case strings.HasSuffix(err.Error(), io.EOF.Error()): // fiber keeps only the text
+	case errors.Is(cause, io.EOF), errors.Is(cause, io.ErrUnexpectedEOF):
 		// The HTTP server reads the start of a body together with the headers.
 		return respondError(c, errIncompleteBody)
 	}

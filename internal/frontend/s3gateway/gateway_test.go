@@ -23,8 +23,9 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -412,7 +413,7 @@ func TestOverload(t *testing.T) {
 }
 
 func TestClusterUnreachable(t *testing.T) {
-	c := &cluster{config: client.Config{Endpoints: []string{"127.0.0.1:1"}}}
+	c := &cluster{config: core.Config{Config: kvd.Config{Endpoints: []string{"127.0.0.1:1"}}}}
 	_, err := c.serve(t, Config{}).get("store", "key")
 	requireRetryable(t, "ServiceUnavailable", err)
 }

@@ -23,8 +23,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/issuer"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/server"
@@ -40,7 +40,7 @@ const (
 // A cluster is one node in this process, with an S3 origin at s3://data.
 type cluster struct {
 	issuer  *issuer.Server // nil without tokens
-	config  client.Config  // has the root token if the node requires tokens
+	config  core.Config    // has the root token if the node requires tokens
 	admin   *admin.Client
 	objects *s3test.Memory
 	origin  *s3test.Server
@@ -83,7 +83,7 @@ func startNode(t *testing.T, tokens bool) *cluster {
 	t.Cleanup(func() { require.NoError(t, node.Stop(context.Background())) })
 	c.config.Endpoints = []string{node.Address()}
 	c.config.CallTimeout = time.Minute
-	c.admin, err = admin.Dial(c.config)
+	c.admin, err = admin.Dial(c.config.Config)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.admin.Close() })
 	c.create(t, admin.NamespaceSpec{Name: "store"})
@@ -95,10 +95,10 @@ func (c *cluster) create(t *testing.T, spec admin.NamespaceSpec) {
 	require.NoError(t, err)
 }
 
-func (c *cluster) dial(t *testing.T, namespace string) *client.Client {
+func (c *cluster) dial(t *testing.T, namespace string) *core.Client {
 	cfg := c.config
 	cfg.Namespace = namespace
-	sdk, err := client.Dial(t.Context(), cfg)
+	sdk, err := core.Dial(t.Context(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = sdk.Close() })
 	return sdk

@@ -13,7 +13,8 @@ import (
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A listQuery selects a page of a listing.
@@ -24,9 +25,9 @@ type listQuery struct {
 
 // A page is a part of a listing.
 type page struct {
-	items     []client.Item
+	items     []kvd.Item
 	truncated bool
-	skipped   client.Skipped
+	skipped   kvd.Skipped
 }
 
 // list returns a page. S3 has no way to say that names are missing from it, so kvd's own response
@@ -48,8 +49,8 @@ func (r *request) fetchPage(bucket string, q listQuery) (page, error) {
 		return page{}, err
 	}
 	var p page
-	items := c.List(r.ctx, []byte(q.prefix), client.KeysOnly(), client.CountSkipped(&p.skipped),
-		client.Delimiter([]byte(q.delimiter)), client.StartAfter([]byte(q.after)), client.Limit(q.limit+1))
+	items := c.List(r.ctx, []byte(q.prefix), core.KeysOnly(), core.CountSkipped(&p.skipped),
+		core.Delimiter([]byte(q.delimiter)), core.StartAfter([]byte(q.after)), core.Limit(q.limit+1))
 	for item, err := range items {
 		if err != nil {
 			return page{}, err

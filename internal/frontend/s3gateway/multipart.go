@@ -16,7 +16,8 @@ import (
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 func (bucketBackend) CreateMultipartUpload(
@@ -31,14 +32,14 @@ func (bucketBackend) CreateMultipartUpload(
 	if err != nil {
 		return out, err
 	}
-	m, err := c.CreateMultipart(r.ctx, []byte(*in.Key), client.AttributesOf(attributes))
+	m, err := c.CreateMultipart(r.ctx, []byte(*in.Key), core.AttributesOf(attributes))
 	if err != nil {
 		return out, err
 	}
 	return s3response.InitiateMultipartUploadResult{Bucket: *in.Bucket, Key: *in.Key, UploadId: m.ID()}, nil
 }
 
-func (r *request) multipart(bucket, key, id string) (*client.Multipart, error) {
+func (r *request) multipart(bucket, key, id string) (*core.Multipart, error) {
 	c, err := r.bucket(bucket)
 	if err != nil {
 		return nil, err
@@ -47,7 +48,7 @@ func (r *request) multipart(bucket, key, id string) (*client.Multipart, error) {
 }
 
 // createPart is like create for a part.
-func (r *request) createPart(bucket, key, id string, number int32) (*client.Writer, error) {
+func (r *request) createPart(bucket, key, id string, number int32) (*core.Writer, error) {
 	m, err := r.multipart(bucket, key, id)
 	if err != nil {
 		return nil, err
@@ -111,7 +112,7 @@ func (bucketBackend) CompleteMultipartUpload(
 	}
 	m := c.Multipart([]byte(*in.Key), *in.UploadId)
 	// If the upload has ended, this may be a retry of the request that completed it.
-	if err := r.checkAssembly(m, parts, in); err != nil && !errors.Is(err, client.ErrNoSuchUpload) {
+	if err := r.checkAssembly(m, parts, in); err != nil && !errors.Is(err, kvd.ErrNoSuchUpload) {
 		return out, "", err
 	}
 	condition, err := r.writeCondition(c, *in.Key)
@@ -122,13 +123,13 @@ func (bucketBackend) CompleteMultipartUpload(
 	return s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quote(info.ETag)}, "", err
 }
 
-func parseParts(listed []types.CompletedPart) ([]client.Part, error) {
-	parts := make([]client.Part, len(listed))
+func parseParts(listed []types.CompletedPart) ([]kvd.Part, error) {
+	parts := make([]kvd.Part, len(listed))
 	for i, p := range listed {
 		if p.PartNumber == nil || p.ETag == nil {
 			return nil, s3err.GetAPIError(s3err.ErrMalformedXML)
 		}
-		parts[i] = client.Part{Number: int(*p.PartNumber), ETag: strings.Trim(*p.ETag, `"`)}
+		parts[i] = kvd.Part{Number: int(*p.PartNumber), ETag: strings.Trim(*p.ETag, `"`)}
 		if parts[i].Number < 1 {
 			return nil, s3err.GetInvalidArgumentErr(s3err.InvalidArgCompleteMpPartNumber, strconv.Itoa(parts[i].Number))
 		}
@@ -145,7 +146,7 @@ func parseParts(listed []types.CompletedPart) ([]client.Part, error) {
 // checkAssembly verifies the size and the checksum that a request expects of the whole object. The
 // parts were verified as they arrived and are identified by their entity tags, so the object's
 // checksum follows from those that the request lists for them.
-func (r *request) checkAssembly(m *client.Multipart, parts []client.Part, in *s3.CompleteMultipartUploadInput) error {
+func (r *request) checkAssembly(m *core.Multipart, parts []kvd.Part, in *s3.CompleteMultipartUploadInput) error {
 	sums, err := utils.ParseCompleteMpChecksumHeaders(r.http)
 	if err != nil || (len(sums) == 0 && in.MpuObjectSize == nil) {
 		return err
@@ -157,7 +158,7 @@ func (r *request) checkAssembly(m *client.Multipart, parts []client.Part, in *s3
 	sizes := make([]int64, len(parts))
 	var total int64
 	for i, p := range parts {
-		j, found := slices.BinarySearchFunc(stored, p.Number, func(s client.Part, number int) int {
+		j, found := slices.BinarySearchFunc(stored, p.Number, func(s kvd.Part, number int) int {
 			return s.Number - number
 		})
 		if !found {
@@ -284,9 +285,9 @@ func (bucketBackend) ListMultipartUploads(
 
 // fillUploads adds the page that out's prefix, delimiter, markers and limit select. The uploads are
 // in order of key and age.
-func fillUploads(out *s3response.ListMultipartUploadsResult, uploads []client.MultipartInfo) {
+func fillUploads(out *s3response.ListMultipartUploadsResult, uploads []kvd.MultipartInfo) {
 	// If the marked upload has ended, its key starts over, so that none is omitted.
-	marked := slices.IndexFunc(uploads, func(u client.MultipartInfo) bool {
+	marked := slices.IndexFunc(uploads, func(u kvd.MultipartInfo) bool {
 		return string(u.Key) == out.KeyMarker && u.ID == out.UploadIDMarker
 	})
 	var lastKey, lastID string

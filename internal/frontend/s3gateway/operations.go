@@ -9,7 +9,7 @@ import (
 	"github.com/versity/versitygw/s3api/middlewares"
 	"github.com/versity/versitygw/s3err"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // A resource is what a request's path names.
@@ -198,8 +198,8 @@ func checkSupported(c fiber.Ctx, op *operation) error {
 	if err := checkVersion(c.Query("versionId")); err != nil {
 		return err
 	}
-	if _, key := splitPath(c); len(key) > client.MaxKeySize {
-		return s3err.GetKeyTooLongErr(int64(len(key)), client.MaxKeySize)
+	if _, key := splitPath(c); len(key) > kvd.MaxKeySize {
+		return s3err.GetKeyTooLongErr(int64(len(key)), kvd.MaxKeySize)
 	}
 	if c.Method() == fiber.MethodGet || c.Method() == fiber.MethodHead {
 		return nil

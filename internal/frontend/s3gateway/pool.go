@@ -9,10 +9,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/clientprom"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // idleTimeout is how long an unused connection, from a caller or to the cluster, is kept.
@@ -21,7 +20,7 @@ const idleTimeout = 10 * time.Minute
 // A pool shares one client among the requests that have the same token and namespace. It is safe
 // for concurrent use.
 type pool struct {
-	cfg      client.Config
+	cfg      core.Config
 	registry prometheus.Registerer
 	ctx      context.Context // canceled by close
 	cancel   context.CancelFunc
@@ -42,7 +41,7 @@ type poolKey struct {
 type entry struct {
 	key    poolKey
 	dialed chan struct{} // closed once client or err is set
-	client *client.Client
+	client *core.Client
 	err    error
 	close  func()
 
@@ -52,7 +51,7 @@ type entry struct {
 	opened time.Time // the client uses no answer of the origin from before it
 }
 
-func newPool(cfg client.Config, registry prometheus.Registerer) *pool {
+func newPool(cfg core.Config, registry prometheus.Registerer) *pool {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &pool{
 		cfg:      cfg,
@@ -91,7 +90,7 @@ func (p *pool) dial(e *entry, serial int) {
 	cfg.Timeline, e.err = p.timeline.get(p.ctx, cfg)
 	if e.err == nil {
 		cfg.Namespace = e.key.namespace
-		e.client, e.err = client.Dial(p.ctx, cfg)
+		e.client, e.err = core.Dial(p.ctx, cfg)
 	}
 	if e.err != nil {
 		p.evict(e)
@@ -108,7 +107,7 @@ func (p *pool) dial(e *entry, serial int) {
 }
 
 // wait returns the entry's client once it is connected.
-func (e *entry) wait(ctx context.Context) (*client.Client, error) {
+func (e *entry) wait(ctx context.Context) (*core.Client, error) {
 	select {
 	case <-e.dialed:
 		return e.client, e.err
@@ -123,7 +122,7 @@ func (p *pool) reopen(e *entry, earliest time.Time) {
 	defer p.mu.Unlock()
 	if e.opened.Before(earliest) {
 		e.opened = time.Now()
-		frontend.Reopen(e.client)
+		e.client.Reopen()
 	}
 }
 
@@ -167,7 +166,7 @@ func (p *pool) close() {
 
 // namespaces returns the namespaces in which a token has any right.
 func (p *pool) namespaces(ctx context.Context, t token) ([]admin.Namespace, error) {
-	a, err := admin.Dial(p.config(t))
+	a, err := admin.Dial(p.config(t).Config)
 	if err != nil {
 		return nil, err
 	}
@@ -175,7 +174,7 @@ func (p *pool) namespaces(ctx context.Context, t token) ([]admin.Namespace, erro
 	return a.Namespaces(ctx)
 }
 
-func (p *pool) config(t token) client.Config {
+func (p *pool) config(t token) core.Config {
 	cfg := p.cfg
 	if !t.account {
 		cfg.Token = t.text()

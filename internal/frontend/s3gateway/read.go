@@ -14,7 +14,8 @@ import (
 	"github.com/versity/versitygw/backend"
 	"github.com/versity/versitygw/s3err"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // firstReadBytes is how much of a response is read before its status is chosen. A failure up to
@@ -30,16 +31,16 @@ func (r *request) buffer() []byte {
 	return buf[:]
 }
 
-func (r *request) stat(bucket, key string) (client.Info, error) {
+func (r *request) stat(bucket, key string) (kvd.Info, error) {
 	c, err := r.bucket(bucket)
 	if err != nil {
-		return client.Info{}, err
+		return kvd.Info{}, err
 	}
-	return c.Stat(r.ctx, []byte(key), client.WithAttributes())
+	return c.Stat(r.ctx, []byte(key), core.WithAttributes())
 }
 
 // open returns a Reader that is closed with r.
-func (r *request) open(bucket, key string) (*client.Reader, error) {
+func (r *request) open(bucket, key string) (*core.Reader, error) {
 	c, err := r.bucket(bucket)
 	if err != nil {
 		return nil, err
@@ -59,7 +60,7 @@ type selection struct {
 
 // selectBytes applies a request's conditions and range to an object. Every object consists of one
 // part, however it was uploaded.
-func selectBytes(info client.Info, conditions backend.PreConditions, byteRange string, part *int32) (selection, error) {
+func selectBytes(info kvd.Info, conditions backend.PreConditions, byteRange string, part *int32) (selection, error) {
 	if err := checkConditions(info, conditions); err != nil {
 		return selection{}, err
 	}
@@ -79,7 +80,7 @@ func selectBytes(info client.Info, conditions backend.PreConditions, byteRange s
 	return s, err
 }
 
-func checkConditions(info client.Info, conditions backend.PreConditions) error {
+func checkConditions(info kvd.Info, conditions backend.PreConditions) error {
 	if t := conditions.IfUnmodeSince; t != nil {
 		// versitygw's comparison is strict, but an object is unmodified since its own time.
 		conditions.IfUnmodeSince = aws.Time(t.Add(time.Nanosecond))
@@ -159,7 +160,7 @@ func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.
 	return out, nil
 }
 
-func describe(info client.Info, s selection) *s3.GetObjectOutput {
+func describe(info kvd.Info, s selection) *s3.GetObjectOutput {
 	header := func(name string) *string { return backend.GetPtrFromString(info.Headers[name]) }
 	var tagCount *int32
 	if tags := tagsOf(info); len(tags) > 0 {
@@ -171,17 +172,17 @@ func describe(info client.Info, s selection) *s3.GetObjectOutput {
 		ContentRange:       s.contentRange,
 		ETag:               quote(info.ETag),
 		LastModified:       aws.Time(httpTime(info.ModTime)),
-		StorageClass:       cmp.Or(types.StorageClass(info.Headers[client.HeaderStorageClass]), types.StorageClassStandard),
+		StorageClass:       cmp.Or(types.StorageClass(info.Headers[kvd.HeaderStorageClass]), types.StorageClassStandard),
 		TagCount:           tagCount,
 		ContentType:        aws.String(cmp.Or(info.ContentType, defaultContentType)),
 		Metadata:           userMetadata(info),
-		CacheControl:       header(client.HeaderCacheControl),
-		ContentDisposition: header(client.HeaderContentDisposition),
-		ContentEncoding:    header(client.HeaderContentEncoding),
-		ContentLanguage:    header(client.HeaderContentLanguage),
-		ExpiresString:      header(client.HeaderExpires),
+		CacheControl:       header(kvd.HeaderCacheControl),
+		ContentDisposition: header(kvd.HeaderContentDisposition),
+		ContentEncoding:    header(kvd.HeaderContentEncoding),
+		ContentLanguage:    header(kvd.HeaderContentLanguage),
+		ExpiresString:      header(kvd.HeaderExpires),
 
-		WebsiteRedirectLocation: header(client.HeaderRedirect),
+		WebsiteRedirectLocation: header(kvd.HeaderRedirect),
 	}
 }
 
@@ -190,7 +191,7 @@ func describe(info client.Info, s selection) *s3.GetObjectOutput {
 type download struct {
 	io.ReadCloser // nil: the HTTP server prefers WriteTo
 	request       *request
-	reader        *client.Reader
+	reader        *core.Reader
 	selection
 	first []byte // the start of the selection
 

@@ -14,8 +14,8 @@ import (
 	"github.com/gofiber/fiber/v3"
 	"github.com/versity/versitygw/s3err"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // revisionSeparator joins a namespace and a revision into a bucket name. Clients reject the more
@@ -96,7 +96,7 @@ func (r *request) Close() error {
 }
 
 // bucket returns a client for a bucket, with the caller's rights. It is valid until r is closed.
-func (r *request) bucket(name string) (*client.Client, error) {
+func (r *request) bucket(name string) (*core.Client, error) {
 	namespace, revision, fixed := strings.Cut(name, revisionSeparator)
 	if namespace == "" || (fixed && revision == "") { // the SDK would choose a default
 		return nil, s3err.GetBucketErr(s3err.ErrInvalidBucketName, name)
@@ -114,10 +114,10 @@ func (r *request) bucket(name string) (*client.Client, error) {
 	}
 	// A view answers some calls from its cache. Asking what is written first makes the nodes
 	// check the token. Neither call needs a quorum.
-	if _, err := frontend.CheckWritten(r.ctx, c, ""); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
+	if _, err := c.CheckWritten(r.ctx, ""); errors.Is(err, kvd.ErrDenied) || core.Retryable(err) {
 		return nil, err
 	}
-	return c.At(r.ctx, strings.Clone(revision), client.WithConsistency(client.Stale))
+	return c.At(r.ctx, strings.Clone(revision), core.WithConsistency(kvd.Stale))
 }
 
 // fail records that the request failed with err, and returns the error for the response.
@@ -125,7 +125,7 @@ func (r *request) fail(err error) s3err.S3Error {
 	if errors.Is(context.Cause(r.ctx), errStalled) {
 		err = errStalled
 	}
-	if errors.Is(err, client.ErrUnknownNamespace) {
+	if errors.Is(err, kvd.ErrUnknownNamespace) {
 		// A client is bound to one namespace, but the name may be given to another.
 		for _, e := range r.entries {
 			r.clients.evict(e)

@@ -6,9 +6,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // timelineRetryInterval is how often a new gateway asks for its timeline while the cluster does not answer.
@@ -21,15 +22,15 @@ const timelineRetryInterval = time.Second
 //
 // It is safe for concurrent use.
 type sharedTimeline struct {
-	first atomic.Pointer[client.Timeline]
+	first atomic.Pointer[kvd.Timeline]
 }
 
 // get returns the timeline for a new client. It uses cfg to ask the cluster, if no call has succeeded yet.
-func (t *sharedTimeline) get(ctx context.Context, cfg client.Config) (client.Timeline, error) {
+func (t *sharedTimeline) get(ctx context.Context, cfg core.Config) (kvd.Timeline, error) {
 	if first := t.first.Load(); first != nil {
 		return *first, nil
 	}
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(cfg.Config)
 	if err != nil {
 		return "", err
 	}
@@ -43,10 +44,10 @@ func (t *sharedTimeline) get(ctx context.Context, cfg client.Config) (client.Tim
 }
 
 // learn calls get until the cluster has answered, or ctx is done.
-func (t *sharedTimeline) learn(ctx context.Context, cfg client.Config) {
+func (t *sharedTimeline) learn(ctx context.Context, cfg core.Config) {
 	for {
 		_, err := t.get(ctx, cfg)
-		if err == nil || errors.Is(err, client.ErrDenied) || !syncutil.Sleep(ctx, timelineRetryInterval) {
+		if err == nil || errors.Is(err, kvd.ErrDenied) || !syncutil.Sleep(ctx, timelineRetryInterval) {
 			return
 		}
 	}

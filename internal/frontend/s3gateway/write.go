@@ -19,7 +19,8 @@ import (
 	"github.com/versity/versitygw/s3err"
 	"github.com/versity/versitygw/s3response"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -37,7 +38,7 @@ func (bucketBackend) PutObject(
 	if err != nil {
 		return out, err
 	}
-	w, err := r.create(*in.Bucket, *in.Key, []client.WriteOption{client.AttributesOf(attributes)})
+	w, err := r.create(*in.Bucket, *in.Key, []core.WriteOption{core.AttributesOf(attributes)})
 	if err != nil {
 		return out, err
 	}
@@ -53,7 +54,7 @@ func (bucketBackend) PutObject(
 
 // create returns a Writer that commits only if the request's conditions hold. Unless the Writer is
 // closed first, it is aborted when r is closed.
-func (r *request) create(bucket, key string, opts []client.WriteOption) (*client.Writer, error) {
+func (r *request) create(bucket, key string, opts []core.WriteOption) (*core.Writer, error) {
 	c, err := r.bucket(bucket)
 	if err != nil {
 		return nil, err
@@ -71,24 +72,24 @@ func (r *request) create(bucket, key string, opts []client.WriteOption) (*client
 
 // writeCondition translates If-Match and If-None-Match into a precondition that the cluster checks
 // atomically with the write.
-func (r *request) writeCondition(c *client.Client, key string) (client.WriteOption, error) {
+func (r *request) writeCondition(c *core.Client, key string) (core.WriteOption, error) {
 	ifMatch, ifNoneMatch := utils.ParsePreconditionMatchHeaders(r.http)
 	switch {
 	case ifNoneMatch != nil:
-		return client.IfAbsent(), backend.EvaluateObjectPutPreconditions("", ifMatch, ifNoneMatch, false)
+		return core.IfAbsent(), backend.EvaluateObjectPutPreconditions("", ifMatch, ifNoneMatch, false)
 	case ifMatch == nil:
-		return client.WriteOption{}, nil
+		return core.WriteOption{}, nil
 	}
-	info, err := c.Stat(r.ctx, []byte(key), client.WithConsistency(client.Linearizable))
+	info, err := c.Stat(r.ctx, []byte(key), core.WithConsistency(kvd.Linearizable))
 	if err == nil && *ifMatch != "*" {
 		err = backend.EvaluateObjectPutPreconditions(info.ETag, ifMatch, nil, true)
 	}
-	return client.IfVersion(info.Version), err
+	return core.IfVersion(info.Version), err
 }
 
 // receive copies an upload's body to w. It commits only if the body has the declared length and
 // matches every checksum and signature, which the readers verify when they reach its end.
-func (r *request) receive(w *client.Writer, body io.Reader, length int64) error {
+func (r *request) receive(w *core.Writer, body io.Reader, length int64) error {
 	trailer, _ := body.(middlewares.ChecksumReader)
 	algorithm, sums, err := utils.ParseChecksumHeadersAndSdkAlgo(r.http)
 	if err != nil {
@@ -151,7 +152,7 @@ func (u upload) Read(p []byte) (int, error) {
 
 // A copySource is the object that a copy reads.
 type copySource struct {
-	*client.Reader
+	*core.Reader
 	bucket, key string
 }
 
@@ -179,7 +180,7 @@ func (r *request) openSource(header string, conditions backend.PreConditions) (c
 }
 
 // copy fills w with a range of src and commits it. Within a namespace, no data moves.
-func (r *request) copy(w *client.Writer, src copySource, offset, length int64) error {
+func (r *request) copy(w *core.Writer, src copySource, offset, length int64) error {
 	r.watchdog.Reset(copyTimeout)
 	if err := w.CopyRange(src.Reader, offset, length); err != nil {
 		return err
@@ -188,27 +189,27 @@ func (r *request) copy(w *client.Writer, src copySource, offset, length int64) e
 }
 
 // copyObject stores all of src under a key.
-func (r *request) copyObject(src copySource, bucket, key string, opts []client.WriteOption) (client.Info, error) {
+func (r *request) copyObject(src copySource, bucket, key string, opts []core.WriteOption) (kvd.Info, error) {
 	c, err := r.bucket(bucket)
 	if err != nil {
-		return client.Info{}, err
+		return kvd.Info{}, err
 	}
 	if bucket == src.bucket && c.WritesBack() { // only Copy lets the origin make the copy
 		condition, err := r.writeCondition(c, key)
 		if err != nil {
-			return client.Info{}, err
+			return kvd.Info{}, err
 		}
 		r.watchdog.Reset(copyTimeout)
-		all := append(slices.Clone(opts), condition, client.IfSourceVersion(src.Info().Version))
+		all := append(slices.Clone(opts), condition, core.IfSourceVersion(src.Info().Version))
 		info, err := c.Copy(r.ctx, []byte(src.key), []byte(key), all...)
-		conflict, _ := errors.AsType[*client.ConflictError](err)
-		if replaced := errors.Is(err, client.ErrNotFound) || (conflict != nil && conflict.Source); !replaced {
+		conflict, _ := errors.AsType[*kvd.ConflictError](err)
+		if replaced := errors.Is(err, kvd.ErrNotFound) || (conflict != nil && conflict.Source); !replaced {
 			return info, err
 		}
 	}
 	w, err := r.create(bucket, key, opts)
 	if err != nil {
-		return client.Info{}, err
+		return kvd.Info{}, err
 	}
 	err = r.copy(w, src, 0, src.Size())
 	return w.Info(), err
@@ -234,13 +235,13 @@ func (bucketBackend) CopyObject(
 	if err != nil {
 		return out, err
 	}
-	opts := []client.WriteOption{client.AttributesOf(attributesOfCopy(original, requested, in))}
+	opts := []core.WriteOption{core.AttributesOf(attributesOfCopy(original, requested, in))}
 	if src.bucket == *in.Bucket && src.key == *in.Key {
 		if !replace {
 			return out, s3err.GetAPIError(s3err.ErrInvalidCopyDest)
 		}
 		// Changing the attributes must not bring back contents that were overwritten meanwhile.
-		opts = append(opts, client.IfUnchanged(src.Info().Version))
+		opts = append(opts, core.IfUnchanged(src.Info().Version))
 	}
 	info, err := r.copyObject(src, *in.Bucket, *in.Key, opts)
 	if err != nil {
@@ -264,12 +265,12 @@ func (bucketBackend) DeleteObject(ctx context.Context, in *s3.DeleteObjectInput)
 	return &s3.DeleteObjectOutput{}, ignoreNotFound(err)
 }
 
-func (r *request) delete(c *client.Client, key string, conditions backend.ObjectDeletePreconditions) error {
+func (r *request) delete(c *core.Client, key string, conditions backend.ObjectDeletePreconditions) error {
 	if conditions == (backend.ObjectDeletePreconditions{}) {
 		_, err := c.Delete(r.ctx, []byte(key))
 		return err
 	}
-	info, err := c.Stat(r.ctx, []byte(key), client.WithConsistency(client.Linearizable))
+	info, err := c.Stat(r.ctx, []byte(key), core.WithConsistency(kvd.Linearizable))
 	if err != nil {
 		return err
 	}
@@ -279,12 +280,12 @@ func (r *request) delete(c *client.Client, key string, conditions backend.Object
 	if err := backend.EvaluateObjectDeletePreconditions(info.ETag, info.ModTime, info.Size, conditions); err != nil {
 		return err
 	}
-	_, err = c.Delete(r.ctx, []byte(key), client.IfVersion(info.Version))
+	_, err = c.Delete(r.ctx, []byte(key), core.IfVersion(info.Version))
 	return err
 }
 
 func ignoreNotFound(err error) error {
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return nil
 	}
 	return err
@@ -324,7 +325,7 @@ func (bucketBackend) DeleteObjects(
 			continue
 		}
 		failure := toS3Error(result.Err).BaseError()
-		if failure.HTTPStatusCode >= 500 || errors.Is(result.Err, client.ErrUnknownNamespace) {
+		if failure.HTTPStatusCode >= 500 || errors.Is(result.Err, kvd.ErrUnknownNamespace) {
 			return s3response.DeleteResult{}, result.Err // clients retry requests, but not single keys
 		}
 		out.Error = append(out.Error, types.Error{Key: objects[i].Key, Code: &failure.Code, Message: &failure.Description})

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -24,8 +24,8 @@ import (
 const restoreBatchSize = 4096
 
 // ErrNotEmpty means that the target has keys, or a namespace besides the default one. It wraps
-// [client.ErrConflict].
-var ErrNotEmpty = fmt.Errorf("%w", client.ErrConflict)
+// [kvd.ErrConflict].
+var ErrNotEmpty = fmt.Errorf("%w", kvd.ErrConflict)
 
 // A Target is the cluster into which a backup is restored. The Importer of package admin implements it,
 // and documents the methods.
@@ -103,7 +103,7 @@ func (r *restorer) checkTarget(ctx context.Context) error {
 	c := r.target.Cluster()
 	if summary := r.opts.Summary; summary != nil && summary.MaxValue > c.GetMaxInlineBytes() {
 		return fmt.Errorf("%w: the backup contains an inline value of %d bytes, but the cluster's limit is %d; "+
-			"raise --max-inline-size on every node", client.ErrInvalid, summary.MaxValue, c.GetMaxInlineBytes())
+			"raise --max-inline-size on every node", kvd.ErrInvalid, summary.MaxValue, c.GetMaxInlineBytes())
 	}
 	if r.opts.Resume {
 		return nil
@@ -223,7 +223,7 @@ func (r *restorer) checkTokens() error {
 			a, b := have.GetInfo(), t.GetInfo()
 			if (a.GetId() == b.GetId() || a.GetName() == b.GetName()) && !proto.Equal(have, t) {
 				return fmt.Errorf("%w: the cluster has a different token with name %s or ID %s; revoke it first",
-					client.ErrAlreadyExists, b.GetName(), b.GetId())
+					kvd.ErrAlreadyExists, b.GetName(), b.GetId())
 			}
 		}
 	}

@@ -9,8 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 )
 
 // The namespace "data" has different IDs in the backup and in the target.
@@ -135,11 +135,11 @@ func TestRestoreRefusesTarget(t *testing.T) {
 			prepare: func(f *fakeTarget) {
 				f.cluster.Tokens = []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "new", Name: "job"}}}
 			},
-			want: client.ErrAlreadyExists,
+			want: kvd.ErrAlreadyExists,
 		},
 		"takes only smaller values": {
 			prepare: func(f *fakeTarget) { f.cluster.MaxInlineBytes = summary.MaxValue - 1 },
-			want:    client.ErrInvalid,
+			want:    kvd.ErrInvalid,
 		},
 	} {
 		target := newFakeTarget()

@@ -10,9 +10,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
@@ -20,7 +20,7 @@ import (
 // Config configures Run.
 type Config struct {
 	Version string // of the running binary
-	Client  client.Config
+	Client  core.Config
 	// Nodes holds the IDs of the nodes to measure. If it is empty, all are measured.
 	Nodes []uint64
 	// Duration is the length of each bandwidth measurement.
@@ -48,9 +48,9 @@ const (
 func Run(ctx context.Context, cfg Config) (*Report, error) {
 	devices, err := verbs.FromEnv()
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", client.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
-	c, err := client.Dial(ctx, cfg.Client)
+	c, err := core.Dial(ctx, cfg.Client)
 	if err != nil {
 		return nil, err
 	}
@@ -63,12 +63,12 @@ func Run(ctx context.Context, cfg Config) (*Report, error) {
 	host := doctor.Inspect(cfg.Version, devices, doctor.Requirements{})
 	report := &Report{Version: cfg.Version, Time: time.Now().UTC(), Host: host.Host, RDMA: host.RDMA}
 	r := &run{cfg: cfg, nodes: nodes, report: report, sys: system{os.DirFS("/")}}
-	if slices.Contains([]string{"", client.TransportAuto, devices.Name()}, cfg.Client.Transport) {
+	if slices.Contains([]string{"", kvd.TransportAuto, devices.Name()}, cfg.Client.Transport) {
 		report.Ports = r.sys.ports(host.RDMA)
 	}
 
 	var written [][]byte
-	if slices.ContainsFunc(nodes, func(n client.PeerStats) bool { return lacksData(ctx, c, n.NodeID) }) {
+	if slices.ContainsFunc(nodes, func(n kvd.PeerStats) bool { return lacksData(ctx, c, n.NodeID) }) {
 		written = r.write(ctx, c)
 	}
 	r.measureNodes(ctx, c, "")
@@ -84,15 +84,15 @@ func Run(ctx context.Context, cfg Config) (*Report, error) {
 	return report, nil
 }
 
-func selectNodes(all []client.PeerStats, ids []uint64) ([]client.PeerStats, error) {
+func selectNodes(all []kvd.PeerStats, ids []uint64) ([]kvd.PeerStats, error) {
 	if len(ids) == 0 {
 		return all, nil
 	}
-	var nodes []client.PeerStats
+	var nodes []kvd.PeerStats
 	for _, id := range ids {
-		i := slices.IndexFunc(all, func(n client.PeerStats) bool { return n.NodeID == id })
+		i := slices.IndexFunc(all, func(n kvd.PeerStats) bool { return n.NodeID == id })
 		if i < 0 {
-			return nil, fmt.Errorf("%w: node %d is not a member of the cluster; see kvctl members", client.ErrNotFound, id)
+			return nil, fmt.Errorf("%w: node %d is not a member of the cluster; see kvctl members", kvd.ErrNotFound, id)
 		}
 		nodes = append(nodes, all[i])
 	}
@@ -102,13 +102,13 @@ func selectNodes(all []client.PeerStats, ids []uint64) ([]client.PeerStats, erro
 // run holds the state of one call to Run.
 type run struct {
 	cfg    Config
-	nodes  []client.PeerStats
+	nodes  []kvd.PeerStats
 	sys    system
 	report *Report
 }
 
 // lacksData reports whether a node is reachable but has no memory to measure bandwidth with.
-func lacksData(ctx context.Context, c *client.Client, nodeID uint64) bool {
+func lacksData(ctx context.Context, c *core.Client, nodeID uint64) bool {
 	conn, err := openWithData(ctx, c, nodeID)
 	if err != nil {
 		return false
@@ -119,33 +119,33 @@ func lacksData(ctx context.Context, c *client.Client, nodeID uint64) bool {
 
 // write stores enough values to reach every node that has a replica. It returns the keys that may
 // exist afterwards.
-func (r *run) write(ctx context.Context, c *client.Client) (keys [][]byte) {
+func (r *run) write(ctx context.Context, c *core.Client) (keys [][]byte) {
 	if c.Origin() != "" {
 		r.report.WriteError = "cache namespaces are read-only"
 		return nil
 	}
 	prefix := keyPrefix + rand.Text()
 	value := make([]byte, valueBytes)
-	entries := make([]client.Entry, max(32, 4*len(c.Stats().Peers)))
+	entries := make([]kvd.Entry, max(32, 4*len(c.Stats().Peers)))
 	for i := range entries {
-		entries[i] = client.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value}
+		entries[i] = kvd.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value}
 	}
-	for i, result := range c.PutMany(ctx, entries, client.TTL(valueTTL)) {
+	for i, result := range c.PutMany(ctx, entries, core.TTL(valueTTL)) {
 		if result.Err == nil {
 			r.report.Written += valueBytes
 		} else {
 			r.report.WriteError = result.Err.Error()
 		}
-		if !errors.Is(result.Err, client.ErrDenied) {
+		if !errors.Is(result.Err, kvd.ErrDenied) {
 			keys = append(keys, entries[i].Key)
 		}
 	}
 	return keys
 }
 
-func (r *run) cleanUp(ctx context.Context, c *client.Client, keys [][]byte) {
+func (r *run) cleanUp(ctx context.Context, c *core.Client, keys [][]byte) {
 	for _, result := range c.DeleteMany(ctx, keys) {
-		if result.Err != nil && !errors.Is(result.Err, client.ErrNotFound) {
+		if result.Err != nil && !errors.Is(result.Err, kvd.ErrNotFound) {
 			r.report.CleanupError = result.Err.Error()
 		}
 	}
@@ -159,7 +159,7 @@ func (r *run) measurePort(ctx context.Context, devices verbs.Provider, port Port
 	cfg.Providers = []rdma.Provider{devices}
 	cfg.Transport = devices.Name()
 	cfg.RequireRDMA = false // report each node's error instead of failing the Dial
-	c, err := client.Dial(ctx, cfg)
+	c, err := core.Dial(ctx, cfg)
 	if err != nil {
 		for _, n := range r.nodes {
 			r.report.Results = append(r.report.Results,
@@ -172,7 +172,7 @@ func (r *run) measurePort(ctx context.Context, devices verbs.Provider, port Port
 }
 
 // measureNodes measures one node at a time, so that the measurements do not disturb each other.
-func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
+func (r *run) measureNodes(ctx context.Context, c *core.Client, port string) {
 	for _, n := range r.nodes {
 		if ctx.Err() != nil {
 			return
@@ -186,7 +186,7 @@ func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
 	}
 }
 
-func (r *run) measure(ctx context.Context, c *client.Client, result *Result) error {
+func (r *run) measure(ctx context.Context, c *core.Client, result *Result) error {
 	conn, err := openWithData(ctx, c, result.NodeID)
 	if err != nil {
 		return err
@@ -229,10 +229,10 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Result) err
 
 // openWithData opens a connection to a node. On an RDMA transport it waits briefly for memory to
 // read.
-func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*diag.Conn, error) {
+func openWithData(ctx context.Context, c *core.Client, nodeID uint64) (*core.Conn, error) {
 	deadline := time.Now().Add(registrationWait)
 	for {
-		conn, err := diag.OpenConn(ctx, c, nodeID)
+		conn, err := c.OpenConn(ctx, nodeID)
 		if err != nil || conn.DataBytes() > 0 || conn.Rails() == nil || time.Now().After(deadline) {
 			return conn, err
 		}

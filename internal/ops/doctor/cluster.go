@@ -5,8 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -25,7 +25,7 @@ const DefaultReads = 300
 
 // AddCluster probes every transport to every node and adds the results to the report. A connection
 // failure is recorded as a finding.
-func (r *Report) AddCluster(ctx context.Context, cfg client.Config, reads int, req Requirements) {
+func (r *Report) AddCluster(ctx context.Context, cfg core.Config, reads int, req Requirements) {
 	// With RequireRDMA, Dial would fail on a host without RDMA. The report covers that as a
 	// finding, and the other transports should still be probed.
 	cfg.RequireRDMA = false
@@ -39,19 +39,19 @@ func (r *Report) AddCluster(ctx context.Context, cfg client.Config, reads int, r
 	}
 	r.Cluster = c
 	defer r.evaluate(req)
-	cl, err := client.Dial(ctx, cfg)
+	cl, err := core.Dial(ctx, cfg)
 	if err != nil {
 		c.Error = err.Error()
-		c.Denied = errors.Is(err, client.ErrDenied)
+		c.Denied = errors.Is(err, kvd.ErrDenied)
 		return
 	}
 	defer func() { _ = cl.Close() }()
-	for _, e := range diag.ProbeTransports(ctx, cl, reads) {
+	for _, e := range cl.ProbeTransports(ctx, reads) {
 		c.Nodes = append(c.Nodes, nodeOf(e))
 	}
 }
 
-func nodeOf(e diag.NodeProbe) Node {
+func nodeOf(e core.NodeProbe) Node {
 	n := Node{
 		ID:        e.NodeID,
 		Address:   e.Address,

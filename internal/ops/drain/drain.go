@@ -12,8 +12,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
@@ -58,7 +58,7 @@ type Options struct {
 }
 
 // Wait returns nil once the node is safe to stop. If the timeout expires first, its error says what the
-// node still has, and matches [client.ErrUnavailable], or says why the last poll failed.
+// node still has, and matches [kvd.ErrUnavailable], or says why the last poll failed.
 func Wait(ctx context.Context, cluster Cluster, opts Options) error {
 	limited, cancel := context.WithTimeout(ctx, opts.Timeout)
 	defer cancel()
@@ -76,7 +76,7 @@ func Wait(ctx context.Context, cluster Cluster, opts Options) error {
 		case err == nil:
 			opts.Observer.Waiting(left)
 			timeoutErr = fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for "+
-				"progress and kvctl cluster health for problems", client.ErrUnavailable, opts.Node, left, left.Why())
+				"progress and kvctl cluster health for problems", kvd.ErrUnavailable, opts.Node, left, left.Why())
 		case pollCtx.Err() == nil: // a poll that was cut short says nothing about the cluster
 			opts.Observer.PollFailed(err)
 			timeoutErr = fmt.Errorf("failed to check whether node %d is drained: %w", opts.Node, err)

@@ -8,8 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -93,7 +93,7 @@ func TestWaitForObstacle(t *testing.T) {
 		},
 		"failing polls": {
 			goal:     Stop,
-			obstruct: func(c *fakeCluster) { c.err = client.ErrNoLeader },
+			obstruct: func(c *fakeCluster) { c.err = kvd.ErrNoLeader },
 			want:     "failed to check",
 		},
 	} {
@@ -102,7 +102,7 @@ func TestWaitForObstacle(t *testing.T) {
 				c := newFakeCluster()
 				tc.obstruct(c)
 				err := c.wait(t.Context(), tc.goal)
-				require.ErrorIs(t, err, client.ErrUnavailable)
+				require.ErrorIs(t, err, kvd.ErrUnavailable)
 				require.ErrorContains(t, err, tc.want)
 
 				c.afterPoll = func() { *c = *newFakeCluster() }
@@ -120,7 +120,7 @@ func TestRestartWithoutQuorumFailsAtOnce(t *testing.T) {
 	c.afterPoll = func() { t.Fatal("the drain waits") }
 	err := c.wait(t.Context(), Restart)
 	require.ErrorIs(t, err, ErrNotSafe)
-	require.ErrorIs(t, err, client.ErrUnavailable)
+	require.ErrorIs(t, err, kvd.ErrUnavailable)
 }
 
 func TestRemoveWaitsForTheEndOfMembership(t *testing.T) {

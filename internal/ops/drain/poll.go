@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
 )
@@ -83,7 +83,7 @@ func (p *poller) checkMembers(ctx context.Context) (Remaining, error) {
 // changes of metadata until the next election.
 func (p *poller) checkMetaLeader(ctx context.Context) (Remaining, error) {
 	leader, err := p.metaLeader(ctx)
-	if errors.Is(err, client.ErrIncompatible) {
+	if errors.Is(err, kvd.ErrIncompatible) {
 		return Remaining{}, nil // the nodes do not implement the Shards RPC
 	}
 	if err != nil {
@@ -109,7 +109,7 @@ func (p *poller) metaLeader(ctx context.Context) (uint64, error) {
 		replicas = append(replicas, n.Replicas...)
 	}
 	if len(replicas) == 0 {
-		return 0, fmt.Errorf("%w: no reachable node has a replica of it; see kvctl shards", client.ErrNotFound)
+		return 0, fmt.Errorf("%w: no reachable node has a replica of it; see kvctl shards", kvd.ErrNotFound)
 	}
 	// A term has at most one leader, so its replicas differ only in whether they know it.
 	latest := slices.MaxFunc(replicas, func(a, b *kvdv1.ShardReplica) int {
@@ -150,7 +150,7 @@ func (p *poller) checkKeptData(ctx context.Context) (Remaining, error) {
 }
 
 func (p *poller) notSafe(why string) error {
-	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", client.ErrUnavailable, p.node, ErrNotSafe, why)
+	return fmt.Errorf("%w: node %d leads no shards, but %w to stop: %s", kvd.ErrUnavailable, p.node, ErrNotSafe, why)
 }
 
 // earlierWrites has, for each writable namespace, a log index that follows the writes that were acknowledged

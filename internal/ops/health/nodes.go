@@ -9,9 +9,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // checkNodes counts the nodes and checks each one individually.
@@ -37,7 +38,7 @@ func (c *checker) checkNodes() {
 		case n.NodeID == 0 && n.Err != nil && c.report.Reachable > 0:
 			c.add(Info, EndpointUnknown, nil, fmt.Sprintf(
 				"endpoint %s is unreachable (%s) and matches no known node; correct --endpoints",
-				n.Address, client.Cause(n.Err)))
+				n.Address, core.Cause(n.Err)))
 			continue
 		case c.isAway(n):
 			away = append(away, n.NodeID)
@@ -83,7 +84,7 @@ func (c *checker) isAway(n admin.NodeReport) bool {
 	const silentMs = 2000 // two missed heartbeats
 	m := c.members[n.NodeID]
 	heard := m.GetLive() && m.GetLastSeenAgoMs() < silentMs
-	answered := n.Err == nil || errors.Is(n.Err, client.ErrUnauthenticated) // as a node with another root token does
+	answered := n.Err == nil || errors.Is(n.Err, kvd.ErrUnauthenticated) // as a node with another root token does
 	return c.caches[n.NodeID] && (n.Starting || (!answered && !heard))
 }
 
@@ -95,15 +96,15 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	if n.NodeID == 0 {
 		subject, nodes = "the node at "+n.Address, nil
 	}
-	if errors.Is(n.Err, client.ErrReadOnly) {
-		c.add(Degraded, DiskFull, nodes, fmt.Sprintf("%s has stopped: %s", subject, client.Cause(n.Err)))
+	if errors.Is(n.Err, kvd.ErrReadOnly) {
+		c.add(Degraded, DiskFull, nodes, fmt.Sprintf("%s has stopped: %s", subject, core.Cause(n.Err)))
 		return
 	}
 	level, remedy := Degraded, "start it or check the network"
 	switch {
-	case errors.Is(n.Err, client.ErrNodeCertificate):
+	case errors.Is(n.Err, kvd.ErrNodeCertificate):
 		remedy = "replace its certificate, for example with kvctl cert node --renew"
-	case errors.Is(n.Err, client.ErrDenied):
+	case errors.Is(n.Err, kvd.ErrDenied):
 		remedy = "check that its TLS settings and root token match those of the other nodes"
 	case m.GetLive():
 		remedy = "check the network from this host, and whether the node is paused or short of CPU"
@@ -117,7 +118,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 			"or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
 	}
 	text := fmt.Sprintf("%s is unreachable (%s)%s; %s",
-		subject, client.Cause(n.Err), c.peerView(n.NodeID, m), remedy)
+		subject, core.Cause(n.Err), c.peerView(n.NodeID, m), remedy)
 	c.add(level, NodeUnreachable, nodes, text)
 	// Operators remove a lost node by decommissioning it, so even an unreachable node can have a
 	// drain in progress. Report that drain if it is blocked or overdue.

@@ -8,14 +8,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 func TestUnreachableRemedy(t *testing.T) {
 	for remedy, err := range map[string]error{
 		"check the network":       errors.New("connection refused"),
-		"kvctl cert node --renew": client.ErrNodeCertificate,
-		"root token":              fmt.Errorf("%w: token is invalid", client.ErrDenied),
+		"kvctl cert node --renew": kvd.ErrNodeCertificate,
+		"root token":              fmt.Errorf("%w: token is invalid", kvd.ErrDenied),
 	} {
 		s := healthyCluster()
 		s.kill(3)

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // A Site is a set of hosts that have no cluster.
@@ -147,7 +147,7 @@ func (s Site) awaitCluster(ctx context.Context) error {
 		case <-time.After(time.Second):
 		case <-ctx.Done():
 			return fmt.Errorf("start a cluster: %w; check that the hosts reach each other at %s, and the next two ports",
-				client.ErrUnavailable, strings.Join(s.endpoints(), ", "))
+				kvd.ErrUnavailable, strings.Join(s.endpoints(), ", "))
 		}
 	}
 	return nil

@@ -15,7 +15,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Reads is the outcome of reading values while they are overwritten. A real device can complete READs in
@@ -33,7 +34,7 @@ type Reads struct {
 
 func (r *Reads) correct() bool { return r.Wrong == 0 && r.Stale == 0 }
 
-func (r *Reads) addStats(s client.Stats) {
+func (r *Reads) addStats(s kvd.Stats) {
 	r.Retries = s.Retries
 	r.Transports = map[string]uint64{}
 	for _, g := range s.Gets {
@@ -61,11 +62,11 @@ const (
 	valueTTL = time.Hour
 )
 
-// A store is the part of a [client.Client] that is checked.
+// A store is the part of a [core.Client] that is checked.
 type store interface {
-	Get(ctx context.Context, key []byte, opts ...client.ReadOption) (client.Value, error)
-	Put(ctx context.Context, key, value []byte, opts ...client.WriteOption) (uint64, error)
-	Delete(ctx context.Context, key []byte, opts ...client.WriteOption) (uint64, error)
+	Get(ctx context.Context, key []byte, opts ...core.ReadOption) (kvd.Value, error)
+	Put(ctx context.Context, key, value []byte, opts ...core.WriteOption) (uint64, error)
+	Delete(ctx context.Context, key []byte, opts ...core.WriteOption) (uint64, error)
 }
 
 // A register is a key with one writer, whose values are numbered from 1.
@@ -88,7 +89,7 @@ func (r *register) value(n uint64) []byte {
 
 func (r *register) write(ctx context.Context, s store) error {
 	next := r.acknowledged.Load() + 1
-	if _, err := s.Put(ctx, r.key, r.value(next), client.TTL(valueTTL)); err != nil {
+	if _, err := s.Put(ctx, r.key, r.value(next), core.TTL(valueTTL)); err != nil {
 		return err
 	}
 	r.acknowledged.Store(next)
@@ -98,7 +99,7 @@ func (r *register) write(ctx context.Context, s store) error {
 // read adds the outcome of one read to a tally.
 func (r *register) read(ctx context.Context, s store, tally *Reads) error {
 	oldest := r.acknowledged.Load()
-	got, err := s.Get(ctx, r.key, client.WithConsistency(client.Linearizable))
+	got, err := s.Get(ctx, r.key, core.WithConsistency(kvd.Linearizable))
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // historyStore keeps the first and the last value of each key, and answers reads with a function of them.
@@ -20,13 +21,13 @@ type historyStore struct {
 	first, last map[string][]byte
 }
 
-func (s *historyStore) Get(_ context.Context, key []byte, _ ...client.ReadOption) (client.Value, error) {
+func (s *historyStore) Get(_ context.Context, key []byte, _ ...core.ReadOption) (kvd.Value, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return client.Value{Data: s.answer(s.first[string(key)], s.last[string(key)])}, nil
+	return kvd.Value{Data: s.answer(s.first[string(key)], s.last[string(key)])}, nil
 }
 
-func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...client.WriteOption) (uint64, error) {
+func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...core.WriteOption) (uint64, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.first[string(key)] == nil {
@@ -36,7 +37,7 @@ func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...client.Wri
 	return 0, nil
 }
 
-func (s *historyStore) Delete(_ context.Context, key []byte, _ ...client.WriteOption) (uint64, error) {
+func (s *historyStore) Delete(_ context.Context, key []byte, _ ...core.WriteOption) (uint64, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.last, string(key))

@@ -10,9 +10,10 @@ import (
 	"os"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/bench"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -37,7 +38,7 @@ type Host struct {
 // Config configures [Examine].
 type Config struct {
 	Version string // of the running binary
-	Client  client.Config
+	Client  core.Config
 	// Duration is the length of the check of reads. Each bandwidth measurement takes a tenth of it.
 	Duration time.Duration
 }
@@ -57,7 +58,7 @@ func Examine(ctx context.Context, cfg Config) Host {
 
 // explain returns an error's message, with a remedy if the caller lacks permission.
 func explain(err error) string {
-	if !errors.Is(err, client.ErrDenied) {
+	if !errors.Is(err, kvd.ErrDenied) {
 		return err.Error()
 	}
 	return err.Error() + "; the test needs read and write permission on a namespace without an origin: " +
@@ -85,7 +86,7 @@ func (h *Host) examine(ctx context.Context, cfg Config) error {
 		return fmt.Errorf("measure the network: %w", err)
 	}
 
-	c, err := client.Dial(ctx, cfg.Client)
+	c, err := core.Dial(ctx, cfg.Client)
 	if err != nil {
 		return fmt.Errorf("check reads: %w", err)
 	}

@@ -6,11 +6,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	_ "github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 func TestDenialHasARemedy(t *testing.T) {
-	require.Contains(t, explain(fmt.Errorf("check reads: %w", client.ErrDenied)), "--namespace")
-	require.NotContains(t, explain(client.ErrUnavailable), "--namespace")
+	require.Contains(t, explain(fmt.Errorf("check reads: %w", kvd.ErrDenied)), "--namespace")
+	require.NotContains(t, explain(kvd.ErrUnavailable), "--namespace")
 }

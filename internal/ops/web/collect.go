@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
 )
@@ -46,7 +46,7 @@ func (c *snapshotCache) get(ctx context.Context, n Node) (*snapshot, error) {
 
 // collect queries all members. It checks their health exactly as kvctl does.
 func collect(ctx context.Context, n Node) (*snapshot, error) {
-	a, err := admin.Dial(client.Config{
+	a, err := admin.Dial(kvd.Config{
 		Endpoints:      []string{n.Address()},
 		ClusterID:      n.ClusterID(),
 		Connect:        n.Connect,

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -18,7 +19,7 @@ type AttributesQuery struct {
 	Manifest *layout.Manifest
 	ModTime  int64 // Unix milliseconds
 	// Verify asks the origin even if the attributes are cached, and waits out an outage unless they are.
-	// Without it, an outage gives conn.ErrOrigin.
+	// Without it, an outage gives kvd.ErrOrigin.
 	Verify bool
 }
 
@@ -42,8 +43,8 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 		result, p.Err = requestAttributes(ctx, n, scope.Namespace, q, waiting)
 		attributes = string(result.GetAttributes())
 		verified = result.GetVerified()
-		if !q.Verify && errors.Is(p.Err, conn.ErrOriginUnavailable) {
-			p.Err = fmt.Errorf("%w: %v", conn.ErrOrigin, p.Err)
+		if !q.Verify && errors.Is(p.Err, kvd.ErrOriginUnavailable) {
+			p.Err = fmt.Errorf("%w: %v", kvd.ErrOrigin, p.Err)
 		}
 	})
 	return attributes, verified, parts[0].Err

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -81,7 +82,7 @@ func (r *Reader) fetchInline(
 		return
 	}
 	for _, p := range r.fetch(ctx, n, nil, mode, parts, waiting) {
-		p.Err = fmt.Errorf("%w: node %d returned no data for a chunk", conn.ErrUnavailable, n.ID)
+		p.Err = fmt.Errorf("%w: node %d returned no data for a chunk", kvd.ErrUnavailable, n.ID)
 	}
 }
 

@@ -114,7 +114,7 @@ func (r *Reader) callNodes(ctx context.Context, parts []part, maxBytes int, call
 	r.awaitLeaders(ctx, pending)
 	through := r.chooseThrough(ctx, pending)
 	pending = r.readHeld(ctx, pending, maxBytes, call)
-	_ = owner.Run(ctx, r.cluster, "get", pending, r.score, func(ctx context.Context, parts []*part) {
+	_ = owner.Run(ctx, r.cluster, "get", r.onOutage, pending, r.score, func(ctx context.Context, parts []*part) {
 		send := func(b *batch, waiting func()) {
 			if b.parts[0].readsThrough() && !r.coldThrough.Load() {
 				waiting = func() {} // the node waits for the host's link, which more requests would not speed up

@@ -48,7 +48,7 @@ type Range struct {
 	// Again means that a Lazy read of the range has been counted in the statistics.
 	Again bool
 
-	// Err is the outcome. It matches conn.ErrChanged if a chunk no longer exists. After an error,
+	// Err is the outcome. It matches kvd.ErrChanged if a chunk no longer exists. After an error,
 	// the contents of Dst are undefined.
 	Err error
 	// Resident reports whether one-sided READs found the whole range in memory, and Cold whether any
@@ -65,6 +65,7 @@ type Reader struct {
 	cluster  *session.Cluster
 	revision string // see At
 	count    *counters
+	onOutage owner.OnOutage
 
 	missedLookups *atomic.Int64 // see maxMissedLookups
 	coldThrough   *atomic.Bool  // the latest miss of the host's node went to the origin
@@ -84,6 +85,13 @@ func NewReader(cluster *session.Cluster) *Reader {
 func (r *Reader) At(revision string) *Reader {
 	view := *r
 	view.revision = revision
+	return &view
+}
+
+// OnOutage returns a Reader that reacts in the given way to an outage of the origin. The default is to wait.
+func (r *Reader) OnOutage(action owner.OnOutage) *Reader {
+	view := *r
+	view.onOutage = action
 	return &view
 }
 

@@ -11,10 +11,10 @@ import (
 	"github.com/zeebo/xxh3"
 	"go.uber.org/goleak"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -275,7 +275,7 @@ func TestReadFailures(t *testing.T) {
 		}
 		f.manifest.ChunkSize = 100
 		began := time.Now()
-		require.ErrorIs(t, f.read(0, 100*100).Err, conn.ErrUnavailable)
+		require.ErrorIs(t, f.read(0, 100*100).Err, kvd.ErrUnavailable)
 		require.Less(t, time.Since(began), 6*time.Second, "the chunks must not time out one after another")
 	})
 	withFixture(t, "missing chunk", func(t *testing.T, f *fixture) {
@@ -285,12 +285,12 @@ func TestReadFailures(t *testing.T) {
 			{Manifest: &f.manifest, Offset: 2 * chunkSize, Dst: make([]byte, 2)},
 		}
 		f.reader.Read(t.Context(), ranges)
-		require.ErrorIs(t, ranges[0].Err, conn.ErrChanged)
+		require.ErrorIs(t, ranges[0].Err, kvd.ErrChanged)
 		require.NoError(t, ranges[1].Err)
 	})
 	withFixture(t, "wrong length", func(t *testing.T, f *fixture) {
 		f.Put(f.key(0), string(f.value[:chunkSize+1]))
-		require.ErrorIs(t, f.read(0, 10).Err, conn.ErrCorrupt)
+		require.ErrorIs(t, f.read(0, 10).Err, kvd.ErrCorrupt)
 	})
 }
 

@@ -6,9 +6,9 @@ import (
 	"math"
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/failover"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -36,7 +36,7 @@ const maxRefusals = 3
 // givesUpOnThrough takes note of the outcome of an attempt, and reports whether the host's node has been
 // overloaded for too long.
 func (p *part) givesUpOnThrough() bool {
-	if !p.readsThrough() || !errors.Is(p.Err, conn.ErrExhausted) {
+	if !p.readsThrough() || !errors.Is(p.Err, kvd.ErrExhausted) {
 		return false
 	}
 	p.refusals++

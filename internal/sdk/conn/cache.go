@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
@@ -43,7 +44,7 @@ func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*C
 	if err != nil && ctx.Err() != nil {
 		return timedOut(r.Addr)
 	}
-	if errors.Is(err, ErrOrigin) { // the outcome of a job, which is already converted
+	if errors.Is(err, kvd.ErrOrigin) { // the outcome of a job, which is already converted
 		return err
 	}
 	return FromRPC(r.Addr, err)

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
@@ -56,13 +57,13 @@ func (p *Pool) Rebind(id string) {
 	}
 }
 
-// Bind restricts the Pool to one cluster. It returns ErrWrongCluster if the Pool is
+// Bind restricts the Pool to one cluster. It returns kvd.ErrWrongCluster if the Pool is
 // already bound to another. An empty id is ignored.
 func (p *Pool) Bind(id string) error {
 	if id == "" || p.binding.Load().id.CompareAndSwap(nil, &id) || id == p.ClusterID() {
 		return nil
 	}
-	return fmt.Errorf("%w: node belongs to cluster %s, expected %s", ErrWrongCluster, id, p.ClusterID())
+	return fmt.Errorf("%w: node belongs to cluster %s, expected %s", kvd.ErrWrongCluster, id, p.ClusterID())
 }
 
 // boundConn adds a cluster ID to every RPC and stream. Checking once per address would not
@@ -122,11 +123,11 @@ func (p *Pool) Status(ctx context.Context, addr string) (*kvdv1.StatusResponse, 
 }
 
 func noCluster(addr string) error {
-	return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s has not joined a cluster yet", addr)}
+	return &Error{Class: kvd.ErrUnavailable, Message: fmt.Sprintf("node at %s has not joined a cluster yet", addr)}
 }
 
 // Discover binds an unbound Pool to the cluster that its endpoints report. It returns nil on
-// success, a single ErrWrongCluster if the endpoints disagree, and otherwise each endpoint's error.
+// success, a single kvd.ErrWrongCluster if the endpoints disagree, and otherwise each endpoint's error.
 // A mismatch from an endpoint that responds after Discover has returned is only logged.
 func (p *Pool) Discover(ctx context.Context) []error {
 	if p.ClusterID() != "" {
@@ -150,7 +151,7 @@ func (p *Pool) Discover(ctx context.Context) []error {
 			p.LogMismatch(addr, err)
 			results <- result{i, resp.GetClusterId(), err}
 		}) {
-			return []error{ErrClosed}
+			return []error{kvd.ErrClosed}
 		}
 	}
 	clusters := map[string][]string{}
@@ -183,7 +184,7 @@ collect:
 }
 
 // BindUnanimous binds the Pool to the cluster that all endpoints reported. The clusters argument
-// maps each reported cluster ID to its endpoints. It returns ErrWrongCluster if there are several
+// maps each reported cluster ID to its endpoints. It returns kvd.ErrWrongCluster if there are several
 // IDs.
 func (p *Pool) BindUnanimous(clusters map[string][]string) error {
 	ids := slices.Sorted(maps.Keys(clusters))
@@ -199,12 +200,12 @@ func (p *Pool) BindUnanimous(clusters map[string][]string) error {
 		parts = append(parts, fmt.Sprintf("cluster %s at %s", id, strings.Join(addrs, ", ")))
 	}
 	return fmt.Errorf("%w: the endpoints belong to %d clusters (%s); correct the endpoint list or specify a cluster ID",
-		ErrWrongCluster, len(ids), strings.Join(parts, "; "))
+		kvd.ErrWrongCluster, len(ids), strings.Join(parts, "; "))
 }
 
-// LogMismatch logs err if it is an ErrWrongCluster, at most once per address.
+// LogMismatch logs err if it is an kvd.ErrWrongCluster, at most once per address.
 func (p *Pool) LogMismatch(addr string, err error) {
-	if !errors.Is(err, ErrWrongCluster) {
+	if !errors.Is(err, kvd.ErrWrongCluster) {
 		return
 	}
 	if _, logged := p.mismatches.LoadOrStore(addr, true); !logged {

@@ -16,8 +16,10 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/pki"
 )
@@ -66,7 +68,7 @@ func (p *KeyPair) Load() (*tls.Certificate, error) {
 		}
 	}
 	if p.mu.good == nil {
-		return nil, fmt.Errorf("%w: load certificate %s with key %s: %w", ErrInvalid, p.CertFile, p.KeyFile, err)
+		return nil, fmt.Errorf("%w: load certificate %s with key %s: %w", kvd.ErrInvalid, p.CertFile, p.KeyFile, err)
 	}
 	return p.mu.good, nil
 }
@@ -75,12 +77,12 @@ func (p *KeyPair) Load() (*tls.Certificate, error) {
 func ReadCAs(file string) (*x509.CertPool, error) {
 	pem, err := os.ReadFile(file)
 	if err != nil {
-		return nil, fmt.Errorf("%w: read CA file: %w; set KVD_CA to the cluster's ca.crt", ErrInvalid, err)
+		return nil, fmt.Errorf("%w: read CA file: %w; set KVD_CA to the cluster's ca.crt", kvd.ErrInvalid, err)
 	}
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(pem) {
 		return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate; set KVD_CA to the cluster's ca.crt",
-			ErrInvalid, file)
+			kvd.ErrInvalid, file)
 	}
 	return pool, nil
 }
@@ -110,8 +112,7 @@ func ReloadCAs(file string, cfg *tls.Config) func() *x509.CertPool {
 	}
 }
 
-// clientTLS verifies each connection with the current CAs, and adds a remedy to the error of a handshake. Only
-// here does that error still have its type: gRPC passes on nothing but its text.
+// clientTLS verifies each connection with the current CAs, and adds a remedy to the error of a handshake.
 type clientTLS struct {
 	credentials.TransportCredentials
 	cfg     *tls.Config
@@ -193,7 +194,7 @@ func SecretFileWarning(file string) string {
 func checkToken(from, token string) error {
 	if i := strings.IndexFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }); i >= 0 {
 		return fmt.Errorf("%w: token from %s has an invalid character at byte %d; a token is printable ASCII without spaces",
-			ErrInvalid, from, i)
+			kvd.ErrInvalid, from, i)
 	}
 	return nil
 }
@@ -206,11 +207,11 @@ func (b *bearer) readLocked() error {
 		content, err = os.ReadFile(b.file)
 	}
 	if err != nil {
-		return fmt.Errorf("%w: read token file: %w", ErrInvalid, err)
+		return fmt.Errorf("%w: read token file: %w", kvd.ErrInvalid, err)
 	}
 	token := strings.TrimSpace(string(content))
 	if token == "" {
-		return fmt.Errorf("%w: token file %s is empty", ErrInvalid, b.file)
+		return fmt.Errorf("%w: token file %s is empty", kvd.ErrInvalid, b.file)
 	}
 	if err := checkToken("file "+b.file, token); err != nil {
 		return err
@@ -288,19 +289,16 @@ func (p *Pool) UseToken(token string) {
 	p.bearer.mu.token = token
 }
 
-type tokenKey struct{}
-
-// WithToken returns a context whose calls send the given token in place of their Pool's.
-func WithToken(ctx context.Context, token string) context.Context {
-	return context.WithValue(ctx, tokenKey{}, token)
+// WithToken returns an option with which a call sends a result of NextToken in place of the Pool's token.
+func (p *Pool) WithToken(token string) grpc.CallOption {
+	b := &bearer{secret: p.bearer.secret}
+	b.mu.token = token
+	return grpc.PerRPCCredentials(b)
 }
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
-func (b *bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
-	token, ok := ctx.Value(tokenKey{}).(string)
-	if !ok {
-		token = b.token(TokenCheckInterval)
-	}
+func (b *bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	token := b.token(TokenCheckInterval)
 	return map[string]string{"authorization": "Bearer " + token, kvdv1.ClientSecretHeader: b.secret}, nil
 }
 
@@ -315,7 +313,7 @@ func (c Config) CheckPlaintext(addr string) error {
 	}
 	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; "+
 		"set KVD_CA to the cluster's ca.crt or, on a trusted network, "+
-		"set AllowPlaintextToken (kvctl: --allow-plaintext-token)", ErrInvalid, addr)
+		"set AllowPlaintextToken (kvctl: --allow-plaintext-token)", kvd.ErrInvalid, addr)
 }
 
 // isLoopback reports whether addr is a loopback address, without consulting DNS.

@@ -8,70 +8,25 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// Error classes. Package client re-exports and documents them.
-var (
-	ErrNotFound         = errors.New("not found")
-	ErrUnavailable      = errors.New("unavailable")
-	ErrOutcomeUnknown   = errors.New("outcome unknown: the write may have been applied")
-	ErrExhausted        = errors.New("exhausted")
-	ErrQuotaExceeded    = errors.New("quota exceeded")
-	ErrDenied           = errors.New("denied")
-	ErrUnauthenticated  = fmt.Errorf("%w", ErrDenied)
-	ErrInvalid          = errors.New("invalid")
-	ErrUnknownNamespace = errors.New("unknown namespace")
-	ErrAlreadyExists    = errors.New("already exists")
-	ErrWrongCluster     = errors.New("wrong cluster")
-	ErrIncompatible     = errors.New("incompatible")
-	ErrCorrupt          = errors.New("corrupt")
-	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
-	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
-	ErrNodeCertificate  = fmt.Errorf("%w", ErrUnavailable)
-	ErrNoRDMA           = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
-	ErrWriterLost       = fmt.Errorf("%w: the cluster was replaced by a successor; start the write again", ErrUnavailable)
-	ErrClosed           = errors.New("client closed")
-
-	ErrTooSmall          = errors.New("buffer too small")
-	ErrChanged           = errors.New("value changed during the read")
-	ErrOrigin            = errors.New("origin failed")
-	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)
-	ErrOriginCredentials = errors.New("the credentials for the origin are expired or unknown")
-	ErrOriginUnavailable = fmt.Errorf("%w: %w", ErrOrigin, ErrUnavailable)
-	ErrOriginConflict    = fmt.Errorf("%w: changed by someone else", ErrOrigin)
-	ErrOriginArchived    = fmt.Errorf("%w: object archived", ErrOrigin)
-	ErrOriginFull        = fmt.Errorf("%w: full", ErrOrigin)
-	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
-	ErrDirty             = errors.New("the bucket lacks some writes")
-	ErrNotSaved          = errors.New("not saved")
-	ErrAwaitingLease     = fmt.Errorf("%w: awaiting the lease", ErrExhausted)
-	ErrReplaced          = fmt.Errorf("cluster replaced: %w", ErrReadOnly)
-	ErrPossibleLoss      = errors.New("writes may have been lost")
-	ErrFenced            = errors.New("client fenced")
-	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
-	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
-	ErrKeyTooLong        = fmt.Errorf("%w", ErrInvalidKey)
-	ErrValueTooLarge     = fmt.Errorf("%w: value too large", ErrInvalid)
-
-	ErrUnknownRevision = errors.New("unknown revision")
-	ErrNotListed       = errors.New("not listed")
-	ErrInvalidTag      = fmt.Errorf("%w tag", ErrInvalid)
-	ErrDamagedIndex    = fmt.Errorf("%w listing", ErrCorrupt)
-)
+// ErrWriterLost means that a write was begun in a cluster that has since been replaced.
+var ErrWriterLost = fmt.Errorf("%w: the cluster was replaced by a successor; start the write again", kvd.ErrUnavailable)
 
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed.
 func Retryable(err error) bool {
-	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrExhausted)
+	return errors.Is(err, kvd.ErrUnavailable) || errors.Is(err, kvd.ErrExhausted)
 }
 
 // NodeFault reports whether a cache request failed because of the node, so that another may serve
 // it. An error from the origin is not the node's fault: it still serves what it has cached.
 func NodeFault(err error) bool {
-	if errors.Is(err, ErrOrigin) || errors.Is(err, ErrReadOnly) {
+	if errors.Is(err, kvd.ErrOrigin) || errors.Is(err, kvd.ErrReadOnly) {
 		return false
 	}
-	return Retryable(err) || errors.Is(err, ErrWrongCluster)
+	return Retryable(err) || errors.Is(err, kvd.ErrWrongCluster)
 }
 
 // Error is a classified RPC failure. It unwraps to Class.
@@ -94,9 +49,9 @@ type Error struct {
 func (e *Error) Error() string { return e.Message }
 func (e *Error) Unwrap() error { return e.Class }
 
-// Is matches ErrOriginCredentials, which is independent of the class.
+// Is matches kvd.ErrOriginCredentials, which is independent of the class.
 func (e *Error) Is(target error) bool {
-	return target == ErrOriginCredentials && e.Detail.GetOriginCredentials()
+	return target == kvd.ErrOriginCredentials && e.Detail.GetOriginCredentials()
 }
 
 // Cause describes err without the address of the node, if it came from one.
@@ -135,7 +90,7 @@ func RetryAfter(err error) time.Duration {
 }
 
 // Overloaded reports whether a node rejected a request temporarily to apply backpressure.
-func Overloaded(err error) bool { return errors.Is(err, ErrExhausted) && RetryAfter(err) > 0 }
+func Overloaded(err error) bool { return errors.Is(err, kvd.ErrExhausted) && RetryAfter(err) > 0 }
 
 // DeadlineReached reports whether a call ended at or just before ctx's deadline. The margin allows
 // for the server timing out first.
@@ -153,21 +108,21 @@ func MayHaveApplied(err error) bool {
 // Permanent reports whether a request that failed with err would fail again on any node.
 func Permanent(err error) bool {
 	for _, class := range []error{
-		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
-		ErrQuotaExceeded, ErrDirty, ErrWriterLost, ErrNotSaved, ErrFenced, ErrPossibleLoss,
+		kvd.ErrInvalid, kvd.ErrDenied, kvd.ErrUnknownNamespace, kvd.ErrWrongCluster, kvd.ErrIncompatible, kvd.ErrCorrupt,
+		kvd.ErrAlreadyExists, kvd.ErrQuotaExceeded, ErrWriterLost, kvd.ErrNotSaved, kvd.ErrFenced, kvd.ErrPossibleLoss,
 	} {
 		if errors.Is(err, class) {
 			return true
 		}
 	}
-	return false
+	return ReasonOf(err) == kvdv1.ErrorDetail_REASON_DIRTY
 }
 
 // Idempotent converts an "outcome unknown" error into a retryable one. Use it only for requests
 // that are safe to repeat.
 func Idempotent(err error) error {
 	if ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
-		return fmt.Errorf("%w: %v", ErrUnavailable, err)
+		return fmt.Errorf("%w: %v", kvd.ErrUnavailable, err)
 	}
 	return err
 }
@@ -187,10 +142,11 @@ func NotSent(err error) error {
 // message and matches only the most informative class. If several nodes report the same
 // error, the message names only the first of them.
 func Join(errs []error) *Error {
-	joined := &Error{Class: ErrUnavailable}
+	joined := &Error{Class: kvd.ErrUnavailable}
 	for _, class := range []error{
-		ErrUnknownNamespace, ErrWrongCluster, ErrUnauthenticated, ErrDenied, ErrInvalid, ErrIncompatible, ErrNoLeader,
-		ErrOriginUnavailable, ErrOriginDenied, ErrOriginFull, ErrOrigin, // of the first use of a URL
+		kvd.ErrUnknownNamespace, kvd.ErrWrongCluster, kvd.ErrUnauthenticated, kvd.ErrDenied, kvd.ErrInvalid,
+		kvd.ErrIncompatible, kvd.ErrNoLeader,
+		kvd.ErrOriginUnavailable, kvd.ErrOriginDenied, kvd.ErrOriginFull, kvd.ErrOrigin, // of the first use of a URL
 	} {
 		if errors.Is(errors.Join(errs...), class) {
 			joined.Class = class

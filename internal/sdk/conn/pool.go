@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,6 +25,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -40,7 +42,7 @@ const maxMessageBytes = 64 << 20
 // write.
 const flowWindow = 16 << 20
 
-// Config is the subset of client.Config that a Pool needs, with defaults already applied.
+// Config is the subset of core.Config that a Pool needs, with defaults already applied.
 type Config struct {
 	Endpoints           []string
 	ClusterID           string
@@ -132,7 +134,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.mu.closed {
-		return nil, ErrClosed
+		return nil, kvd.ErrClosed
 	}
 	if r := p.mu.remotes[addr]; r != nil {
 		return r, nil
@@ -142,7 +144,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	}
 	cc, err := p.connect(addr)
 	if err != nil {
-		return nil, fmt.Errorf("%w: cannot use endpoint %q: %v", ErrInvalid, addr, err)
+		return nil, fmt.Errorf("%w: cannot use endpoint %q: %v", kvd.ErrInvalid, addr, err)
 	}
 	p.mu.remotes[addr] = p.newRemote(addr, cc, &reachability{}, p.binding.Load())
 	return p.mu.remotes[addr], nil
@@ -175,17 +177,24 @@ func (p *Pool) connect(addr string) (grpc.ClientConnInterface, error) {
 	if p.cfg.Connect != nil {
 		return p.cfg.Connect(addr)
 	}
-	return grpc.NewClient("passthrough:///"+addr, p.options()...)
+	return grpc.NewClient("passthrough:///"+addr, p.options(addr)...)
 }
 
-func (p *Pool) options() []grpc.DialOption {
+func (p *Pool) options(addr string) []grpc.DialOption {
 	creds := insecure.NewCredentials()
 	if p.cfg.TLS != nil {
 		creds = clientTLS{credentials.NewTLS(p.cfg.TLS), p.cfg.TLS, p.cfg.RootCAs}
 	}
+	setup := &setupObserver{
+		TransportCredentials: creds,
+		dialer:               p.dial,
+		checksPreface:        p.cfg.TLS != nil || slices.Contains(p.cfg.Endpoints, addr),
+	}
 	opts := []grpc.DialOption{
-		grpc.WithTransportCredentials(creds),
-		grpc.WithContextDialer(p.dial),
+		grpc.WithTransportCredentials(setup),
+		grpc.WithContextDialer(setup.dial),
+		grpc.WithUnaryInterceptor(setup.interceptUnary),
+		grpc.WithStreamInterceptor(setup.interceptStream),
 		grpc.WithUserAgent("kvd-go"),
 		// Only the caller knows which requests are safe to retry.
 		grpc.WithDisableRetry(),
@@ -215,7 +224,8 @@ func (p *Pool) options() []grpc.DialOption {
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes), grpc.MaxCallSendMsgSize(maxMessageBytes)),
 	}
 	if p.bearer != nil {
-		opts = append(opts, grpc.WithPerRPCCredentials(p.bearer))
+		// As an option of calls, it can be overridden; see WithToken.
+		opts = append(opts, grpc.WithDefaultCallOptions(grpc.PerRPCCredentials(p.bearer)))
 	}
 	if p.cfg.Requester != "" {
 		opts = append(opts, grpc.WithPerRPCCredentials(requester(p.cfg.Requester)))

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -26,5 +27,5 @@ func TestProxyIgnored(t *testing.T) {
 	defer pool.Close()
 	// 0.0.0.0 reaches this host but, unlike 127.0.0.1, is not exempt from proxying.
 	_, err = pool.Status(t.Context(), fmt.Sprintf("0.0.0.0:%d", l.Addr().(*net.TCPAddr).Port))
-	require.ErrorIs(t, err, ErrIncompatible, "the RPC must reach the server, which has no services")
+	require.ErrorIs(t, err, kvd.ErrIncompatible, "the RPC must reach the server, which has no services")
 }

@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // A Renewal lets calls wait for new credentials. Once it is enabled, rejected credentials count as an
@@ -47,9 +49,9 @@ func (r *Renewal) Awaits(err error) bool {
 	switch {
 	case !r.enabled.Load():
 		return false
-	case errors.Is(err, ErrUnauthenticated), errors.Is(err, ErrNodeCertificate):
+	case errors.Is(err, kvd.ErrUnauthenticated), errors.Is(err, kvd.ErrNodeCertificate):
 		remedy = "renew the token or certificate in its file; a token that is not in a file needs a restart"
-	case errors.Is(err, ErrOriginCredentials):
+	case errors.Is(err, kvd.ErrOriginCredentials):
 		remedy = "renew the credentials for the bucket"
 	default:
 		return false
@@ -71,7 +73,7 @@ func (r *Renewal) warn(remedy string, cause error) {
 	r.warning.Do(func() { r.log.Warn("waiting for new credentials; "+remedy, "cause", cause.Error()) })
 }
 
-// An awaitedError is a gRPC error that [FromRPC] classifies as ErrUnavailable instead of ErrDenied.
+// An awaitedError is a gRPC error that [FromRPC] classifies as kvd.ErrUnavailable instead of kvd.ErrDenied.
 type awaitedError struct{ error }
 
 func (e awaitedError) Unwrap() error { return e.error }
@@ -81,7 +83,7 @@ func (r *Renewal) mark(addr string, err error) error {
 	if err == nil || err == io.EOF || !r.enabled.Load() {
 		return err
 	}
-	if classified := FromRPC(addr, err); r.Awaits(classified) && errors.Is(classified, ErrUnauthenticated) {
+	if classified := FromRPC(addr, err); r.Awaits(classified) && errors.Is(classified, kvd.ErrUnauthenticated) {
 		return awaitedError{err}
 	}
 	return err

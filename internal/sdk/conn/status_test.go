@@ -1,15 +1,24 @@
 package conn
 
 import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
+	"io"
+	"net"
+	"os"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 )
 
 func TestFromRPC(t *testing.T) {
@@ -20,71 +29,56 @@ func TestFromRPC(t *testing.T) {
 		text      string
 	}{
 		"connection refused": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused"`,
-			),
-			class:     ErrUnavailable,
+			err:       unsent(stepDial, os.NewSyscallError("connect", syscall.ECONNREFUSED)),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
-			text:      "node at X cannot be reached: dial tcp 127.0.0.1:1: connect: connection refused",
+			text:      "node at X cannot be reached: connect: connection refused",
 		},
 		"preface of another protocol": {
-			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: http2: frame too large"`),
-			class:     ErrIncompatible,
+			err:       callServer(t, "SSH-2.0-OpenSSH_9.2\r\n"),
+			class:     kvd.ErrIncompatible,
 			ambiguous: false,
 			text:      "does not speak gRPC",
 		},
 		"preface of HTTP/1.1": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "error reading server preface: http2: failed reading the frame payload: unexpected EOF, note that the frame header looked like an HTTP/1.1 header"`,
-			),
-			class:     ErrIncompatible,
+			err:       callServer(t, "HTTP/1.1 400 Bad Request\r\n"),
+			class:     kvd.ErrIncompatible,
 			ambiguous: false,
 			text:      "does not speak gRPC",
 		},
 		"preface without settings": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "initial http2 frame from server is not a settings frame: *http2.PingFrame"`,
-			),
-			class:     ErrIncompatible,
+			err:       callServer(t, "\x00\x00\x08\x06\x00\x00\x00\x00\x00pingpong"),
+			class:     kvd.ErrIncompatible,
 			ambiguous: false,
 			text:      "does not speak gRPC",
 		},
 		"closed before the preface": {
-			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: EOF"`),
-			class:     ErrUnavailable,
+			err:       callServer(t, ""),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "closed the connection",
 		},
 		"closed within the preface": {
-			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: unexpected EOF"`),
-			class:     ErrUnavailable,
+			err:       callServer(t, "\x00\x00"),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "closed the connection",
 		},
 		"reset during setup": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: read: connection reset by peer"`,
-			),
-			class:     ErrUnavailable,
+			err:       unsent(stepPreface, syscall.ECONNRESET),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "closed the connection",
 		},
 		"broken pipe during setup": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "transport: failed to write client preface: write tcp 127.0.0.1:1->127.0.0.1:2: write: broken pipe"`,
-			),
-			class:     ErrUnavailable,
+			err:       unsent(stepHandshake, syscall.EPIPE),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "closed the connection",
 		},
 		"broken pipe after setup": {
 			err:       status.Error(codes.Unavailable, `connection error: desc = "write tcp 127.0.0.1:1->127.0.0.1:2: write: broken pipe"`),
-			class:     ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 			ambiguous: true,
 			text:      "closed the connection",
 		},
@@ -92,110 +86,98 @@ func TestFromRPC(t *testing.T) {
 			err: status.Error(
 				codes.Unavailable, `connection error: desc = "write tcp 127.0.0.1:1->127.0.0.1:2: write: connection reset by peer"`,
 			),
-			class:     ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 			ambiguous: true,
 			text:      "closed the connection",
 		},
 		"no preface in time": {
-			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: read: i/o timeout"`),
-			class:     ErrUnavailable,
+			err:       unsent(stepPreface, os.ErrDeadlineExceeded),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "did not respond",
 		},
 		"closed by gRPC after a timeout": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: use of closed network connection"`,
-			),
-			class:     ErrUnavailable,
+			err:       unsent(stepPreface, net.ErrClosed),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "did not respond",
 		},
 		"unknown authority": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "transport: authentication handshake failed: tls: failed to verify certificate: x509: certificate signed by unknown authority"`,
-			),
-			class:     ErrUnavailable,
+			err:       unsent(stepHandshake, &tls.CertificateVerificationError{Err: x509.UnknownAuthorityError{}}),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "unknown authority",
 		},
 		"client certificate missing": {
-			err: status.Error(
-				codes.Unavailable,
-				`connection error: desc = "error reading server preface: remote error: tls: certificate required"`,
-			),
-			class:     ErrDenied,
+			err:       unsent(stepPreface, alertFromServer(116)),
+			class:     kvd.ErrDenied,
 			ambiguous: false,
 			text:      "certificate required",
 		},
 		"TLS without HTTP/2": {
-			err: status.Error(codes.Unavailable,
-				"authentication handshake failed: remote error: tls: no application protocol"),
-			class:     ErrIncompatible,
+			err:       unsent(stepHandshake, alertFromServer(120)),
+			class:     kvd.ErrIncompatible,
 			ambiguous: false,
 			text:      "check the port",
 		},
 		"server without TLS": {
-			err: status.Error(
-				codes.Unavailable, "authentication handshake failed: tls: first record does not look like a TLS handshake",
-			),
-			class:     ErrUnavailable,
+			err:       unsent(stepHandshake, tls.RecordHeaderError{}),
+			class:     kvd.ErrUnavailable,
 			ambiguous: false,
 			text:      "--credentials",
 		},
 		// A TLS alert on an established connection may arrive after a request was applied.
 		"TLS alert after setup": {
 			err:       status.Error(codes.Unavailable, "error reading from server: remote error: tls: bad record MAC"),
-			class:     ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 			ambiguous: true,
 			text:      "bad record MAC",
 		},
 		"token missing": {
 			err:       status.Error(codes.Unauthenticated, "missing token"),
-			class:     ErrDenied,
+			class:     kvd.ErrDenied,
 			ambiguous: false,
 			text:      "missing token",
 		},
 		"another gRPC service": {
 			err:       status.Error(codes.Unimplemented, "unknown service kvd.v1.Access"),
-			class:     ErrIncompatible,
+			class:     kvd.ErrIncompatible,
 			ambiguous: false,
 			text:      "not a kvd node",
 		},
 		"web server": {
-			err:       status.Error(codes.Unknown, "unexpected HTTP status code received from server: 404"),
-			class:     ErrIncompatible,
-			ambiguous: true,
+			err:       status.Error(codes.Unimplemented, "unexpected HTTP status code received from server: 404"),
+			class:     kvd.ErrIncompatible,
+			ambiguous: false,
 			text:      "not a kvd node",
 		},
 		"deadline": {
 			err:       status.Error(codes.DeadlineExceeded, "x"),
-			class:     ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 			ambiguous: true,
 			text:      "did not respond",
 		},
 		"denied": {
 			err:       status.Error(codes.PermissionDenied, "no"),
-			class:     ErrDenied,
+			class:     kvd.ErrDenied,
 			ambiguous: false,
 			text:      "no",
 		},
 		"data loss": {
 			err:       status.Error(codes.DataLoss, "bad checksum"),
-			class:     ErrCorrupt,
+			class:     kvd.ErrCorrupt,
 			ambiguous: true,
 			text:      "bad checksum",
 		},
 		"known reason": {
 			err:       failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_CORRUPT}),
-			class:     ErrCorrupt,
+			class:     kvd.ErrCorrupt,
 			ambiguous: false,
 		},
 		"reason of a later version": {
-			err: failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: 999}), class: ErrUnavailable, ambiguous: false,
+			err: failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: 999}), class: kvd.ErrUnavailable, ambiguous: false,
 		},
-		"not a status": {err: errors.New("plain"), class: ErrUnavailable, ambiguous: true, text: "plain"},
+		"not a status": {err: errors.New("plain"), class: kvd.ErrUnavailable, ambiguous: true, text: "plain"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			err := FromRPC("X", c.err)
@@ -221,10 +203,10 @@ func failWith(code codes.Code, d *kvdv1.ErrorDetail) error {
 }
 
 func TestJoin(t *testing.T) {
-	denied := &Error{Class: ErrDenied, Message: "b"}
-	err := Join([]error{&Error{Class: ErrUnavailable, Message: "a"}, denied, denied})
-	require.ErrorIs(t, err, ErrDenied)
-	require.NotErrorIs(t, err, ErrUnavailable)
+	denied := &Error{Class: kvd.ErrDenied, Message: "b"}
+	err := Join([]error{&Error{Class: kvd.ErrUnavailable, Message: "a"}, denied, denied})
+	require.ErrorIs(t, err, kvd.ErrDenied)
+	require.NotErrorIs(t, err, kvd.ErrUnavailable)
 	require.EqualError(t, err, "a; b")
 
 	err = Join([]error{FromDetail("x", nil, "a"), FromDetail("y", nil, "a"), FromDetail("z", nil, "b")})
@@ -232,5 +214,63 @@ func TestJoin(t *testing.T) {
 }
 
 func TestErrorsNameTheLocalCache(t *testing.T) {
-	require.EqualError(t, FromDetail(tuning.LocalEndpoint, nil, "access denied"), "local cache: access denied")
+	require.EqualError(t, FromDetail(LocalEndpoint, nil, "access denied"), "local cache: access denied")
+}
+
+func unsent(step setupStep, err error) error {
+	return unsentError{status.Error(codes.Unavailable, "any text"), setupFailure{step, err}}
+}
+
+// alertFromServer returns the error with which package tls reports an alert.
+func alertFromServer(code byte) error {
+	c := replyingConn(1, string([]byte{21, 3, 3, 0, 2, 2, code}))
+	defer c.Close()
+	return tls.Client(c, &tls.Config{ServerName: "node"}).Handshake()
+}
+
+// replyingConn returns a connection to a server that sends a reply after some writes of the client, and hangs up.
+func replyingConn(writes int, reply string) net.Conn {
+	c, server := net.Pipe()
+	go func() {
+		defer server.Close()
+		for range writes {
+			_, _ = server.Read(make([]byte, 1<<16))
+		}
+		_, _ = io.WriteString(server, reply)
+	}()
+	return c
+}
+
+// callServer returns the error of a call to a server that answers the client's preface and settings with a reply.
+func callServer(t *testing.T, reply string) error {
+	return call(t, func(context.Context, string) (net.Conn, error) { return replyingConn(2, reply), nil })
+}
+
+func call(t *testing.T, dial func(context.Context, string) (net.Conn, error)) error {
+	pool, err := NewPool(Config{Endpoints: []string{"node:1"}, ConnectTimeout: time.Minute, Dialer: dial})
+	require.NoError(t, err)
+	defer pool.Close()
+	r, err := pool.Get("node:1")
+	require.NoError(t, err)
+	_, err = kvdv1.NewKVClient(r.cc).Lock(t.Context(), &kvdv1.LockRequest{})
+	return err
+}
+
+func TestCallThatReachedAServerMayHaveApplied(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	var server *grpc.Server
+	server = grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		go server.Stop()
+		<-stream.Context().Done()
+		return status.Error(codes.Unavailable, "stopped")
+	}))
+	go func() { _ = server.Serve(l) }()
+	dial := func(context.Context, string) (net.Conn, error) { return net.Dial("tcp", l.Addr().String()) }
+	require.True(t, MayHaveApplied(FromRPC("X", call(t, dial))))
+
+	server.Stop()
+	err = FromRPC("X", call(t, dial))
+	require.False(t, MayHaveApplied(err))
+	require.Equal(t, "connection refused", Cause(err))
 }

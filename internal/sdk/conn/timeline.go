@@ -3,25 +3,23 @@ package conn
 import (
 	"fmt"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
-
-// Timeline is the text form of a kvdv1.Timeline. Package client re-exports and documents it.
-type Timeline string
 
 const timelineFormat = "%x-%d-%d-%d-%t:%s"
 
 // FormatTimeline returns the text form of t, which is empty if t is nil.
-func FormatTimeline(t *kvdv1.Timeline) Timeline {
+func FormatTimeline(t *kvdv1.Timeline) kvd.Timeline {
 	if t == nil {
 		return ""
 	}
-	return Timeline(fmt.Sprintf(timelineFormat,
+	return kvd.Timeline(fmt.Sprintf(timelineFormat,
 		t.GetHashSeed(), t.GetGeneration(), t.GetNamespaceId(), t.GetLastRollback(), t.GetGateway(), t.GetClusterId()))
 }
 
 // ParseTimeline is the inverse of FormatTimeline.
-func ParseTimeline(text Timeline) (*kvdv1.Timeline, error) {
+func ParseTimeline(text kvd.Timeline) (*kvdv1.Timeline, error) {
 	if text == "" {
 		return nil, nil
 	}
@@ -29,7 +27,7 @@ func ParseTimeline(text Timeline) (*kvdv1.Timeline, error) {
 	_, err := fmt.Sscanf(string(text), timelineFormat,
 		&t.HashSeed, &t.Generation, &t.NamespaceId, &t.LastRollback, &t.Gateway, &t.ClusterId)
 	if err != nil {
-		return nil, fmt.Errorf("%w: timeline %q is not one that a Client has returned", ErrInvalid, text)
+		return nil, fmt.Errorf("%w: timeline %q is not one that a Client has returned", kvd.ErrInvalid, text)
 	}
 	return t, nil
 }

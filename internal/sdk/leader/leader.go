@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -49,7 +50,7 @@ type Call struct {
 }
 
 // Run tries the route until it succeeds, fails for good or ctx is done. It never repeats a request
-// that failed with conn.ErrOutcomeUnknown; see conn.Idempotent. ctx must have a deadline.
+// that failed with kvd.ErrOutcomeUnknown; see conn.Idempotent. ctx must have a deadline.
 func (c Call) Run(ctx context.Context, route Route) error {
 	var last error
 	var handoverEnd time.Time
@@ -63,16 +64,16 @@ func (c Call) Run(ctx context.Context, route Route) error {
 		}
 		// An attempt that the deadline cut short says less than the refusal before it.
 		cutShort := ctx.Err() != nil || conn.DeadlineReached(ctx, time.Since(began))
-		refused := conn.Overloaded(last) || errors.Is(last, conn.ErrReadOnly)
+		refused := conn.Overloaded(last) || errors.Is(last, kvd.ErrReadOnly)
 		if !cutShort || !refused {
 			last = err
 		}
 		// Abandon may report that the request had no effect.
-		if ctx.Err() != nil && !errors.Is(err, conn.ErrOutcomeUnknown) {
+		if ctx.Err() != nil && !errors.Is(err, kvd.ErrOutcomeUnknown) {
 			break
 		}
 		requested := conn.RetryAfter(err)
-		mayHandOver := errors.Is(err, conn.ErrReadOnly) && requested > 0
+		mayHandOver := errors.Is(err, kvd.ErrReadOnly) && requested > 0
 		if mayHandOver && handoverEnd.IsZero() {
 			handoverEnd = time.Now().Add(HandoverTimeout)
 		}
@@ -100,7 +101,7 @@ func (c Call) Run(ctx context.Context, route Route) error {
 
 // isVerdict reports whether err is the leader's answer, which no other node can improve on.
 func isVerdict(err error) bool {
-	return errors.Is(err, conn.ErrOutcomeUnknown) ||
-		errors.Is(err, conn.ErrReadOnly) ||
-		errors.Is(err, conn.ErrExhausted)
+	return errors.Is(err, kvd.ErrOutcomeUnknown) ||
+		errors.Is(err, kvd.ErrReadOnly) ||
+		errors.Is(err, kvd.ErrExhausted)
 }

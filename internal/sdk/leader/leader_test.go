@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -60,22 +61,22 @@ func TestRun(t *testing.T) {
 		want  error
 	}{
 		"node down": {
-			errs:  []error{conn.ErrUnavailable, conn.ErrUnavailable},
+			errs:  []error{kvd.ErrUnavailable, kvd.ErrUnavailable},
 			steps: "reroute, 1ms, reroute, 2ms",
 			want:  nil,
 		},
 		"election":        {errs: []error{moved, moved, moved, moved}, steps: "to 2, to 2, reroute, 1ms, to 2", want: nil},
 		"overload":        {errs: []error{busy, busy}, steps: "21ms, 22ms", want: nil},
 		"handover":        {errs: []error{full, moved}, steps: "6s, to 2", want: nil},
-		"no handover":     {errs: []error{full, full, full}, steps: "6s, 6s", want: conn.ErrReadOnly},
-		"only replica":    {errs: []error{conn.ErrReadOnly}, steps: "", want: conn.ErrReadOnly},
-		"out of room":     {errs: []error{conn.ErrExhausted}, steps: "", want: conn.ErrExhausted},
-		"outcome unknown": {errs: []error{conn.ErrOutcomeUnknown}, steps: "", want: conn.ErrOutcomeUnknown},
-		"denied":          {errs: []error{conn.ErrDenied}, steps: "", want: conn.ErrDenied},
+		"no handover":     {errs: []error{full, full, full}, steps: "6s, 6s", want: kvd.ErrReadOnly},
+		"only replica":    {errs: []error{kvd.ErrReadOnly}, steps: "", want: kvd.ErrReadOnly},
+		"out of room":     {errs: []error{kvd.ErrExhausted}, steps: "", want: kvd.ErrExhausted},
+		"outcome unknown": {errs: []error{kvd.ErrOutcomeUnknown}, steps: "", want: kvd.ErrOutcomeUnknown},
+		"denied":          {errs: []error{kvd.ErrDenied}, steps: "", want: kvd.ErrDenied},
 		"deadline": {
 			errs:  []error{starting, starting},
 			steps: "reroute, 40s, reroute, 40s",
-			want:  conn.ErrUnavailable,
+			want:  kvd.ErrUnavailable,
 		},
 	} {
 		testutil.Bubble(t, func(t *testing.T) {

@@ -9,9 +9,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/sdk/sessiontest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -81,7 +81,7 @@ func TestReadPageNeedsEveryShard(t *testing.T) {
 		fake.Locked(func() { fake.Elect(7, 2, 9) })
 		fake.Nodes[1].Kill()
 		_, err := ReadPage(ctx, cluster, &kvdv1.ListRequest{Limit: 10})
-		require.ErrorIs(t, err, conn.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 	})
 }
 

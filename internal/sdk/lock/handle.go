@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/poll"
 )
 
@@ -39,7 +39,7 @@ func (t *Table) Lock(ctx context.Context, key []byte, shards Shards) (h *Handle,
 	granted.Check = func() (_ bool, err error) {
 		h, err = t.TryLock(ctx, key)
 		local = errors.Is(err, errLockedHere)
-		if errors.Is(err, ErrLocked) {
+		if errors.Is(err, kvd.ErrLocked) {
 			return false, nil
 		}
 		return err == nil, err
@@ -54,22 +54,22 @@ func (t *Table) Lock(ctx context.Context, key []byte, shards Shards) (h *Handle,
 	return h, err
 }
 
-var errLockedHere = fmt.Errorf("%w by another caller of this client", ErrLocked)
+var errLockedHere = fmt.Errorf("%w by another caller of this client", kvd.ErrLocked)
 
-// TryLock locks a key exclusively, or returns ErrLocked.
+// TryLock locks a key exclusively, or returns kvd.ErrLocked.
 func (t *Table) TryLock(ctx context.Context, key []byte) (*Handle, error) {
 	h, err := t.addHandle(string(key))
 	if err != nil {
 		return nil, err
 	}
 	want := &kvdv1.LockRequest_Lock{Key: key, Mode: kvdv1.LockMode_LOCK_MODE_EXCLUSIVE}
-	if err := t.raise(ctx, change{lock: want, handle: h}); err != nil {
+	if err := t.raise(ctx, want, h); err != nil {
 		t.removeHandle(h)
 		return nil, err
 	}
 	if h.Err() != nil {
 		_ = h.Unlock(ctx) // reports the loss
-		return nil, fmt.Errorf("%w: the grant arrived after its deadline", conn.ErrUnavailable)
+		return nil, fmt.Errorf("%w: the grant arrived after its deadline", kvd.ErrUnavailable)
 	}
 	return h, nil
 }
@@ -78,7 +78,7 @@ func (t *Table) addHandle(key string) (*Handle, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
-		return nil, conn.ErrClosed
+		return nil, kvd.ErrClosed
 	}
 	if t.handles[key] != nil {
 		return nil, errLockedHere
@@ -143,15 +143,15 @@ func (h *Handle) Deadline() time.Time {
 	return h.table.deadline
 }
 
-// Err returns ErrLost unless the lock is certain to be held.
+// Err returns kvd.ErrLockLost unless the lock is certain to be held.
 func (h *Handle) Err() error {
 	if h.Deadline().IsZero() {
-		return ErrLost
+		return kvd.ErrLockLost
 	}
 	return nil
 }
 
-// Unlock releases the lock. It returns ErrLost if the lock may have been lost before.
+// Unlock releases the lock. It returns kvd.ErrLockLost if the lock may have been lost before.
 func (h *Handle) Unlock(ctx context.Context) (err error) {
 	h.unlock.Do(func() {
 		t := h.table
@@ -163,7 +163,7 @@ func (h *Handle) Unlock(ctx context.Context) (err error) {
 		// If the request fails, the next renewal repeats it, or the lease expires.
 		_ = t.lower(ctx, &kvdv1.LockRequest_Lock{Key: []byte(h.key), Mode: unlocked})
 		if !held {
-			err = ErrLost
+			err = kvd.ErrLockLost
 		}
 	})
 	return err

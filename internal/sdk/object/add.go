@@ -5,21 +5,15 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
-)
-
-// Package client re-exports and documents these errors.
-var (
-	ErrNotInteger = fmt.Errorf("%w: the value is not a decimal 64-bit integer without white space", conn.ErrInvalid)
-	ErrOverflow   = fmt.Errorf("%w: the sum does not fit in a signed 64-bit integer", conn.ErrInvalid)
 )
 
 // Add adds delta to the decimal integer that a key holds, and returns the sum.
 func (ns *Namespace) Add(ctx context.Context, key []byte, delta int64, opts WriteOptions) (int64, error) {
 	if origin := ns.Info().Origin; origin != "" {
 		return 0, fmt.Errorf("add: %w: %s cannot hold counters; use a namespace without an origin, such as default",
-			conn.ErrInvalid, origin)
+			kvd.ErrInvalid, origin)
 	}
 	if err := cmp.Or(opts.check(), ns.CheckPut(key)); err != nil {
 		return 0, fmt.Errorf("add: %w", err)

@@ -9,9 +9,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
 
@@ -39,7 +39,7 @@ func (b *Batch) Release() {
 	batches.Put(b)
 }
 
-var errForeignHandle = fmt.Errorf("get: %w: the item's Handle did not come from List", conn.ErrInvalid)
+var errForeignHandle = fmt.Errorf("get: %w: the item's Handle did not come from List", kvd.ErrInvalid)
 
 // Add adds a key. With the handle and version from a listing, the batch reads that version and no
 // other. With an empty handle it reads the current one.
@@ -159,7 +159,7 @@ func (ns *Namespace) rereadChanged(ctx context.Context, b *Batch, pack *read.Pac
 
 // isGone reports whether a read has failed because the value's bytes are no longer where its record said.
 func isGone(err error) bool {
-	return errors.Is(err, conn.ErrChanged) || errors.Is(err, conn.ErrValueLost)
+	return errors.Is(err, kvd.ErrChanged) || errors.Is(err, kvd.ErrValueLost)
 }
 
 // reread replaces a result that holds no value by the key's current value.
@@ -177,7 +177,7 @@ func (ns *Namespace) fillGaps(ctx context.Context, b *Batch, pack *read.Packer, 
 	}
 	for i := range b.results {
 		r := &b.results[i]
-		tooSmall, ok := errors.AsType[*read.TooSmallError](r.Err)
+		tooSmall, ok := errors.AsType[*kvd.TooSmallError](r.Err)
 		if !ok || tooSmall.Size > free {
 			continue
 		}

@@ -6,8 +6,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -36,7 +36,7 @@ func (s *store) lookup(_ context.Context, key, _ []byte, _ read.Options) (read.R
 	s.lookups++
 	version, ok := s.recorded[string(key)]
 	if !ok {
-		return read.Record{}, conn.ErrNotFound
+		return read.Record{}, kvd.ErrNotFound
 	}
 	return read.Record{Manifest: manifestOf(version), Version: uint64(len(version))}, nil
 }
@@ -57,7 +57,7 @@ func (s *store) invalidate(_ context.Context, o *Object) {
 	}
 }
 
-func (*store) lost(*Object) error { return conn.ErrCorrupt }
+func (*store) lost(*Object) error { return kvd.ErrCorrupt }
 
 func (s *store) Read(_ context.Context, ranges []chunk.Range) {
 	for i := range ranges {
@@ -65,7 +65,7 @@ func (s *store) Read(_ context.Context, ranges []chunk.Range) {
 		if r.Manifest.OriginVersion == s.current[string(r.Key)] {
 			copy(r.Dst, r.Manifest.OriginVersion)
 		} else {
-			r.Err = conn.ErrChanged
+			r.Err = kvd.ErrChanged
 		}
 	}
 }
@@ -87,9 +87,9 @@ func TestGetManyWhileObjectsChange(t *testing.T) {
 			b.Add([]byte("missing"), nil, 0)
 			b.Add([]byte("a"), []byte("not a handle"), 4)
 			results := ns.GetMany(t.Context(), b, dst, read.Options{})
-			require.ErrorIs(t, results[0].Err, conn.ErrChanged)
-			require.ErrorIs(t, results[3].Err, conn.ErrNotFound)
-			require.ErrorIs(t, results[4].Err, conn.ErrInvalid)
+			require.ErrorIs(t, results[0].Err, kvd.ErrChanged)
+			require.ErrorIs(t, results[3].Err, kvd.ErrNotFound)
+			require.ErrorIs(t, results[4].Err, kvd.ErrInvalid)
 			for i, want := range map[int]string{1: "newer", 2: "same"} {
 				require.NoError(t, results[i].Err)
 				require.Equal(t, want, string(results[i].Data))
@@ -120,7 +120,7 @@ func TestGetOfLostValue(t *testing.T) {
 	s := &store{recorded: map[string]string{"a": "lost"}}
 	ns := &Namespace{finder: s, chunks: s}
 	_, err := ns.Get(t.Context(), []byte("a"), nil, read.Options{})
-	require.ErrorIs(t, err, conn.ErrCorrupt)
+	require.ErrorIs(t, err, kvd.ErrCorrupt)
 }
 
 func (*store) Parallelism() int { return 1 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
@@ -51,7 +52,7 @@ func (o *liveOrigin) confirm(
 		ask := func(ctx context.Context) []read.Result { return o.askLeader(ctx, f, names, p) }
 		for i, r := range o.askEachUnlessDown(ctx, patience, len(names), ask) {
 			l := batch[i]
-			if errors.Is(r.Err, conn.ErrOriginUnavailable) || errors.Is(r.Err, conn.ErrOriginCredentials) {
+			if errors.Is(r.Err, kvd.ErrOriginUnavailable) || errors.Is(r.Err, kvd.ErrOriginCredentials) {
 				o.assume(l.name, l.result.Version, r.Err)
 				continue
 			}
@@ -88,7 +89,7 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
 	if err == nil && len(resp.GetResults()) != len(names) {
-		err = fmt.Errorf("confirm: %w: %s has not answered for each key", conn.ErrIncompatible, addr)
+		err = fmt.Errorf("confirm: %w: %s has not answered for each key", kvd.ErrIncompatible, addr)
 	}
 	if err != nil {
 		return failures(len(names), err)

@@ -11,6 +11,7 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
@@ -32,7 +33,7 @@ const (
 	maxOwnWrites = 100_000
 )
 
-// directFinder finds and changes the objects of a direct namespace.
+// directFinder finds the objects of a direct namespace.
 type directFinder struct {
 	info   *session.Namespace
 	origin *origin.Direct
@@ -65,7 +66,9 @@ func NewDirect(o *origin.Direct, cache func(context.Context) (*Namespace, error)
 	own, _ := lru.New[string, ownWrite](maxOwnWrites) // the size is valid
 	f := &directFinder{info: session.DirectNamespace(o.URL(), o.MaxNameSize()), origin: o, own: own}
 	chunks := &cacheReader{origin: o, connect: cache}
-	return &Namespace{layers: Layers{ReadAhead: readAhead}, finder: f, direct: f, chunks: chunks}
+	ns := &Namespace{layers: Layers{ReadAhead: readAhead}, finder: f, direct: f, chunks: chunks}
+	ns.destination = directDestination{f, ns}
+	return ns
 }
 
 // DirectWrites returns the number of changes that a direct namespace has made.
@@ -96,7 +99,7 @@ func (f *directFinder) annotate(obj origin.Object) ownWrite {
 
 func (f *directFinder) describe(ctx context.Context, key []byte, _ read.Options) (read.Record, error) {
 	if f.closed.Load() {
-		return read.Record{}, conn.ErrClosed
+		return read.Record{}, kvd.ErrClosed
 	}
 	if err := f.info.CheckKey(key); err != nil {
 		return read.Record{}, err
@@ -205,7 +208,7 @@ func (ns *Namespace) retain(ctx context.Context, o *Object) (*Object, error) {
 	for o.Size() > 0 && o.Size() <= layout.ChunkSize && o.Manifest.Digest == [16]byte{} {
 		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: make([]byte, 1)}}
 		ns.chunks.Read(ctx, ranges)
-		if !errors.Is(ranges[0].Err, conn.ErrChanged) {
+		if !errors.Is(ranges[0].Err, kvd.ErrChanged) {
 			break // the caller may only be about to replace the object, so other errors are left to a read
 		}
 		var err error
@@ -234,12 +237,12 @@ func (r *cacheReader) Parallelism() int {
 // from there. The cache takes an origin whose last object has been deleted for one that is misspelled
 // or not mounted.
 func (r *cacheReader) Read(ctx context.Context, ranges []chunk.Range) {
-	r.readCached(owner.FailFast(ctx), ranges)
+	r.readCached(ctx, ranges)
 	var reads errgroup.Group
 	reads.SetLimit(maxDirectRequests)
 	for i := range ranges {
 		rg := &ranges[i]
-		if !errors.Is(rg.Err, conn.ErrOrigin) && !errors.Is(rg.Err, ErrNoCache) {
+		if !errors.Is(rg.Err, kvd.ErrOrigin) && !errors.Is(rg.Err, ErrNoCache) {
 			continue
 		}
 		reads.Go(func() error {
@@ -266,7 +269,7 @@ func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) {
 		rg.Key = append([]byte(cache.Info().Prefix), rg.Key...)
 		rg.Manifest = new(cache.layers.Chunks.Scope().Manifest(rg.Key, rg.Manifest.OriginVersion, rg.Manifest.Size))
 	}
-	cache.chunks.Read(ctx, scoped)
+	cache.layers.Chunks.OnOutage(owner.FailFast).Read(ctx, scoped)
 	for i, rg := range scoped {
 		rg.Key = ranges[i].Key
 		rg.Manifest = ranges[i].Manifest
@@ -276,26 +279,26 @@ func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) {
 
 // originClasses pairs the errors of package origin with those of the SDK.
 var originClasses = []struct{ cause, class error }{
-	{origin.ErrUncertain, conn.ErrOutcomeUnknown},
-	{origin.ErrChanged, conn.ErrChanged},
-	{origin.ErrInvalidKey, conn.ErrInvalid},
-	{origin.ErrSent, conn.ErrInvalid},
-	{origin.ErrTooLarge, conn.ErrValueTooLarge},
-	{origin.ErrArchived, conn.ErrOriginArchived},
-	{origin.ErrDenied, conn.ErrOriginDenied},
-	{origin.ErrCredentials, conn.ErrOriginCredentials},
-	{origin.ErrFull, conn.ErrOriginFull},
-	{origin.ErrMisconfigured, conn.ErrOrigin},
-	{origin.ErrNotAtomic, conn.ErrOrigin},
-	{origin.ErrNoUpload, conn.ErrOriginUnavailable},
-	{origin.ErrUnavailable, conn.ErrOriginUnavailable},
-	{context.DeadlineExceeded, conn.ErrOriginUnavailable},
+	{origin.ErrUncertain, kvd.ErrOutcomeUnknown},
+	{origin.ErrChanged, kvd.ErrChanged},
+	{origin.ErrInvalidKey, kvd.ErrInvalid},
+	{origin.ErrSent, kvd.ErrInvalid},
+	{origin.ErrTooLarge, kvd.ErrValueTooLarge},
+	{origin.ErrArchived, kvd.ErrOriginArchived},
+	{origin.ErrDenied, kvd.ErrOriginDenied},
+	{origin.ErrCredentials, kvd.ErrOriginCredentials},
+	{origin.ErrFull, kvd.ErrOriginFull},
+	{origin.ErrMisconfigured, kvd.ErrOrigin},
+	{origin.ErrNotAtomic, kvd.ErrOrigin},
+	{origin.ErrNoUpload, kvd.ErrOriginUnavailable},
+	{origin.ErrUnavailable, kvd.ErrOriginUnavailable},
+	{context.DeadlineExceeded, kvd.ErrOriginUnavailable},
 }
 
 // fromOrigin converts an error of package origin, which may be nil.
 func fromOrigin(err error) error {
 	if errors.Is(err, origin.ErrNotFound) {
-		return conn.ErrNotFound
+		return kvd.ErrNotFound
 	}
 	classes := []error{err}
 	for _, c := range originClasses {

@@ -6,12 +6,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/internal/base/tuning"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -19,7 +20,7 @@ import (
 )
 
 // ErrNeedsCluster is the error of an operation that a direct namespace does not have.
-var ErrNeedsCluster = fmt.Errorf("%w: this needs a cluster; start one with kvd dev", conn.ErrInvalid)
+var ErrNeedsCluster = fmt.Errorf("%w: this needs a cluster; start one with kvd dev", kvd.ErrInvalid)
 
 // CheckWritable verifies that the origin of a direct namespace accepts writes.
 func (ns *Namespace) CheckWritable(ctx context.Context) error {
@@ -29,7 +30,7 @@ func (ns *Namespace) CheckWritable(ctx context.Context) error {
 // approve returns a conflict unless a version, which is zero for an absent key, meets the condition.
 func (o *WriteOptions) approve(current uint64) error {
 	if o.conditional() && current != o.IfVersion {
-		return &write.ConflictError{Current: current}
+		return &kvd.ConflictError{Current: current}
 	}
 	return nil
 }
@@ -45,10 +46,10 @@ func (o *WriteOptions) atMostOnce() bool {
 // refuses for an origin.
 func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 	if opts.TTL != 0 {
-		return origin.Write{}, fmt.Errorf("%w: the objects of a bucket cannot expire; omit the TTL", conn.ErrInvalid)
+		return origin.Write{}, fmt.Errorf("%w: the objects of a bucket cannot expire; omit the TTL", kvd.ErrInvalid)
 	}
 	if err := opts.Attributes.CheckWritten(); err != nil {
-		return origin.Write{}, fmt.Errorf("%w: %w", conn.ErrInvalid, err)
+		return origin.Write{}, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
 	w := origin.Write{
 		Key:         string(key),
@@ -67,23 +68,70 @@ func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 
 func checkMarkerSize(key []byte, size int64) error {
 	if size > 0 && bytes.HasSuffix(key, []byte("/")) {
-		return fmt.Errorf("%w: a key that ends in a slash marks a directory, so its value must be empty", conn.ErrInvalid)
+		return fmt.Errorf("%w: a key that ends in a slash marks a directory, so its value must be empty", kvd.ErrInvalid)
 	}
 	return nil
 }
 
-func (f *directFinder) create(ctx context.Context, p *put) (*origin.Stream, error) {
+// directDestination writes straight to an origin, so nothing is ever dirty. It tells the finder what the origin
+// does not store about each new version.
+type directDestination struct {
+	*directFinder
+	ns *Namespace
+}
+
+func (d directDestination) put(ctx context.Context, p put, value []byte) (uint64, error) {
+	return d.ns.putStreamed(ctx, p, value)
+}
+
+func (d directDestination) create(ctx context.Context, p *put) (draft, error) {
 	w, err := directWrite(p.key, p.WriteOptions)
 	if err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
-	opts := origin.StreamOptions{Size: tuning.ExpectedSize(ctx), Rewindable: tuning.MayRewind(ctx)}
-	return f.origin.Create(ctx, w, opts), nil
+	opts := origin.StreamOptions{Size: p.ExpectedSize, Rewindable: p.Rewindable}
+	return &directDraft{to: d, ctx: ctx, put: p, stream: d.origin.Create(ctx, w, opts)}, nil
 }
 
-func (f *directFinder) commit(p *put, s *origin.Stream) (Info, error) {
+// A directDraft passes its bytes to an origin.Stream, which sends a large value in parts while it is written.
+type directDraft struct {
+	to     directDestination
+	ctx    context.Context
+	put    *put
+	stream *origin.Stream
+}
+
+func (d *directDraft) Write(p []byte) (int, error) {
+	n, err := d.stream.Write(p)
+	return n, fromOrigin(err)
+}
+
+func (d *directDraft) size() int64 { return d.stream.Size() }
+
+func (d *directDraft) share(r *Reader, off, n int64) (bool, error) {
+	if r.contents == nil {
+		return false, nil
+	}
+	return true, fromOrigin(d.stream.CopyRange(r.contents, off, n))
+}
+
+func (d *directDraft) rewind() (*Reader, error) {
+	info := Info{Size: d.size()}
+	held, err := d.stream.Rewind()
+	if err != nil {
+		return nil, fromOrigin(err)
+	}
+	r := d.to.ns.newReader(d.ctx, Object{Key: d.put.key}, info)
+	r.contents = held
+	return r, nil
+}
+
+func (d *directDraft) abort() { d.stream.Abort() }
+
+func (d *directDraft) commit() (Info, error) {
+	s := d.stream
 	defer s.Abort()
-	if err := checkMarkerSize(p.key, s.Size()); err != nil {
+	if err := checkMarkerSize(d.put.key, s.Size()); err != nil {
 		return Info{}, fmt.Errorf("put: %w", err)
 	}
 	version, err := s.Commit()
@@ -92,13 +140,13 @@ func (f *directFinder) commit(p *put, s *origin.Stream) (Info, error) {
 	}
 	offset, digest := s.Digest()
 	if offset > 0 {
-		return f.remember(p, version, Info{Size: s.Size()}, &suffixDigest{offset, digest}), nil
+		return d.to.remember(d.put, version, Info{Size: s.Size()}, &suffixDigest{offset, digest}), nil
 	}
-	return f.remember(p, version, Info{Size: s.Size(), Digest: digest}, nil), nil
+	return d.to.remember(d.put, version, Info{Size: s.Size(), Digest: digest}, nil), nil
 }
 
 // remember records that p has written a version with the given contents, and describes the result.
-func (f *directFinder) remember(p *put, originVersion string, contents Info, suffix *suffixDigest) Info {
+func (d directDestination) remember(p *put, originVersion string, contents Info, suffix *suffixDigest) Info {
 	own := ownWrite{
 		version: layout.ObjectVersion(originVersion, contents.Size),
 		etag:    cmp.Or(contents.ETag, layout.OriginETag(originVersion, contents.Size)),
@@ -106,8 +154,8 @@ func (f *directFinder) remember(p *put, originVersion string, contents Info, suf
 		digest:  contents.Digest,
 		suffix:  suffix,
 	}
-	f.own.Add(string(p.key), own)
-	f.writes.Add(1)
+	d.own.Add(string(p.key), own)
+	d.writes.Add(1)
 	return Info{Size: contents.Size, Version: own.version, ETag: own.etag, Digest: own.digest}
 }
 
@@ -115,36 +163,51 @@ func originObject(key []byte, m *layout.Manifest) origin.Object {
 	return origin.Object{Key: string(key), Version: m.OriginVersion, Size: m.Size}
 }
 
-// openUncached returns a Reader of a direct namespace that bypasses the local cache, for a value that
-// is read only to be written again.
-func (ns *Namespace) openUncached(ctx context.Context, key []byte, consistency read.Consistency) (*Reader, error) {
-	o, err := ns.Lookup(ctx, key, read.Options{})
+// openBase bypasses the local cache, because the value is read only to be written again.
+func (d directDestination) openBase(ctx context.Context, key []byte) (*Reader, error) {
+	o, err := d.ns.Lookup(ctx, key, read.Options{})
 	if err != nil {
 		return nil, err
 	}
-	info, err := ns.describe(ctx, &o, consistency)
+	info, err := d.ns.describe(ctx, &o, read.Linearizable)
 	if err != nil {
 		return nil, err
 	}
-	r := ns.newReader(ctx, o, info)
-	r.contents = ns.direct.origin.Open(originObject(o.Key, o.Manifest))
+	r := d.ns.newReader(ctx, o, info)
+	r.contents = d.origin.Open(originObject(o.Key, o.Manifest))
 	return r, nil
 }
 
-func (f *directFinder) copy(ctx context.Context, p *put, source *Reader) (Info, error) {
+// appendBackoff is long, because an attempt takes several round trips to the origin.
+func (directDestination) appendBackoff() *backoff.Backoff {
+	return &backoff.Backoff{Min: 10 * time.Millisecond, Max: time.Second, Jitter: rand.Float64}
+}
+
+func (d directDestination) openSource(ctx context.Context, c *copyCall) (*Reader, error) {
+	return d.openBase(ctx, c.src)
+}
+
+func (d directDestination) copy(ctx context.Context, c *copyCall, source *Reader) (Info, error) {
+	p := new(c.newPut(source.info))
+	if err := p.check(); err != nil {
+		return Info{}, err
+	}
+	if c.touches() {
+		return d.touch(p, source)
+	}
 	w, err := directWrite(p.key, p.WriteOptions)
 	if err := cmp.Or(err, checkMarkerSize(p.key, source.Size())); err != nil {
 		return Info{}, err
 	}
-	version, err := f.origin.Copy(ctx, w, originObject(source.object.Key, source.object.Manifest))
+	version, err := d.origin.Copy(ctx, w, originObject(source.object.Key, source.object.Manifest))
 	if err != nil {
 		return Info{}, fromOrigin(err)
 	}
-	return f.remember(p, version, source.info, source.suffix.Load()), nil
+	return d.remember(p, version, source.info, source.suffix.Load()), nil
 }
 
 // touch changes the modification time that this client reports for the value that r reads.
-func (f *directFinder) touch(p *put, r *Reader) (Info, error) {
+func (d directDestination) touch(p *put, r *Reader) (Info, error) {
 	_, err := directWrite(p.key, WriteOptions{TTL: p.TTL})
 	if err := cmp.Or(err, p.approve(r.info.Version)); err != nil {
 		return Info{}, err
@@ -152,31 +215,31 @@ func (f *directFinder) touch(p *put, r *Reader) (Info, error) {
 	if p.ModTime.IsZero() {
 		p.ModTime = time.Now()
 	}
-	return f.remember(p, r.object.Manifest.OriginVersion, r.info, r.suffix.Load()), nil
+	return d.remember(p, r.object.Manifest.OriginVersion, r.info, r.suffix.Load()), nil
 }
 
 // deletionVersion is the version of every deletion in a direct namespace. Those of objects are odd.
 const deletionVersion = 2
 
-func (f *directFinder) delete(ctx context.Context, key []byte, opts WriteOptions) (uint64, error) {
+func (d directDestination) delete(ctx context.Context, key []byte, opts WriteOptions) (uint64, error) {
 	w, err := directWrite(key, opts)
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
-	found, err := f.origin.Delete(ctx, w)
+	found, err := d.origin.Delete(ctx, w)
 	if err != nil {
 		return 0, fromOrigin(err)
 	}
 	if !found {
-		return 0, fmt.Errorf("delete: %w", cmp.Or(opts.approve(0), conn.ErrNotFound))
+		return 0, fmt.Errorf("delete: %w", cmp.Or(opts.approve(0), kvd.ErrNotFound))
 	}
-	f.own.Remove(w.Key)
-	f.writes.Add(1)
+	d.own.Remove(w.Key)
+	d.writes.Add(1)
 	return deletionVersion, nil
 }
 
-// writeManyDirect is like write.Sender.WriteMany for a direct namespace.
-func writeManyDirect(b *write.Batch) []write.Result {
+// writeMany is like write.Sender.WriteMany for a direct namespace.
+func (directDestination) writeMany(_ context.Context, b *write.Batch) []write.Result {
 	results := make([]write.Result, len(b.Entries))
 	// After one write has timed out, the others fail at once instead of waiting for a timeout each.
 	writes, stopped := errgroup.WithContext(context.Background())
@@ -193,11 +256,11 @@ func writeManyDirect(b *write.Batch) []write.Result {
 			}
 			r := &results[i]
 			if cause := context.Cause(stopped); cause != nil {
-				r.Err = fmt.Errorf("%w: not sent because another write failed: %v", conn.ErrOriginUnavailable, cause)
+				r.Err = fmt.Errorf("%w: not sent because another write failed: %v", kvd.ErrOriginUnavailable, cause)
 				return nil
 			}
 			r.Version, r.Err = b.Write(e)
-			if errors.Is(r.Err, context.DeadlineExceeded) || errors.Is(r.Err, conn.ErrOutcomeUnknown) {
+			if errors.Is(r.Err, context.DeadlineExceeded) || errors.Is(r.Err, kvd.ErrOutcomeUnknown) {
 				return r.Err
 			}
 			return nil

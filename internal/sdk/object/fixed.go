@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -50,13 +50,13 @@ func (f *revisionFinder) lookupMany(
 		switch covered := view.Covers(names[i]); {
 		case r.Err != nil:
 		case !covered && view.Covers(names[i]+"/"):
-			r.Err = conn.ErrNotFound // programs try a directory's name as a file before they list it
+			r.Err = kvd.ErrNotFound // programs try a directory's name as a file before they list it
 		case !covered:
 			r.Err = f.notListed("get", key)
 		case err != nil:
 			r.Err = err
 		case entries[i].Key == "":
-			r.Err = conn.ErrNotFound
+			r.Err = kvd.ErrNotFound
 		default:
 			r.Record = entryRecord(f.chunks.Scope(), key, entries[i])
 		}
@@ -64,7 +64,7 @@ func (f *revisionFinder) lookupMany(
 }
 
 func (f *revisionFinder) notListed(op string, name []byte) error {
-	return fmt.Errorf("%s %q: %w in revision %s", op, name, conn.ErrNotListed, f.snapshot.ID)
+	return fmt.Errorf("%s %q: %w in revision %s", op, name, kvd.ErrNotListed, f.snapshot.ID)
 }
 
 // invalidate does nothing, because reads never change a revision.
@@ -72,7 +72,7 @@ func (*revisionFinder) invalidate(context.Context, *Object) {}
 
 func (f *revisionFinder) lost(o *Object) error {
 	return fmt.Errorf("get %q: %w: %s no longer has the listed version; open the dataset again without a revision",
-		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
+		o.Key, kvd.ErrChanged, f.cluster.Namespace().Origin)
 }
 
 func (f *revisionFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {

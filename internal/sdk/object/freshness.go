@@ -10,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
+	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -165,6 +166,8 @@ type freshness struct {
 	opened        stamp
 	moved         instant
 	invalidations []datedInvalidation
+
+	onOutage owner.OnOutage
 }
 
 // maxAge returns how long before the call an answer may have been requested.
@@ -249,6 +252,7 @@ func (ns *Namespace) withAges(change func(*maxAges)) *Namespace {
 	change(&finder.ages)
 	view := *ns
 	view.finder = &finder
+	view.destination = clusterDestination{&view}
 	return &view
 }
 

@@ -6,30 +6,16 @@ import (
 	"errors"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Info describes one version of a value. Package client documents the fields.
-type Info struct {
-	Size    int64
-	Version uint64
-	Expires time.Time
-	ModTime time.Time
-	ETag    string
-	Digest  [16]byte
+// Info describes one version of a value.
+type Info = kvd.Info
 
-	ContentType       string
-	Metadata          map[string]string
-	Headers           map[string]string
-	AttributesUnknown bool
-
-	Dirty bool
-}
-
-func (info *Info) setAttributes(encoded string) {
+func setAttributes(info *Info, encoded string) {
 	attributes, _ := layout.DecodeAttributes([]byte(encoded)) // validated before they were stored
 	info.ETag = cmp.Or(attributes.ETag, info.ETag)
 	info.ContentType = attributes.ContentType
@@ -37,7 +23,7 @@ func (info *Info) setAttributes(encoded string) {
 	info.Headers = attributes.Headers
 }
 
-func (info *Info) attributes() layout.Attributes {
+func attributesOf(info *Info) layout.Attributes {
 	return layout.Attributes{ContentType: info.ContentType, Metadata: info.Metadata, Headers: info.Headers}
 }
 
@@ -62,11 +48,11 @@ func (ns *Namespace) withOriginAttributes(ctx context.Context, o *Object, info I
 		return info, nil
 	}
 	encoded, _, err := ns.originAttributes(ctx, o, false)
-	if err != nil && !errors.Is(err, conn.ErrOrigin) {
+	if err != nil && !errors.Is(err, kvd.ErrOrigin) {
 		return Info{}, err
 	}
 	info.AttributesUnknown = err != nil
-	info.setAttributes(encoded)
+	setAttributes(&info, encoded)
 	return info, nil
 }
 
@@ -89,7 +75,7 @@ func (ns *Namespace) describe(ctx context.Context, o *Object, consistency read.C
 		info.Digest = layout.Digest(o.Data)
 		info.ETag = layout.ETag(info.Digest)
 	}
-	info.setAttributes(o.Attributes)
+	setAttributes(&info, o.Attributes)
 	info.Dirty, err = ns.dirty(ctx, o, consistency)
 	return info, err
 }

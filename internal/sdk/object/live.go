@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/dirset"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -153,10 +153,10 @@ func (f *liveFinder) findValid(ctx context.Context, all []lookup, opts read.Opti
 	var unwritten []lookup
 	for _, l := range all {
 		switch r := l.result; {
-		case errors.Is(r.Err, conn.ErrNotFound):
+		case errors.Is(r.Err, kvd.ErrNotFound):
 			unwritten = append(unwritten, l)
 		case r.Err == nil && r.Manifest != nil && r.Manifest.IsTombstone():
-			*r = read.Result{Err: conn.ErrNotFound}
+			*r = read.Result{Err: kvd.ErrNotFound}
 		}
 	}
 	if len(unwritten) == 0 {
@@ -182,13 +182,13 @@ func (f *liveFinder) invalidate(ctx context.Context, o *Object) {
 }
 
 func notServed(o *Object, url string) error {
-	return fmt.Errorf("get %q: %w: %s does not serve the version that it reports; try again", o.Key, conn.ErrChanged, url)
+	return fmt.Errorf("get %q: %w: %s does not serve the version that it reports; try again", o.Key, kvd.ErrChanged, url)
 }
 
 func (f *liveFinder) lost(o *Object) error {
 	if source := o.Manifest.OriginKey; source != "" {
 		return fmt.Errorf("get %q: %w: it is a copy of %q, which was changed outside kvd before the bucket had copied it; "+
-			"kvctl flush URL shows what to do", o.Key, conn.ErrChanged, source)
+			"kvctl flush URL shows what to do", o.Key, kvd.ErrChanged, source)
 	}
 	if o.Manifest.Cached() {
 		return notServed(o, f.cluster.Namespace().Origin)
@@ -200,7 +200,7 @@ func (f *liveFinder) lost(o *Object) error {
 func (f *liveFinder) watermarks(ctx context.Context, consistency read.Consistency) (layout.Watermarks, error) {
 	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil,
 		read.Options{Consistency: forRecords(consistency)})
-	if err != nil && !errors.Is(err, conn.ErrNotFound) {
+	if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 		return nil, fmt.Errorf("check whether the bucket has the value: %w", err)
 	}
 	return record.Data, nil

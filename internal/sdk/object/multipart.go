@@ -9,7 +9,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/upload"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -23,27 +23,12 @@ type Multipart struct {
 	err    error // set if the name is malformed
 }
 
-// A Part describes one part of a multipart upload. Package client documents the fields.
-type Part struct {
-	Number  int
-	Size    int64
-	ETag    string
-	ModTime time.Time
-}
-
-// MultipartInfo describes an open multipart upload.
-type MultipartInfo struct {
-	Key     []byte
-	ID      string
-	Created time.Time
-}
-
 // CreateMultipart starts a multipart upload for key. opts may set only attributes.
 func (ns *Namespace) CreateMultipart(ctx context.Context, key []byte, opts WriteOptions) (*Multipart, error) {
 	err := cmp.Or(opts.check(), ns.checkMultipart(key))
 	if err == nil && (opts.conditional() || opts.TTL != 0 || !opts.ModTime.IsZero()) {
 		err = fmt.Errorf("%w: conditions, TTL and ModTime apply when the upload completes; pass them to Complete",
-			conn.ErrInvalid)
+			kvd.ErrInvalid)
 	}
 	m := ns.newMultipart(key)
 	if err == nil {
@@ -66,7 +51,7 @@ func (ns *Namespace) Multipart(key []byte, id string) *Multipart {
 	copy(m.upload.ID[:], raw)
 	_, shard := ns.Info().HashKey(m.upload.Key)
 	if err != nil || len(raw) != len(m.upload.ID) || m.upload.ID.Shard() != shard.ID {
-		m.err = upload.ErrNoSuchUpload
+		m.err = kvd.ErrNoSuchUpload
 	}
 	return m
 }
@@ -85,7 +70,7 @@ func (ns *Namespace) newMultipart(key []byte) *Multipart {
 }
 
 // ListMultiparts returns the open multipart uploads whose keys start with prefix.
-func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
+func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]kvd.MultipartInfo, error) {
 	if ns.direct != nil {
 		return nil, fmt.Errorf("list multipart uploads: %w", ErrNeedsCluster)
 	}
@@ -95,9 +80,9 @@ func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]Multi
 	if err != nil {
 		return nil, fmt.Errorf("list multipart uploads: %w", err)
 	}
-	infos := make([]MultipartInfo, len(uploads))
+	infos := make([]kvd.MultipartInfo, len(uploads))
 	for i, u := range uploads {
-		infos[i] = MultipartInfo{
+		infos[i] = kvd.MultipartInfo{
 			Key:     u.GetKey(),
 			ID:      hex.EncodeToString(u.GetId()),
 			Created: time.UnixMilli(u.GetCreatedUnixMs()),
@@ -116,20 +101,20 @@ func (m *Multipart) ID() string { return hex.EncodeToString(m.upload.ID[:]) }
 func (m *Multipart) CreatePart(ctx context.Context, number int) (*Writer, error) {
 	err := m.err
 	if err == nil && (number < 1 || number > layout.MaxParts) {
-		err = fmt.Errorf("%w: its number must be 1 to %d", upload.ErrInvalidPart, layout.MaxParts)
+		err = fmt.Errorf("%w: its number must be 1 to %d", kvd.ErrInvalidPart, layout.MaxParts)
 	}
-	w := &Writer{ns: m.ns, ctx: ctx, multipart: &m.upload, part: number}
+	part := &clusterDraft{ns: m.ns, ctx: ctx, put: &put{}, multipart: &m.upload, part: number}
 	if err == nil {
-		w.upload, err = m.upload.BeginPart(ctx)
+		part.upload, err = m.upload.BeginPart(ctx)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("put part %d: %w", number, err)
 	}
-	return w, nil
+	return &Writer{draft: part}, nil
 }
 
 // Parts returns the committed parts in order of their numbers.
-func (m *Multipart) Parts(ctx context.Context) ([]Part, error) {
+func (m *Multipart) Parts(ctx context.Context) ([]kvd.Part, error) {
 	if m.err != nil {
 		return nil, fmt.Errorf("list parts: %w", m.err)
 	}
@@ -137,9 +122,9 @@ func (m *Multipart) Parts(ctx context.Context) ([]Part, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list parts: %w", err)
 	}
-	parts := make([]Part, len(stored))
+	parts := make([]kvd.Part, len(stored))
 	for i, p := range stored {
-		parts[i] = Part{
+		parts[i] = kvd.Part{
 			Number:  p.Number,
 			Size:    p.Manifest.Size,
 			ETag:    p.Manifest.ETag(),
@@ -150,9 +135,9 @@ func (m *Multipart) Parts(ctx context.Context) ([]Part, error) {
 }
 
 // Complete stores the concatenation of the given parts. It can be repeated while the key has that value.
-func (m *Multipart) Complete(ctx context.Context, parts []Part, opts WriteOptions) (Info, error) {
+func (m *Multipart) Complete(ctx context.Context, parts []kvd.Part, opts WriteOptions) (Info, error) {
 	info, err := m.complete(ctx, parts, opts)
-	if m.err == nil && errors.Is(err, upload.ErrNoSuchUpload) {
+	if m.err == nil && errors.Is(err, kvd.ErrNoSuchUpload) {
 		info, err = m.completed(ctx)
 	}
 	if err != nil {
@@ -161,7 +146,7 @@ func (m *Multipart) Complete(ctx context.Context, parts []Part, opts WriteOption
 	return info, nil
 }
 
-func (m *Multipart) complete(ctx context.Context, parts []Part, opts WriteOptions) (Info, error) {
+func (m *Multipart) complete(ctx context.Context, parts []kvd.Part, opts WriteOptions) (Info, error) {
 	if m.err != nil {
 		return Info{}, m.err
 	}
@@ -181,23 +166,23 @@ func (m *Multipart) complete(ctx context.Context, parts []Part, opts WriteOption
 	info := Info{Size: manifest.Size, ETag: manifest.ETag(), Digest: manifest.Digest, Dirty: m.ns.WritesBack()}
 	info.Version, err = m.ns.commit(ctx, &put{key: m.key, WriteOptions: opts}, nil, &manifest)
 	if errors.Is(err, upload.ErrExpired) {
-		return Info{}, upload.ErrNoSuchUpload
+		return Info{}, kvd.ErrNoSuchUpload
 	}
 	return info, err
 }
 
-// completed describes the key's value if this upload wrote it, and returns upload.ErrNoSuchUpload if not.
+// completed describes the key's value if this upload wrote it, and returns kvd.ErrNoSuchUpload if not.
 func (m *Multipart) completed(ctx context.Context) (Info, error) {
 	r, err := m.ns.Open(ctx, m.key, read.Linearizable)
-	if errors.Is(err, conn.ErrNotFound) || errors.Is(err, conn.ErrDenied) {
-		return Info{}, upload.ErrNoSuchUpload
+	if errors.Is(err, kvd.ErrNotFound) || errors.Is(err, kvd.ErrDenied) {
+		return Info{}, kvd.ErrNoSuchUpload
 	}
 	if err != nil {
 		return Info{}, err
 	}
 	defer r.Close()
 	if manifest := r.manifest(); manifest == nil || manifest.ID != m.upload.ID {
-		return Info{}, upload.ErrNoSuchUpload
+		return Info{}, kvd.ErrNoSuchUpload
 	}
 	return r.Info(), nil
 }

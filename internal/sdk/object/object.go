@@ -16,10 +16,10 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
@@ -86,8 +86,9 @@ type Layers struct {
 	Locks     *lock.Table
 	TTL       time.Duration // see freshness.go
 
+	Reservations    *lock.Reservations
 	Invalidations   *invalidation.Table // may be nil
-	IndexCacheBytes int                 // see tuning.Params
+	IndexCacheBytes int                 // see core.Params
 }
 
 // A Namespace looks up, reads and writes objects. It is safe for concurrent use.
@@ -98,11 +99,14 @@ type Namespace struct {
 	fixed     *revision.Snapshot // nil unless the Namespace reads one revision
 	direct    *directFinder      // nil in other namespaces; if it is set, layers has only ReadAhead
 	chunks    chunk.RangeReader
+
+	destination destination
 }
 
 // NewNamespace returns the Namespace that the cluster was dialed for.
 func NewNamespace(l Layers) *Namespace {
 	ns := &Namespace{layers: l, chunks: l.Chunks}
+	ns.destination = clusterDestination{ns}
 	info := l.Cluster.Namespace()
 	if info.Origin == "" {
 		ns.finder = &replicatedFinder{cluster: l.Cluster, records: l.Records}
@@ -138,7 +142,7 @@ func (ns *Namespace) DefaultConsistency() read.Consistency {
 	return read.Linearizable
 }
 
-// Lookup returns the key's current object without reading any chunks, or conn.ErrNotFound. The
+// Lookup returns the key's current object without reading any chunks, or kvd.ErrNotFound. The
 // object refers to key.
 func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) (Object, error) {
 	record, err := ns.finder.describe(ctx, key, opts)
@@ -183,13 +187,13 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 // cause, or the error to report if there is none.
 func (ns *Namespace) readInstead(ctx context.Context, o *Object, dst []byte, cause error) (*Object, error) {
 	switch {
-	case errors.Is(cause, conn.ErrValueLost):
+	case errors.Is(cause, kvd.ErrValueLost):
 		current, err := ns.successor(ctx, o, dst) // such as the stub of a value that the origin has
-		if errors.Is(err, conn.ErrCorrupt) {
+		if errors.Is(err, kvd.ErrCorrupt) {
 			return nil, fmt.Errorf("get %q: %w", o.Key, cause)
 		}
 		return current, err
-	case !errors.Is(cause, conn.ErrChanged):
+	case !errors.Is(cause, kvd.ErrChanged):
 		return nil, cause
 	case ns.fixed != nil: // a revision has no other version
 		return nil, cause
@@ -221,7 +225,7 @@ func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*O
 // caller can start over.
 func (ns *Namespace) checkReplaced(ctx context.Context, old *Object) error {
 	_, err := ns.successor(ctx, old, nil)
-	if errors.Is(err, conn.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return nil
 	}
 	return err

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/base/gencache"
@@ -89,10 +90,10 @@ func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p 
 // renew replaces results that come from expired answers, unless the origin is down.
 func (o *liveOrigin) renew(ctx context.Context, f freshness, expired []lookup, p purpose) {
 	names := namesOf(expired)
-	ask := func(ctx context.Context) []read.Result { return o.describe(ctx, f, names, p) }
+	ask := func(ctx context.Context) []read.Result { return o.describe(ctx, f.failFast(), names, p) }
 	for i, r := range o.askEachUnlessDown(ctx, f.patience(p), len(names), ask) {
 		l := expired[i]
-		if errors.Is(r.Err, conn.ErrOriginUnavailable) {
+		if errors.Is(r.Err, kvd.ErrOriginUnavailable) {
 			o.assume(l.name, l.result.Version, r.Err)
 			continue
 		}
@@ -103,7 +104,7 @@ func (o *liveOrigin) renew(ctx context.Context, f freshness, expired []lookup, p
 // deliver sets the result of a lookup to a new answer, or to the failure to get one.
 func (o *liveOrigin) deliver(l lookup, r read.Result, p purpose) {
 	*l.result = r
-	if r.Err == nil || errors.Is(r.Err, conn.ErrNotFound) {
+	if r.Err == nil || errors.Is(r.Err, kvd.ErrNotFound) {
 		o.checkAssumption(l.name, r.Version, p)
 	}
 }
@@ -119,7 +120,7 @@ func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, 
 			MaxAbsenceAge: f.nodeAge(name, f.absenceCutoff(name)),
 		}
 	}
-	o.chunks.Describe(ctx, queries, p == forRead && slices.ContainsFunc(names, o.mayBeSmall))
+	o.chunks.OnOutage(f.onOutage).Describe(ctx, queries, p == forRead && slices.ContainsFunc(names, o.mayBeSmall))
 	results := make([]read.Result, len(names))
 	for i, q := range queries {
 		if q.Err != nil {
@@ -144,7 +145,7 @@ func (o *liveOrigin) mayBeSmall(name string) bool {
 
 func (o *liveOrigin) resultOf(name string, d layout.Description) read.Result {
 	if !d.Exists() {
-		return read.Result{Err: conn.ErrNotFound}
+		return read.Result{Err: kvd.ErrNotFound}
 	}
 	return read.Result{Record: originRecord(o.chunks.Scope(), []byte(name), d)}
 }
@@ -200,9 +201,9 @@ func (o *liveOrigin) firstPage(ctx context.Context, f freshness, dir directory, 
 	if last.sent >= f.cutoff(dir.prefix, forList) {
 		return last, nil
 	}
-	ask := func(ctx context.Context) (*firstPage, error) { return o.renewFirstPage(ctx, f, dir) }
+	ask := func(ctx context.Context) (*firstPage, error) { return o.renewFirstPage(ctx, f.failFast(), dir) }
 	first, err := askUnlessDown(ctx, o, f.patience(forList), ask)
-	if !errors.Is(err, conn.ErrOriginUnavailable) {
+	if !errors.Is(err, kvd.ErrOriginUnavailable) {
 		return first, err
 	}
 	o.cluster.WarnStale(dir.prefix, err)
@@ -288,7 +289,7 @@ func (o *liveOrigin) browseWithMarkers(
 	asked := o.horizon.now()
 	oldest := asked
 	req.MaxAgeNs = int64(f.nodeAge(dirset.Dir(string(q.Prefix)), cutoff))
-	err := owner.Call(ctx, o.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
+	err := owner.Call(ctx, o.cluster, "list", f.onOutage, q.Prefix, func(call *conn.CacheCall) error {
 		req.Limit = uint32(min(left, 1<<30))
 		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
 			if len(resp.GetItems()) == 0 && !resp.GetDone() {

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
@@ -43,7 +43,7 @@ const (
 	maxOverdue     = 64
 )
 
-var errSilent = fmt.Errorf("%w: no response", conn.ErrOriginUnavailable)
+var errSilent = fmt.Errorf("%w: no response", kvd.ErrOriginUnavailable)
 
 // patience returns for how much silence a call waits although it has an earlier answer.
 func (f freshness) patience(p purpose) time.Duration {
@@ -130,7 +130,7 @@ func (o *liveOrigin) askEachUnlessDown(
 	results, err := askUnlessDown(ctx, o, patience, func(ctx context.Context) ([]read.Result, error) {
 		results := ask(ctx)
 		for _, r := range results {
-			if errors.Is(r.Err, conn.ErrOriginUnavailable) {
+			if errors.Is(r.Err, kvd.ErrOriginUnavailable) {
 				return results, r.Err
 			}
 		}
@@ -144,7 +144,13 @@ func (o *liveOrigin) askEachUnlessDown(
 
 func failures(n int, err error) []read.Result { return slices.Repeat([]read.Result{{Err: err}}, n) }
 
-// askUnlessDown calls ask for a caller that has an earlier answer. It returns conn.ErrOriginUnavailable
+// failFast returns the rules for the requests of a function that is passed to askUnlessDown.
+func (f freshness) failFast() freshness {
+	f.onOutage = owner.FailFast
+	return f
+}
+
+// askUnlessDown calls ask for a caller that has an earlier answer. It returns kvd.ErrOriginUnavailable
 // instead of waiting through an outage. ask then runs on to update that answer, and so must not use
 // the caller's memory.
 func askUnlessDown[T any](
@@ -166,14 +172,14 @@ func askUnlessDown[T any](
 		stop := context.AfterFunc(o.cluster.Context(), cancel)
 		defer stop()
 		o.silence.verifyOutage(detached, func() bool {
-			result, err = ask(owner.FailFast(detached))
-			return errors.Is(err, conn.ErrOriginUnavailable)
+			result, err = ask(detached)
+			return errors.Is(err, kvd.ErrOriginUnavailable)
 		})
 	}()
 	select {
 	case <-done:
 		if o.cluster.Context().Err() != nil {
-			return none, conn.ErrClosed
+			return none, kvd.ErrClosed
 		}
 		return result, err
 	case <-time.After(timeout):
@@ -231,9 +237,9 @@ func (ns *Namespace) ResumeFromRecords(ctx context.Context, prefix string) error
 	dir := directory{prefix: prefix}
 	rules := f.freshness(f.revisions.Known(), o.horizon.now().sent)
 	empty := &firstPage{stamp: o.horizon.now(), complete: true}
-	ask := func(ctx context.Context) (*firstPage, error) { return o.fetchFirstPage(ctx, rules, dir) }
+	ask := func(ctx context.Context) (*firstPage, error) { return o.fetchFirstPage(ctx, rules.failFast(), dir) }
 	_, err := askUnlessDown(ctx, o, maxSilence, ask)
-	if !errors.Is(err, conn.ErrOriginUnavailable) {
+	if !errors.Is(err, kvd.ErrOriginUnavailable) {
 		return err
 	}
 	o.cluster.Config().Logger.Warn("showing only what was written through the cluster until the bucket answers",

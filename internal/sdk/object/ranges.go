@@ -5,9 +5,9 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
 
@@ -25,7 +25,7 @@ func (rg Range) check(found *read.Result) error {
 	o := Object{Record: found.Record}
 	if size := o.Size(); rg.Offset < 0 || rg.Length < 0 || rg.Length > size-rg.Offset {
 		return fmt.Errorf("%w: the range of %d bytes at offset %d is not within %q, which has %d bytes",
-			conn.ErrInvalid, rg.Length, rg.Offset, rg.Key, size)
+			kvd.ErrInvalid, rg.Length, rg.Offset, rg.Key, size)
 	}
 	return nil
 }

@@ -12,19 +12,21 @@ import (
 
 	"github.com/zeebo/xxh3"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A Reader reads one version of a value in bounded memory. It is safe for concurrent use.
+// A Reader reads one version of a value in bounded memory. It is safe for concurrent use, except for the
+// methods that share its position (seek.go).
 type Reader struct {
 	ns     *Namespace
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	info   Info
+	pos    int64
 
 	object Object
 	stream *chunk.Stream // nil if the value is not stored as chunks
@@ -96,8 +98,8 @@ func (r *Reader) manifest() *layout.Manifest {
 // copy borrows may be deleted as soon as the origin has made the copy, and a value that has lost its pieces
 // becomes a stub if the origin has it.
 func (r *Reader) follow(ctx context.Context, err error) bool {
-	copied := errors.Is(err, conn.ErrChanged) && r.object.Manifest.OriginKey != ""
-	if !copied && !errors.Is(err, conn.ErrValueLost) {
+	copied := errors.Is(err, kvd.ErrChanged) && r.object.Manifest.OriginKey != ""
+	if !copied && !errors.Is(err, kvd.ErrValueLost) {
 		return false
 	}
 	o, err := r.ns.Lookup(ctx, r.object.Key, read.Options{Consistency: read.Linearizable, OmitValue: true})
@@ -112,7 +114,7 @@ func (r *Reader) follow(ctx context.Context, err error) bool {
 
 // noteError makes sure that the next lookup finds the current version, if the object's chunks are gone.
 func (r *Reader) noteError(ctx context.Context, err error) {
-	if errors.Is(err, conn.ErrChanged) {
+	if errors.Is(err, kvd.ErrChanged) {
 		r.ns.finder.invalidate(ctx, &r.object)
 	}
 }
@@ -143,7 +145,7 @@ func (r *Reader) askOrigin(ctx context.Context) (info Info, current bool, err er
 	}
 	info = r.info
 	if r.object.LacksAttributes() {
-		info.setAttributes(encoded)
+		setAttributes(&info, encoded)
 	}
 	return info, current, nil
 }
@@ -157,7 +159,7 @@ func (r *Reader) Check(off int64) error {
 	case errors.Is(context.Cause(r.ctx), fs.ErrClosed):
 		return fs.ErrClosed
 	case off < 0:
-		return fmt.Errorf("%w: negative offset %d", conn.ErrInvalid, off)
+		return fmt.Errorf("%w: negative offset %d", kvd.ErrInvalid, off)
 	case off >= r.info.Size:
 		return io.EOF
 	}
@@ -297,7 +299,7 @@ func (r *Reader) WriteRange(w io.Writer, off, n int64) (int64, error) {
 	case err != nil:
 		return 0, err
 	case n < 0:
-		return 0, fmt.Errorf("%w: negative length %d", conn.ErrInvalid, n)
+		return 0, fmt.Errorf("%w: negative length %d", kvd.ErrInvalid, n)
 	}
 	end := off + min(n, r.info.Size-off)
 	if r.contents != nil {
@@ -319,12 +321,13 @@ func (r *Reader) WriteRange(w io.Writer, off, n int64) (int64, error) {
 }
 
 // Close stops reading ahead and releases the Reader's memory.
-func (r *Reader) Close() {
+func (r *Reader) Close() error {
 	r.cancel(fs.ErrClosed)
 	if r.stream != nil {
 		r.stream.Close()
 	}
 	if moved := r.moved.Load(); moved != nil {
-		moved.Close()
+		return moved.Close()
 	}
+	return nil
 }

@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 )
@@ -35,5 +35,5 @@ func (*replicatedFinder) invalidate(context.Context, *Object) {}
 func (*replicatedFinder) lost(o *Object) error { return missingChunk(o) }
 
 func missingChunk(o *Object) error {
-	return fmt.Errorf("get: %w: a chunk of the current version (%d) is missing", conn.ErrCorrupt, o.Version)
+	return fmt.Errorf("get: %w: a chunk of the current version (%d) is missing", kvd.ErrCorrupt, o.Version)
 }

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 	"github.com/kvd-io/kvd/storage/index"
@@ -22,7 +22,7 @@ type Origin struct {
 // that names op.
 func (ns *Namespace) Origin(op string) (Origin, error) {
 	if ns.revisions == nil {
-		return Origin{}, fmt.Errorf("%s: %w: the namespace has no origin", op, conn.ErrInvalid)
+		return Origin{}, fmt.Errorf("%s: %w: the namespace has no origin", op, kvd.ErrInvalid)
 	}
 	return Origin{Store: ns.revisions, ns: ns}, nil
 }

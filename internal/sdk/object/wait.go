@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/poll"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
@@ -18,7 +18,7 @@ const originPollInterval = time.Second
 // Wait returns a key's version once it differs from old. The version of an absent key is zero.
 func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version uint64, err error) {
 	if ns.fixed != nil {
-		return 0, fmt.Errorf("%w: a revision never changes; wait without naming one", conn.ErrInvalid)
+		return 0, fmt.Errorf("%w: a revision never changes; wait without naming one", kvd.ErrInvalid)
 	}
 	if err := ns.Info().CheckKey(key); err != nil {
 		return 0, err
@@ -29,7 +29,7 @@ func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version 
 	var changed poll.Condition
 	changed.Check = func() (bool, error) {
 		o, err := cached.Lookup(ctx, key, opts)
-		if err != nil && !errors.Is(err, conn.ErrNotFound) {
+		if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 			return false, err
 		}
 		version = o.Version

@@ -7,12 +7,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
-	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -28,21 +28,21 @@ func (ns *Namespace) hasQueue() bool {
 }
 
 // Backlog describes all dirty writes and deletes.
-func (ns *Namespace) Backlog(ctx context.Context) (conn.Backlog, error) {
+func (ns *Namespace) Backlog(ctx context.Context) (kvd.Backlog, error) {
 	if !ns.hasQueue() {
-		return conn.Backlog{}, nil
+		return kvd.Backlog{}, nil
 	}
 	b, err := ns.backlog(ctx, "get backlog", &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID})
 	return conn.BacklogOf(b), err
 }
 
 // Flush waits until the origin has the earlier changes under prefix, or one of them needs an operator.
-func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(conn.Backlog)) error {
+func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(kvd.Backlog)) error {
 	namespace := ns.Info()
 	if namespace.Timeline != nil && !namespace.WritesBack {
 		return fmt.Errorf("flush: %w: %s is not the writable one that the client first opened, and writes "+
 			"may have been lost; restart the job from its last complete checkpoint",
-			conn.ErrFenced, objecturl.Describe(namespace.Name))
+			kvd.ErrFenced, objecturl.Describe(namespace.Name))
 	}
 	if !ns.hasQueue() {
 		return nil
@@ -57,9 +57,9 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(con
 	return ns.flush(ctx, req, progress)
 }
 
-func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progress func(conn.Backlog)) error {
+func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progress func(kvd.Backlog)) error {
 	var began time.Time
-	var left conn.Backlog
+	var left kvd.Backlog
 	var overlaps []uint32
 	for {
 		elapsed := time.Since(began)
@@ -99,7 +99,7 @@ func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progr
 
 // flushOverlaps flushes what other namespaces have written under a prefix of this one.
 func (ns *Namespace) flushOverlaps(
-	ctx context.Context, prefix []byte, overlaps []uint32, progress func(conn.Backlog),
+	ctx context.Context, prefix []byte, overlaps []uint32, progress func(kvd.Backlog),
 ) error {
 	for _, other := range overlaps {
 		req := &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID, Overlap: other, Prefix: prefix, Flush: true}
@@ -129,12 +129,12 @@ func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveReq
 	})
 	if err == nil && !resp.GetFound() {
 		return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush URL shows which key is blocked",
-			key, conn.ErrNotFound)
+			key, kvd.ErrNotFound)
 	}
 	return err
 }
 
-// Rollback is the plan of a rollback. Package client re-exports and documents it.
+// Rollback is the plan of a rollback. Package core re-exports and documents it.
 type Rollback struct {
 	Changes int64             `json:"changes"`
 	Bytes   int64             `json:"bytes"`
@@ -184,10 +184,10 @@ func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
 			return err
 		case plan.GetChanges() == 0:
 			return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush URL shows what is left",
-				write.ErrConflict)
+				kvd.ErrConflict)
 		case plan.GetFrom() != r.from, plan.GetThrough() != r.through:
 			return fmt.Errorf("roll back: %w: the changes to discard are no longer those of the plan; make a new one",
-				write.ErrConflict)
+				kvd.ErrConflict)
 		}
 		if !syncutil.Sleep(ctx, rollbackInterval) {
 			return fmt.Errorf("roll back: earlier changes of the same keys must reach the bucket first: %w", ctx.Err())
@@ -236,7 +236,7 @@ func (ns *Namespace) callQueueOf(
 	var originErr error // another node would not do better
 	err := cluster.CallLeader(ctx, op, shard, func(ctx context.Context, r *conn.Remote) error {
 		err := rpc(ctx, r.WriteBack)
-		if cause := conn.FromRPC(r.Addr, err); errors.Is(cause, conn.ErrOrigin) {
+		if cause := conn.FromRPC(r.Addr, err); errors.Is(cause, kvd.ErrOrigin) {
 			originErr = fmt.Errorf("%s: %w", op, cause)
 			return nil
 		}
@@ -255,7 +255,7 @@ func (ns *Namespace) withUnwrittenVersion(
 		return p, nil
 	}
 	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})
-	if err != nil && !errors.Is(err, conn.ErrNotFound) {
+	if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 		return nil, err
 	}
 	p = cmp.Or(p, &kvdv1.Precondition{})

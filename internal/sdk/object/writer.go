@@ -4,19 +4,12 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/internal/sdk/read"
-	"github.com/kvd-io/kvd/internal/sdk/upload"
-	"github.com/kvd-io/kvd/internal/sdk/write"
-	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // moveBytes is the size of the reads with which a Writer copies bytes that it cannot share. It
@@ -25,26 +18,11 @@ const moveBytes = 8 << 20
 
 // A Writer streams a value, or a part of one, and commits it in Close. After any error it is aborted,
 // and Close returns that error. It is not safe for concurrent use.
-//
-// It decides only whether the value is inline and what to commit. Where and how chunks are stored is up
-// to package upload.
 type Writer struct {
-	ns  *Namespace
-	ctx context.Context
-	put put
-	// These are set instead of put if the Writer writes a part.
-	multipart *upload.Multipart
-	part      int
-
-	// The value shares its first baseBytes with the one that it replaces, which has baseETag.
-	baseBytes int64
-	baseETag  string
-
-	inline []byte         // buffers the value until it is large enough to need chunks
-	upload *upload.Upload // nil until the value is large enough to need chunks
-	direct *origin.Stream // takes the place of inline and upload in a direct namespace
-	info   Info
-	err    error // set once the Writer is finished
+	put   put
+	draft draft
+	info  Info
+	err   error // set once the Writer is finished
 }
 
 // Create returns a Writer for key. The caller must call Close or Abort.
@@ -57,16 +35,13 @@ func (ns *Namespace) create(ctx context.Context, p put) (*Writer, error) {
 		return nil, fmt.Errorf("put: %w", err)
 	}
 	p.key = bytes.Clone(p.key)
-	if ns.direct != nil {
-		stream, err := ns.direct.create(ctx, &p)
-		if err != nil {
-			return nil, err
-		}
-		return &Writer{ns: ns, ctx: ctx, put: p, direct: stream}, nil
+	w := &Writer{put: p}
+	var err error
+	w.draft, err = ns.destination.create(ctx, &w.put)
+	if err != nil {
+		return nil, err
 	}
-	p.bulk = true
-	p.lockLosses = new(ns.layers.Locks.State().Losses)
-	return &Writer{ns: ns, ctx: ctx, put: p}, nil
+	return w, nil
 }
 
 // Write implements [io.Writer].
@@ -74,21 +49,7 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 	if w.err != nil {
 		return 0, w.err
 	}
-	if w.direct != nil {
-		n, err = w.direct.Write(p)
-		return n, w.abortOn(fromOrigin(err))
-	}
-	if w.upload == nil && len(w.inline)+len(p) <= w.ns.inlineLimit() {
-		if len(p) > cap(w.inline)-len(w.inline) { // append alone would allocate five times the final size
-			w.inline = slices.Grow(w.inline, max(len(p), len(w.inline)))
-		}
-		w.inline = append(w.inline, p...)
-		return len(p), nil
-	}
-	if err := w.prepare(int64(len(p))); err != nil {
-		return 0, w.abortOn(err)
-	}
-	n, err = w.upload.Write(p)
+	n, err = w.draft.Write(p)
 	return n, w.abortOn(err)
 }
 
@@ -99,23 +60,12 @@ func (w *Writer) CopyRange(r *Reader, off, n int64) error {
 	}
 	if off < 0 || n < 0 || n > r.Size()-off {
 		return w.abortOn(fmt.Errorf("%w: cannot copy %d bytes at offset %d of a value of %d bytes",
-			conn.ErrInvalid, n, off, r.Size()))
+			kvd.ErrInvalid, n, off, r.Size()))
 	}
-	if w.direct != nil && r.contents != nil {
-		return w.abortOn(fromOrigin(w.direct.CopyRange(r.contents, off, n)))
-	}
-	m := r.manifest()
-	if m == nil || n == 0 || w.direct != nil || r.ns.space() != w.ns.space() {
-		return w.moveRange(r, off, n)
-	}
-	if err := w.prepare(n); err != nil {
+	if shared, err := w.draft.share(r, off, n); shared || err != nil {
 		return w.abortOn(err)
 	}
-	if w.Size() == 0 && off == 0 && w.put.IfVersion != 0 && bytes.Equal(r.object.Key, w.put.key) {
-		w.baseBytes = n
-		w.baseETag = r.info.ETag
-	}
-	return w.abortOn(w.upload.Share(*m, off, n))
+	return w.moveRange(r, off, n)
 }
 
 // moveRange is like CopyRange, but always reads and writes the bytes.
@@ -133,31 +83,8 @@ func (w *Writer) Rewind() (*Reader, error) {
 	if w.err != nil {
 		return nil, w.err
 	}
-	if w.multipart != nil {
-		return nil, w.abortOn(fmt.Errorf("%w: cannot rewind a part; write it again", conn.ErrInvalid))
-	}
-	o := Object{Key: w.put.key}
-	if w.direct != nil {
-		info := Info{Size: w.Size()}
-		held, err := w.direct.Rewind()
-		if err != nil {
-			return nil, w.abortOn(fromOrigin(err))
-		}
-		r := w.ns.newReader(w.ctx, o, info)
-		r.contents = held
-		return r, nil
-	}
-	w.baseBytes = 0
-	o.Data = w.inline
-	w.inline = nil
-	if w.upload != nil && w.upload.Size() > 0 {
-		m, err := w.upload.Rewind()
-		if err != nil {
-			return nil, w.abortOn(err)
-		}
-		o.Manifest = &m
-	}
-	return w.ns.newReader(w.ctx, o, Info{Size: o.Size()}), nil
+	r, err := w.draft.rewind()
+	return r, w.abortOn(err)
 }
 
 // SetModTime sets WriteOptions.ModTime. An invalid time aborts the Writer.
@@ -167,40 +94,7 @@ func (w *Writer) SetModTime(t time.Time) {
 }
 
 // Size returns the length in bytes of the value so far.
-func (w *Writer) Size() int64 {
-	if w.direct != nil {
-		return w.direct.Size()
-	}
-	if w.upload != nil {
-		return w.upload.Size()
-	}
-	return max(int64(len(w.inline)), w.info.Size)
-}
-
-// prepare makes the Writer ready to add n bytes to its upload. If there is no upload yet, it starts
-// one and moves the buffered bytes into it.
-func (w *Writer) prepare(n int64) error {
-	if w.multipart != nil && n > layout.MaxPartSize-w.upload.Size() {
-		return fmt.Errorf("put part %d: %w", w.part, upload.ErrPartTooLarge)
-	}
-	if w.upload != nil {
-		return nil
-	}
-	condition, err := w.ns.putCondition(w.ctx, &w.put)
-	if err != nil {
-		return fmt.Errorf("put: %w", err)
-	}
-	w.upload, err = w.ns.layers.Uploads.Begin(w.ctx, w.ns.layers.Cluster.Namespace().StoredKey(w.put.key), condition)
-	if errors.Is(err, write.ErrConflict) {
-		return fmt.Errorf("put: %w", err)
-	}
-	if err != nil {
-		return err
-	}
-	_, err = w.upload.Write(w.inline)
-	w.inline = nil
-	return err
-}
+func (w *Writer) Size() int64 { return max(w.draft.size(), w.info.Size) }
 
 // ReadFrom implements [io.ReaderFrom]. An error from r aborts the Writer, so that a truncated value
 // cannot be committed.
@@ -214,70 +108,13 @@ func (w *Writer) Close() error {
 	if w.err != nil {
 		return w.err
 	}
-	info, err := w.commit()
+	info, err := w.draft.commit()
 	if err != nil {
 		return w.abortOn(err)
 	}
-	if w.upload != nil {
-		w.upload.Close()
-	}
 	w.info = info
-	w.info.Dirty = w.ns.hasQueue()
-	w.inline = nil
 	w.err = fs.ErrClosed
 	return nil
-}
-
-func (w *Writer) commit() (info Info, err error) {
-	if w.direct != nil {
-		return w.ns.direct.commit(&w.put, w.direct)
-	}
-	if w.upload == nil {
-		digest := layout.Digest(w.inline)
-		info = Info{Size: int64(len(w.inline)), Digest: digest, ETag: layout.ETag(digest)}
-		info.Version, err = w.ns.commit(w.ctx, &w.put, w.inline, nil)
-		return info, err
-	}
-	m, err := w.upload.Finish()
-	if err != nil {
-		return Info{}, err
-	}
-	info = Info{Size: m.Size, Digest: m.Digest, ETag: m.ETag()}
-	if w.multipart != nil {
-		return info, w.multipart.CommitPart(w.ctx, w.part, m)
-	}
-	info.Version, err = w.ns.commit(w.ctx, &w.put, nil, &m)
-	if w.baseBytes > 0 && errors.Is(err, conn.ErrValueLost) && !errors.Is(err, conn.ErrOutcomeUnknown) {
-		return w.commitUnshared(m)
-	}
-	return info, err
-}
-
-// commitUnshared writes the value m again in full, because the cluster lacks chunks that it shares with
-// the key's current value. Those bytes can still be read if the origin has them.
-func (w *Writer) commitUnshared(m layout.Manifest) (Info, error) {
-	full := &Writer{ns: w.ns, ctx: w.ctx, put: w.put}
-	defer full.Abort()
-	if err := full.prepare(m.Size); err != nil {
-		return Info{}, err
-	}
-	base, err := w.ns.Open(w.ctx, w.put.key, read.Linearizable)
-	if err != nil {
-		return Info{}, err
-	}
-	defer base.Close()
-	if base.info.ETag != w.baseETag {
-		return Info{}, &write.ConflictError{Current: base.info.Version}
-	}
-	uncommitted := Object{Key: w.put.key}
-	uncommitted.Manifest = &m
-	written := w.ns.newReader(w.ctx, uncommitted, Info{Size: m.Size})
-	defer written.Close()
-	// Close returns the errors of both calls.
-	_ = full.moveRange(base, 0, w.baseBytes)
-	_ = full.moveRange(written, w.baseBytes, m.Size-w.baseBytes)
-	err = full.Close()
-	return full.info, err
 }
 
 // Info returns the size, version, ETag and digest of the value after a successful Close. A part has
@@ -291,13 +128,7 @@ func (w *Writer) Abort() { _ = w.abortOn(fs.ErrClosed) }
 func (w *Writer) abortOn(err error) error {
 	if err != nil && w.err == nil {
 		w.err = err
-		w.inline = nil
-		if w.upload != nil {
-			w.upload.Abort()
-		}
-		if w.direct != nil {
-			w.direct.Abort()
-		}
+		w.draft.abort()
 	}
 	return err
 }

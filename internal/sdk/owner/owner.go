@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/failover"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -23,7 +24,7 @@ var errBusyReplica = errors.New("the replica is busy")
 // FromReplica returns the outcome of a request for data that other nodes have too. Backpressure then
 // sends the request to one of them.
 func FromReplica(err error) error {
-	if errors.Is(err, conn.ErrExhausted) {
+	if errors.Is(err, kvd.ErrExhausted) {
 		return fmt.Errorf("%w: %w", errBusyReplica, err)
 	}
 	return err
@@ -52,7 +53,7 @@ func CacheID(n *session.Node) uint64 { return cmp.Or(n.Member().GetCacheId(), n.
 // Run is failover.Call.Run for the nodes of a cluster. If ctx has no deadline, it gives up after
 // CallTimeout without progress. op names the operation in that error.
 func Run[R failover.Request[*session.Node]](
-	ctx context.Context, cluster *session.Cluster, op string, requests []R,
+	ctx context.Context, cluster *session.Cluster, op string, onOutage OnOutage, requests []R,
 	score func(R, *session.Node) float64, send func(context.Context, []R),
 ) error {
 	policy := policy{cluster: cluster, op: op}
@@ -62,13 +63,16 @@ func Run[R failover.Request[*session.Node]](
 		Send:     send,
 		Classify: policy.observe,
 		Wait:     policy.wait,
-		FailFast: ctx.Value(failFastKey{}) != nil,
+		FailFast: onOutage == FailFast,
 	}
 	return call.Run(ctx, requests)
 }
 
 // Call sends one request to the owner of name, so that all clients use the same node for it.
-func Call(ctx context.Context, cluster *session.Cluster, op string, name []byte, f func(*conn.CacheCall) error) error {
+func Call(
+	ctx context.Context, cluster *session.Cluster, op string, onOutage OnOutage, name []byte,
+	f func(*conn.CacheCall) error,
+) error {
 	placement := layout.HashKey(cluster.Namespace().Seed, name)
 	score := func(_ *State, n *session.Node) float64 { return Score(n, placement) }
 	var request State
@@ -78,20 +82,22 @@ func Call(ctx context.Context, cluster *session.Cluster, op string, name []byte,
 			request.Err = request.Node.CallCache(ctx, f)
 		}
 	}
-	gaveUp := Run(ctx, cluster, op, []*State{&request}, score, send)
+	gaveUp := Run(ctx, cluster, op, onOutage, []*State{&request}, score, send)
 	if errors.Is(request.Err, gaveUp) { // both are nil, or the error already names op
 		return request.Err
 	}
 	return fmt.Errorf("%s: %w", op, request.Err)
 }
 
-type failFastKey struct{}
+// OnOutage says what a request does while the origin is unavailable.
+type OnOutage uint8
 
-// FailFast returns a context whose requests do not wait for the end of an outage of the origin. It
-// is for callers that have another answer.
-func FailFast(ctx context.Context) context.Context {
-	return context.WithValue(ctx, failFastKey{}, true)
-}
+const (
+	// Wait repeats the request until the outage ends or the time is up.
+	Wait OnOutage = iota
+	// FailFast returns the error. It is for callers that have another answer.
+	FailFast
+)
 
 // policy holds the client's part of one failover.Call.
 type policy struct {
@@ -116,19 +122,19 @@ func (p *policy) observe(err error) failover.Class {
 func (p *policy) classify(err error) failover.Class {
 	awaited := p.cluster.Renewal().Awaits(err)
 	switch {
-	case errors.Is(err, conn.ErrChanged):
+	case errors.Is(err, kvd.ErrChanged):
 		return failover.Changed
-	case errors.Is(err, conn.ErrOriginUnavailable):
+	case errors.Is(err, kvd.ErrOriginUnavailable):
 		return failover.OriginUnavailable
 	case awaited: // the node does not know that its credentials have worked before
 		return failover.NodeFailed
-	case errors.Is(err, conn.ErrOrigin):
+	case errors.Is(err, kvd.ErrOrigin):
 		return failover.OriginRefused
 	case !conn.NodeFault(err) || p.cluster.Permanent(err):
 		return failover.Final
 	case errors.Is(err, errBusyReplica):
 		return failover.Declined
-	case errors.Is(err, conn.ErrExhausted):
+	case errors.Is(err, kvd.ErrExhausted):
 		return failover.Busy
 	}
 	return failover.NodeFailed

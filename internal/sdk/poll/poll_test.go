@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -40,8 +40,8 @@ func TestWaitWhileTheIndexStays(t *testing.T) {
 			"idle":          {want: context.DeadlineExceeded},
 			"unknown index": {unknown: true},
 			"old check":     {maxAge: time.Second},
-			"outage":        {first: conn.ErrUnavailable},
-			"denied":        {first: conn.ErrDenied, want: conn.ErrDenied},
+			"outage":        {first: kvd.ErrUnavailable},
+			"denied":        {first: kvd.ErrDenied, want: kvd.ErrDenied},
 		} {
 			checked := false
 			secondCheck := Condition{

@@ -12,9 +12,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -236,7 +236,7 @@ func TestCanceledGet(t *testing.T) {
 			cancel()
 			err := <-done
 			require.ErrorIs(t, err, context.Canceled)
-			require.False(t, errors.Is(err, conn.ErrUnavailable))
+			require.False(t, errors.Is(err, kvd.ErrUnavailable))
 			for i := range 50 {
 				k := fmt.Sprint("filler ", i)
 				f.Put(k, k)

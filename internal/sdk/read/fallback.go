@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/loccache"
@@ -50,7 +51,7 @@ func (r *readCall) overGRPC(why reason) error {
 	r.count.fallbacks[why].Add(1)
 	r.count.gets[r.Consistency][session.ViaGRPC].Add(1)
 	if !resp.GetFound() {
-		return conn.ErrNotFound
+		return kvd.ErrNotFound
 	}
 	r.NoteLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
 	return r.acceptResponse(resp)
@@ -60,7 +61,7 @@ func (r *readCall) overGRPC(why reason) error {
 func (r *readCall) acceptResponse(resp *kvdv1.GetResponse) error {
 	expiry := resp.GetExpiresUnixMs()
 	if expiry != 0 && expiry <= r.now().UnixMilli() {
-		return conn.ErrNotFound
+		return kvd.ErrNotFound
 	}
 	r.record = Record{Version: resp.GetVersion(), Expiry: expiry, ModTime: resp.GetModifiedUnixMs()}
 	if r.Attributes {
@@ -123,7 +124,7 @@ func (r *readCall) callReplicas(rpc session.RPC) error {
 			replicas = rank()
 		}
 	}
-	err := owner.Run(r.ctx, r.cluster, "get", []*owner.State{&request}, score, send)
+	err := owner.Run(r.ctx, r.cluster, "get", owner.Wait, []*owner.State{&request}, score, send)
 	if err != nil || request.Err == nil {
 		return err
 	}

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
@@ -101,7 +101,7 @@ func (m *multiGet) getIndividually(indexes []int) {
 				return nil
 			}
 			result.Record, result.Err = m.Get(m.ctx, m.keys[i], nil, m.Options)
-			if errors.Is(result.Err, conn.ErrUnavailable) && errors.Is(result.Err, context.DeadlineExceeded) {
+			if errors.Is(result.Err, kvd.ErrUnavailable) && errors.Is(result.Err, context.DeadlineExceeded) {
 				down.Store(sh, result.Err)
 			}
 			m.pack.Store(result)

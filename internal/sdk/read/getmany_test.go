@@ -8,8 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -27,11 +27,11 @@ func TestGetManyWithoutQuorum(t *testing.T) {
 		testutil.Eventually(t, "the sessions end", func() bool { return len(f.c.cluster.Members.Sessions()) == 1 })
 		began := time.Now()
 		_, err := f.read(context.Background(), keys[0])
-		require.ErrorIs(t, err, conn.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		one := time.Since(began)
 		began = time.Now()
 		results := f.readMany(context.Background(), keys)
-		require.ErrorIs(t, results[0].Err, conn.ErrUnavailable)
+		require.ErrorIs(t, results[0].Err, kvd.ErrUnavailable)
 		require.Less(t, time.Since(began), 10*one, "the keys timed out sequentially")
 	})
 }
@@ -52,7 +52,7 @@ func TestGetMany(t *testing.T) {
 				t.Helper()
 				for i, r := range f.readMany(ctxFor(t, time.Minute), keys) {
 					if i%10 == 0 {
-						require.ErrorIs(t, r.Err, conn.ErrNotFound)
+						require.ErrorIs(t, r.Err, kvd.ErrNotFound)
 						continue
 					}
 					require.NoError(t, r.Err, "%s", keys[i])
@@ -108,9 +108,9 @@ func TestGetManyMixed(t *testing.T) {
 			[][]byte{[]byte("good"), []byte("torn"), nil, []byte("moved"), []byte("missing")})
 		require.Equal(t, "1", string(r[0].Data))
 		require.Equal(t, "2", string(r[1].Data))
-		require.ErrorIs(t, r[2].Err, conn.ErrInvalid)
+		require.ErrorIs(t, r[2].Err, kvd.ErrInvalid)
 		require.Equal(t, "4", string(r[3].Data))
-		require.ErrorIs(t, r[4].Err, conn.ErrNotFound)
+		require.ErrorIs(t, r[4].Err, kvd.ErrNotFound)
 	})
 }
 
@@ -129,7 +129,7 @@ func TestGetManyPrefersNearestReplica(t *testing.T) {
 			if immutable {
 				require.NoError(t, get("new"), "a miss must be checked with the leader")
 			} else {
-				require.ErrorIs(t, get("new"), conn.ErrNotFound)
+				require.ErrorIs(t, get("new"), kvd.ErrNotFound)
 			}
 		})
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -103,7 +104,7 @@ func (f *fixture) want(t testing.TB, key, value string, opts ...Consistency) {
 func (f *fixture) wantAbsent(t testing.TB, key string, opts ...Consistency) {
 	t.Helper()
 	_, err := f.get(t, key, opts...)
-	require.ErrorIs(t, err, conn.ErrNotFound)
+	require.ErrorIs(t, err, kvd.ErrNotFound)
 }
 
 func (s Stats) gets(consistency Consistency, via string) uint64 {
@@ -116,7 +117,7 @@ func (s Stats) gets(consistency Consistency, via string) uint64 {
 }
 
 func isTimeout(err error) bool {
-	return errors.Is(err, conn.ErrUnavailable) && errors.Is(err, context.DeadlineExceeded)
+	return errors.Is(err, kvd.ErrUnavailable) && errors.Is(err, context.DeadlineExceeded)
 }
 
 func ctxFor(t testing.TB, d time.Duration) context.Context {
@@ -129,7 +130,7 @@ const theKey = "the key"
 
 // errSessionClosed ends a session as if the node had closed it.
 var errSessionClosed = &conn.Error{
-	Class: conn.ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED},
+	Class: kvd.ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED},
 }
 
 // prefer makes reads of shard 1 that need no quorum try the given nodes, in that order.

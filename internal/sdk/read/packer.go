@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
@@ -16,24 +16,10 @@ const maxAllocation = min(64<<30, math.MaxInt)
 // Allocate returns memory for a value of the given size.
 func Allocate(size int64) ([]byte, error) {
 	if size > maxAllocation {
-		return nil, fmt.Errorf("get: %w: value of %d bytes is too large to allocate; use Open", conn.ErrInvalid, size)
+		return nil, fmt.Errorf("get: %w: value of %d bytes is too large to allocate; use Open", kvd.ErrInvalid, size)
 	}
 	return make([]byte, size), nil
 }
-
-// TooSmallError reports that a value does not fit in its destination. It matches conn.ErrTooSmall.
-type TooSmallError struct {
-	Size int // size of the value in bytes
-	Cap  int // available space in bytes
-}
-
-// Error implements the error interface.
-func (e *TooSmallError) Error() string {
-	return fmt.Sprintf("value of %d bytes does not fit in a buffer of %d bytes", e.Size, e.Cap)
-}
-
-// Is reports whether target is conn.ErrTooSmall.
-func (e *TooSmallError) Is(target error) bool { return target == conn.ErrTooSmall }
 
 // A Packer places the values of a batch next to each other in the caller's memory. It is safe for
 // concurrent use. A nil Packer allocates each value from the heap.
@@ -72,7 +58,7 @@ func (p *Packer) Reserve(r *Result, size int64) bool {
 		p.canceled[n] = offsets[1:]
 	case size > int64(free):
 		r.Data = nil
-		r.Err = &TooSmallError{Size: n, Cap: free}
+		r.Err = &kvd.TooSmallError{Size: n, Cap: free}
 		return false
 	default:
 		r.Offset = p.used

@@ -6,10 +6,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/loccache"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -95,7 +95,7 @@ func (r *readCall) oneSided() error {
 				return r.accept(rt.Leader)
 			case absent:
 				r.countGet(rt.Leader)
-				return conn.ErrNotFound
+				return kvd.ErrNotFound
 			}
 		}
 		if r.why.final() {

@@ -9,8 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -89,7 +89,7 @@ func scenarios() []scenario {
 		{
 			name:   "deleted",
 			change: func(f *fixture) { f.Del(theKey) },
-			err:    conn.ErrNotFound, retry: reasonMoved,
+			err:    kvd.ErrNotFound, retry: reasonMoved,
 		},
 		{
 			name: "leader changed",
@@ -268,14 +268,14 @@ func scenarios() []scenario {
 					n.Region[t.Offset(number)] ^= 1
 				})
 			},
-			err: conn.ErrNotFound, retry: reasonTornBucket, grpc: reasonTornBucket,
+			err: kvd.ErrNotFound, retry: reasonTornBucket, grpc: reasonTornBucket,
 		},
 		{
 			name: "expired",
 			change: func(f *fixture) {
 				f.Locked(func() { f.PutLocked(theKey, []byte("gone"), time.Now().Add(-time.Minute).UnixMilli()) })
 			},
-			err: conn.ErrNotFound, retry: reasonMoved,
+			err: kvd.ErrNotFound, retry: reasonMoved,
 		},
 		{
 			name: "voters disconnected",

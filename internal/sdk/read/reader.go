@@ -13,7 +13,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/loccache"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -75,7 +75,7 @@ func (o Options) tooLarge(size int) bool { return o.OmitValue && size > maxUnwan
 func (r *Record) SetManifest(encoded []byte) error {
 	m, err := layout.DecodeManifest(encoded)
 	if err != nil {
-		return fmt.Errorf("get: %w: %w", conn.ErrIncompatible, err)
+		return fmt.Errorf("get: %w: %w", kvd.ErrIncompatible, err)
 	}
 	r.Manifest = &m
 	return nil
@@ -118,7 +118,7 @@ func NewReader(cluster *session.Cluster, cfg Config) *Reader {
 	return rd
 }
 
-// Get reads a key's record, or returns conn.ErrNotFound. It stores a value in dst[:cap(dst)] if it
+// Get reads a key's record, or returns kvd.ErrNotFound. It stores a value in dst[:cap(dst)] if it
 // fits, and allocates otherwise.
 func (rd *Reader) Get(ctx context.Context, key, dst []byte, opts Options) (Record, error) {
 	if err := rd.cluster.Namespace().CheckKey(key); err != nil {

@@ -3,8 +3,8 @@ package read
 import (
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -22,7 +22,7 @@ func (r *readCall) relaxed() (ok bool, err error) {
 				return true, r.accept(s)
 			case absent:
 				r.countGet(s)
-				return true, conn.ErrNotFound
+				return true, kvd.ErrNotFound
 			}
 			if r.why == reasonLargeValue {
 				return true, r.overGRPC(r.why)

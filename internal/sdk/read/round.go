@@ -7,8 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/loccache"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -501,7 +501,7 @@ func (r *round) complete(it *roundItem) bool {
 // notFound handles a key that does not exist.
 func (r *round) notFound(it *roundItem) bool {
 	r.pack.Cancel(&r.results[it.index])
-	r.results[it.index].Err = conn.ErrNotFound
+	r.results[it.index].Err = kvd.ErrNotFound
 	return true
 }
 

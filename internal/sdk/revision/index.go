@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -34,7 +34,7 @@ func (f *indexFile) Read(ctx context.Context, reads []index.Read) error {
 	}
 	f.chunks.Read(ctx, ranges)
 	for _, r := range ranges {
-		if errors.Is(r.Err, conn.ErrDamagedIndex) {
+		if errors.Is(r.Err, kvd.ErrDamagedIndex) {
 			return fmt.Errorf("%w: %v", index.ErrDamaged, r.Err)
 		}
 		if r.Err != nil {

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
@@ -41,7 +42,7 @@ func (s *Store) List(
 	l := &lister{store: s, prefix: prefix, asked: asked, stored: nameStored(c, prefix), progress: progress}
 	l.nextNotice = asked.Add(firstNotice)
 	snapshot, err := l.list(ctx, consistency)
-	if errors.Is(err, conn.ErrOriginUnavailable) || conn.Retryable(err) || (err != nil && ctx.Err() != nil) {
+	if errors.Is(err, kvd.ErrOriginUnavailable) || conn.Retryable(err) || (err != nil && ctx.Err() != nil) {
 		return nil, fmt.Errorf("%w%s", err, l.remedy())
 	}
 	if err != nil {

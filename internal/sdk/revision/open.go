@@ -9,9 +9,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -56,11 +56,11 @@ func (s *Store) find(ctx context.Context, id, scope string) (*Snapshot, error) {
 		return nil, unconfirmed(id)
 	}
 	unknown := fmt.Errorf("%w %q: it does not exist, or is not a revision of %s",
-		conn.ErrUnknownRevision, id, s.origin()+scope)
+		kvd.ErrUnknownRevision, id, s.origin()+scope)
 	for _, prefix := range index.RevisionPrefixes(id, s.origin(), scope) {
 		job := &kvdv1.Job{Kind: kvdv1.Job_KIND_FIND, Prefix: []byte(prefix), Progress: &kvdv1.JobProgress{Revision: id}}
 		_, err := s.RunJob(ctx, "find revision", job, nil)
-		if errors.Is(err, conn.ErrUnknownRevision) {
+		if errors.Is(err, kvd.ErrUnknownRevision) {
 			unknown = err
 			continue
 		}
@@ -83,12 +83,12 @@ func (s *Store) openAdded(ctx context.Context, id string) (*Snapshot, error) {
 			return s.Snapshot(r), nil
 		}
 	}
-	return nil, fmt.Errorf("%w %q: it has been collected; try again", conn.ErrUnknownRevision, id)
+	return nil, fmt.Errorf("%w %q: it has been collected; try again", kvd.ErrUnknownRevision, id)
 }
 
 func unconfirmed(name string) error {
 	return fmt.Errorf("open revision %.80q: %w: the nodes do not know it, and have no quorum to confirm that; "+
-		"check the name, and see kvctl cluster health", name, conn.ErrUnavailable)
+		"check the name, and see kvctl cluster health", name, kvd.ErrUnavailable)
 }
 
 // search returns the revision with an ID if it is one of the catalog's or lies inside one, or else nil.
@@ -117,7 +117,7 @@ func (s *Store) search(ctx context.Context, id, scope string, consistency read.C
 
 // Unreadable reports whether a snapshot has failed because its index is damaged or gone.
 func Unreadable(err error) bool {
-	return errors.Is(err, conn.ErrDamagedIndex) || errors.Is(err, conn.ErrUnknownRevision)
+	return errors.Is(err, kvd.ErrDamagedIndex) || errors.Is(err, kvd.ErrUnknownRevision)
 }
 
 // resolveTag returns the revision that a tag names for a reader of scope.
@@ -136,13 +136,13 @@ func (s *Store) resolveTag(
 	}
 	if len(tags) == 0 {
 		return nil, fmt.Errorf("%w %.80q: that tag does not exist at %s or above it",
-			conn.ErrUnknownRevision, name, s.origin()+scope)
+			kvd.ErrUnknownRevision, name, s.origin()+scope)
 	}
 	first := tags[0]
 	for _, other := range tags[1:] {
 		if other.GetUrl() != first.GetUrl() || other.GetRevision().GetId() != first.GetRevision().GetId() {
 			return nil, fmt.Errorf("%w: %q is ambiguous, because both %s and %s have it; "+
-				"delete one of the tags, or use the ID %s or %s", conn.ErrInvalidTag, name,
+				"delete one of the tags, or use the ID %s or %s", kvd.ErrInvalidTag, name,
 				first.GetUrl(), other.GetUrl(), first.GetRevision().GetId(), other.GetRevision().GetId())
 		}
 	}
@@ -187,11 +187,11 @@ func (s *Store) OpenFile(ctx context.Context, r io.Reader, prefix string) (*Snap
 	}
 	rest, overlaps := objecturl.Intersect(file.URL, s.origin()+prefix)
 	if !overlaps {
-		return nil, fmt.Errorf("%w: it lists %.256q, which is outside %s", conn.ErrInvalid, file.URL, s.origin()+prefix)
+		return nil, fmt.Errorf("%w: it lists %.256q, which is outside %s", kvd.ErrInvalid, file.URL, s.origin()+prefix)
 	}
 	prefix += rest
 	if err := origin.CheckPrefix(prefix); err != nil {
-		return nil, fmt.Errorf("%w: it lists %.256q, which is not a path under %s", conn.ErrInvalid, file.URL, s.origin())
+		return nil, fmt.Errorf("%w: it lists %.256q, which is not a path under %s", kvd.ErrInvalid, file.URL, s.origin())
 	}
 	scratch, err := index.CreateScratch("")
 	if err != nil {

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
@@ -53,7 +54,7 @@ func (s *Snapshot) Read(ctx context.Context, f func(index.View) error) error {
 	}
 	if errors.Is(err, index.ErrDamaged) {
 		return fmt.Errorf("read the listing: %w: %v; to list your URL again, run kvctl warm --status on it",
-			conn.ErrDamagedIndex, err)
+			kvd.ErrDamagedIndex, err)
 	}
 	return err
 }
@@ -146,13 +147,13 @@ func (s *Store) Call(ctx context.Context, op string, rpc func(context.Context, k
 }
 
 func (s *Store) call(ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error) error {
-	return owner.Call(ctx, s.cluster, op, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
+	return owner.Call(ctx, s.cluster, op, owner.Wait, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
 }
 
 // Versioning has a node ask the origin whether it keeps noncurrent versions.
 func (s *Store) Versioning(ctx context.Context) (resp *kvdv1.GetVersioningResponse, err error) {
 	req := &kvdv1.GetVersioningRequest{NamespaceId: s.cluster.Namespace().ID, Prefix: s.cluster.Namespace().Prefix}
-	err = owner.Call(ctx, s.cluster, "get versioning", nil, func(call *conn.CacheCall) (err error) {
+	err = owner.Call(ctx, s.cluster, "get versioning", owner.Wait, nil, func(call *conn.CacheCall) (err error) {
 		resp, err = call.GetVersioning(req)
 		return err
 	})
@@ -175,7 +176,7 @@ func (s *Store) runJob(
 	var latest *kvdv1.Job
 	for {
 		heartbeats := latest.GetHeartbeats()
-		err := owner.Call(ctx, s.cluster, op, want.Prefix, func(call *conn.CacheCall) error {
+		err := owner.Call(ctx, s.cluster, op, owner.Wait, want.Prefix, func(call *conn.CacheCall) error {
 			req.MaxAgeMs = time.Since(asked).Milliseconds()
 			_, err := call.RunJob(req, func(j *kvdv1.Job) {
 				traceJob(ctx, latest, j)
@@ -185,7 +186,7 @@ func (s *Store) runJob(
 				}
 			})
 			listed := latest.GetProgress().GetRevision() != "" && want.Kind != kvdv1.Job_KIND_FIND
-			if err != nil || listed || !errors.Is(JobError(latest), conn.ErrOrigin) {
+			if err != nil || listed || !errors.Is(JobError(latest), kvd.ErrOrigin) {
 				return err
 			}
 			// The node could not list the origin. A new job on another node may succeed.

@@ -16,10 +16,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/index"
@@ -138,7 +138,7 @@ func (s *Store) readHead(ctx context.Context, consistency read.Consistency) (*He
 	}
 	var stored kvdv1.Head
 	if err := proto.Unmarshal(record.Data, &stored); err != nil {
-		return nil, fmt.Errorf("decode the namespace's head: %w: %w", conn.ErrCorrupt, err)
+		return nil, fmt.Errorf("decode the namespace's head: %w: %w", kvd.ErrCorrupt, err)
 	}
 	head := openHead(&stored, succession)
 	head.version = record.Version
@@ -191,7 +191,7 @@ func (s *Store) readCatalog(ctx context.Context, consistency read.Consistency) (
 	}
 	c := &kvdv1.Catalog{}
 	if err := proto.Unmarshal(record.Data, c); err != nil {
-		return nil, fmt.Errorf("decode the namespace's catalog: %w: %w", conn.ErrCorrupt, err)
+		return nil, fmt.Errorf("decode the namespace's catalog: %w: %w", kvd.ErrCorrupt, err)
 	}
 	s.noteCatalog(c, succession)
 	return c, nil
@@ -223,9 +223,9 @@ func (s *Store) get(ctx context.Context, key []byte, consistency read.Consistenc
 	}
 	record, err := s.records.Get(ctx, key, nil, opts)
 	switch {
-	case errors.Is(err, conn.ErrNotFound):
+	case errors.Is(err, kvd.ErrNotFound):
 		return read.Record{}, nil
-	case errors.Is(err, conn.ErrUnavailable) && consistency == read.Linearizable:
+	case errors.Is(err, kvd.ErrUnavailable) && consistency == read.Linearizable:
 		return record, fmt.Errorf("read the catalog: %w; a linearizable read needs a quorum, "+
 			"but a stale read or one of a revision does not", err)
 	}

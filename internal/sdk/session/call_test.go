@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -25,12 +26,12 @@ func TestRefusalOutlivesAnAttemptAtTheDeadline(t *testing.T) {
 		err := call.Run(ctx, func(context.Context, *Node, *conn.Remote) error {
 			if !refused {
 				refused = true
-				return &conn.Error{Class: conn.ErrReadOnly, Detail: &kvdv1.ErrorDetail{RetryAfterMs: 100}}
+				return &conn.Error{Class: kvd.ErrReadOnly, Detail: &kvdv1.ErrorDetail{RetryAfterMs: 100}}
 			}
 			time.Sleep(time.Until(deadline) - time.Millisecond)
-			return &conn.Error{Class: conn.ErrUnavailable}
+			return &conn.Error{Class: kvd.ErrUnavailable}
 		})
-		require.ErrorIs(t, err, conn.ErrReadOnly)
+		require.ErrorIs(t, err, kvd.ErrReadOnly)
 	})
 }
 

@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/chaos"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -209,7 +209,7 @@ func (s *Session) ReadFailed(err error) {
 // retries.
 const stallAfter = AttemptTimeout * 4 / 5
 
-var errStalled = fmt.Errorf("connection stalled: %w", conn.ErrUnavailable)
+var errStalled = fmt.Errorf("connection stalled: %w", kvd.ErrUnavailable)
 
 // DrainAbandonedBatch waits for an n-byte batch that no get is waiting for. While the batch is
 // overdue, the connection's health is Failed, so that gets avoid it. A lost response would block the

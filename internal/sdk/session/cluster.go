@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/machine"
@@ -90,7 +91,7 @@ func (c *Cluster) Renewal() *conn.Renewal { return c.connector.pool.Renewal }
 // over one member's address, the call continues as long as other members may be reachable, or that
 // cluster may be a successor.
 func (c *Cluster) Permanent(err error) bool {
-	if errors.Is(err, conn.ErrWrongCluster) {
+	if errors.Is(err, kvd.ErrWrongCluster) {
 		if c.connector.awaitsSuccessor() {
 			return false
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
@@ -60,7 +61,7 @@ func TestNodeThatDeliversIsAlive(t *testing.T) {
 		err := f.c.Members.Node(1).CallCache(t.Context(), func(call *conn.CacheCall) error {
 			return call.Fetch(oneChunk, make([][]byte, 1), nil)
 		})
-		require.ErrorIs(t, err, conn.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		require.WithinRange(t, time.Now(), began.Add(busy), began.Add(busy+2*time.Second))
 	})
 	runVirtual(t, "bulk write", func(t *testing.T) {
@@ -71,7 +72,7 @@ func TestNodeThatDeliversIsAlive(t *testing.T) {
 			<-ctx.Done()
 			return ctx.Err()
 		})
-		require.ErrorIs(t, err, conn.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		require.WithinRange(t, time.Now(), began.Add(busy), began.Add(busy+f.c.cfg.ConnectTimeout))
 	})
 }
@@ -87,7 +88,7 @@ func TestBulkCallOutlastsCallTimeout(t *testing.T) {
 			attempts++
 			require.True(t, syncutil.Sleep(ctx, 2*f.c.cfg.CallTimeout), "the leader is alive")
 			if attempts == 1 {
-				return conn.ErrUnavailable
+				return kvd.ErrUnavailable
 			}
 			return nil
 		})
@@ -158,7 +159,7 @@ func TestSlowHandshakeIsNotAFailure(t *testing.T) {
 	})
 	runVirtual(t, "hung", func(t *testing.T) {
 		took, err := connect(t, time.Hour)
-		require.ErrorIs(t, err, conn.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		require.LessOrEqual(t, took, 2*time.Second)
 	})
 }

@@ -7,6 +7,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -59,7 +62,7 @@ func (c *connector) openSession(
 	req := c.sessionRequest()
 	req.OmitMembers = len(c.members.Sessions()) > 0
 	st, err := c.startStream(ctx, lifetime, r, r.Access, req)
-	if errors.Is(err, conn.ErrWrongCluster) {
+	if errors.Is(err, kvd.ErrWrongCluster) {
 		err = c.followSuccessor(ctx, r, err)
 	}
 	if err != nil {
@@ -71,7 +74,7 @@ func (c *connector) openSession(
 		// A different member now has this address. Apply its member list before failing: if all
 		// known nodes have been replaced, this is the only way to find the new ones.
 		c.members.applyFrom(r, st.opened.GetMembers(), st.opened.GetMembersVersion())
-		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", conn.ErrUnavailable, addr, id, want)
+		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", kvd.ErrUnavailable, addr, id, want)
 	}
 	if err != nil {
 		st.stop()
@@ -132,6 +135,7 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 // startStream opens the session's stream and waits for its first event.
 func (c *connector) startStream(
 	ctx, lifetime context.Context, r *conn.Remote, access kvdv1.AccessClient, req *kvdv1.OpenSessionRequest,
+	opts ...grpc.CallOption,
 ) (*stream, error) {
 	streamCtx, stop := context.WithCancel(lifetime)
 	// ctx may cancel the stream only until the first event arrives.
@@ -141,11 +145,11 @@ func (c *connector) startStream(
 		stop()
 		if ctx.Err() != nil && lifetime.Err() == nil {
 			return nil, fmt.Errorf("%w: node at %s did not respond in time; check that this is a kvd gRPC port",
-				conn.ErrUnavailable, r.Addr)
+				kvd.ErrUnavailable, r.Addr)
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
-	in, err := access.OpenSession(streamCtx, req)
+	in, err := access.OpenSession(streamCtx, req, opts...)
 	if err != nil {
 		return fail(err)
 	}
@@ -158,7 +162,7 @@ func (c *connector) startStream(
 		unbind()
 		stop()
 		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event",
-			conn.ErrIncompatible, r.Addr)
+			kvd.ErrIncompatible, r.Addr)
 	}
 	if !unbind() { // ctx has already canceled the stream
 		return fail(ctx.Err())
@@ -173,9 +177,9 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	case o.GetLayoutVersion() != layout.Version:
 		return fmt.Errorf(
 			"%w: node uses memory layout %d but this client reads layout %d; use a client that matches the node's version",
-			conn.ErrIncompatible, o.GetLayoutVersion(), layout.Version)
+			kvd.ErrIncompatible, o.GetLayoutVersion(), layout.Version)
 	case o.GetShards() == 0 || o.GetShards() > maxShards:
-		return fmt.Errorf("%w: shard count %d is not between 1 and %d", conn.ErrIncompatible, o.GetShards(), maxShards)
+		return fmt.Errorf("%w: shard count %d is not between 1 and %d", kvd.ErrIncompatible, o.GetShards(), maxShards)
 	}
 	if err := c.pool.Bind(o.GetClusterId()); err != nil {
 		return err
@@ -215,12 +219,12 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	have := c.namespace.Load()
 	if have.ID != k.ID && objecturl.Is(have.Name) {
 		return fmt.Errorf("%w: the cache of %s was dropped while this client was away; open the URL again",
-			conn.ErrUnknownNamespace, have.Origin)
+			kvd.ErrUnknownNamespace, have.Origin)
 	}
 	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
 		have.Immutable != k.Immutable || have.Unconfined != k.Unconfined {
 		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again",
-			conn.ErrIncompatible)
+			kvd.ErrIncompatible)
 	}
 	return nil
 }

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -43,15 +43,15 @@ type DiagConn struct {
 func (c *Cluster) OpenDiagConn(ctx context.Context, nodeID uint64) (*DiagConn, error) {
 	n := c.Members.Node(nodeID)
 	if n == nil {
-		return nil, fmt.Errorf("%w: node %d is not a member of the cluster", conn.ErrNotFound, nodeID)
+		return nil, fmt.Errorf("%w: node %d is not a member of the cluster", kvd.ErrNotFound, nodeID)
 	}
 	n.AwaitFirstAttempt(ctx)
 	current := n.Live()
 	switch {
 	case current == nil:
-		return nil, fmt.Errorf("%w: no session with node %d at %s", conn.ErrUnavailable, nodeID, n.Addr())
+		return nil, fmt.Errorf("%w: no session with node %d at %s", kvd.ErrUnavailable, nodeID, n.Addr())
 	case current.Conn == nil:
-		return nil, fmt.Errorf("%w: no one-sided transport to node %d: %s", conn.ErrUnavailable, nodeID, current.note)
+		return nil, fmt.Errorf("%w: no one-sided transport to node %d: %s", kvd.ErrUnavailable, nodeID, current.note)
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
@@ -127,7 +127,7 @@ func (dc *DiagConn) Latency(ctx context.Context, d time.Duration) ([]time.Durati
 // The first call includes page faults, so it is best treated as a warm-up.
 func (dc *DiagConn) Bandwidth(ctx context.Context, d time.Duration) (bytes uint64, took time.Duration, err error) {
 	if len(dc.places) == 0 {
-		return 0, 0, fmt.Errorf("%w: the namespace has no memory on node %d", conn.ErrNotFound, dc.s.NodeID)
+		return 0, 0, fmt.Errorf("%w: the namespace has no memory on node %d", kvd.ErrNotFound, dc.s.NodeID)
 	}
 	dc.allocBuffer()
 	var batches [diagDepth]rdma.Batch

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -50,7 +51,7 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 		if e, ok := errors.AsType[*conn.Error](err); ok && e.Misconfigured {
 			return false
 		}
-		return conn.Retryable(err) || (errors.Is(err, conn.ErrUnknownNamespace) && time.Now().Before(graceEnds))
+		return conn.Retryable(err) || (errors.Is(err, kvd.ErrUnknownNamespace) && time.Now().Before(graceEnds))
 	}
 	backoff := c.cfg.NewBackoff(0, reopenMin, c.cfg.RetryMax)
 	var last error
@@ -119,7 +120,7 @@ func (c *connector) dialRound(ctx context.Context, timeout time.Duration) (*Sess
 				s, err := c.openSession(ctx, c.ctx, c.cfg.Endpoints[i], 0, timeout)
 				results <- result{i, s, err}
 			}) {
-				return nil, []error{conn.ErrClosed}
+				return nil, []error{kvd.ErrClosed}
 			}
 			open++
 			next = time.After(dialStagger)

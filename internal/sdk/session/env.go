@@ -7,10 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // Env is what the components of one client share: the configuration, the clock and the lifetime.
@@ -77,15 +77,15 @@ func (e *Env) WithFallbackTimeout(ctx context.Context) (context.Context, context
 func (e *Env) AbortError(ctx context.Context, op, why string, last error) error {
 	switch err := ctx.Err(); {
 	case e.ctx.Err() != nil:
-		return fmt.Errorf("%s: %w", op, conn.ErrClosed)
+		return fmt.Errorf("%s: %w", op, kvd.ErrClosed)
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", op, err)
-	case errors.Is(last, conn.ErrDirtyLimit), errors.Is(last, conn.ErrReadOnly):
+	case errors.Is(last, kvd.ErrDirtyLimit), errors.Is(last, kvd.ErrReadOnly):
 		return fmt.Errorf("%s: %w", op, last)
 	case last != nil:
-		return fmt.Errorf("%s: %w (%s): %w: %v", op, conn.ErrUnavailable, why, context.DeadlineExceeded, last)
+		return fmt.Errorf("%s: %w (%s): %w: %v", op, kvd.ErrUnavailable, why, context.DeadlineExceeded, last)
 	default:
-		return fmt.Errorf("%s: %w (%s): %w", op, conn.ErrUnavailable, why, context.DeadlineExceeded)
+		return fmt.Errorf("%s: %w (%s): %w", op, kvd.ErrUnavailable, why, context.DeadlineExceeded)
 	}
 }
 

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 
+	"google.golang.org/grpc"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -69,7 +71,7 @@ func (w *grantWatcher) checkTokens() {
 		if len(sessions) == 0 {
 			continue
 		}
-		switch w.probe(conn.WithToken(c.ctx, token), sessions[turn%len(sessions)].remote.Addr) {
+		switch w.probe(c.ctx, sessions[turn%len(sessions)].remote.Addr, c.pool.WithToken(token)) {
 		case accessSameNamespace:
 			c.pool.UseToken(token)
 		case accessOtherNamespace:
@@ -105,9 +107,9 @@ func (w *grantWatcher) awaitsDenial(ctx context.Context, addr string, denial err
 }
 
 // probe asks the node at addr what the token lets the client use.
-func (w *grantWatcher) probe(ctx context.Context, addr string) access {
+func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.CallOption) access {
 	req := w.c.sessionRequest()
-	opened, err := w.trySession(ctx, addr, req)
+	opened, err := w.trySession(ctx, addr, req, opts)
 	lostReads := w.c.Namespace().OneSided && !opened.GetOneSided() // a grant to write opens a session too
 	switch {
 	case err == nil && !lostReads:
@@ -123,7 +125,7 @@ func (w *grantWatcher) probe(ctx context.Context, addr string) access {
 		LayoutVersion: req.GetLayoutVersion(),
 		ClientName:    req.GetClientName(),
 	}
-	opened, err = w.trySession(ctx, addr, req)
+	opened, err = w.trySession(ctx, addr, req, opts)
 	switch {
 	case err == nil && opened.GetOrigin() != w.c.Namespace().Origin:
 		return accessOtherNamespace
@@ -137,7 +139,7 @@ func (w *grantWatcher) probe(ctx context.Context, addr string) access {
 
 // trySession opens a session and closes it. It bypasses the Renewal, which would probe again after a denial.
 func (w *grantWatcher) trySession(
-	ctx context.Context, addr string, req *kvdv1.OpenSessionRequest,
+	ctx context.Context, addr string, req *kvdv1.OpenSessionRequest, opts []grpc.CallOption,
 ) (*kvdv1.SessionOpened, error) {
 	r, err := w.c.pool.Get(addr)
 	if err != nil {
@@ -147,7 +149,7 @@ func (w *grantWatcher) trySession(
 	defer cancel()
 	req.ClusterId = w.c.pool.ClusterID()
 	req.OmitMembers = true
-	st, err := w.c.startStream(ctx, ctx, r, r.AnyCluster(), req)
+	st, err := w.c.startStream(ctx, ctx, r, r.AnyCluster(), req, opts...)
 	if err != nil {
 		return nil, err
 	}

@@ -9,10 +9,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -42,7 +42,7 @@ const (
 )
 
 // ErrSlow is the cause with which Watch cancels a request.
-var ErrSlow = fmt.Errorf("%w: the node responds much more slowly than others", conn.ErrUnavailable)
+var ErrSlow = fmt.Errorf("%w: the node responds much more slowly than others", kvd.ErrUnavailable)
 
 // probes keeps concurrent requests from each probing their node.
 type probes struct {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/leader"
@@ -97,11 +98,11 @@ type leaderRoute struct {
 
 func (r *leaderRoute) Try(ctx context.Context) error {
 	if r.Cluster.ctx.Err() != nil {
-		return conn.ErrClosed
+		return kvd.ErrClosed
 	}
 	n := r.Node(r.misses)
 	if n == nil {
-		return fmt.Errorf("%w: no node is reachable", conn.ErrUnavailable)
+		return fmt.Errorf("%w: no node is reachable", kvd.ErrUnavailable)
 	}
 	r.tried = n.ID
 	limit := r.Cluster.RPCTimeout(r.timeouts)
@@ -148,11 +149,11 @@ func (r *leaderRoute) Reroute(ctx context.Context) {
 }
 
 func (r *leaderRoute) Permanent(err error) bool {
-	return errors.Is(err, conn.ErrClosed) || r.Cluster.Permanent(err)
+	return errors.Is(err, kvd.ErrClosed) || r.Cluster.Permanent(err)
 }
 
 func (r *leaderRoute) Wait(ctx context.Context, d time.Duration, cause error) {
-	if errors.Is(cause, conn.ErrDirtyLimit) {
+	if errors.Is(cause, kvd.ErrDirtyLimit) {
 		r.Cluster.warnWaiting(cause)
 	}
 	r.Cluster.Pause(ctx, d)

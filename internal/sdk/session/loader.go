@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"hash/crc32"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // ReportLoaders sends the usage of data loaders to one node. Clients spread their reports over the
@@ -16,7 +16,7 @@ func (c *Cluster) ReportLoaders(ctx context.Context, loaders []*kvdv1.LoaderUsag
 	if s == nil {
 		sessions := c.Members.Sessions()
 		if len(sessions) == 0 {
-			return fmt.Errorf("report loader usage: no node is connected: %w", conn.ErrUnavailable)
+			return fmt.Errorf("report loader usage: no node is connected: %w", kvd.ErrUnavailable)
 		}
 		choice := crc32.ChecksumIEEE([]byte(c.cfg.ClientName)) + c.failedReports.Load()
 		s = sessions[choice%uint32(len(sessions))]
@@ -26,7 +26,7 @@ func (c *Cluster) ReportLoaders(ctx context.Context, loaders []*kvdv1.LoaderUsag
 	if err != nil {
 		c.failedReports.Add(1)
 		c.reportsTo.Store(0)
-		return fmt.Errorf("report loader usage to node %d: %w: %w", s.NodeID, conn.ErrUnavailable, err)
+		return fmt.Errorf("report loader usage to node %d: %w: %w", s.NodeID, kvd.ErrUnavailable, err)
 	}
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -266,14 +267,14 @@ func (ms *Members) awaitRDMA(ctx context.Context) error {
 	}
 	for _, n := range ms.All() {
 		if n.connecting() {
-			return fmt.Errorf("%w: node %d did not respond in time", conn.ErrNoRDMA, n.ID)
+			return fmt.Errorf("%w: node %d did not respond in time", kvd.ErrNoRDMA, n.ID)
 		}
 		if s := n.sess.Load(); s != nil && s.Conn == nil {
 			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.Addr, s.note))
 		}
 	}
 	if len(errs) > 0 {
-		return fmt.Errorf("%w: %w", conn.ErrNoRDMA, conn.Join(errs))
+		return fmt.Errorf("%w: %w", kvd.ErrNoRDMA, conn.Join(errs))
 	}
 	return nil
 }

@@ -6,7 +6,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -57,7 +57,7 @@ func (s *Session) once(key string, f func(ctx context.Context) error) <-chan sin
 			defer cancel()
 			result <- f(ctx)
 		}) {
-			return nil, conn.ErrClosed
+			return nil, kvd.ErrClosed
 		}
 		return nil, <-result
 	})

@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -21,7 +21,7 @@ type Namespace struct {
 	directory  []byte          // Prefix, or nothing if the client's URL is derived
 	targets    [][]byte        // the TargetPrefix of each of Config.Targets
 	Origin     string          // empty for a replicated namespace
-	NestedURLs []string        // see frontend.NestedURLs
+	NestedURLs []string        // see core.Client.NestedURLs
 	WritesBack bool            // has an origin, to which this client writes
 	Unconfined bool            // reads follow symbolic links that leave the origin
 	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush
@@ -84,15 +84,15 @@ func (ns *Namespace) DirectoryOf(key []byte) []byte {
 	return ns.directory
 }
 
-// CheckKey returns conn.ErrInvalid if applications cannot use the key.
+// CheckKey returns kvd.ErrInvalid if applications cannot use the key.
 func (ns *Namespace) CheckKey(key []byte) error {
 	switch limit := ns.maxKey; {
 	case len(key) == 0:
-		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", conn.ErrInvalid, ns.keyLimit())
+		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", kvd.ErrInvalid, ns.keyLimit())
 	case len(key) > layout.MaxKeySize || (limit > 0 && len(key) > limit):
-		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", conn.ErrKeyTooLong, len(key), ns.keyLimit())
+		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", kvd.ErrKeyTooLong, len(key), ns.keyLimit())
 	case layout.IsChunkKey(key):
-		return fmt.Errorf("%w: keys that start with %d 0xff bytes are reserved", conn.ErrInvalid, len(layout.ChunkPrefix))
+		return fmt.Errorf("%w: keys that start with %d 0xff bytes are reserved", kvd.ErrInvalid, len(layout.ChunkPrefix))
 	}
 	return nil
 }
@@ -104,7 +104,7 @@ func (ns *Namespace) keyLimit() int {
 	return layout.MaxKeySize
 }
 
-// CheckNewName returns conn.ErrInvalidKey if the namespace writes to an origin that cannot store key.
+// CheckNewName returns kvd.ErrInvalidKey if the namespace writes to an origin that cannot store key.
 func (ns *Namespace) CheckNewName(key []byte) error {
 	if !ns.WritesBack {
 		return nil
@@ -114,9 +114,9 @@ func (ns *Namespace) CheckNewName(key []byte) error {
 	if err == nil {
 		return nil
 	}
-	class := conn.ErrInvalidKey
+	class := kvd.ErrInvalidKey
 	if errors.Is(err, layout.ErrNameTooLong) {
-		class = conn.ErrKeyTooLong
+		class = kvd.ErrKeyTooLong
 	}
 	return fmt.Errorf("%w: %s cannot store %.256q: %v", class, ns.Origin, key, err)
 }

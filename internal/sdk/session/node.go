@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -120,7 +121,7 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 		n.markTried()
 		n.c.members.keepInTouch()
 		d := pause.Next()
-		if errors.Is(err, conn.ErrDenied) {
+		if errors.Is(err, kvd.ErrDenied) {
 			d = max(d, reopenDenied)
 		}
 		if !syncutil.Sleep(lifetime, d) {
@@ -142,7 +143,7 @@ func (n *Node) need() {
 		return
 	}
 	if !n.c.tasks.Go(func() { n.run(n.ctx, nil) }) {
-		n.setErr(conn.ErrClosed)
+		n.setErr(kvd.ErrClosed)
 		n.markTried()
 	}
 }
@@ -188,7 +189,7 @@ func (n *Node) Connect(ctx context.Context) error {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return fmt.Errorf("%w: connect to node %d: %v", conn.ErrUnavailable, n.ID, cmp.Or(n.mu.err, conn.ErrClosed))
+	return fmt.Errorf("%w: connect to node %d: %v", kvd.ErrUnavailable, n.ID, cmp.Or(n.mu.err, kvd.ErrClosed))
 }
 
 func (n *Node) markTried() {
@@ -298,7 +299,7 @@ func (n *Node) await(lifetime context.Context, s *Session) (next *Session, err e
 		case <-retry:
 			next = n.upgrade(lifetime, s)
 		case <-lifetime.Done():
-			err = conn.ErrClosed
+			err = kvd.ErrClosed
 		}
 		if timer != nil {
 			timer.Stop()

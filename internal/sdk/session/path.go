@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/rdma"
@@ -73,12 +74,12 @@ func classifyPath(err error) pathReason {
 		reason pathReason
 	}{
 		{rdma.ErrUnsupported, pathUnsupported},
-		{rdma.ErrExhausted, pathExhausted}, {conn.ErrExhausted, pathExhausted},
-		{conn.ErrDenied, pathDenied},
+		{rdma.ErrExhausted, pathExhausted}, {kvd.ErrExhausted, pathExhausted},
+		{kvd.ErrDenied, pathDenied},
 		{rdma.ErrRevoked, pathRevoked},
 		{errStalled, pathStalled},
 		{rdma.ErrConnLost, pathLost}, {rdma.ErrClosed, pathLost}, {rdma.ErrAccess, pathLost},
-		{rdma.ErrHandshake, pathHandshake}, {conn.ErrInvalid, pathHandshake}, {conn.ErrIncompatible, pathHandshake},
+		{rdma.ErrHandshake, pathHandshake}, {kvd.ErrInvalid, pathHandshake}, {kvd.ErrIncompatible, pathHandshake},
 		{rdma.ErrTimeout, pathTimeout}, {context.DeadlineExceeded, pathTimeout},
 	} {
 		if errors.Is(err, c.class) {

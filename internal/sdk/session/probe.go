@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -72,7 +72,7 @@ func (c *connector) probeNode(ctx context.Context, n *Node, reads int) NodeProbe
 		defer n.mu.Unlock()
 		e.Err = n.mu.err
 		if e.Err == nil {
-			e.Err = fmt.Errorf("%w: node at %s did not respond in time", conn.ErrUnavailable, n.mu.addr)
+			e.Err = fmt.Errorf("%w: node at %s did not respond in time", kvd.ErrUnavailable, n.mu.addr)
 		}
 		return e
 	}

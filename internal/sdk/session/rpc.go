@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -90,7 +91,7 @@ func (n *Node) tryWhileAlive(ctx context.Context, limit time.Duration, wanted fu
 	case err == nil:
 		n.health.Answered()
 	case call.Err() != nil && ctx.Err() == nil:
-		return fmt.Errorf("%w: node at %s did not respond in time", conn.ErrUnavailable, r.Addr)
+		return fmt.Errorf("%w: node at %s did not respond in time", kvd.ErrUnavailable, r.Addr)
 	}
 	return err
 }

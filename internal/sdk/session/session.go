@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -190,7 +191,7 @@ type skippedTransport struct {
 }
 
 func closedByNode(e *kvdv1.SessionClosing) error {
-	return fmt.Errorf("%w: node closed the session: %s", conn.ErrUnavailable, e.GetReason())
+	return fmt.Errorf("%w: node closed the session: %s", kvd.ErrUnavailable, e.GetReason())
 }
 
 // prepare connects using the first transport that works, and fetches the routes over gRPC. If that

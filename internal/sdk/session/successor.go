@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -85,7 +86,7 @@ func (c *connector) followSuccessor(ctx context.Context, r *conn.Remote, rejecti
 		c.routes.forget()
 		c.changed.Notify()
 	}
-	return fmt.Errorf("%w: node at %s belongs to the cluster's successor", conn.ErrUnavailable, r.Addr)
+	return fmt.Errorf("%w: node at %s belongs to the cluster's successor", kvd.ErrUnavailable, r.Addr)
 }
 
 // advance makes the cluster of o, which may be nil, the current one if it is a successor.

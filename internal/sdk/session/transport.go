@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -40,7 +40,7 @@ func (t *transport) start() (rdma.Initiator, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.closed {
-		return nil, conn.ErrClosed
+		return nil, kvd.ErrClosed
 	}
 	if t.mu.initiator == nil && (t.mu.tried.IsZero() || time.Since(t.mu.tried) >= initiatorRetryInterval) {
 		t.mu.tried = time.Now()
@@ -107,7 +107,7 @@ func (ts *Transports) init() error {
 	}
 	ts.names = []string{TransportGRPC}
 	if len(providers) >= MaxTransports {
-		return fmt.Errorf("%w: %d providers exceed the limit of %d", conn.ErrInvalid, len(providers), MaxTransports-1)
+		return fmt.Errorf("%w: %d providers exceed the limit of %d", kvd.ErrInvalid, len(providers), MaxTransports-1)
 	}
 	known := ts.cfg.Transport == TransportAuto || ts.cfg.Transport == TransportGRPC
 	for _, p := range providers {
@@ -123,7 +123,7 @@ func (ts *Transports) init() error {
 	}
 	if !known {
 		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s",
-			conn.ErrInvalid, ts.cfg.Transport, strings.Join(ts.names[1:], ", "))
+			kvd.ErrInvalid, ts.cfg.Transport, strings.Join(ts.names[1:], ", "))
 	}
 	if ts.cfg.RequireRDMA {
 		return ts.checkDevices()
@@ -150,9 +150,9 @@ func (ts *Transports) checkDevices() error {
 	}
 	if len(reasons) == 0 {
 		return fmt.Errorf("%w: RDMA is required, but transport %q uses no RDMA device; use auto or verbs",
-			conn.ErrInvalid, ts.cfg.Transport)
+			kvd.ErrInvalid, ts.cfg.Transport)
 	}
-	return fmt.Errorf("%w: %s", conn.ErrNoRDMA, strings.Join(reasons, "; "))
+	return fmt.Errorf("%w: %s", kvd.ErrNoRDMA, strings.Join(reasons, "; "))
 }
 
 // enabled reports whether the configuration allows the transport.
@@ -190,7 +190,7 @@ const (
 func defaultProviders(cfg *Config) ([]rdma.Provider, error) {
 	devices, err := verbs.FromEnv()
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", conn.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
 	overTCP := tcp.Provider{ClientTLS: cfg.TLS, RootCAs: cfg.RootCAs}
 	return []rdma.Provider{&shm.Provider{}, devices, overTCP}, nil

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -24,7 +24,7 @@ func (up *Uploader) Hold(ctx context.Context, key []byte, id layout.ValueID, gra
 		value := &kvdv1.UploadRequest{NamespaceId: up.Namespace, Key: key, Id: id[:]}
 		for {
 			resp, err := call(ctx, up, id.Shard(), kvdv1.UploadsClient.HoldValue, value)
-			if errors.Is(err, conn.ErrClosed) || resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
+			if errors.Is(err, kvd.ErrClosed) || resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
 				return
 			}
 			wait := grace / 16

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -63,7 +64,7 @@ func (h *clusterHolders) write(
 ) (resp *kvdv1.WriteChunksResponse, err error) {
 	n := h.cluster.Members.Node(node)
 	if n == nil {
-		return nil, fmt.Errorf("%w: node %d is not known to be a member", conn.ErrUnavailable, node)
+		return nil, fmt.Errorf("%w: node %d is not known to be a member", kvd.ErrUnavailable, node)
 	}
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()

@@ -4,24 +4,14 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
-)
-
-// Errors of multipart uploads. Package client documents them.
-var (
-	ErrNoSuchUpload = errors.New(
-		"no such multipart upload: it was completed or aborted, has expired, or belongs to another key")
-	ErrInvalidPart  = fmt.Errorf("%w: invalid part", conn.ErrInvalid)
-	ErrPartTooLarge = fmt.Errorf("%w: a part can have at most %d GiB; use more parts",
-		conn.ErrInvalid, layout.MaxPartSize>>30)
 )
 
 // Multipart names a multipart upload. All of its state is in the cluster.
@@ -68,7 +58,7 @@ func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Mani
 	})
 	switch resp.GetOutcome() {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
-		return ErrNoSuchUpload
+		return kvd.ErrNoSuchUpload
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
 		return ErrExpired
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
@@ -89,12 +79,12 @@ func (m *Multipart) Parts(ctx context.Context) (parts []Part, attributes []byte,
 			return nil, nil, err
 		}
 		if resp.GetMultipart() == nil {
-			return nil, nil, ErrNoSuchUpload
+			return nil, nil, kvd.ErrNoSuchUpload
 		}
 		for _, p := range resp.GetParts() {
 			manifest, err := layout.DecodeManifest(p.GetManifest())
 			if err != nil {
-				return nil, nil, fmt.Errorf("%w: part %d: %w", conn.ErrIncompatible, p.GetNumber(), err)
+				return nil, nil, fmt.Errorf("%w: part %d: %w", kvd.ErrIncompatible, p.GetNumber(), err)
 			}
 			parts = append(parts, Part{Number: int(p.GetNumber()), Manifest: manifest, ModTime: p.GetModifiedUnixMs()})
 			after = p.GetNumber()
@@ -120,7 +110,7 @@ func (m *Multipart) Assemble(
 
 func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Manifest, error) {
 	if len(selected) == 0 {
-		return layout.Manifest{}, fmt.Errorf("%w: the list of parts is empty", ErrInvalidPart)
+		return layout.Manifest{}, fmt.Errorf("%w: the list of parts is empty", kvd.ErrInvalidPart)
 	}
 	var extents []layout.Extent
 	var largest layout.Manifest
@@ -128,18 +118,18 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 	for _, want := range selected {
 		i, found := slices.BinarySearchFunc(parts, want.Number, func(p Part, n int) int { return cmp.Compare(p.Number, n) })
 		if !found {
-			return layout.Manifest{}, fmt.Errorf("%w: part %d has not been uploaded", ErrInvalidPart, want.Number)
+			return layout.Manifest{}, fmt.Errorf("%w: part %d has not been uploaded", kvd.ErrInvalidPart, want.Number)
 		}
 		part := parts[i].Manifest
 		switch {
 		case used[i]:
-			return layout.Manifest{}, fmt.Errorf("%w: part %d is listed twice", ErrInvalidPart, want.Number)
+			return layout.Manifest{}, fmt.Errorf("%w: part %d is listed twice", kvd.ErrInvalidPart, want.Number)
 		case want.ETag != "" && want.ETag != part.ETag():
 			return layout.Manifest{}, fmt.Errorf("%w: part %d has ETag %s, not %s",
-				ErrInvalidPart, want.Number, part.ETag(), want.ETag)
+				kvd.ErrInvalidPart, want.Number, part.ETag(), want.ETag)
 		case want.Size != 0 && want.Size != part.Size:
 			return layout.Manifest{}, fmt.Errorf("%w: part %d has %d bytes, not %d",
-				ErrInvalidPart, want.Number, part.Size, want.Size)
+				kvd.ErrInvalidPart, want.Number, part.Size, want.Size)
 		}
 		used[i] = true
 		extents = append(extents, part.Slice(0, part.Size)...)
@@ -166,7 +156,7 @@ func (m *Multipart) Abort(ctx context.Context) error {
 		return err
 	}
 	if resp.GetMultipart() == nil {
-		return ErrNoSuchUpload
+		return kvd.ErrNoSuchUpload
 	}
 	req := &kvdv1.UploadRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:]}
 	_, err = call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.Abort, req)

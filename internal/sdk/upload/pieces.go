@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -322,7 +323,7 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 		return nil, err
 	}
 	if p := resp.GetPiece(); p.GetFirstChunk() != first || p.GetMaxChunks() == 0 || len(p.GetCopies()) == 0 {
-		return nil, fmt.Errorf("%w: node returned an invalid piece", conn.ErrIncompatible)
+		return nil, fmt.Errorf("%w: node returned an invalid piece", kvd.ErrIncompatible)
 	}
 	chosen := suspectsOf(resp.GetPiece(), local)
 	return &openPiece{Piece: resp.GetPiece(), suspects: chosen, leaveIfSlow: slow.mayImprove(chosen)}, nil
@@ -337,7 +338,7 @@ func (s *pieceSink) callLeader(
 		call, cancel := context.WithTimeout(ctx, timeout)
 		err = s.up.CallLeader(call, s.shard(), rpc)
 		cancel()
-		if !errors.Is(err, conn.ErrDirtyLimit) || ctx.Err() != nil {
+		if !errors.Is(err, kvd.ErrDirtyLimit) || ctx.Err() != nil {
 			break
 		}
 	}
@@ -355,7 +356,7 @@ func pieceError(resp *kvdv1.PieceResponse, first int64) error {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
 		return ErrIncomplete
 	}
-	return fmt.Errorf("%w: the piece at chunk %d has the outcome %v", conn.ErrIncompatible, first, resp.GetOutcome())
+	return fmt.Errorf("%w: the piece at chunk %d has the outcome %v", kvd.ErrIncompatible, first, resp.GetOutcome())
 }
 
 // startFlight sends the size bytes at offset of a batch to the first holder of p, in the
@@ -434,7 +435,7 @@ func (s *pieceSink) handleFailure(failed *flight) error {
 		return fmt.Errorf("upload: %w", failed.err)
 	case time.Since(s.failingSince) > s.retryTimeout:
 		return fmt.Errorf("upload: %w: no nodes have stored any of the value for %v; node %d failed last: %v",
-			conn.ErrUnavailable, s.retryTimeout, failed.culprit, failed.err)
+			kvd.ErrUnavailable, s.retryTimeout, failed.culprit, failed.err)
 	}
 	s.addFailedNode(failed.culprit)
 	return s.goBack()

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -151,7 +152,7 @@ func (c *pieceCluster) write(
 		}
 	}
 	if luck < c.failureRate {
-		return nil, conn.ErrUnavailable
+		return nil, kvd.ErrUnavailable
 	}
 	return &kvdv1.WriteChunksResponse{}, nil
 }
@@ -240,7 +241,7 @@ func TestUploadGivesUpOnHolders(t *testing.T) {
 	withPieces(t, 3, 2, func(c *pieceCluster, u *Upload) {
 		_, _ = u.Write(make([]byte, 100*testChunkSize)) // Finish returns the error too
 		_, err := u.Finish()
-		require.ErrorIs(c.t, err, conn.ErrUnavailable)
+		require.ErrorIs(c.t, err, kvd.ErrUnavailable)
 		require.ErrorContains(c.t, err, "node 2 failed last: its disk is full")
 	})
 }

@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -63,7 +63,7 @@ func (s *replicatedSink) putChunk(index int64, chunk mem.Buffer) error {
 	shard := s.up.ShardOf(layout.ChunkKey(layout.ValueID(req.GetId()), index))
 	resp, err := call(ctx, s.up, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
 	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		return fmt.Errorf("%w: chunk %d already exists with different contents", conn.ErrCorrupt, index)
+		return fmt.Errorf("%w: chunk %d already exists with different contents", kvd.ErrCorrupt, index)
 	}
 	return err
 }

@@ -7,8 +7,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -20,7 +20,7 @@ const (
 )
 
 // Share appends the n bytes at off of the value that m describes, without moving them. That value
-// must be in the upload's namespace. Share returns conn.ErrChanged if its chunks are no longer
+// must be in the upload's namespace. Share returns kvd.ErrChanged if its chunks are no longer
 // kept.
 func (u *Upload) Share(m layout.Manifest, off, n int64) error {
 	extents := m.Slice(off, n)
@@ -60,7 +60,7 @@ func (u *Upload) reference(extents []layout.Extent) error {
 		g.Go(func() error {
 			resp, err := call(ctx, u.up, shard, kvdv1.UploadsClient.Share, req)
 			if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-				return fmt.Errorf("share the chunks of the source: %w", conn.ErrChanged)
+				return fmt.Errorf("share the chunks of the source: %w", kvd.ErrChanged)
 			}
 			return err
 		})
@@ -84,7 +84,7 @@ func (u *Upload) coverWritten() {
 func compose(id layout.ValueID, extents []layout.Extent) (layout.Manifest, error) {
 	m := layout.Compose(id, extents)
 	if len(m.Extents) > layout.MaxExtents {
-		return layout.Manifest{}, ErrTooManyExtents
+		return layout.Manifest{}, kvd.ErrTooManyExtents
 	}
 	return m, nil
 }

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -43,14 +44,10 @@ var (
 	// ErrExpired means that the cluster discarded an upload because the client did not renew it
 	// within its TTL.
 	ErrExpired = fmt.Errorf("%w: the upload expired because the client did not renew it in time; write the value again",
-		conn.ErrUnavailable)
+		kvd.ErrUnavailable)
 	// ErrIncomplete means that a piece of an upload was lost before the commit.
 	ErrIncomplete = fmt.Errorf("%w: all nodes that had a piece of the value lost it before the commit; write it again",
-		conn.ErrUnavailable)
-	// ErrTooManyExtents means that a value does not fit in a manifest.
-	ErrTooManyExtents = fmt.Errorf(
-		"%w: the value would consist of more than %d extents; read it and write it again to join them",
-		conn.ErrInvalid, layout.MaxExtents)
+		kvd.ErrUnavailable)
 )
 
 // An RPC makes one attempt at a request. Its error must come from conn.FromRPC, so that the caller
@@ -143,7 +140,7 @@ type Upload struct {
 }
 
 // Begin opens an upload for a stored key, and renews the upload's TTL in the background. It returns
-// a *write.ConflictError if the condition, which may be nil, has already failed. The caller must
+// a *kvd.ConflictError if the condition, which may be nil, has already failed. The caller must
 // call Close or Abort.
 func (up *Uploader) Begin(ctx context.Context, key []byte, condition *kvdv1.Precondition) (*Upload, error) {
 	return up.open(ctx, &kvdv1.BeginUploadRequest{NamespaceId: up.Namespace, Key: key, Precondition: condition})
@@ -188,11 +185,11 @@ func (up *Uploader) begin(ctx context.Context, req *kvdv1.BeginUploadRequest) (*
 	case err != nil:
 		return nil, err
 	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
-		return nil, &write.ConflictError{Current: resp.GetVersion()}
+		return nil, &kvd.ConflictError{Current: resp.GetVersion()}
 	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
-		return nil, ErrNoSuchUpload
+		return nil, kvd.ErrNoSuchUpload
 	case len(resp.GetId()) != len(layout.ValueID{}) || resp.GetTtlMs() == 0:
-		return nil, fmt.Errorf("%w: node returned no upload ID or deadline", conn.ErrIncompatible)
+		return nil, fmt.Errorf("%w: node returned no upload ID or deadline", kvd.ErrIncompatible)
 	}
 	return resp, nil
 }
@@ -220,7 +217,7 @@ func (u *Upload) retryTimeout() time.Duration { return max(u.ttl, u.up.CallTimeo
 func (u *Upload) renew() {
 	for syncutil.Sleep(u.ctx, u.ttl/4) {
 		resp, err := call(u.ctx, u.up, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, u.target)
-		if errors.Is(err, conn.ErrClosed) {
+		if errors.Is(err, kvd.ErrClosed) {
 			u.fail(err)
 		} else if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
 			u.fail(ErrExpired)
@@ -240,7 +237,7 @@ func (u *Upload) reserve(size int64) error {
 	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
 		return ErrExpired
 	}
-	if errors.Is(err, conn.ErrDirtyLimit) {
+	if errors.Is(err, kvd.ErrDirtyLimit) {
 		u.refusal = err
 	}
 	u.reserved = resp.GetReservedBytes()
@@ -274,8 +271,8 @@ func (u *Upload) err() error {
 		return u.refusal
 	}
 	err := context.Cause(u.ctx)
-	if errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, conn.ErrUnavailable) {
-		return fmt.Errorf("%w: %w", conn.ErrUnavailable, err)
+	if errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, kvd.ErrUnavailable) {
+		return fmt.Errorf("%w: %w", kvd.ErrUnavailable, err)
 	}
 	return err
 }

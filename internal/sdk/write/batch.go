@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -144,10 +145,10 @@ func (s *Sender) WriteMany(ctx context.Context, b *Batch) []Result {
 			s.writeRun(ctx, b, r, results)
 			for _, i := range r.indexes {
 				switch err := results[i].Err; {
-				case errors.Is(err, context.DeadlineExceeded), errors.Is(err, conn.ErrOutcomeUnknown):
+				case errors.Is(err, context.DeadlineExceeded), errors.Is(err, kvd.ErrOutcomeUnknown):
 					down.Store(r.sh,
-						fmt.Errorf("%w: not sent because another write to shard %d failed: %v", conn.ErrUnavailable, r.sh.ID, err))
-				case errors.Is(err, conn.ErrReadOnly):
+						fmt.Errorf("%w: not sent because another write to shard %d failed: %v", kvd.ErrUnavailable, r.sh.ID, err))
+				case errors.Is(err, kvd.ErrReadOnly):
 					down.Store(r.sh, err)
 				}
 			}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
@@ -105,7 +106,7 @@ func (w *Streams) open(r *conn.Remote) (*stream, error) {
 	s := &stream{owner: w, r: r, opened: make(chan struct{})}
 	s.mu.sent = map[uint64]sentWrite{}
 	if !w.tasks.Go(s.run) {
-		return nil, conn.ErrClosed
+		return nil, kvd.ErrClosed
 	}
 	t.current = s
 	return s, nil
@@ -433,7 +434,7 @@ func (s *stream) failureLocked(sent bool) error {
 		// This write got no response, so it was not applied.
 	default:
 		// The status concerns the connection or another frame, so this write's outcome is unknown.
-		class := conn.ErrUnavailable
+		class := kvd.ErrUnavailable
 		if s.owner.ctx.Err() != nil {
 			class = context.Canceled
 		}

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -77,7 +78,7 @@ func TestConnectionRefused(t *testing.T) {
 		f := startStreams(t, nil)
 		for range 3 { // the last two writes fail while the client waits to reopen the stream
 			err := f.put(t.Context(), "a", 0)
-			require.ErrorIs(t, err, conn.ErrUnavailable)
+			require.ErrorIs(t, err, kvd.ErrUnavailable)
 			require.False(t, conn.MayHaveApplied(err))
 		}
 		require.Nil(t, f.settled())
@@ -119,7 +120,7 @@ func TestInFlightLimit(t *testing.T) {
 		// Writes whose callers gave up still count against the stream's in-flight limit, so the
 		// next write times out before it is sent.
 		err := f.put(t.Context(), "queued", 0)
-		require.ErrorIs(t, err, conn.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		require.False(t, conn.MayHaveApplied(err))
 		require.Len(t, f.settled().mu.sent, maxStreamWrites)
 		require.Empty(t, f.settled().mu.queue)
@@ -143,7 +144,7 @@ func TestServerDoesNotRead(t *testing.T) {
 		var sent []bool
 		for range 4 {
 			err := f.put(t.Context(), "a", 200<<10)
-			require.ErrorIs(t, err, conn.ErrUnavailable)
+			require.ErrorIs(t, err, kvd.ErrUnavailable)
 			sent = append(sent, conn.MayHaveApplied(err))
 		}
 		require.True(t, sent[0])
@@ -160,7 +161,7 @@ func TestReopenBackoff(t *testing.T) {
 			return status.Error(codes.Unavailable, "injected failure")
 		})
 		for range 1000 {
-			require.ErrorIs(t, f.put(t.Context(), "a", 0), conn.ErrUnavailable)
+			require.ErrorIs(t, f.put(t.Context(), "a", 0), kvd.ErrUnavailable)
 			time.Sleep(time.Millisecond)
 		}
 		// The backoff doubles from 5 ms to 200 ms, so the client opens 10 streams in one second.

@@ -2,7 +2,7 @@
 //
 // Every write carries a writer ID and a sequence number, which let the shard recognize a retry. A
 // write is therefore retried until the leader answers. If the deadline passes first and an attempt
-// may have been applied, it fails with conn.ErrOutcomeUnknown.
+// may have been applied, it fails with kvd.ErrOutcomeUnknown.
 //
 // A [Sequencer] numbers the writes to a shard, [Streams] multiplexes them over one gRPC stream per
 // node, and the [Window] limits the bytes in flight.
@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -217,7 +218,7 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 		}
 		w.markAmbiguous()
 		// A retry is safe, because the shard deduplicates writes by writer ID and sequence number.
-		return fmt.Errorf("%w: %v", conn.ErrUnavailable, err)
+		return fmt.Errorf("%w: %v", kvd.ErrUnavailable, err)
 	})
 	return resp, from, err
 }
@@ -228,19 +229,19 @@ func (w *writeCall) markAmbiguous() {
 	w.count.ambiguousAttempts.Add(1)
 }
 
-// finalError converts err to conn.ErrOutcomeUnknown if any attempt may have been applied.
+// finalError converts err to kvd.ErrOutcomeUnknown if any attempt may have been applied.
 func (w *writeCall) finalError(err error) error {
 	if !w.ambiguous {
 		return err
 	}
 	w.count.unknownOutcomes.Add(1)
-	if errors.Is(err, conn.ErrOutcomeUnknown) {
+	if errors.Is(err, kvd.ErrOutcomeUnknown) {
 		return err
 	}
 	if errors.Is(err, context.Canceled) {
-		return fmt.Errorf("%s: %w: %w", w.op, conn.ErrOutcomeUnknown, context.Canceled)
+		return fmt.Errorf("%s: %w: %w", w.op, kvd.ErrOutcomeUnknown, context.Canceled)
 	}
-	return fmt.Errorf("%s: %w (%v)", w.op, conn.ErrOutcomeUnknown, err)
+	return fmt.Errorf("%s: %w (%v)", w.op, kvd.ErrOutcomeUnknown, err)
 }
 
 // finish records what a response shows about the value's location.
@@ -264,7 +265,7 @@ func (w *writeCall) nextTicket(ctx context.Context) (Ticket, error) {
 		result := w.registering.DoChan(fmt.Sprintf("writer %d/%d", w.seq.succession, w.sh.ID), func() (any, error) {
 			done := make(chan error, 1)
 			if !w.cluster.Go(func() { done <- w.openWriter() }) {
-				return nil, conn.ErrClosed
+				return nil, kvd.ErrClosed
 			}
 			return nil, <-done
 		})
@@ -301,7 +302,7 @@ func (w *writeCall) openWriter() error {
 		return fmt.Errorf("%s: %w", w.op, err)
 	}
 	if resp.GetWriterId() == 0 {
-		return fmt.Errorf("%s: %w: the leader of shard %d returned no writer ID", w.op, conn.ErrIncompatible, w.sh.ID)
+		return fmt.Errorf("%s: %w: the leader of shard %d returned no writer ID", w.op, kvd.ErrIncompatible, w.sh.ID)
 	}
 	w.seq.Register(resp.GetWriterId(), resp.GetOpenedAt())
 	return nil

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
@@ -124,7 +125,7 @@ func TestWriteOutcomes(t *testing.T) {
 	}{
 		{name: "unknown forever", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, outcomeUnknown
-		}, err: conn.ErrOutcomeUnknown, not: conn.ErrUnavailable},
+		}, err: kvd.ErrOutcomeUnknown, not: kvd.ErrUnavailable},
 		{name: "unknown, then applied", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return nil, outcomeUnknown
@@ -133,10 +134,10 @@ func TestWriteOutcomes(t *testing.T) {
 		}},
 		{name: "not ready forever", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, notReady
-		}, err: conn.ErrUnavailable, not: conn.ErrOutcomeUnknown},
+		}, err: kvd.ErrUnavailable, not: kvd.ErrOutcomeUnknown},
 		{name: "lost forever", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, status.Error(codes.Unavailable, "transport is closing")
-		}, err: conn.ErrOutcomeUnknown, not: conn.ErrUnavailable},
+		}, err: kvd.ErrOutcomeUnknown, not: kvd.ErrUnavailable},
 		{name: "writer expired on first attempt", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return expired, nil
@@ -148,12 +149,12 @@ func TestWriteOutcomes(t *testing.T) {
 				return nil, outcomeUnknown
 			}
 			return expired, nil
-		}, err: conn.ErrOutcomeUnknown, tries: 2},
+		}, err: kvd.ErrOutcomeUnknown, tries: 2},
 		{name: "exhausted", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{
 				Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			})
-		}, err: conn.ErrExhausted, not: conn.ErrOutcomeUnknown},
+		}, err: kvd.ErrExhausted, not: kvd.ErrOutcomeUnknown},
 		{name: "backpressure", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 3 {
 				return nil, nil
@@ -168,13 +169,13 @@ func TestWriteOutcomes(t *testing.T) {
 			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{
 				Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			})
-		}, err: conn.ErrOutcomeUnknown},
+		}, err: kvd.ErrOutcomeUnknown},
 		{name: "read only", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
-		}, err: conn.ErrReadOnly},
+		}, err: kvd.ErrReadOnly},
 		{name: "denied", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, clienttest.FailWith(codes.PermissionDenied, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_DENIED})
-		}, err: conn.ErrDenied},
+		}, err: kvd.ErrDenied},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
 			f := start(t, clienttest.Options{}, nil)
@@ -243,7 +244,7 @@ func TestFullLeader(t *testing.T) {
 			handover:     never,
 			deadline:     time.Minute,
 			took:         10 * time.Second,
-			err:          conn.ErrReadOnly,
+			err:          kvd.ErrReadOnly,
 		},
 		{
 			name:         "short deadline",
@@ -251,9 +252,9 @@ func TestFullLeader(t *testing.T) {
 			handover:     never,
 			deadline:     1500 * time.Millisecond,
 			took:         1500 * time.Millisecond,
-			err:          conn.ErrReadOnly,
+			err:          kvd.ErrReadOnly,
 		},
-		{name: "only replica", retryAfterMs: 0, handover: never, deadline: time.Minute, took: 0, err: conn.ErrReadOnly},
+		{name: "only replica", retryAfterMs: 0, handover: never, deadline: time.Minute, took: 0, err: kvd.ErrReadOnly},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
 			f := start(t, clienttest.Options{}, nil)
@@ -285,11 +286,11 @@ func TestBatchSkipsFullShard(t *testing.T) {
 			Entries: []Entry{{Key: []byte("a")}, {Key: []byte("a")}},
 			Write: func(Entry) (uint64, error) {
 				writes++
-				return 0, conn.ErrReadOnly
+				return 0, kvd.ErrReadOnly
 			},
 		})
 		require.Equal(t, 1, writes)
-		require.ErrorIs(t, results[1].Err, conn.ErrReadOnly)
+		require.ErrorIs(t, results[1].Err, kvd.ErrReadOnly)
 	})
 }
 
@@ -316,7 +317,7 @@ func TestCanceledWrite(t *testing.T) {
 		cancel()
 		err := <-done
 		close(release)
-		require.ErrorIs(t, err, conn.ErrOutcomeUnknown)
+		require.ErrorIs(t, err, kvd.ErrOutcomeUnknown)
 		require.ErrorIs(t, err, context.Canceled)
 	})
 }
@@ -430,44 +431,44 @@ func TestBrokenStream(t *testing.T) {
 			apply:     true,
 			end:       status.Error(codes.Unavailable, "transport is closing"),
 			ambiguous: true,
-			class:     conn.ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 		},
 		{
 			name:      "connection lost before apply",
 			end:       status.Error(codes.Unavailable, "transport is closing"),
 			ambiguous: true,
-			class:     conn.ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 		},
-		{name: "closed without an error", end: nil, ambiguous: true, class: conn.ErrUnavailable},
-		{name: "graceful shutdown", end: notReady, class: conn.ErrUnavailable},
-		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: conn.ErrDenied},
-		{name: "refused: not ready", refuse: true, end: notReady, class: conn.ErrUnavailable},
+		{name: "closed without an error", end: nil, ambiguous: true, class: kvd.ErrUnavailable},
+		{name: "graceful shutdown", end: notReady, class: kvd.ErrUnavailable},
+		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: kvd.ErrDenied},
+		{name: "refused: not ready", refuse: true, end: notReady, class: kvd.ErrUnavailable},
 		{
 			name:      "refused by a proxy",
 			refuse:    true,
 			end:       status.Error(codes.Unavailable, "proxy"),
 			ambiguous: true,
-			class:     conn.ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 		},
 		// These errors end an accepted stream, so they may concern a different frame.
 		{
 			name:      "another frame was malformed",
 			end:       status.Error(codes.InvalidArgument, "id 0"),
 			ambiguous: true,
-			class:     conn.ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 		},
 		{
 			name:      "another frame was too large",
 			end:       status.Error(codes.ResourceExhausted, "large"),
 			ambiguous: true,
-			class:     conn.ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 		},
 		{
 			name:      "unimplemented after accepting",
 			apply:     true,
 			end:       status.Error(codes.Unimplemented, "?"),
 			ambiguous: true,
-			class:     conn.ErrUnavailable,
+			class:     kvd.ErrUnavailable,
 		},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
@@ -498,7 +499,7 @@ func TestBrokenStream(t *testing.T) {
 			require.NotContains(t, err.Error(), "\n")
 
 			// Put retries with deduplication, so it succeeds and is applied once.
-			if c.class == conn.ErrDenied {
+			if c.class == kvd.ErrDenied {
 				return
 			}
 			f.first(serve)
@@ -532,9 +533,9 @@ func TestCloseWhileWaiting(t *testing.T) {
 		<-read
 		require.NoError(t, f.c.cluster.Close())
 		err := <-done
-		require.ErrorIs(t, err, conn.ErrOutcomeUnknown, "the write was already sent")
+		require.ErrorIs(t, err, kvd.ErrOutcomeUnknown, "the write was already sent")
 		_, err = f.put(ctxFor(t, time.Second), []byte("a"), nil)
-		require.ErrorIs(t, err, conn.ErrClosed)
+		require.ErrorIs(t, err, kvd.ErrClosed)
 	})
 }
 
@@ -603,6 +604,6 @@ func TestWriteTimeoutIsAmbiguous(t *testing.T) {
 			return stream.Context().Err()
 		})
 		_, err := f.put(ctxFor(t, time.Second), []byte("a"), nil)
-		require.ErrorIs(t, err, conn.ErrOutcomeUnknown)
+		require.ErrorIs(t, err, kvd.ErrOutcomeUnknown)
 	})
 }

@@ -15,8 +15,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -65,7 +66,7 @@ func TestTokensAndTLS(t *testing.T) {
 
 	// Rotate the remote keys that grant memory access, and revoke the token, while a client is
 	// using one-sided reads.
-	c := s.dial(t, func(cfg *client.Config) {
+	c := s.dial(t, func(cfg *core.Config) {
 		cfg.Token = readFile(t, reads)
 		cfg.Namespace = "secrets"
 		cfg.Transport = "tcp"
@@ -100,7 +101,7 @@ func TestTokensAndTLS(t *testing.T) {
 	})
 	require.Zero(t, s.kvctl(t, "token", "revoke", id).code)
 	await(t, "the revoked client is denied", func() error {
-		if err := get(); !errors.Is(err, client.ErrDenied) {
+		if err := get(); !errors.Is(err, kvd.ErrDenied) {
 			return fmt.Errorf("got %v", err)
 		}
 		return nil

@@ -17,9 +17,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -30,7 +29,7 @@ func (c *cluster) contents(t testing.TB, namespaces ...string) contents {
 	t.Helper()
 	all := contents{}
 	for _, ns := range namespaces {
-		cl := c.dial(t, func(cfg *client.Config) { cfg.Namespace = ns })
+		cl := c.dial(t, func(cfg *core.Config) { cfg.Namespace = ns })
 		for it, err := range cl.List(context.Background(), nil) {
 			require.NoError(t, err)
 			all[ns+"/"+string(it.Key)] = fmt.Sprintf("%x until %d", it.Value, it.Expires.UnixMilli())
@@ -86,13 +85,13 @@ func TestBackupRestore(t *testing.T) {
 	_, err := load.Put(ctx, []byte("large"), large)
 	require.NoError(t, err)
 	// Write keys to one shard in sequence. A consistent backup contains a prefix of the sequence.
-	shard := diag.ShardOf(load, []byte("chain/0"))
+	shard := load.ShardOf([]byte("chain/0"))
 	var written, stop atomic.Int64
 	chain := make(chan error, 1)
 	go func() {
 		for i := int64(0); stop.Load() == 0; i++ {
 			key := fmt.Appendf(nil, "chain/%d", i)
-			if diag.ShardOf(load, key) != shard {
+			if load.ShardOf(key) != shard {
 				continue
 			}
 			if _, err := load.Put(ctx, key, binary.BigEndian.AppendUint64(nil, uint64(i))); err != nil {
@@ -145,7 +144,7 @@ func TestBackupRestore(t *testing.T) {
 	last := true
 	for i := range written.Load() {
 		key := fmt.Sprintf("chain/%d", i)
-		if diag.ShardOf(load, []byte(key)) != shard {
+		if load.ShardOf([]byte(key)) != shard {
 			continue
 		}
 		value, present := got["default/"+key]

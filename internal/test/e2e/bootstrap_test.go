@@ -10,8 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -62,8 +63,8 @@ func TestDialWrongCluster(t *testing.T) {
 	defer cancel()
 	cfg := c.config(c.jobToken)
 	cfg.ClusterID = strings.Repeat("0", 32)
-	_, err := client.Dial(ctx, cfg)
-	require.ErrorIs(t, err, client.ErrWrongCluster)
+	_, err := core.Dial(ctx, cfg)
+	require.ErrorIs(t, err, kvd.ErrWrongCluster)
 }
 
 func copyOf(t testing.TB, dir string) string {

@@ -21,8 +21,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -123,7 +124,7 @@ func TestBulkDirectory(t *testing.T) {
 	require.Equal(t, top[1:2], listJSON(t, c, "tree/", "-d", "/", "--start-after", top[0], "--limit", "1"))
 
 	region := make([]byte, len(big)+3)
-	packed := c.dial(t, nil).GetMany(t.Context(), client.Items([]byte("tree/big"), []byte("tree/link")), region)
+	packed := c.dial(t, nil).GetMany(t.Context(), core.Items([]byte("tree/big"), []byte("tree/link")), region)
 	for i, want := range []string{files["big"], "one"} {
 		require.NoError(t, packed[i].Err)
 		require.True(t, want == string(region[packed[i].Offset:][:len(want)]))
@@ -163,9 +164,9 @@ func TestBulkDumpStaysInDirectory(t *testing.T) {
 	require.NoError(t, os.Symlink("../victim", outer+"/dst/link"))
 	bad := []string{"", "../victim", outer +
 		"/victim", "up/victim", "a//b", "a/", "nul\x00", "dir", "dir/file/x", strings.Repeat("n", 300)}
-	var entries []client.Entry
+	var entries []kvd.Entry
 	for _, name := range append(bad, "link") {
-		entries = append(entries, client.Entry{Key: []byte("escape/" + name), Value: []byte("new")})
+		entries = append(entries, kvd.Entry{Key: []byte("escape/" + name), Value: []byte("new")})
 	}
 	c.dial(t, nil).PutMany(t.Context(), entries)
 	require.Equal(t, jobCounts{Done: 1, Failed: len(bad)}, c.job(t, 1, nil, "dump", "escape/", outer+"/dst"))

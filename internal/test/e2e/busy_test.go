@@ -16,9 +16,10 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -66,8 +67,8 @@ func TestBusyHostsAreNotDead(t *testing.T) {
 	fetched := origin.Counts().Gets
 
 	stop := saturateCPUs(t)
-	dial := func(namespace string) *client.Client {
-		return c.dial(t, func(cfg *client.Config) {
+	dial := func(namespace string) *core.Client {
+		return c.dial(t, func(cfg *core.Config) {
 			cfg.Namespace = namespace
 			cfg.Transport = "tcp"
 			cfg.CallTimeout = 0 // the default
@@ -79,7 +80,7 @@ func TestBusyHostsAreNotDead(t *testing.T) {
 		data, runs := dial("data"), dial("runs")
 		running.Go(func() {
 			for time.Now().Before(end) && !t.Failed() {
-				items := make([]client.Item, 32)
+				items := make([]kvd.Item, 32)
 				for i := range items {
 					items[i].Key = []byte(keys[rand.N(samples)])
 				}

@@ -12,9 +12,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -51,11 +52,11 @@ func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
 
 // epoch reads and verifies every file once, and returns how many chunks came from each source, such
 // as memory or the origin.
-func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
+func (c *cachedDir) epoch(t *testing.T, cl *core.Client) kvd.ChunkStats {
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	before := cl.Stats()
-	for i, r := range cl.GetMany(ctx, client.Items(c.keys...), nil) {
+	for i, r := range cl.GetMany(ctx, core.Items(c.keys...), nil) {
 		require.NoError(t, r.Err)
 		require.True(t, bytes.Equal(c.values[i], r.Value.Data), "contents of %s", c.keys[i])
 	}
@@ -64,8 +65,8 @@ func (c *cachedDir) epoch(t *testing.T, cl *client.Client) client.ChunkStats {
 
 // readOneSided returns a client that has read all files with one-sided READs over the given
 // transport.
-func (c *cachedDir) readOneSided(t *testing.T, transport func(*client.Config)) *client.Client {
-	cl := c.dial(t, func(cfg *client.Config) { transport(cfg); cfg.Namespace = "data" })
+func (c *cachedDir) readOneSided(t *testing.T, transport func(*core.Config)) *core.Client {
+	cl := c.dial(t, func(cfg *core.Config) { transport(cfg); cfg.Namespace = "data" })
 	await(t, "every chunk is read one-sidedly", func() error {
 		// Allow one chunk to be served over gRPC, which happens if two keys have the same
 		// fingerprint in the hash index.
@@ -79,7 +80,7 @@ func (c *cachedDir) readOneSided(t *testing.T, transport func(*client.Config)) *
 
 // killOwner kills a node and checks that all reads still succeed, with only some of the chunks
 // fetched from the origin again.
-func (c *cachedDir) killOwner(t *testing.T, cl *client.Client) {
+func (c *cachedDir) killOwner(t *testing.T, cl *core.Client) {
 	require.NoError(t, c.Node(1).Kill())
 	require.Less(t, c.epoch(t, cl).Origin, uint64(cachedChunks*3/4))
 }

@@ -10,8 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -77,7 +78,7 @@ func TestCopyAndMovePrefix(t *testing.T) {
 	succeeded(t, c.kvctl(t, "put", "mv/c/1", "other"))
 	half, err := sdk.Stat(t.Context(), []byte("mv/b/composed"))
 	require.NoError(t, err)
-	_, err = sdk.Copy(t.Context(), []byte("mv/b/composed"), []byte("mv/c/composed"), client.ModTime(half.ModTime))
+	_, err = sdk.Copy(t.Context(), []byte("mv/b/composed"), []byte("mv/c/composed"), core.ModTime(half.ModTime))
 	require.NoError(t, err)
 	require.Equal(t, jobCounts{Done: 2, Failed: 1}, c.job(t, 4, nil, "mv", "--prefix", "mv/b/", "mv/c/", "--if-absent"))
 	require.Equal(t, jobCounts{Done: 1}, c.job(t, 0, nil, "mv", "--prefix", "mv/b/", "mv/c/"))
@@ -93,16 +94,16 @@ func TestCopyAndMovePrefix(t *testing.T) {
 }
 
 // attributed maps keys to the descriptions of their values.
-type attributed map[string]client.Info
+type attributed map[string]kvd.Info
 
 // writeAttributed stores a value with attributes in each of the forms that a node has for one: in
 // the engine's tables, in the value log, as chunks, and as extents of several uploads.
-func writeAttributed(t *testing.T, c *client.Client) attributed {
+func writeAttributed(t *testing.T, c *core.Client) attributed {
 	all := attributed{}
 	for key, size := range map[string]int{"small": 10, "medium": 100 << 10, "chunked": 2 << 20, "composed": 2<<20 + 1} {
 		key = "attributes/" + key
-		_, err := c.Put(t.Context(), []byte(key), []byte(noise(size)), client.ContentType("a/b"),
-			client.Metadata(map[string]string{"key": key}))
+		_, err := c.Put(t.Context(), []byte(key), []byte(noise(size)), core.ContentType("a/b"),
+			core.Metadata(map[string]string{"key": key}))
 		require.NoError(t, err)
 		if key == "attributes/composed" {
 			_, err = c.Append(t.Context(), []byte(key), []byte("tail"))
@@ -115,9 +116,9 @@ func writeAttributed(t *testing.T, c *client.Client) attributed {
 	return all
 }
 
-func (all attributed) check(t *testing.T, c *client.Client) {
+func (all attributed) check(t *testing.T, c *core.Client) {
 	t.Helper()
-	portable := func(info client.Info) []any {
+	portable := func(info kvd.Info) []any {
 		return []any{info.Size, info.ModTime, info.ETag, info.ContentType, info.Metadata}
 	}
 	for range 2 { // the first Open loads a value into memory, and the second reads it there
@@ -132,7 +133,7 @@ func (all attributed) check(t *testing.T, c *client.Client) {
 		}
 	}
 	listed := 0
-	for it, err := range c.List(t.Context(), []byte("attributes/"), client.KeysOnly()) {
+	for it, err := range c.List(t.Context(), []byte("attributes/"), core.KeysOnly()) {
 		require.NoError(t, err)
 		want := all[string(it.Key)]
 		require.Equal(t, []any{want.Size, want.ModTime, want.ETag}, []any{it.Size, it.ModTime, it.ETag})

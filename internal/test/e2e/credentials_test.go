@@ -17,10 +17,11 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
 
@@ -40,8 +41,8 @@ func (c *cluster) rootToken() string {
 }
 
 // config returns the configuration of a client that holds token.
-func (c *cluster) config(token string) client.Config {
-	cfg := client.Config{Endpoints: c.Endpoints(), Token: token}
+func (c *cluster) config(token string) core.Config {
+	cfg := core.Config{Config: kvd.Config{Endpoints: c.Endpoints(), Token: token}}
 	if c.creds != nil {
 		cfg.TLS = c.creds.TLS()
 	}
@@ -59,7 +60,7 @@ func (c *cluster) env() []string {
 
 // createJobToken creates the token for cluster.jobToken, and waits until every node has it.
 func (c *cluster) createJobToken(ctx context.Context) (string, error) {
-	operator, err := admin.Dial(c.config(c.rootToken()))
+	operator, err := admin.Dial(c.config(c.rootToken()).Config)
 	if err != nil {
 		return "", err
 	}

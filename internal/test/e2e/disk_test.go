@@ -12,8 +12,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -35,7 +36,7 @@ func TestLowDisk(t *testing.T) {
 		ctx, cancel := withTimeout(waitTimeout)
 		defer cancel()
 		_, err := cl.Put(ctx, []byte("disk/more"), []byte("x"))
-		if !errors.Is(err, client.ErrReadOnly) {
+		if !errors.Is(err, kvd.ErrReadOnly) {
 			return fmt.Errorf("put: %v", err)
 		}
 		return nil
@@ -57,7 +58,7 @@ func TestLowDisk(t *testing.T) {
 		break
 	}
 	checkValues(t, cl, values)
-	checkValues(t, cl, values, client.WithConsistency(client.Stale))
+	checkValues(t, cl, values, core.WithConsistency(kvd.Stale))
 	require.Zero(t, c.kvctl(t, "ls", "disk/").code)
 	require.Contains(t, c.kvctl(t, "status").stdout, "read-only")
 	for _, d := range disks {

@@ -60,5 +60,5 @@ func TestGuideSDK(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, []byte(guideBlock(t, "using/store.md", "sdk")), 0o600))
 	r := c.runExample(t, root, "go", "run", file)
 	require.Zero(t, r.code, r.text())
-	require.Regexp(t, `^step 42, version \d+\n$`, r.stdout)
+	require.Regexp(t, `^step \d+\n$`, r.stdout)
 }

@@ -22,9 +22,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
 
@@ -239,7 +239,7 @@ func (c *cluster) awaitServing(t testing.TB, id uint64) {
 
 // dial returns a client with the job's token that is closed when the test ends. The optional
 // callback edits the client's configuration.
-func (c *cluster) dial(t testing.TB, change func(*client.Config)) *client.Client {
+func (c *cluster) dial(t testing.TB, change func(*core.Config)) *core.Client {
 	t.Helper()
 	cfg := c.config(c.jobToken)
 	cfg.CallTimeout = 20 * time.Second
@@ -247,19 +247,19 @@ func (c *cluster) dial(t testing.TB, change func(*client.Config)) *client.Client
 	if change != nil {
 		change(&cfg)
 	}
-	cl, err := client.Dial(context.Background(), cfg)
+	cl, err := core.Dial(context.Background(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = cl.Close() })
 	return cl
 }
 
-func overTransport(name string) func(*client.Config) {
-	return func(c *client.Config) { c.Transport = name }
+func overTransport(name string) func(*core.Config) {
+	return func(c *core.Config) { c.Transport = name }
 }
 
 func (c *cluster) admin(t testing.TB) *admin.Client {
 	t.Helper()
-	a, err := admin.Dial(c.config(c.rootToken()))
+	a, err := admin.Dial(c.config(c.rootToken()).Config)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = a.Close() })
 	return a

@@ -19,8 +19,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -57,8 +58,8 @@ func TestHostileBytes(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	values := fill(t, c.dial(t, nil), "hostile", 40, 1500)
-	clients := []*client.Client{
-		c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC)),
+	clients := []*core.Client{
+		c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(kvd.TransportGRPC)),
 	}
 	for _, cl := range clients[:2] {
 		warmUp(t, cl, values)
@@ -167,7 +168,7 @@ func testStreamFaults(t *testing.T, kinds ...fault) {
 	for i, p := range proxies {
 		p.setTarget(c.Node(uint64(i + 1)).TCP)
 	}
-	cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = "tcp", 5*time.Second })
+	cl := c.dial(t, func(cfg *core.Config) { cfg.Transport, cfg.CallTimeout = "tcp", 5*time.Second })
 	values := fill(t, cl, "spoiled", 40, 1200)
 	warmUp(t, cl, values)
 	require.Positive(t, proxies[0].bytes(), "the client must read through the proxies")
@@ -191,7 +192,7 @@ func testStreamFaults(t *testing.T, kinds ...fault) {
 }
 
 // getDuringFaults runs gets for two seconds. They may fail but must not return a wrong result.
-func getDuringFaults(t testing.TB, cl *client.Client, values map[string]string) (right, failed int) {
+func getDuringFaults(t testing.TB, cl *core.Client, values map[string]string) (right, failed int) {
 	t.Helper()
 	end := time.Now().Add(2 * time.Second)
 	for {
@@ -203,7 +204,7 @@ func getDuringFaults(t testing.TB, cl *client.Client, values map[string]string) 
 			v, err := cl.Get(ctx, []byte(k))
 			cancel()
 			if err != nil {
-				require.NotErrorIs(t, err, client.ErrNotFound, "existing key %s was not found", k)
+				require.NotErrorIs(t, err, kvd.ErrNotFound, "existing key %s was not found", k)
 				failed++
 				continue
 			}

@@ -8,8 +8,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // TestKill kills each node in turn, and then all at once, under write load. Acknowledged writes
@@ -17,9 +18,9 @@ import (
 func TestKill(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
 	reader := c.dial(t, nil)
-	writer := func(transport string) *client.Client {
+	writer := func(transport string) *core.Client {
 		// Puts in flight when all nodes die block until this timeout.
-		return c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = transport, 3*time.Second })
+		return c.dial(t, func(cfg *core.Config) { cfg.Transport, cfg.CallTimeout = transport, 3*time.Second })
 	}
 	l := startLoad(t, "kill", writer("shm"), writer("tcp"))
 	l.awaitProgress(t)
@@ -37,7 +38,7 @@ func TestKill(t *testing.T) {
 	c.restartAll(t)
 	l.verify(t, reader)
 	// A new client reads the same values over gRPC.
-	l.verify(t, c.dial(t, overTransport(client.TransportGRPC)))
+	l.verify(t, c.dial(t, overTransport(kvd.TransportGRPC)))
 	l.resume()
 	l.awaitProgress(t)
 	l.pause()

@@ -23,7 +23,7 @@ import (
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -397,5 +397,5 @@ func TestKvctlNamespaces(t *testing.T) {
 	require.Zero(t, put("put", "k", "one").code, "rewriting the same value must succeed")
 	put("put", "k", "two").failed(t, 4, "conflict")
 	require.Equal(t, "one", put("get", "k").stdout)
-	c.kvctl(t, "get", "k").failed(t, 3, client.ErrNotFound.Error())
+	c.kvctl(t, "get", "k").failed(t, 3, kvd.ErrNotFound.Error())
 }

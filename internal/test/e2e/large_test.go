@@ -11,13 +11,14 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const largeChunks = 4
 
-func writeLarge(t *testing.T, cl *client.Client) (digest xxh3.Uint128) {
+func writeLarge(t *testing.T, cl *core.Client) (digest xxh3.Uint128) {
 	w, err := cl.Create(t.Context(), []byte("large"))
 	require.NoError(t, err)
 	hash := xxh3.New()
@@ -29,7 +30,7 @@ func writeLarge(t *testing.T, cl *client.Client) (digest xxh3.Uint128) {
 
 // readLarge reads and verifies a large value, repeating until its manifest and all its chunks are
 // read over the given transport.
-func readLarge(t *testing.T, cl *client.Client, transport string, digest xxh3.Uint128) {
+func readLarge(t *testing.T, cl *core.Client, transport string, digest xxh3.Uint128) {
 	await(t, "every chunk is read over "+transport, func() error {
 		before := cl.Stats()
 		r, err := cl.Open(t.Context(), []byte("large"))
@@ -41,7 +42,7 @@ func readLarge(t *testing.T, cl *client.Client, transport string, digest xxh3.Ui
 		require.Equal(t, digest, hash.Sum128())
 		s := cl.Stats().Sub(before)
 		oneSided := s.Chunks.OneSided >= largeChunks && s.ChunkRPCBytes == 0
-		if gets := getsVia(s, transport); gets == 0 || oneSided == (transport == client.TransportGRPC) {
+		if gets := getsVia(s, transport); gets == 0 || oneSided == (transport == kvd.TransportGRPC) {
 			return fmt.Errorf("%d gets, chunks %+v, %d bytes over gRPC", gets, s.Chunks, s.ChunkRPCBytes)
 		}
 		return nil

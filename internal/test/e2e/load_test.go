@@ -15,13 +15,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // load runs concurrent writers on disjoint keys and tracks which values each key may hold. Each
 // value contains the sequence number of its put.
 type load struct {
-	clients []*client.Client // assigned to writers round-robin
+	clients []*core.Client // assigned to writers round-robin
 	prefix  string
 	writers int
 	keys    int // keys per writer
@@ -46,7 +47,7 @@ type keyHistory struct {
 	acks    atomic.Int64
 }
 
-func startLoad(t testing.TB, prefix string, clients ...*client.Client) *load {
+func startLoad(t testing.TB, prefix string, clients ...*core.Client) *load {
 	l := &load{clients: clients, prefix: prefix, writers: 6, keys: 8}
 	for w := range l.writers {
 		for k := range l.keys {
@@ -78,7 +79,7 @@ func (l *load) pause() {
 	l.wg.Wait()
 }
 
-func (l *load) put(c *client.Client, h *keyHistory) {
+func (l *load) put(c *core.Client, h *keyHistory) {
 	h.next++
 	// Vary the value size to exercise many allocator size classes.
 	value := fmt.Sprintf("%s#%d#%s", h.key, h.next, strings.Repeat("x", h.next*37%3000))
@@ -88,7 +89,7 @@ func (l *load) put(c *client.Client, h *keyHistory) {
 		h.acked, h.version = h.next, version
 		h.acks.Add(1)
 		l.acked.Add(1)
-	case errors.Is(err, client.ErrOutcomeUnknown):
+	case errors.Is(err, kvd.ErrOutcomeUnknown):
 		h.unknown[h.next] = true
 		h.errs = append(h.errs, err)
 		l.unknown.Add(1)
@@ -117,13 +118,13 @@ func (l *load) awaitProgress(t testing.TB) {
 
 // verify checks that every key holds either its last acknowledged put or a put with an unknown
 // outcome. The load must be paused.
-func (l *load) verify(t testing.TB, c *client.Client) {
+func (l *load) verify(t testing.TB, c *core.Client) {
 	t.Helper()
 	for _, h := range l.history {
 		ctx, cancel := withTimeout(waitTimeout)
 		v, err := c.Get(ctx, []byte(h.key))
 		cancel()
-		if errors.Is(err, client.ErrNotFound) && h.acked == 0 {
+		if errors.Is(err, kvd.ErrNotFound) && h.acked == 0 {
 			continue
 		}
 		require.NoError(t, err, "get %s, last acknowledged %d", h.key, h.acked)
@@ -154,7 +155,7 @@ func (l *load) errors() []error {
 }
 
 // fill writes n values of the given size under a key prefix and returns them by key.
-func fill(t testing.TB, c *client.Client, prefix string, n, size int) map[string]string {
+func fill(t testing.TB, c *core.Client, prefix string, n, size int) map[string]string {
 	t.Helper()
 	values := make(map[string]string, n)
 	var keys []string
@@ -201,7 +202,7 @@ func valueOf(key string, size int) string {
 }
 
 // checkValues reads every key in values and compares the result.
-func checkValues(t testing.TB, c *client.Client, values map[string]string, opts ...client.ReadOption) {
+func checkValues(t testing.TB, c *core.Client, values map[string]string, opts ...core.ReadOption) {
 	t.Helper()
 	for k, want := range values {
 		ctx, cancel := withTimeout(waitTimeout)
@@ -214,14 +215,14 @@ func checkValues(t testing.TB, c *client.Client, values map[string]string, opts 
 
 // warmUp reads values until the client is connected to every node, has cached every location and
 // uses only one-sided reads.
-func warmUp(t testing.TB, c *client.Client, values map[string]string) {
+func warmUp(t testing.TB, c *core.Client, values map[string]string) {
 	t.Helper()
 	await(t, "every get is one-sided", func() error {
 		before := c.Stats()
 		checkValues(t, c, values)
 		d := c.Stats().Sub(before)
 		for _, g := range d.Gets {
-			if g.Transport == client.TransportGRPC {
+			if g.Transport == kvd.TransportGRPC {
 				return fmt.Errorf("%d of %d gets over gRPC: %v", g.Count, len(values), d.Fallbacks)
 			}
 		}
@@ -237,7 +238,7 @@ func warmUp(t testing.TB, c *client.Client, values map[string]string) {
 	})
 }
 
-func getsVia(s client.Stats, names ...string) (n uint64) {
+func getsVia(s kvd.Stats, names ...string) (n uint64) {
 	for _, g := range s.Gets {
 		for _, name := range names {
 			if g.Transport == name {

@@ -15,8 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -31,7 +31,7 @@ type readers struct {
 	fault atomic.Pointer[error]
 }
 
-func startReaders(t testing.TB, values map[string]string, clients ...*client.Client) *readers {
+func startReaders(t testing.TB, values map[string]string, clients ...*core.Client) *readers {
 	ctx, stop := context.WithCancel(context.Background())
 	r := &readers{stop: stop}
 	var keys []string
@@ -118,7 +118,7 @@ func TestGrow(t *testing.T) {
 	values := fill(t, c.dial(t, nil), "held", 300, 2000)
 	first := c.dial(t, nil)
 	warmUp(t, first, values)
-	r := startReaders(t, values, first, c.dial(t, nil), c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp" }))
+	r := startReaders(t, values, first, c.dial(t, nil), c.dial(t, func(cfg *core.Config) { cfg.Transport = "tcp" }))
 	l := startLoad(t, "load", c.dial(t, nil))
 	for range 2 {
 		ctx, cancel := withTimeout(waitTimeout)
@@ -137,7 +137,7 @@ func TestGrow(t *testing.T) {
 	checkValues(t, first, values)
 	l.verify(t, first)
 	c.restart(t, 1)
-	fresh := c.dial(t, func(cfg *client.Config) { cfg.Endpoints = []string{c.Node(3).Address} })
+	fresh := c.dial(t, func(cfg *core.Config) { cfg.Endpoints = []string{c.Node(3).Address} })
 	checkValues(t, fresh, values)
 }
 
@@ -205,7 +205,7 @@ func TestDrain(t *testing.T) {
 	succeeded(t, c.kvctl(t, "drain", "3", "--undo"))
 	c.restart(t, 4)
 
-	r := startReaders(t, values, all, c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp" }))
+	r := startReaders(t, values, all, c.dial(t, func(cfg *core.Config) { cfg.Transport = "tcp" }))
 	l := startLoad(t, "load", c.dial(t, nil))
 
 	c.kvctl(t, "drain", "2").failed(t, 2, "--yes")

@@ -14,8 +14,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A node stays within its memory budget and completes every request, even if the concurrent
@@ -31,13 +32,13 @@ func TestMemoryBudget(t *testing.T) {
 		Memory: budget,
 		Args:   []string{"--replication", "1", "--arena-size", "256MiB"},
 	})
-	clients := make([]*client.Client, 50)
+	clients := make([]*core.Client, 50)
 	for i := range clients {
-		clients[i] = c.dial(t, overTransport(client.TransportGRPC))
+		clients[i] = c.dial(t, overTransport(kvd.TransportGRPC))
 	}
 	ctx, cancel := withTimeout(5 * time.Minute)
 	defer cancel()
-	run := func(name string, values, callers int, op func(*client.Client, []byte) error) {
+	run := func(name string, values, callers int, op func(*core.Client, []byte) error) {
 		var g errgroup.Group
 		g.SetLimit(callers)
 		start := time.Now()
@@ -52,24 +53,24 @@ func TestMemoryBudget(t *testing.T) {
 	}
 	value := make([]byte, 1<<20)
 	_, _ = rand.Read(value)
-	put := func(cl *client.Client, key []byte) error {
+	put := func(cl *core.Client, key []byte) error {
 		_, err := cl.Put(ctx, key, value)
 		return err
 	}
 	run("put", 800, 16, put)
 	run("put", 400, 400, put)
 	// Small values go through Pebble, whose memory is outside the Go heap.
-	run("small put", 200, 16, func(cl *client.Client, prefix []byte) (err error) {
-		entries := make([]client.Entry, 32)
+	run("small put", 200, 16, func(cl *core.Client, prefix []byte) (err error) {
+		entries := make([]kvd.Entry, 32)
 		for i := range entries {
-			entries[i] = client.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value[:7<<10]}
+			entries[i] = kvd.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value[:7<<10]}
 		}
 		for _, r := range cl.PutMany(ctx, entries) {
 			err = errors.Join(err, r.Err)
 		}
 		return err
 	})
-	run("get", 400, 400, func(cl *client.Client, key []byte) error {
+	run("get", 400, 400, func(cl *core.Client, key []byte) error {
 		_, err := cl.Get(ctx, key)
 		return err
 	})

@@ -18,7 +18,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 const monitoringDir = moduleRoot + "/deploy/monitoring/"
@@ -41,7 +41,7 @@ func TestMonitoringDashboard(t *testing.T) {
 	c := newDatasetCluster(t)
 	prometheus := startPrometheus(t, binary, c)
 	readDataset(t, c, "rpc", "grpc", 20*time.Millisecond)
-	_, err := readDataset(t, c, "one-sided", "tcp", 20*time.Millisecond).Warm(t.Context(), nil, client.WarmOptions{})
+	_, err := readDataset(t, c, "one-sided", "tcp", 20*time.Millisecond).Warm(t.Context(), nil, kvd.WarmOptions{})
 	require.NoError(t, err)
 	checkValues(t, c.dial(t, overTransport("grpc")), fill(t, c.dial(t, nil), "written", 10, 100))
 

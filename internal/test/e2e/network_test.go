@@ -12,15 +12,15 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // onlyFirstNode configures a client so that it can open gRPC connections only to node 1.
-func (c *cluster) onlyFirstNode(cfg *client.Config) {
+func (c *cluster) onlyFirstNode(cfg *core.Config) {
 	cfg.Endpoints = c.Endpoints()[:1]
 	cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
 		if addr != c.Node(1).Address {
@@ -33,7 +33,7 @@ func (c *cluster) onlyFirstNode(cfg *client.Config) {
 func TestRelayCacheNamespace(t *testing.T) {
 	testutil.Slow(t)
 	c := newDatasetCluster(t)
-	cl := c.dial(t, func(cfg *client.Config) {
+	cl := c.dial(t, func(cfg *core.Config) {
 		c.onlyFirstNode(cfg)
 		cfg.Namespace = "train"
 	})
@@ -46,7 +46,7 @@ func TestRelayCacheNamespace(t *testing.T) {
 	}
 	_, err := c.admin(t).Evict(t.Context(), "train", admin.EvictOptions{})
 	require.NoError(t, err)
-	warmed, err := cl.Warm(t.Context(), nil, client.WarmOptions{})
+	warmed, err := cl.Warm(t.Context(), nil, kvd.WarmOptions{})
 	require.NoError(t, err)
 	require.EqualValues(t, datasetSamples, warmed.Objects)
 }
@@ -55,8 +55,8 @@ func TestRelay(t *testing.T) {
 	testutil.Slow(t)
 	s := newCluster(t, devcluster.Config{})
 	token, _ := s.token(t, "user", "default:read,write")
-	dial := func(transport string) *client.Client {
-		return s.dial(t, func(cfg *client.Config) {
+	dial := func(transport string) *core.Client {
+		return s.dial(t, func(cfg *core.Config) {
 			s.onlyFirstNode(cfg)
 			cfg.Token = readFile(t, token)
 			cfg.Transport = transport
@@ -102,8 +102,8 @@ func TestAddressFamilies(t *testing.T) {
 			}
 			return nil
 		})
-		cl := c.dial(t, func(cfg *client.Config) { cfg.Endpoints, cfg.Transport = strings.Split(endpoints, ","), "tcp" })
-		diag.ConnectAll(t.Context(), cl)
+		cl := c.dial(t, func(cfg *core.Config) { cfg.Endpoints, cfg.Transport = strings.Split(endpoints, ","), "tcp" })
+		cl.ConnectAll(t.Context())
 		await(t, "every node is read over tcp", func() error {
 			for _, p := range cl.Stats().Peers {
 				if p.Transport != "tcp" {

@@ -11,7 +11,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	reflectpb "google.golang.org/grpc/reflection/grpc_reflection_v1"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -19,7 +19,7 @@ func TestMetrics(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	values := fill(t, c.dial(t, nil), "metrics", 10, 100)
-	checkValues(t, c.dial(t, overTransport(client.TransportGRPC)), values)
+	checkValues(t, c.dial(t, overTransport(kvd.TransportGRPC)), values)
 	checkValues(t, c.dial(t, overTransport("tcp")), values)
 	all := ""
 	for _, n := range c.Nodes() {

@@ -14,10 +14,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -91,7 +90,7 @@ func TestShardsAndTransfer(t *testing.T) {
 	c.kvctl(t, "shards", "x").failed(t, 2, `"x"`)
 
 	key := []byte("key/0")
-	shard := diag.ShardOf(cl, key)
+	shard := cl.ShardOf(key)
 	number := strconv.Itoa(int(shard))
 	var stop atomic.Bool
 	var done atomic.Int64
@@ -234,7 +233,7 @@ func TestExplain(t *testing.T) {
 	a := c.admin(t)
 	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", MemoryQuota: 2 << 20})
 	require.NoError(t, err)
-	small := c.dial(t, func(cfg *client.Config) { cfg.Namespace = "explain-small" })
+	small := c.dial(t, func(cfg *core.Config) { cfg.Namespace = "explain-small" })
 	for i := range 200 {
 		_, err := small.Put(context.Background(), fmt.Appendf(nil, "k%03d", i), make([]byte, 100_000))
 		require.NoError(t, err)

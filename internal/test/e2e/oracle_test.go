@@ -15,8 +15,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // oracle tracks the newest version of each key that was acknowledged or returned by a linearizable
@@ -40,7 +41,7 @@ func raise(a *atomic.Uint64, v uint64) {
 }
 
 // put writes key i with a value that encodes the given round number.
-func (model *oracle) put(ctx context.Context, c *client.Client, i, round int) error {
+func (model *oracle) put(ctx context.Context, c *core.Client, i, round int) error {
 	v, err := c.Put(ctx, []byte(model.keys[i]), fmt.Appendf(nil, "%s#%d", model.keys[i], round))
 	if err == nil {
 		raise(&model.floors[i], v)
@@ -48,7 +49,7 @@ func (model *oracle) put(ctx context.Context, c *client.Client, i, round int) er
 	return err
 }
 
-func (model *oracle) putAll(t testing.TB, c *client.Client, round int) {
+func (model *oracle) putAll(t testing.TB, c *core.Client, round int) {
 	t.Helper()
 	for i := range model.keys {
 		ctx, cancel := withTimeout(waitTimeout)
@@ -58,7 +59,7 @@ func (model *oracle) putAll(t testing.TB, c *client.Client, round int) {
 }
 
 // roundOf extracts the round number from a value of key i.
-func (model *oracle) roundOf(i int, v client.Value) (int, error) {
+func (model *oracle) roundOf(i int, v kvd.Value) (int, error) {
 	text, ok := strings.CutPrefix(string(v.Data), model.keys[i]+"#")
 	if !ok {
 		return 0, fmt.Errorf("%s holds %q", model.keys[i], v.Data)
@@ -67,7 +68,7 @@ func (model *oracle) roundOf(i int, v client.Value) (int, error) {
 }
 
 // get performs a linearizable get of key i and reports a stale or malformed value as a violation.
-func (model *oracle) get(ctx context.Context, c *client.Client, i int) (round int, violation, err error) {
+func (model *oracle) get(ctx context.Context, c *core.Client, i int) (round int, violation, err error) {
 	floor := model.floors[i].Load()
 	v, err := c.Get(ctx, []byte(model.keys[i]))
 	if err != nil {
@@ -85,7 +86,7 @@ func (model *oracle) get(ctx context.Context, c *client.Client, i int) (round in
 // watcher repeatedly reads all keys through one client at every consistency level.
 type watcher struct {
 	name  string
-	c     *client.Client
+	c     *core.Client
 	model *oracle
 
 	rounds    atomic.Int64 // successful passes over all keys
@@ -116,7 +117,7 @@ func (w *watcher) pass(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("linearizable get: %w", err)
 		}
-		v, err := w.c.Get(ctx, []byte(key), client.WithConsistency(client.Stale))
+		v, err := w.c.Get(ctx, []byte(key), core.WithConsistency(kvd.Stale))
 		if err != nil {
 			return fmt.Errorf("stale get: %w", err)
 		}
@@ -140,7 +141,7 @@ func (w *watcher) warm(t testing.TB) {
 			}
 		}
 		d := w.c.Stats().Sub(before)
-		if n := getsVia(d, client.TransportGRPC); n > 0 || d.LocationMisses > 0 {
+		if n := getsVia(d, kvd.TransportGRPC); n > 0 || d.LocationMisses > 0 {
 			return fmt.Errorf("%d gets over gRPC (%v), %d misses", n, d.Fallbacks, d.LocationMisses)
 		}
 		for _, p := range w.c.Stats().Peers {
@@ -212,7 +213,7 @@ func steppedDown(a *admin.Client, node uint64) error {
 
 // keepReading reads values in a loop on each client. The stop function returns the number of gets
 // and fails the test if any of them failed or returned a wrong value.
-func keepReading(t testing.TB, values map[string]string, clients ...*client.Client) (stop func() int64) {
+func keepReading(t testing.TB, values map[string]string, clients ...*core.Client) (stop func() int64) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	var gets atomic.Int64
@@ -252,7 +253,7 @@ func keepReading(t testing.TB, values map[string]string, clients ...*client.Clie
 }
 
 // statsDuring runs f and returns the change in the client's statistics.
-func statsDuring(c *client.Client, f func()) client.Stats {
+func statsDuring(c *core.Client, f func()) kvd.Stats {
 	before := c.Stats()
 	f()
 	return c.Stats().Sub(before)
@@ -261,9 +262,9 @@ func statsDuring(c *client.Client, f func()) client.Stats {
 // steadyStats is like statsDuring but repeats f until a run has no retries or hedged reads, both of
 // which inflate the READ counts. It also discards the run that follows a retry: the leader may have
 // changed, and the client then needs extra READs to refill its location cache.
-func steadyStats(t testing.TB, c *client.Client, f func()) client.Stats {
+func steadyStats(t testing.TB, c *core.Client, f func()) kvd.Stats {
 	t.Helper()
-	var d client.Stats
+	var d kvd.Stats
 	retried := false
 	await(t, "a measurement without retries", func() error {
 		d = statsDuring(c, f)

@@ -18,10 +18,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -32,14 +32,14 @@ const ranks = 24
 // savingCluster has the writable namespace "runs", and a client of it.
 type savingCluster struct {
 	*stoppingCluster
-	runs *client.Client
+	runs *core.Client
 }
 
 func newSavingCluster(t *testing.T, cfg devcluster.Config, cacheNodes int) savingCluster {
 	cfg.Args = append(cfg.Args, "--chunk-grace=8s")
 	c := savingCluster{stoppingCluster: startWritable(t, cfg)}
 	c.joinCache(cacheNodes)
-	c.runs = c.dial(t, func(cfg *client.Config) { cfg.Namespace = "runs" })
+	c.runs = c.dial(t, func(cfg *core.Config) { cfg.Namespace = "runs" })
 	return c
 }
 
@@ -136,7 +136,7 @@ func TestSaveWhileAnotherShardIsDown(t *testing.T) {
 	testutil.Slow(t)
 	c := newSavingCluster(t, devcluster.Config{Nodes: 12, Shards: 24, Args: []string{"--tick=200ms"}}, 0)
 	shards := c.shards(t)
-	ownShard := diag.ShardOf(c.runs, []byte("model.pt"))
+	ownShard := c.runs.ShardOf([]byte("model.pt"))
 	own := shards[slices.IndexFunc(shards, func(s shardJSON) bool { return s.Shard == ownShard })].Voters
 	var victims []uint64
 	for _, s := range shards {
@@ -257,16 +257,16 @@ func TestRollbackAfterHoldersAreLost(t *testing.T) {
 	c.requireSaved("step-1")
 	for _, key := range []string{lost, "step-2/done"} {
 		_, err := c.runs.Stat(t.Context(), []byte(key))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 		require.False(t, c.uploaded(key))
 	}
 	require.Empty(t, c.bucket.Uploads())
 
 	_, err := c.runs.Put(t.Context(), []byte("step-2/done"), nil)
-	require.ErrorIs(t, err, client.ErrFenced)
+	require.ErrorIs(t, err, kvd.ErrFenced)
 	c.awaitReport(health.FencedClients, true)
 	require.NoError(t, c.runs.Close())
-	c.runs = c.dial(t, func(cfg *client.Config) { cfg.Namespace = "runs" })
+	c.runs = c.dial(t, func(cfg *core.Config) { cfg.Namespace = "runs" })
 
 	c.joinCache(1)
 	c.save("step-3")
@@ -304,5 +304,5 @@ func TestKilledWriterLeavesNoCopies(t *testing.T) {
 
 	c.awaitNoCopies(1, 2)
 	_, err = c.runs.Stat(t.Context(), []byte("model.pt"))
-	require.ErrorIs(t, err, client.ErrNotFound)
+	require.ErrorIs(t, err, kvd.ErrNotFound)
 }

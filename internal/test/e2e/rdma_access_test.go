@@ -14,7 +14,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )
@@ -38,8 +39,8 @@ func TestRDMAAccess(t *testing.T) {
 	must(t, "namespace", "create", "trusted", "--require-tls", "--plaintext-reads")
 	readsFile, id := s.token(t, "reads", "secrets:read", "trusted:read")
 	reads := readFile(t, readsFile)
-	in := func(namespace, token string) func(*client.Config) {
-		return func(cfg *client.Config) {
+	in := func(namespace, token string) func(*core.Config) {
+		return func(cfg *core.Config) {
 			overAuto(cfg)
 			cfg.Token = token
 			cfg.Namespace = namespace
@@ -47,18 +48,18 @@ func TestRDMAAccess(t *testing.T) {
 	}
 	values := map[string]map[string]string{}
 	for _, ns := range []string{"secrets", "trusted"} {
-		writer := s.dial(t, func(cfg *client.Config) { in(ns, s.jobToken)(cfg); cfg.Transport = "tcp" })
+		writer := s.dial(t, func(cfg *core.Config) { in(ns, s.jobToken)(cfg); cfg.Transport = "tcp" })
 		values[ns] = fill(t, writer, ns, 6, 700)
 		require.NoError(t, writer.Close())
 	}
 	awaitQueuePairs(t, s, 0)
 
 	t.Run("namespace requires TLS", func(t *testing.T) {
-		for _, transport := range []string{client.TransportAuto, "verbs"} {
-			c := s.dial(t, func(cfg *client.Config) { in("secrets", reads)(cfg); cfg.Transport = transport })
+		for _, transport := range []string{kvd.TransportAuto, "verbs"} {
+			c := s.dial(t, func(cfg *core.Config) { in("secrets", reads)(cfg); cfg.Transport = transport })
 			checkValues(t, c, values["secrets"])
 			require.Zero(t, getsVia(c.Stats(), "verbs"))
-			if transport == client.TransportAuto {
+			if transport == kvd.TransportAuto {
 				warmUp(t, c, values["secrets"])
 				require.NotZero(t, getsVia(c.Stats(), "tcp"), "the client must fall back to TCP with TLS")
 			}
@@ -68,8 +69,8 @@ func TestRDMAAccess(t *testing.T) {
 		cfg.DialTimeout = waitTimeout
 		cfg.RequireRDMA = true
 		in("secrets", reads)(&cfg)
-		_, err := client.Dial(context.Background(), cfg)
-		require.ErrorIs(t, err, client.ErrNoRDMA)
+		_, err := core.Dial(context.Background(), cfg)
+		require.ErrorIs(t, err, kvd.ErrNoRDMA)
 		t.Log(err)
 		raw := rawSession{namespace: "secrets", token: reads}.mustOpen(t, s.Node(1).Address)
 		require.NotContains(t, fmt.Sprint(raw.opened.GetTransports()), "verbs")
@@ -149,7 +150,7 @@ func TestRDMAAccess(t *testing.T) {
 		await(t, "the client is denied", func() error {
 			ctx, cancel := withTimeout(waitTimeout)
 			defer cancel()
-			if _, err := trusted.Get(ctx, []byte("trusted/000001")); !errors.Is(err, client.ErrDenied) {
+			if _, err := trusted.Get(ctx, []byte("trusted/000001")); !errors.Is(err, kvd.ErrDenied) {
 				return fmt.Errorf("got %v", err)
 			}
 			return nil
@@ -160,7 +161,7 @@ func TestRDMAAccess(t *testing.T) {
 	})
 
 	t.Run("more clients than queue pairs", func(t *testing.T) {
-		clients := make([]*client.Client, budget+1)
+		clients := make([]*core.Client, budget+1)
 		for i := range clients {
 			clients[i] = s.dial(t, in("trusted", s.jobToken))
 			checkValues(t, clients[i], values["trusted"])

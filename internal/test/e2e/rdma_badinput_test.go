@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -105,7 +105,7 @@ func TestRDMAFallsBack(t *testing.T) {
 	c := rdmaNodes(t)
 	t.Run("lower READ depth and MTU", func(t *testing.T) {
 		values := fill(t, c.dial(t, overAuto), "lesser", 4, 3000)
-		cl := c.dial(t, func(cfg *client.Config) {
+		cl := c.dial(t, func(cfg *core.Config) {
 			overVerbs(cfg)
 			cfg.Providers = []rdma.Provider{
 				verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}, MaxReadDepth: 1, MaxMTU: 256},

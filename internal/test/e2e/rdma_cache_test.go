@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -27,7 +27,7 @@ var peerBytesMetric = regexp.MustCompile(`^kvd_cache_peer_bytes_total\{namespace
 
 // fillFromPeers has the first node read files from their owners until verbs has carried one. It sends the
 // requests itself, because a client that has RDMA reads from the owners.
-func (c *cachedDir) fillFromPeers(t *testing.T, cl *client.Client) {
+func (c *cachedDir) fillFromPeers(t *testing.T, cl *core.Client) {
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	node := c.Node(1)
@@ -47,7 +47,7 @@ func (c *cachedDir) fillFromPeers(t *testing.T, cl *client.Client) {
 
 	view, err := cl.At(ctx, "") // only the items of a revision have handles
 	require.NoError(t, err)
-	for item, err := range view.List(ctx, nil, client.KeysOnly()) {
+	for item, err := range view.List(ctx, nil, core.KeysOnly()) {
 		require.NoError(t, err)
 		key := item.Key
 		want := c.values[slices.IndexFunc(c.keys, func(k []byte) bool { return bytes.Equal(k, key) })]

@@ -14,9 +14,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -43,7 +43,7 @@ func TestRDMACheckpoint(t *testing.T) {
 	}
 }
 
-func onOtherHost(cfg *client.Config) {
+func onOtherHost(cfg *core.Config) {
 	overVerbs(cfg)
 	cfg.HostID = "a host without a node"
 }
@@ -82,13 +82,13 @@ type saveTraffic struct {
 }
 
 // save writes a checkpoint, and checks it over verbs and in the origin.
-func (c checkpointCluster) save(t *testing.T, key string, configure func(*client.Config)) saveTraffic {
+func (c checkpointCluster) save(t *testing.T, key string, configure func(*core.Config)) saveTraffic {
 	const size = 32 << 20 // one piece, so that one node is the partner throughout
 	checkpoint := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{key[0]}).Read(checkpoint)
 	ctx, cancel := withTimeout(4 * waitTimeout)
 	defer cancel()
-	writer := c.dial(t, func(cfg *client.Config) { configure(cfg); cfg.Namespace = "runs" })
+	writer := c.dial(t, func(cfg *core.Config) { configure(cfg); cfg.Namespace = "runs" })
 
 	receivedBefore := c.receivedBytes(t)
 	readBefore := c.bytesRead(t)
@@ -110,7 +110,7 @@ func (c checkpointCluster) save(t *testing.T, key string, configure func(*client
 	}
 	t.Logf("%s: %+v", key, traffic)
 
-	reader := c.dial(t, func(cfg *client.Config) { onOtherHost(cfg); cfg.Namespace = "runs" })
+	reader := c.dial(t, func(cfg *core.Config) { onOtherHost(cfg); cfg.Namespace = "runs" })
 	got, err := reader.Get(ctx, []byte(key))
 	require.NoError(t, err)
 	require.True(t, bytes.Equal(checkpoint, got.Data), "the cluster has other contents")

@@ -13,10 +13,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -179,9 +178,9 @@ func TestRailsByPosition(t *testing.T) {
 		func(rail int) int { return rail })
 	c := newCachedDir(t, railsConfig(t))
 	requireRails(t, c.cluster, cables)
-	cl := c.readOneSided(t, func(cfg *client.Config) {
+	cl := c.readOneSided(t, func(cfg *core.Config) {
 		overVerbs(cfg)
-		tuning.Of(cfg).StallTimeout = waitTimeout
+		cfg.StallTimeout = waitTimeout
 	})
 	// awaitStriped waits until one chunk arrives in about equal parts on all rails.
 	awaitStriped := func(t *testing.T) {

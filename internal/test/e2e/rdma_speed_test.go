@@ -16,7 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -245,7 +245,7 @@ func TestRDMASpeedGet(t *testing.T) {
 		start := time.Now()
 		d := statsDuring(cl, func() {
 			for range rounds {
-				for i, r := range cl.GetMany(context.Background(), client.Items(keys...), nil) {
+				for i, r := range cl.GetMany(context.Background(), core.Items(keys...), nil) {
 					require.NoError(t, r.Err)
 					require.True(t, big[string(keys[i])] == string(r.Value.Data))
 				}

@@ -13,7 +13,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // TestRDMALargerThanMemory reads a dataset that does not fit in memory over verbs, first from the origin
@@ -35,12 +36,12 @@ func TestRDMALargerThanMemory(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(c.origin, key), values[key], 0o600))
 		keys = append(keys, []byte(key))
 	}
-	cl := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.Namespace = "data" })
-	epoch := func() client.Stats {
+	cl := c.dial(t, func(cfg *core.Config) { overVerbs(cfg); cfg.Namespace = "data" })
+	epoch := func() kvd.Stats {
 		before := cl.Stats()
 		for batch := range slices.Chunk(keys, 4) {
 			ctx, cancel := withTimeout(waitTimeout)
-			for i, r := range cl.GetMany(ctx, client.Items(batch...), nil) {
+			for i, r := range cl.GetMany(ctx, core.Items(batch...), nil) {
 				require.NoError(t, r.Err)
 				require.True(t, bytes.Equal(values[string(batch[i])], r.Value.Data), "contents of %s", batch[i])
 			}
@@ -59,9 +60,9 @@ func TestRDMALargerThanMemory(t *testing.T) {
 	const offset, length = 40 << 10, 20 << 10
 	before := cl.Stats()
 	for batch := range slices.Chunk(keys, 4) {
-		var ranges []client.Range
+		var ranges []kvd.Range
 		for _, key := range batch {
-			ranges = append(ranges, client.Range{Key: key, Offset: offset, Length: length})
+			ranges = append(ranges, kvd.Range{Key: key, Offset: offset, Length: length})
 		}
 		ctx, cancel := withTimeout(waitTimeout)
 		for i, r := range cl.GetRanges(ctx, ranges, nil) {

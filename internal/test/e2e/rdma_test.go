@@ -25,10 +25,10 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -57,15 +57,15 @@ func rdmaConfig(t testing.TB) devcluster.Config {
 }
 
 // overVerbs selects the verbs transport, with timeouts suitable for emulated CPUs.
-func overVerbs(cfg *client.Config) {
+func overVerbs(cfg *core.Config) {
 	cfg.Transport = "verbs"
 	cfg.ConnectTimeout = 20 * time.Second
-	tuning.Of(cfg).HedgeMin = 200 * time.Millisecond
+	cfg.HedgeMin = 200 * time.Millisecond
 }
 
-func overAuto(cfg *client.Config) {
+func overAuto(cfg *core.Config) {
 	overVerbs(cfg)
-	cfg.Transport = client.TransportAuto
+	cfg.Transport = kvd.TransportAuto
 }
 
 // rdmaNodes is like sharedNodes, but the cluster uses rdmaConfig.
@@ -188,13 +188,13 @@ func TestRDMAReadCounts(t *testing.T) {
 	require.LessOrEqual(t, best, 1.3)
 
 	// Gets must also be one-sided when the key is missing or its location is not cached.
-	cold := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); tuning.Of(cfg).MaxLocations = -1 })
+	cold := c.dial(t, func(cfg *core.Config) { overVerbs(cfg); cfg.MaxLocations = -1 })
 	checkValues(t, cold, values)
 	d = steadyStats(t, cold, func() { checkValues(t, cold, values) })
 	require.Equal(t, n, getsVia(d, "verbs"))
 	for i := range 8 {
 		_, err := cl.Get(context.Background(), fmt.Appendf(nil, "counts/none/%d", i))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 	}
 	require.Equal(t, served, c.readsServed(t), "nodes served READs or lookups in software")
 }
@@ -208,7 +208,7 @@ func TestRDMAImmutableReadCounts(t *testing.T) {
 	defer cancel()
 	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "rdma-immutable", Immutable: true})
 	require.NoError(t, err)
-	in := func(cfg *client.Config) { overVerbs(cfg); cfg.Namespace = "rdma-immutable" }
+	in := func(cfg *core.Config) { overVerbs(cfg); cfg.Namespace = "rdma-immutable" }
 	cl := c.dial(t, in)
 	values := fill(t, cl, "imm", 24, 1024)
 	c.awaitConverged(t)
@@ -244,7 +244,7 @@ func TestRDMARegisteredMemory(t *testing.T) {
 	}
 	d := steadyStats(t, cl, func() {
 		clear(dst)
-		for i, r := range cl.GetMany(t.Context(), client.Items(keys...), dst) {
+		for i, r := range cl.GetMany(t.Context(), core.Items(keys...), dst) {
 			require.NoError(t, r.Err)
 			require.True(t, values[string(keys[i])] == string(dst[r.Offset:][:len(r.Value.Data)]))
 		}
@@ -255,7 +255,7 @@ func TestRDMARegisteredMemory(t *testing.T) {
 }
 
 // getConcurrently runs gets from several goroutines and checks every value.
-func (c *cluster) getConcurrently(t testing.TB, cl *client.Client, values map[string]string, callers, each int) {
+func (c *cluster) getConcurrently(t testing.TB, cl *core.Client, values map[string]string, callers, each int) {
 	t.Helper()
 	var keys [][]byte
 	for k := range values {
@@ -320,11 +320,11 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	c := newCluster(t, cfg)
 	const stopped = 1
 	model := newOracle(20)
-	writer := c.dial(t, func(cfg *client.Config) { overAuto(cfg); cfg.Endpoints = c.Endpoints()[1:] })
+	writer := c.dial(t, func(cfg *core.Config) { overAuto(cfg); cfg.Endpoints = c.Endpoints()[1:] })
 	model.putAll(t, writer, 1)
 	c.setLeader(t, stopped)
 	w := &watcher{
-		name: "verbs", model: model, c: c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.CallTimeout = waitTimeout }),
+		name: "verbs", model: model, c: c.dial(t, func(cfg *core.Config) { overVerbs(cfg); cfg.CallTimeout = waitTimeout }),
 	}
 	w.warm(t)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -404,7 +404,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	cl := c.dial(t, overAuto)
 	l := startLoad(t, "device-load", c.dial(t, overAuto))
 	warmUp(t, cl, values)
-	require.Equal(t, getsVia(cl.Stats(), "verbs"), cl.Stats().TotalGets()-getsVia(cl.Stats(), "tcp", client.TransportGRPC))
+	require.Equal(t, getsVia(cl.Stats(), "verbs"), cl.Stats().TotalGets()-getsVia(cl.Stats(), "tcp", kvd.TransportGRPC))
 	stop := keepReading(t, values, cl)
 
 	netdev := guestEnv(t, "KVD_GUEST_RXE_NETDEV")
@@ -484,7 +484,7 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 			require.True(t, want == string(v.Data))
 			continue
 		}
-		require.True(t, errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded), "%v", err)
+		require.True(t, errors.Is(err, kvd.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded), "%v", err)
 		break
 	}
 	up()
@@ -524,7 +524,7 @@ func TestRDMAReconnects(t *testing.T) {
 		cfg.DialTimeout = waitTimeout
 		overVerbs(&cfg)
 		cfg.Providers = []rdma.Provider{verbs.Provider{Devices: []string{device}}}
-		cl, err := client.Dial(ctx, cfg)
+		cl, err := core.Dial(ctx, cfg)
 		if err != nil {
 			return err
 		}

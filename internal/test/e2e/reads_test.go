@@ -13,11 +13,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -43,9 +42,9 @@ func TestReadCounts(t *testing.T) {
 		})
 		t.Run(name+" cold", func(t *testing.T) {
 			// Disable the location cache so that every get must look up its key in the index.
-			cl := c.dial(t, func(cfg *client.Config) {
+			cl := c.dial(t, func(cfg *core.Config) {
 				cfg.Transport = name
-				tuning.Of(cfg).MaxLocations = -1
+				cfg.MaxLocations = -1
 			})
 			checkValues(t, cl, values) // Let the client discover each shard's leader first.
 			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
@@ -65,7 +64,7 @@ func TestReadCounts(t *testing.T) {
 			d := steadyStats(t, cl, func() {
 				for i := range 32 {
 					_, err := cl.Get(context.Background(), fmt.Appendf(nil, "counts/none/%d", i))
-					require.ErrorIs(t, err, client.ErrNotFound)
+					require.ErrorIs(t, err, kvd.ErrNotFound)
 				}
 			})
 			require.Equal(t, uint64(32), getsVia(d, name), "gets of missing keys must be one-sided")
@@ -74,9 +73,9 @@ func TestReadCounts(t *testing.T) {
 		t.Run(name+" stale", func(t *testing.T) {
 			cl := c.dial(t, overTransport(name))
 			warmUp(t, cl, values)
-			var d client.Stats
+			var d kvd.Stats
 			await(t, "locations on the nearest replica are cached", func() error { // Retry if the client switches replicas.
-				d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(client.Stale)) })
+				d = steadyStats(t, cl, func() { checkValues(t, cl, values, core.WithConsistency(kvd.Stale)) })
 				if d.LocationMisses > 0 {
 					return fmt.Errorf("%d cache misses", d.LocationMisses)
 				}
@@ -131,7 +130,7 @@ func TestSharedConfirmations(t *testing.T) {
 	})
 
 	d := steadyStats(t, cl, func() {
-		for i, r := range cl.GetMany(context.Background(), client.Items(keys...), nil) {
+		for i, r := range cl.GetMany(context.Background(), core.Items(keys...), nil) {
 			require.NoError(t, r.Err)
 			require.True(t, values[string(keys[i])] == string(r.Value.Data))
 		}
@@ -149,8 +148,8 @@ func TestImmutableReadCounts(t *testing.T) {
 	defer cancel()
 	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "counts-immutable", Immutable: true})
 	require.NoError(t, err)
-	in := func(transport string) func(*client.Config) {
-		return func(cfg *client.Config) { cfg.Transport, cfg.Namespace = transport, "counts-immutable" }
+	in := func(transport string) func(*core.Config) {
+		return func(cfg *core.Config) { cfg.Transport, cfg.Namespace = transport, "counts-immutable" }
 	}
 	values := fill(t, c.dial(t, in("auto")), "imm", 40, 1024)
 	c.awaitConverged(t)
@@ -169,7 +168,7 @@ func TestImmutableReadCounts(t *testing.T) {
 		})
 	}
 	_, err = c.dial(t, in("auto")).Put(ctx, []byte("imm/000000"), []byte("other"))
-	require.ErrorIs(t, err, client.ErrConflict)
+	require.ErrorIs(t, err, kvd.ErrConflict)
 }
 
 // TestReadNewRegions checks that one-sided reads reach regions registered after the client
@@ -177,7 +176,7 @@ func TestImmutableReadCounts(t *testing.T) {
 func TestReadNewRegions(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
-	clients := map[string]*client.Client{"shm": c.dial(t, overTransport("shm")), "tcp": c.dial(t, overTransport("tcp"))}
+	clients := map[string]*core.Client{"shm": c.dial(t, overTransport("shm")), "tcp": c.dial(t, overTransport("tcp"))}
 	values := fill(t, c.dial(t, nil), "new", 40, 1500) // This allocates the first data region.
 	for name, cl := range clients {
 		t.Run(name, func(t *testing.T) { warmUp(t, cl, values) })
@@ -191,9 +190,9 @@ func TestMixedTransports(t *testing.T) {
 		2: {"--transports", "tcp"}, 3: {"--transports", "shm"},
 	}})
 	values := fill(t, c.dial(t, nil), "mixed", 60, 900)
-	byNode := func(cl *client.Client) map[uint64]client.PeerStats {
-		m := map[uint64]client.PeerStats{}
-		diag.ConnectAll(t.Context(), cl)
+	byNode := func(cl *core.Client) map[uint64]kvd.PeerStats {
+		m := map[uint64]kvd.PeerStats{}
+		cl.ConnectAll(t.Context())
 		await(t, "all nodes are connected", func() error {
 			for _, p := range cl.Stats().Peers {
 				m[p.NodeID] = p
@@ -217,8 +216,8 @@ func TestMixedTransports(t *testing.T) {
 		c.setLeader(t, 3) // Node 3 has no TCP transport. Repeat the transfer in case of an election.
 		checkValues(t, tcp, values)
 		d := statsDuring(tcp, func() { checkValues(t, tcp, values) })
-		if n := uint64(len(values)); getsVia(d, client.TransportGRPC) != n || d.Fallbacks["no_transport"] != n {
-			return fmt.Errorf("%d of %d gets over gRPC: %v", getsVia(d, client.TransportGRPC), n, d.Fallbacks)
+		if n := uint64(len(values)); getsVia(d, kvd.TransportGRPC) != n || d.Fallbacks["no_transport"] != n {
+			return fmt.Errorf("%d of %d gets over gRPC: %v", getsVia(d, kvd.TransportGRPC), n, d.Fallbacks)
 		}
 		r := c.kvctl(t, "-v", "get", "mixed/000001", "--transport", "tcp")
 		require.Zero(t, r.code)
@@ -228,7 +227,7 @@ func TestMixedTransports(t *testing.T) {
 		return nil
 	})
 	peers = byNode(tcp)
-	require.Equal(t, client.TransportGRPC, peers[3].Transport)
+	require.Equal(t, kvd.TransportGRPC, peers[3].Transport)
 	require.Contains(t, peers[3].Reason, "tcp: not served by the node")
 
 	warmUp(t, auto, values)
@@ -303,7 +302,7 @@ func followerKill(
 	go func() { killed <- c.Node(2).Kill() }()
 	after, worst = measure()
 	require.NoError(t, <-killed)
-	return before, after, worst, getsVia(cl.Stats().Sub(warm), client.TransportGRPC)
+	return before, after, worst, getsVia(cl.Stats().Sub(warm), kvd.TransportGRPC)
 }
 
 // TestTinyArena stores more data than fits in memory and checks that clients distinguish evicted
@@ -319,11 +318,11 @@ func TestTinyArena(t *testing.T) {
 		reader := c.dial(t, overTransport(transport))
 		checkValues(t, reader, values)
 		s := reader.Stats()
-		require.Positive(t, getsVia(s, client.TransportGRPC), "evicted values must be read over gRPC")
+		require.Positive(t, getsVia(s, kvd.TransportGRPC), "evicted values must be read over gRPC")
 		require.Positive(t, s.Fallbacks["incomplete_bucket"], "%v", s.Fallbacks)
 		for i := range 200 {
 			_, err := reader.Get(context.Background(), fmt.Appendf(nil, "tiny/none/%d", i))
-			require.ErrorIs(t, err, client.ErrNotFound)
+			require.ErrorIs(t, err, kvd.ErrNotFound)
 		}
 		t.Logf("%s: %d of %d gets one-sided, fallbacks %v", transport, getsVia(s, transport), s.TotalGets(), s.Fallbacks)
 	}
@@ -343,7 +342,7 @@ func TestTinyArena(t *testing.T) {
 		require.NoError(t, err)
 		delete(values, k)
 		_, err = cl.Get(context.Background(), []byte(k))
-		require.ErrorIs(t, err, client.ErrNotFound)
+		require.ErrorIs(t, err, kvd.ErrNotFound)
 	}
 	checkValues(t, cl, values)
 	nodes, err := c.admin(t).Status(context.Background())

@@ -15,9 +15,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -95,8 +96,8 @@ func (u user) follow(text, pattern string) {
 	u.run(strings.NewReplacer("SIZE", "1GiB", "URL", jobURL, "$BUCKET", grantURL).Replace(u.find(text, pattern)))
 }
 
-func (u user) openWriter(url, transport string) *client.Client {
-	return u.dial(u.t, func(cfg *client.Config) {
+func (u user) openWriter(url, transport string) *core.Client {
+	return u.dial(u.t, func(cfg *core.Config) {
 		cfg.Token, cfg.Namespace, cfg.Writable, cfg.Transport = u.secret, url, true, transport
 	})
 }
@@ -146,7 +147,7 @@ func TestRemediesForLimits(t *testing.T) {
 	testutil.Slow(t)
 	s := newSite(t, devcluster.Config{Nodes: 1})
 	operator, team := s.operator(), s.newTeam("team", grantURL)
-	job := team.openWriter(jobURL, client.TransportAuto)
+	job := team.openWriter(jobURL, kvd.TransportAuto)
 	files := 0
 	put := func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
@@ -160,7 +161,7 @@ func TestRemediesForLimits(t *testing.T) {
 		operator.run("kvctl namespace set " + grantURL + " " + limit + " 2MiB")
 		await(t, "a write to reach the limit", func() error {
 			err := put(2 * time.Second)
-			if !errors.Is(err, client.ErrDirtyLimit) && !errors.Is(err, client.ErrQuotaExceeded) {
+			if !errors.Is(err, kvd.ErrDirtyLimit) && !errors.Is(err, kvd.ErrQuotaExceeded) {
 				return fmt.Errorf("its result is %w", err)
 			}
 			message = err.Error()

@@ -17,9 +17,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/corrupt"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -30,7 +30,7 @@ var corruptions = flag.Int("corruptions", len(corrupt.FileTypes), "number of rou
 type damageRun struct {
 	*cluster
 	t      *testing.T
-	client *client.Client
+	client *core.Client
 	values map[string]string // every acknowledged write
 }
 

@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -23,7 +23,7 @@ func TestRollingRestart(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
 	l := startLoad(t, "roll", c.dial(t, nil), c.dial(t, overTransport("tcp")))
 	values := fill(t, c.dial(t, nil), "still", 60, 700)
-	readers := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp"))}
+	readers := []*core.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp"))}
 	stop := keepReading(t, values, readers...)
 	l.awaitProgress(t)
 	for _, n := range c.Nodes() {

@@ -21,9 +21,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/minio"
 )
 
@@ -76,13 +77,13 @@ func (r jobRank) run() error {
 	}
 	trust := &tls.Config{RootCAs: x509.NewCertPool()}
 	trust.RootCAs.AppendCertsFromPEM(ca)
-	runs, err := client.Dial(ctx, client.Config{
+	runs, err := core.Dial(ctx, core.Config{Config: kvd.Config{
 		Endpoints:   r.Endpoints,
 		Namespace:   "runs",
 		TLS:         trust,
 		Token:       r.Token,
 		DialTimeout: waitTimeout,
-	})
+	}})
 	if err != nil {
 		return err
 	}
@@ -109,7 +110,7 @@ func (r jobRank) run() error {
 }
 
 // resume checks that the previous checkpoint is the latest, and reads another rank's files of it.
-func (r jobRank) resume(ctx context.Context, runs *client.Client) error {
+func (r jobRank) resume(ctx context.Context, runs *core.Client) error {
 	if r.Step == 1 {
 		return nil
 	}
@@ -136,11 +137,11 @@ func (r jobRank) resume(ctx context.Context, runs *client.Client) error {
 
 // complete waits for the files of all ranks, marks the checkpoint as the latest, and deletes the
 // previous one.
-func (r jobRank) complete(ctx context.Context, runs *client.Client) error {
+func (r jobRank) complete(ctx context.Context, runs *core.Client) error {
 	for rank := range jobHosts {
 		_, late := rankFiles(r.Step, rank)
 		_, err := runs.Stat(ctx, []byte(late))
-		for errors.Is(err, client.ErrNotFound) && syncutil.Sleep(ctx, 100*time.Millisecond) {
+		for errors.Is(err, kvd.ErrNotFound) && syncutil.Sleep(ctx, 100*time.Millisecond) {
 			_, err = runs.Stat(ctx, []byte(late))
 		}
 		if err != nil {
@@ -153,7 +154,7 @@ func (r jobRank) complete(ctx context.Context, runs *client.Client) error {
 	for rank := range jobHosts {
 		early, late := rankFiles(r.Step-1, rank)
 		for _, key := range []string{early, late} {
-			if _, err := runs.Delete(ctx, []byte(key)); err != nil && !errors.Is(err, client.ErrNotFound) {
+			if _, err := runs.Delete(ctx, []byte(key)); err != nil && !errors.Is(err, kvd.ErrNotFound) {
 				return fmt.Errorf("delete %s: %w", key, err)
 			}
 		}

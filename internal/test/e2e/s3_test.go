@@ -24,8 +24,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/seaweed"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -81,8 +82,8 @@ func (f *s3Fixture) mustRun(t *testing.T, args ...string) {
 	require.Zero(t, r.code, r.text())
 }
 
-func (f *s3Fixture) open(t *testing.T, namespace string) *client.Client {
-	return f.dial(t, func(c *client.Config) { c.Namespace = namespace })
+func (f *s3Fixture) open(t *testing.T, namespace string) *core.Client {
+	return f.dial(t, func(c *core.Config) { c.Namespace = namespace })
 }
 
 func (f *s3Fixture) upload(t *testing.T, key string, size int) []byte {
@@ -92,7 +93,7 @@ func (f *s3Fixture) upload(t *testing.T, key string, size int) []byte {
 	return data
 }
 
-func wantObject(t *testing.T, c *client.Client, key string, want []byte) {
+func wantObject(t *testing.T, c *core.Client, key string, want []byte) {
 	v, err := c.Get(t.Context(), []byte(key))
 	if assert.NoError(t, err, key) {
 		assert.True(t, bytes.Equal(want, v.Data), "%s has the wrong contents", key)
@@ -114,9 +115,9 @@ func TestS3(t *testing.T) {
 
 func (f *s3Fixture) testConcurrentMisses(t *testing.T) {
 	data, before := f.upload(t, "shared", 3*layout.ChunkSize+1), f.served.Load()
-	var clients []*client.Client
+	var clients []*core.Client
 	for _, transport := range slices.Repeat([]string{"shm", "tcp", "grpc"}, 3) {
-		clients = append(clients, f.dial(t, func(c *client.Config) { c.Namespace, c.Transport = "images", transport }))
+		clients = append(clients, f.dial(t, func(c *core.Config) { c.Namespace, c.Transport = "images", transport }))
 	}
 	var wg sync.WaitGroup
 	for _, c := range clients {
@@ -140,7 +141,7 @@ func (f *s3Fixture) testReplaced(t *testing.T) {
 
 	current := f.upload(t, "replaced", len(old))
 	_, err = r.ReadAt(p, 2*layout.ChunkSize)
-	require.ErrorIs(t, err, client.ErrChanged)
+	require.ErrorIs(t, err, kvd.ErrChanged)
 	wantObject(t, c, "replaced", current)
 
 	next := f.upload(t, "replaced", 10)
@@ -152,8 +153,8 @@ func (f *s3Fixture) testBadRequests(t *testing.T) {
 	require.NoError(t, f.s3.Put(t.Context(), "outside", []byte("private")))
 	c := f.open(t, "images")
 	for key, want := range map[string]error{
-		"missing": client.ErrNotFound, "%2e%2e/outside": client.ErrNotFound, "../outside": client.ErrInvalid,
-		"/outside": client.ErrInvalid,
+		"missing": kvd.ErrNotFound, "%2e%2e/outside": kvd.ErrNotFound, "../outside": kvd.ErrInvalid,
+		"/outside": kvd.ErrInvalid,
 	} {
 		_, err := c.Get(t.Context(), []byte(key))
 		require.ErrorIs(t, err, want, key)
@@ -202,13 +203,13 @@ func (f *s3Fixture) testFaults(t *testing.T) {
 		responses int64 // how many responses to damage
 		want      error
 	}{
-		"expired":           {fault: s3Error(400, "ExpiredToken"), responses: all, want: client.ErrOriginUnavailable},
-		"denied":            {fault: s3Error(403, "AccessDenied"), responses: all, want: client.ErrOriginDenied},
-		"redirected":        {fault: s3Error(301, "PermanentRedirect"), responses: all, want: client.ErrOrigin},
+		"expired":           {fault: s3Error(400, "ExpiredToken"), responses: all, want: kvd.ErrOriginUnavailable},
+		"denied":            {fault: s3Error(403, "AccessDenied"), responses: all, want: kvd.ErrOriginDenied},
+		"redirected":        {fault: s3Error(301, "PermanentRedirect"), responses: all, want: kvd.ErrOrigin},
 		"briefly throttled": {fault: s3Error(503, "SlowDown"), responses: 3, want: nil},
-		"throttled":         {fault: s3Error(503, "SlowDown"), responses: all, want: client.ErrOriginUnavailable},
+		"throttled":         {fault: s3Error(503, "SlowDown"), responses: all, want: kvd.ErrOriginUnavailable},
 		"truncated once":    {fault: halfBody(false), responses: 1, want: nil},
-		"truncated":         {fault: halfBody(false), responses: all, want: client.ErrOriginUnavailable},
+		"truncated":         {fault: halfBody(false), responses: all, want: kvd.ErrOriginUnavailable},
 		"stalled once":      {fault: halfBody(true), responses: 1, want: nil},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -252,15 +253,15 @@ func (f *s3Fixture) testRestarts(t *testing.T) {
 	require.NoError(t, err)
 	restartAndRead := func() {
 		f.restartAll(t)
-		c, err := f.open(t, "images").At(t.Context(), warmed.Revision(), client.ForPrefix([]byte("train/")))
+		c, err := f.open(t, "images").At(t.Context(), warmed.Revision(), core.ForPrefix([]byte("train/")))
 		require.NoError(t, err)
 		var listed [][]byte
-		for item, err := range c.List(t.Context(), []byte("train/"), client.KeysOnly()) {
+		for item, err := range c.List(t.Context(), []byte("train/"), core.KeysOnly()) {
 			require.NoError(t, err)
 			listed = append(listed, item.Key)
 		}
 		var read []string
-		for i, r := range c.GetMany(t.Context(), client.Items(listed...), nil) {
+		for i, r := range c.GetMany(t.Context(), core.Items(listed...), nil) {
 			key := listed[i]
 			require.NoError(t, r.Err)
 			require.True(t, bytes.Equal(objects[string(key)], r.Value.Data), "%s has the wrong contents", key)

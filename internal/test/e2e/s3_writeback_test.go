@@ -24,8 +24,8 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/ceph"
 	"github.com/kvd-io/kvd/internal/test/minio"
 	"github.com/kvd-io/kvd/internal/test/seaweed"
@@ -220,7 +220,7 @@ func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func
 	bucket.requireHolds(t, want)
 
 	require.NoError(t, c.Kill())
-	restored := bucket.startCluster(t, reader).dial(t, func(c *client.Config) { c.Namespace = "runs" })
+	restored := bucket.startCluster(t, reader).dial(t, func(c *core.Config) { c.Namespace = "runs" })
 	for key, data := range want {
 		wantObject(t, restored, key, data)
 	}

@@ -12,10 +12,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -37,8 +37,8 @@ func newDatasetCluster(t testing.TB) *cluster {
 }
 
 // readDataset reads one sample per interval until the test ends.
-func readDataset(t testing.TB, c *cluster, name, transport string, interval time.Duration) *client.Client {
-	cl := c.dial(t, func(cfg *client.Config) { cfg.Namespace, cfg.ClientName, cfg.Transport = "train", name, transport })
+func readDataset(t testing.TB, c *cluster, name, transport string, interval time.Duration) *core.Client {
+	cl := c.dial(t, func(cfg *core.Config) { cfg.Namespace, cfg.ClientName, cfg.Transport = "train", name, transport })
 	var reader sync.WaitGroup
 	t.Cleanup(reader.Wait)
 	reader.Go(func() {

@@ -11,8 +11,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -28,12 +29,12 @@ func TestStoppedLeader(t *testing.T) {
 	})
 	const stopped = 1
 	model := newOracle(40)
-	writer := c.dial(t, func(cfg *client.Config) { cfg.Endpoints = c.Endpoints()[1:] })
+	writer := c.dial(t, func(cfg *core.Config) { cfg.Endpoints = c.Endpoints()[1:] })
 	model.putAll(t, writer, 1)
 	c.setLeader(t, stopped)
 
 	shm := &watcher{name: "shm", model: model, c: c.dial(t, overTransport("shm"))}
-	tcp := &watcher{name: "tcp", model: model, c: c.dial(t, func(cfg *client.Config) {
+	tcp := &watcher{name: "tcp", model: model, c: c.dial(t, func(cfg *core.Config) {
 		cfg.Transport = "tcp"
 		cfg.CallTimeout = time.Second
 	})}
@@ -61,7 +62,7 @@ func TestStoppedLeader(t *testing.T) {
 			round, violation, err := model.get(context.Background(), w.c, i)
 			require.NoError(t, violation, w.name)
 			if w == tcp && err != nil {
-				require.ErrorIs(t, err, client.ErrUnavailable) // This client has a short call timeout.
+				require.ErrorIs(t, err, kvd.ErrUnavailable) // This client has a short call timeout.
 				continue
 			}
 			require.NoError(t, err, w.name)
@@ -81,7 +82,7 @@ func TestStoppedLeader(t *testing.T) {
 		require.NoError(t, w.violation, w.name)
 		for _, err := range w.failures {
 			require.Same(t, tcp, w, "a get failed: %v", err)
-			require.ErrorIs(t, err, client.ErrUnavailable)
+			require.ErrorIs(t, err, kvd.ErrUnavailable)
 		}
 		w.warm(t) // One-sided reads resume on the new leader.
 		t.Logf("%s: %d passes, %d failed gets, retries %v, fallbacks %v",

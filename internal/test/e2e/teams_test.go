@@ -21,10 +21,11 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -38,10 +39,10 @@ func TestJobsOfTwoTeams(t *testing.T) {
 	s, doomed := startFleet(t)
 	vision := s.newTeam("vision", "s3://my-bucket/vision")
 	speech := s.newTeam("speech", "s3://my-bucket/speech")
-	victim := newTrainer(vision, "vision/a", client.TransportGRPC)
+	victim := newTrainer(vision, "vision/a", kvd.TransportGRPC)
 	others := []*trainer{
-		newTrainer(vision, "vision/b", client.TransportAuto),
-		newTrainer(speech, "speech/a", client.TransportAuto),
+		newTrainer(vision, "vision/b", kvd.TransportAuto),
+		newTrainer(speech, "speech/a", kvd.TransportAuto),
 	}
 
 	ctx, stop := context.WithCancel(t.Context())
@@ -91,13 +92,13 @@ func TestJobsOfTwoTeams(t *testing.T) {
 	}
 	s.awaitReason(health.ValueLost)
 	phase(func(ctx context.Context) error {
-		require.ErrorIs(t, victim.save(ctx), client.ErrValueLost)
+		require.ErrorIs(t, victim.save(ctx), kvd.ErrValueLost)
 		return nil
 	})
 
 	vision.follow(conflict, `kvctl resolve \S+ --overwrite`)
 	vision.run(s.find(vision.fail(flush), `kvctl resolve \S+ --rollback`) + " --yes")
-	require.ErrorIs(t, victim.save(ctx), client.ErrFenced)
+	require.ErrorIs(t, victim.save(ctx), kvd.ErrFenced)
 	vision.follow(vision.fail(flush), acknowledgeCommand)
 	victim.restart()
 	phase(victim.saveAndFlush)
@@ -138,7 +139,7 @@ func copiesOf(t *testing.T, n *devcluster.Node) []string {
 
 // A trainer is a job that keeps its latest checkpoint and a log.
 type trainer struct {
-	*client.Client
+	*core.Client
 	team    user
 	dir     string // in the bucket
 	step    int    // of the latest complete checkpoint
@@ -169,7 +170,7 @@ func (j *trainer) save(ctx context.Context) error {
 		return err
 	}
 	for _, name := range []string{"done", "model.pt"} {
-		if _, err := j.Delete(ctx, fileOfStep(j.step, name)); err != nil && !errors.Is(err, client.ErrNotFound) {
+		if _, err := j.Delete(ctx, fileOfStep(j.step, name)); err != nil && !errors.Is(err, kvd.ErrNotFound) {
 			return err
 		}
 	}
@@ -209,7 +210,7 @@ func (j *trainer) causeConflict() {
 	// Refusing the upload instead would fail the other jobs' flushes.
 	j.team.origin.SetFaults(s3test.Faults{Latency: 2 * time.Second})
 	defer j.team.origin.SetFaults(usualLatency)
-	_, err = j.Put(t.Context(), []byte("config"), []byte("ours"), client.IfVersion(version))
+	_, err = j.Put(t.Context(), []byte("config"), []byte("ours"), core.IfVersion(version))
 	require.NoError(t, err)
 	j.team.bucket.Put(j.dir+"/config", []byte("theirs"))
 }
@@ -218,8 +219,8 @@ func (j *trainer) causeConflict() {
 func (j *trainer) restart() {
 	t := j.team.t
 	require.NoError(t, j.Close())
-	j.Client = j.team.openWriter(j.url(), client.TransportAuto)
-	for item, err := range j.List(t.Context(), nil, client.KeysOnly()) {
+	j.Client = j.team.openWriter(j.url(), kvd.TransportAuto)
+	for item, err := range j.List(t.Context(), nil, core.KeysOnly()) {
 		require.NoError(t, err)
 		if step, ok := strings.CutSuffix(string(item.Key), "/done"); ok {
 			j.step, err = strconv.Atoi(step)

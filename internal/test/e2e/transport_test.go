@@ -10,8 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -107,7 +108,7 @@ func TestTransportAfterRestart(t *testing.T) {
 			return nil
 		})
 	}
-	v, err := cl.Get(ctx, []byte("k"), client.WithConsistency(client.Linearizable))
+	v, err := cl.Get(ctx, []byte("k"), core.WithConsistency(kvd.Linearizable))
 	require.NoError(t, err)
 	require.Equal(t, "v", string(v.Data))
 }

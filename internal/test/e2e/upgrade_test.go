@@ -19,8 +19,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -196,11 +196,11 @@ func TestUpgrade(t *testing.T) {
 			require.Equal(t, 3, strings.Count(r.stdout, "serving"), r.stdout)
 		}
 	}
-	inTime := func(cfg *client.Config) { cfg.CallTimeout = 5 * time.Second }
+	inTime := func(cfg *core.Config) { cfg.CallTimeout = 5 * time.Second }
 	values := fill(t, c.dial(t, nil), "held", 200, 1500)
 	r := startReaders(t, values, c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")),
 		c.dial(t, overTransport("grpc")))
-	l := startLoad(t, "load", c.dial(t, inTime), c.dial(t, func(cfg *client.Config) {
+	l := startLoad(t, "load", c.dial(t, inTime), c.dial(t, func(cfg *core.Config) {
 		cfg.Transport = "tcp"
 		inTime(cfg)
 	}))

@@ -13,11 +13,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -26,15 +26,15 @@ func TestExpiry(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	c := sharedNodes(t)
-	clients := []*client.Client{
-		c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC)),
+	clients := []*core.Client{
+		c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(kvd.TransportGRPC)),
 	}
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	key := []byte("expiry/a")
 	const ttl = 1500 * time.Millisecond
 	before := time.Now()
-	version, err := clients[0].Put(ctx, key, []byte("short-lived"), client.TTL(ttl))
+	version, err := clients[0].Put(ctx, key, []byte("short-lived"), core.TTL(ttl))
 	require.NoError(t, err)
 	stored := time.Now()
 	_, err = clients[0].Put(ctx, []byte("expiry/b"), []byte("stays"))
@@ -48,10 +48,10 @@ func TestExpiry(t *testing.T) {
 		}
 	}
 	for i, cl := range clients {
-		for _, level := range []client.Consistency{client.Linearizable, client.Stale} {
+		for _, level := range []kvd.Consistency{kvd.Linearizable, kvd.Stale} {
 			await(t, "the key expires", func() error {
-				_, err := cl.Get(ctx, key, client.WithConsistency(level))
-				if !errors.Is(err, client.ErrNotFound) {
+				_, err := cl.Get(ctx, key, core.WithConsistency(level))
+				if !errors.Is(err, kvd.ErrNotFound) {
 					return fmt.Errorf("client %d, %v: %v", i, level, err)
 				}
 				return nil
@@ -65,11 +65,11 @@ func TestExpiry(t *testing.T) {
 		listed = append(listed, string(item.Key))
 	}
 	require.Equal(t, []string{"expiry/b"}, listed)
-	again, err := clients[1].Put(ctx, key, []byte("again"), client.IfAbsent())
+	again, err := clients[1].Put(ctx, key, []byte("again"), core.IfAbsent())
 	require.NoError(t, err)
 	require.Greater(t, again, version)
 	// Expired keys are also omitted from kvctl ls.
-	_, err = clients[1].Put(ctx, []byte("expiry/c"), []byte("x"), client.TTL(time.Millisecond))
+	_, err = clients[1].Put(ctx, []byte("expiry/c"), []byte("x"), core.TTL(time.Millisecond))
 	require.NoError(t, err)
 	require.Equal(t, 2, len(listJSON(t, c, "expiry/")))
 }
@@ -121,7 +121,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	cl := c.dial(t, nil)
-	w := &rawWriter{c: c, key: []byte("once"), shard: diag.ShardOf(cl, []byte("once")), admin: c.admin(t)}
+	w := &rawWriter{c: c, key: []byte("once"), shard: cl.ShardOf([]byte("once")), admin: c.admin(t)}
 	var writer, openedAt uint64
 	w.atLeader(t, func(ctx context.Context, kv kvdv1.KVClient) error {
 		r, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: w.shard})

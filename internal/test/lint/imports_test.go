@@ -37,16 +37,23 @@ var layers = map[string][]string{
 
 	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
 	"internal/sdk": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
-		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
+		"listing", "upload", "revision", "object", "core", "clienttest", "sessiontest"},
 }
 
 // base may be imported by any package, so its packages import only each other.
 const base = "internal/base/..."
 
+// kvd's own programs use the SDK through these packages. Whoever may import core may also import values.
+const (
+	core   = "internal/sdk/core"
+	admin  = "client/admin"
+	values = "api/kvd"
+)
+
 // allowed maps a directory to the packages of this module that non-test code in it may import. The
 // entry of the closest parent directory applies. A pattern "x/..." matches x and its subpackages.
 var allowed = map[string][]string{
-	"api":            nil,
+	"api":            {"storage/layout"},
 	"rdma":           {"rdma", "rdma/wire"},
 	"rdma/rdmatest":  {"rdma", "internal/test/testutil"},
 	"rdma/tcp":       {"rdma", "storage/layout"}, // the serving side of the TCP transport performs index lookups
@@ -62,52 +69,48 @@ var allowed = map[string][]string{
 	"storage/piece":     {"storage/layout"},
 	"storage/origin":    {"storage/layout", "storage/origin"},
 
-	"raft":   {"api/..."},
-	"server": {"api/...", "raft", "rdma/...", "storage/...", "server/internal/..."},
-	"client": {"api/...", "rdma/...", "storage/index", "storage/layout", "storage/origin",
-		"internal/sdk/..."},
+	"raft":              {"api/..."},
+	"server":            {"api/...", "raft", "rdma/...", "storage/...", "server/internal/..."},
+	"client":            {core},
 	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "storage/origin", "internal/sdk/..."},
 	"client/admin":      {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
 	"client/clientprom": {"client"},
-	"client/frontend":   {"api/...", "client", "internal/sdk/...", "storage/layout"},
-	"client/diag":       {"api/...", "client", "internal/sdk/..."},
 
 	"server/internal/clustertest": {"api/...", "server/internal/...", "internal/test/...", "raft", "storage/..."},
 	"internal/sdk/sessiontest":    {"internal/sdk/...", "internal/test/...", "rdma"},
 	"internal/sdk/clienttest":     {"api/...", "internal/sdk/...", "internal/test/...", "rdma", "storage/..."},
 
 	// Front ends and diagnostics do not import each other.
-	"internal/frontend/agent": {"client", "client/frontend", "internal/frontend/local",
+	"internal/frontend/agent": {core, "internal/frontend/local",
 		"internal/frontend/revisionfile"},
-	"internal/frontend/local": {"client", "storage/layout", "storage/origin/..."},
-	"internal/frontend/local/node": {"internal/frontend/local", "client/...", "raft", "rdma/...",
+	"internal/frontend/local": {core, "storage/layout", "storage/origin/..."},
+	"internal/frontend/local/node": {"internal/frontend/local", core, admin, "raft", "rdma/...",
 		"server", "storage/..."},
-	"internal/frontend/mount":            {"client", "client/frontend", "internal/frontend/mount/..."},
-	"internal/frontend/mount/filesystem": {"client", "client/frontend", "internal/frontend/mount/fuseconn"},
+	"internal/frontend/mount":            {core, "internal/frontend/mount/..."},
+	"internal/frontend/mount/filesystem": {core, "internal/frontend/mount/fuseconn"},
 	"internal/frontend/mount/fuseconn":   nil,
-	"internal/frontend/revisionfile":     {"client", "client/frontend", "internal/frontend/local"},
-	"internal/frontend/s3gateway":        {"client", "client/admin", "client/clientprom", "client/frontend"},
+	"internal/frontend/revisionfile":     {core, "internal/frontend/local"},
+	"internal/frontend/s3gateway":        {core, admin, "client/clientprom"},
 
-	"internal/ops/bench":  {"client/...", "rdma/...", "internal/ops/doctor"},
-	"internal/ops/doctor": {"client/...", "rdma/..."},
-	"internal/ops/health": {"api/...", "client/..."},
-	"internal/ops/report": {"client/...", "rdma/...", "internal/ops/doctor",
+	"internal/ops/bench":  {core, admin, "rdma/...", "internal/ops/doctor"},
+	"internal/ops/doctor": {core, admin, "rdma/..."},
+	"internal/ops/health": {"api/...", core, admin},
+	"internal/ops/report": {core, admin, "rdma/...", "internal/ops/doctor",
 		"internal/ops/bench"},
-	"internal/ops/web": {"api/...", "client/...", "internal/ops/health"},
+	"internal/ops/web": {"api/...", core, admin, "internal/ops/health"},
 
-	"internal/ops/backup":     {"api/...", "client", "storage/layout"},
+	"internal/ops/backup":     {"api/...", core, "storage/layout"},
 	"internal/ops/devcluster": nil,
-	"internal/ops/drain":      {"api/...", "client/...", "internal/ops/health"},
+	"internal/ops/drain":      {"api/...", core, admin, "internal/ops/health"},
 	"internal/test":           {"..."},
 	"internal/tools":          nil,
 	"internal/tools/s3test":   {"internal/test/s3test"},
-	"internal/base/tuning":    {"storage/origin"},
 
 	"cmd": {"..."},
-	"bench": {"bench/...", "client/...", "internal/ops/devcluster",
+	"bench": {"bench/...", core, admin, "internal/ops/devcluster",
 		"internal/test/netns", "internal/test/s3test"},
 	"demo": {"client/...", "internal/ops/devcluster", "internal/test/s3test"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ops/health",
+	"jepsen": {"api/...", core, admin, "jepsen/...", "internal/ops/health",
 		"internal/test/corrupt", "internal/test/faults", "internal/test/netns", "internal/test/s3test",
 		"internal/test/testcreds", "storage/layout"},
 }
@@ -181,7 +184,7 @@ func checkImport(file, to string) error {
 	}
 	for dir := from; dir != "."; dir = path.Dir(dir) {
 		if patterns, ok := allowed[dir]; ok {
-			if matches(to, patterns...) {
+			if matches(to, patterns...) || (to == values && matches(core, patterns...)) {
 				return nil
 			}
 			break
@@ -224,12 +227,13 @@ func TestCheckImportRejects(t *testing.T) {
 		{"raft/a_test.go", "server"},
 		{"client/a.go", "server"},
 		{"client/a.go", "client/admin"},
-		{"client/a.go", "client/diag"},
+		{"client/a.go", "internal/sdk/object"},
 		{"internal/sdk/read/a.go", "client"},
 		{"internal/sdk/read/a_test.go", "client"},
 		{"internal/sdk/session/a.go", "internal/sdk/read"},
 		{"internal/sdk/chunk/a.go", "internal/sdk/object"},
 		{"internal/frontend/agent/a.go", "internal/sdk/object"},
+		{"internal/frontend/agent/a.go", "client"},
 		{"server/a.go", "internal/test/testutil"},
 		{"server/internal/store/fsm/a.go", "server"},
 		{"server/internal/store/fsm/a_test.go", "server"},

@@ -1,11 +1,14 @@
 package lint
 
 import (
+	"go/ast"
 	"go/parser"
 	"go/token"
+	"go/types"
 	"io/fs"
 	"os"
 	"path"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -15,7 +18,7 @@ import (
 )
 
 // sdk lists the packages that other projects may import.
-var sdk = []string{"client", "client/admin", "client/clientprom"}
+var sdk = []string{"api/kvd", "client", "client/admin", "client/clientprom"}
 
 // The compiler lets anybody import a package outside a directory named internal, so its comment has to
 // say whether they should. The comment of cmd speaks for the programs below it.
@@ -48,5 +51,85 @@ func TestPackagesSayWhetherTheyArePublic(t *testing.T) {
 			want = "This package is public"
 		}
 		assert.True(t, strings.Contains(comment, want), "the package comment of %s must say %q", dir, want)
+	}
+}
+
+// privateNames returns the types that the exported declarations of a file name, although other projects cannot.
+func privateNames(t *testing.T, src string, public []string) (names []string) {
+	f, err := parser.ParseFile(token.NewFileSet(), "", src, parser.SkipObjectResolution)
+	require.NoError(t, err)
+	private := map[string]bool{} // by the name of the import
+	for _, spec := range f.Imports {
+		dir, ours := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), modulePrefix)
+		name := path.Base(dir)
+		if spec.Name != nil {
+			name = spec.Name.Name
+		}
+		private[name] = ours && !slices.Contains(public, dir)
+	}
+	var check func(ast.Node) bool
+	check = func(node ast.Node) bool {
+		switch n := node.(type) {
+		case *ast.StructType:
+			for _, field := range n.Fields.List {
+				if field.Names == nil || slices.ContainsFunc(field.Names, (*ast.Ident).IsExported) {
+					ast.Inspect(field.Type, check)
+				}
+			}
+		case *ast.Field:
+			ast.Inspect(n.Type, check)
+		case *ast.SelectorExpr:
+			if private[types.ExprString(n.X)] {
+				names = append(names, types.ExprString(n))
+			}
+		case *ast.Ident:
+			if !n.IsExported() && types.Universe.Lookup(n.Name) == nil {
+				names = append(names, n.Name)
+			}
+		default:
+			return true
+		}
+		return false
+	}
+	ast.Inspect(f, func(node ast.Node) bool {
+		switch n := node.(type) {
+		case *ast.FuncDecl:
+			reachable := n.Recv == nil || ast.IsExported(strings.TrimPrefix(types.ExprString(n.Recv.List[0].Type), "*"))
+			if reachable && n.Name.IsExported() {
+				ast.Inspect(n.Type, check)
+			}
+			return false
+		case *ast.TypeSpec:
+			if n.Name.IsExported() {
+				ast.Inspect(n.Type, check)
+			}
+		}
+		return true
+	})
+	return names
+}
+
+func TestPublicSignaturesNameOnlyPublicTypes(t *testing.T) {
+	const bad = `package p
+import "github.com/kvd-io/kvd/rdma"
+type A = rdma.A
+type B struct { hidden; Field []rdma.B; wrapped rdma.Unseen }
+func (*B) Method(arg func(rdma.C)) error`
+	require.Equal(t, []string{"rdma.A", "hidden", "rdma.B", "rdma.C"}, privateNames(t, bad, sdk))
+
+	for _, dir := range sdk {
+		public := sdk
+		if dir == admin { // it passes on the nodes' messages, which are as stable as the protocol
+			public = append(slices.Clip(sdk), "api/kvd/v1")
+		}
+		files, err := filepath.Glob(path.Join("../../..", dir, "*.go"))
+		require.NoError(t, err)
+		for _, file := range files {
+			src, err := os.ReadFile(file)
+			require.NoError(t, err)
+			if !strings.HasSuffix(file, "_test.go") {
+				assert.Empty(t, privateNames(t, string(src), public), file)
+			}
+		}
 	}
 }

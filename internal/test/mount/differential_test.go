@@ -21,7 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -85,7 +85,7 @@ func TestDifferentialCluster(t *testing.T) {
 	d.mount = func(int) *mounted { return ns.mount("--ttl", shortTTL.String()) }
 	d.flush = func() error { return ns.Flush(t.Context(), nil, nil) }
 	d.discard = func(key string) {
-		require.NoError(t, frontend.Resolve(t.Context(), ns.Client, []byte(key), frontend.Discard))
+		require.NoError(t, ns.Client.Resolve(t.Context(), []byte(key), core.Discard))
 	}
 	operator := ns.cluster.admin(t)
 	for _, prefix := range []string{"", "a/"} {

@@ -14,7 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -94,9 +94,9 @@ func TestDirectoriesSortByAge(t *testing.T) {
 func TestFileAndDirectoryWithOneName(t *testing.T) {
 	ns := newNamespace(t)
 	// The keys that claim one name are on different pages of the listing.
-	entries := []client.Entry{{Key: []byte("a/1")}, {Key: []byte("a/sub/2")}, {Key: []byte("a"), Value: []byte("file")}}
+	entries := []kvd.Entry{{Key: []byte("a/1")}, {Key: []byte("a/sub/2")}, {Key: []byte("a"), Value: []byte("file")}}
 	for i := range 1000 {
-		entries = append(entries, client.Entry{Key: fmt.Appendf(nil, "a.s%d", i)})
+		entries = append(entries, kvd.Entry{Key: fmt.Appendf(nil, "a.s%d", i)})
 	}
 	for _, r := range ns.PutMany(t.Context(), entries) {
 		require.NoError(t, r.Err)

@@ -15,18 +15,19 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-func dialDirect(t *testing.T, url string) *client.Client {
+func dialDirect(t *testing.T, url string) *core.Client {
 	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
 	direct, err := local.OpenDirect(url, local.Options{CheckWritable: true})
 	require.NoError(t, err)
 	t.Cleanup(direct.Close)
-	c, err := direct.Dial(t.Context(), client.Config{CallTimeout: time.Minute})
+	c, err := direct.Dial(t.Context(), core.Config{Config: kvd.Config{CallTimeout: time.Minute}})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 	return c
@@ -50,17 +51,17 @@ func TestOperationsWithAndWithoutACluster(t *testing.T) {
 }
 
 // checkOperations runs a table of operations on an empty origin. b is nil if that is a directory.
-func checkOperations(t *testing.T, c *client.Client, b *bucket) {
+func checkOperations(t *testing.T, c *core.Client, b *bucket) {
 	ctx := t.Context()
-	type option = client.WriteOption
+	type option = core.WriteOption
 	errOf := func(_ any, err error) error { return err }
 	put := func(key, v string, o ...option) error { return errOf(c.Put(ctx, []byte(key), []byte(v), o...)) }
 	add := func(key, v string, o ...option) error { return errOf(c.Append(ctx, []byte(key), []byte(v), o...)) }
 	cp := func(src, dst string, o ...option) error { return errOf(c.Copy(ctx, []byte(src), []byte(dst), o...)) }
 	mv := func(src, dst string, o ...option) error { return errOf(c.Rename(ctx, []byte(src), []byte(dst), o...)) }
 	del := func(key string, o ...option) error { return errOf(c.Delete(ctx, []byte(key), o...)) }
-	stat := func(key string) client.Info {
-		info, err := c.Stat(ctx, []byte(key), client.WithAttributes())
+	stat := func(key string) kvd.Info {
+		info, err := c.Stat(ctx, []byte(key), core.WithAttributes())
 		require.NoError(t, err)
 		return info
 	}
@@ -79,7 +80,7 @@ func checkOperations(t *testing.T, c *client.Client, b *bucket) {
 		return appends.Wait()
 	}
 	putTwice := func(key []byte) error {
-		r := c.PutMany(ctx, []client.Entry{{Key: key, Value: []byte("1")}, {Key: key, Value: []byte("2")}})
+		r := c.PutMany(ctx, []kvd.Entry{{Key: key, Value: []byte("1")}, {Key: key, Value: []byte("2")}})
 		return errors.Join(r[0].Err, r[1].Err)
 	}
 	// row checks the result of an operation, and then all keys and values.
@@ -95,39 +96,39 @@ func checkOperations(t *testing.T, c *client.Client, b *bucket) {
 	}
 	const wrong = 1 << 40
 
-	row(errOf(c.Get(ctx, []byte("a"))), client.ErrNotFound, "")
-	row(del("a"), client.ErrNotFound, "")
-	row(del("a", client.IfVersion(wrong)), client.ErrConflict, "")
-	row(put("a", "0", client.IfVersion(wrong)), client.ErrConflict, "")
-	row(put("a", "1", client.IfAbsent()), nil, "a=1")
-	row(put("a", "2", client.IfAbsent()), client.ErrConflict, "a=1")
-	row(put("a", large, client.IfAbsent()), client.ErrConflict, "a=1")
-	row(put("a", "3", client.IfVersion(stat("a").Version)), nil, "a=3")
+	row(errOf(c.Get(ctx, []byte("a"))), kvd.ErrNotFound, "")
+	row(del("a"), kvd.ErrNotFound, "")
+	row(del("a", core.IfVersion(wrong)), kvd.ErrConflict, "")
+	row(put("a", "0", core.IfVersion(wrong)), kvd.ErrConflict, "")
+	row(put("a", "1", core.IfAbsent()), nil, "a=1")
+	row(put("a", "2", core.IfAbsent()), kvd.ErrConflict, "a=1")
+	row(put("a", large, core.IfAbsent()), kvd.ErrConflict, "a=1")
+	row(put("a", "3", core.IfVersion(stat("a").Version)), nil, "a=3")
 	row(put("a", ""), nil, "a=")
 	row(putTwice([]byte("a")), nil, "a=2")
 	row(abort("a"), nil, "a=2")
-	row(put("a", "4", client.TTL(time.Hour)), client.ErrInvalid, "a=2")
-	row(put("a", "4", client.Metadata(map[string]string{"k": "é"})), client.ErrInvalid, "a=2")
-	row(put("x/../y", "4"), client.ErrInvalidKey, "a=2")
-	row(put(strings.Repeat("x", 256), "4"), client.ErrKeyTooLong, "a=2")
-	row(put("d/", "4"), client.ErrInvalid, "a=2")
+	row(put("a", "4", core.TTL(time.Hour)), kvd.ErrInvalid, "a=2")
+	row(put("a", "4", core.Metadata(map[string]string{"k": "é"})), kvd.ErrInvalid, "a=2")
+	row(put("x/../y", "4"), kvd.ErrInvalidKey, "a=2")
+	row(put(strings.Repeat("x", 256), "4"), kvd.ErrKeyTooLong, "a=2")
+	row(put("d/", "4"), kvd.ErrInvalid, "a=2")
 	row(put("d/", ""), nil, "a=2 d/=")
 	row(mv("d/", "e/"), nil, "a=2 e/=")
 	row(del("e/"), nil, "a=2")
 	row(add("a", "5"), nil, "a=25")
-	row(add("a", "6", client.IfVersion(wrong)), client.ErrConflict, "a=25")
+	row(add("a", "6", core.IfVersion(wrong)), kvd.ErrConflict, "a=25")
 	row(addAtOnce("b"), nil, "a=25 b=xxx")
-	row(cp("c", "b"), client.ErrNotFound, "a=25 b=xxx")
-	row(cp("a", "b", client.IfSourceVersion(wrong)), client.ErrConflict, "a=25 b=xxx")
-	row(mv("a", "b", client.IfAbsent()), client.ErrConflict, "a=25 b=xxx")
-	row(mv("a", "a"), client.ErrSameKey, "a=25 b=xxx")
+	row(cp("c", "b"), kvd.ErrNotFound, "a=25 b=xxx")
+	row(cp("a", "b", core.IfSourceVersion(wrong)), kvd.ErrConflict, "a=25 b=xxx")
+	row(mv("a", "b", core.IfAbsent()), kvd.ErrConflict, "a=25 b=xxx")
+	row(mv("a", "a"), kvd.ErrInvalid, "a=25 b=xxx")
 	row(cp("a", "b"), nil, "a=25 b=25")
-	row(del("b", client.IfVersion(wrong)), client.ErrConflict, "a=25 b=25")
-	row(del("b", client.IfVersion(stat("b").Version)), nil, "a=25")
-	row(put("a", large, client.ContentType("a/b")), nil, "a=large")
+	row(del("b", core.IfVersion(wrong)), kvd.ErrConflict, "a=25 b=25")
+	row(del("b", core.IfVersion(stat("b").Version)), nil, "a=25")
+	row(put("a", large, core.ContentType("a/b")), nil, "a=large")
 	row(add("a", "7"), nil, "a=large7")
-	row(cp("a", "a", client.Metadata(map[string]string{"k": "v"})), nil, "a=large7")
-	row(cp("a", "a", client.ModTime(time.Unix(1e9, 0))), nil, "a=large7")
+	row(cp("a", "a", core.Metadata(map[string]string{"k": "v"})), nil, "a=large7")
+	row(cp("a", "a", core.ModTime(time.Unix(1e9, 0))), nil, "a=large7")
 	before := stat("a")
 	row(mv("a", "z"), nil, "z=large7")
 	row(c.Flush(ctx, nil, nil), nil, "z=large7")
@@ -278,7 +279,7 @@ func TestDirectReadOfAnEmptiedDirectoryDoesNotWait(t *testing.T) {
 	_, err = c.Delete(t.Context(), key)
 	require.NoError(t, err)
 	_, err = r.ReadAt(make([]byte, 1), mib)
-	require.ErrorIs(t, err, client.ErrChanged)
+	require.ErrorIs(t, err, kvd.ErrChanged)
 }
 
 // A writer of zip files, such as numpy.savez, goes back to each member's header after writing the member.

@@ -21,9 +21,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -174,14 +175,14 @@ func sharedCluster(t testing.TB) *cluster {
 	return shared.cluster
 }
 
-func (c *cluster) config() client.Config {
+func (c *cluster) config() core.Config {
 	cfg := creds.Operator(c.Endpoints())
 	cfg.CallTimeout = time.Minute
 	return cfg
 }
 
 func (c *cluster) admin(t testing.TB) *admin.Client {
-	a, err := admin.Dial(c.config())
+	a, err := admin.Dial(c.config().Config)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = a.Close() })
 	return a
@@ -189,7 +190,7 @@ func (c *cluster) admin(t testing.TB) *admin.Client {
 
 // A namespace gives a test a view of the cluster that does not pass through a mount.
 type namespace struct {
-	*client.Client
+	*core.Client
 	t       testing.TB
 	cluster *cluster
 	name    string
@@ -212,7 +213,7 @@ func (c *cluster) namespace(t testing.TB, spec admin.NamespaceSpec) *namespace {
 	cfg.Namespace = spec.Name
 	ns := &namespace{t: t, cluster: c, name: spec.Name, tokenFile: tokenFile(t, token)}
 	testutil.Eventually(t, "the namespace exists", func() bool {
-		ns.Client, err = client.Dial(t.Context(), cfg)
+		ns.Client, err = core.Dial(t.Context(), cfg)
 		return err == nil
 	})
 	t.Cleanup(func() { _ = ns.Close() })
@@ -236,7 +237,7 @@ func (ns *namespace) put(key, value string) {
 
 func (ns *namespace) stored(key string) string {
 	v, err := ns.Get(ns.t.Context(), []byte(key))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return absent
 	}
 	require.NoError(ns.t, err)
@@ -244,7 +245,7 @@ func (ns *namespace) stored(key string) string {
 }
 
 func (ns *namespace) keys() (keys []string) {
-	for item, err := range ns.List(ns.t.Context(), nil, client.KeysOnly()) {
+	for item, err := range ns.List(ns.t.Context(), nil, core.KeysOnly()) {
 		require.NoError(ns.t, err)
 		keys = append(keys, string(item.Key))
 	}

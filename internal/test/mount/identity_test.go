@@ -10,8 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -42,7 +42,7 @@ func TestFilesKeepTheirIdentityAndAttributes(t *testing.T) {
 	shell(t, m.dir, "touch -d 2001-01-01 touched")
 	require.NoError(t, ns.Flush(ctx, nil, nil))
 	require.Equal(t, before.Puts, origin.Counts().Puts)
-	info, err := ns.Stat(ctx, []byte("touched"), client.WithAttributes())
+	info, err := ns.Stat(ctx, []byte("touched"), core.WithAttributes())
 	require.NoError(t, err)
 	require.Less(t, info.ModTime.Year(), 2002)
 	require.Equal(t, "text/csv", info.ContentType)

@@ -11,9 +11,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A writer that is killed right after its request has invalidated nothing, like another program.
@@ -56,10 +56,10 @@ func TestWriterInvalidatesItsKey(t *testing.T) {
 	handle, err := local.Open(t.Context(), b.url("/p"), local.Options{})
 	require.NoError(t, err)
 	defer handle.Close()
-	c, err := handle.Dial(t.Context(), client.Config{TTL: time.Hour})
+	c, err := handle.Dial(t.Context(), core.Config{Config: kvd.Config{TTL: time.Hour}})
 	require.NoError(t, err)
 	defer func() { _ = c.Close() }()
-	reader := frontend.CacheListings(c, time.Hour)
+	reader := c.CacheListings(time.Hour)
 	get := func(key string) string {
 		value, err := reader.Get(t.Context(), []byte(key))
 		require.NoError(t, err)

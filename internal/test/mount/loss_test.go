@@ -18,11 +18,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -179,7 +179,7 @@ func (s *lossScenario) loseSecondServer() {
 	defer cancel()
 	_, err := s.runs.Get(ctx, []byte("without-a-server"))
 	require.Error(s.t, err, "the bucket may lack the newest checkpoint, so it must not answer instead")
-	require.NotErrorIs(s.t, err, client.ErrNotFound)
+	require.NotErrorIs(s.t, err, kvd.ErrNotFound)
 }
 
 func (s *lossScenario) loseLastServer() {
@@ -210,17 +210,17 @@ func (s *lossScenario) loseEverything() {
 	require.Equal(s.t, lists, s.samplesServer.Counts().Lists)
 
 	s.cluster.awaitHealth(s.t, health.Degraded, health.PossibleLoss)
-	require.NoError(s.t, frontend.AcknowledgeLoss(s.t.Context(), s.runs.Client))
+	require.NoError(s.t, s.runs.Client.AcknowledgeLoss(s.t.Context()))
 	require.Equal(s.t, absent, s.runs.stored("lost"))
 	requireSame(s.t, checkpointOf("with-the-servers-back"), s.runs.stored("with-the-servers-back"))
-	require.ErrorIs(s.t, s.runs.Flush(s.t.Context(), nil, nil), client.ErrFenced)
+	require.ErrorIs(s.t, s.runs.Flush(s.t.Context(), nil, nil), kvd.ErrFenced)
 	s.cluster.awaitHealth(s.t, health.Degraded, health.FencedClients)
 
 	require.NoError(s.t, s.runs.Close())
 	cfg := s.cluster.config()
 	cfg.Namespace = s.runs.name
 	var err error
-	s.runs.Client, err = client.Dial(s.t.Context(), cfg)
+	s.runs.Client, err = core.Dial(s.t.Context(), cfg)
 	require.NoError(s.t, err)
 	s.save(s.runs.Client, "in-the-successor")
 	require.Equal(s.t, len(all), s.cluster.awaitHealth(s.t, health.Healthy).Reachable)
@@ -237,11 +237,11 @@ func (s *lossScenario) replaceWhilePaused() {
 	successor := s.startCluster()
 	cfg := successor.config()
 	cfg.Namespace = s.runs.name
-	runs, err := client.Dial(s.t.Context(), cfg)
+	runs, err := core.Dial(s.t.Context(), cfg)
 	require.NoError(s.t, err)
 	defer func() { _ = runs.Close() }()
 	successor.awaitHealth(s.t, health.Degraded, health.PossibleLoss)
-	require.NoError(s.t, frontend.AcknowledgeLoss(s.t.Context(), runs))
+	require.NoError(s.t, runs.AcknowledgeLoss(s.t.Context()))
 	s.save(runs, "in-the-second-successor")
 
 	before := s.runsServer.Counts()
@@ -283,7 +283,7 @@ func (s *lossScenario) signal(signal syscall.Signal) {
 func checkpointOf(key string) string { return key + random(3*mib) }
 
 // save writes a checkpoint, and waits until the bucket has it.
-func (s *lossScenario) save(runs *client.Client, key string) {
+func (s *lossScenario) save(runs *core.Client, key string) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), testutil.WaitTimeout)
 	defer cancel()
 	_, err := runs.Put(ctx, []byte(key), []byte(checkpointOf(key)))

@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -90,7 +90,7 @@ func TestFirstUseOfURLWaitsForExpiredCredentials(t *testing.T) {
 		cfg.Namespace = url
 		cfg.Writable = writable
 		dials.Go(func() error {
-			sdk, err := client.Dial(t.Context(), cfg)
+			sdk, err := core.Dial(t.Context(), cfg)
 			if err != nil {
 				return err
 			}

@@ -17,8 +17,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -153,7 +153,7 @@ func TestRevision(t *testing.T) {
 	require.ErrorIs(t, err, syscall.ESTALE)
 
 	// A prefix that the revision does not list, or only in part, is not a smaller dataset.
-	revision, err := ns.At(t.Context(), "", client.ForPrefix([]byte(ns.name+"/")))
+	revision, err := ns.At(t.Context(), "", core.ForPrefix([]byte(ns.name+"/")))
 	require.NoError(t, err)
 	for _, source := range []string{ns.name + "/unlisted", ns.name} {
 		unlisted := kvdCommand("mount", source, tempDir(t), ns.endpoints(),

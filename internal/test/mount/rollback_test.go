@@ -12,8 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -153,7 +153,7 @@ func TestRemediesForAConflict(t *testing.T) {
 			require.NoError(t, err)
 			m.succeeds(flush)
 			m.store.SetFaults(s3test.Faults{ReadOnly: true})
-			_, err = m.Put(t.Context(), []byte(key), []byte("ours"), client.IfVersion(version))
+			_, err = m.Put(t.Context(), []byte(key), []byte("ours"), core.IfVersion(version))
 			require.NoError(t, err)
 			m.bucket.Put("runs/"+key, []byte("theirs"))
 			m.store.SetFaults(s3test.Faults{})

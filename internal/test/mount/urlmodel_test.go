@@ -20,8 +20,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/urlmodel"
 )
@@ -35,7 +36,7 @@ func TestURLModel(t *testing.T) {
 	newHost(t)
 	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
 	opened := 0
-	open := func(ctx context.Context, cfg client.Config) (urlmodel.Session, error) {
+	open := func(ctx context.Context, cfg core.Config) (urlmodel.Session, error) {
 		sdk, err := urlmodel.OpenSDK(ctx, cfg)
 		if err != nil {
 			return nil, err
@@ -66,7 +67,7 @@ func TestURLModel(t *testing.T) {
 
 // A localURL is a URL that is open without a cluster.
 type localURL interface {
-	Dial(context.Context, client.Config) (*client.Client, error)
+	Dial(context.Context, core.Config) (*core.Client, error)
 	Close()
 }
 
@@ -75,7 +76,7 @@ type localSession struct {
 	url localURL
 }
 
-func openLocal(ctx context.Context, cfg client.Config) (_ urlmodel.Session, err error) {
+func openLocal(ctx context.Context, cfg core.Config) (_ urlmodel.Session, err error) {
 	var url localURL
 	if cfg.Writable {
 		url, err = local.OpenDirect(cfg.Namespace, local.Options{})
@@ -85,7 +86,7 @@ func openLocal(ctx context.Context, cfg client.Config) (_ urlmodel.Session, err 
 	if err != nil {
 		return nil, err
 	}
-	c, err := url.Dial(ctx, client.Config{TTL: cfg.TTL})
+	c, err := url.Dial(ctx, core.Config{Config: kvd.Config{TTL: cfg.TTL}})
 	if err != nil {
 		url.Close()
 		return nil, err
@@ -118,7 +119,7 @@ func (b dirBucket) Contents(key string) []byte {
 
 func frontEndError(text string, notFound bool) error {
 	if notFound {
-		return fmt.Errorf("%w: %s", client.ErrNotFound, text)
+		return fmt.Errorf("%w: %s", kvd.ErrNotFound, text)
 	}
 	return fmt.Errorf("%w: %s", urlmodel.ErrUnclassified, text)
 }
@@ -126,7 +127,7 @@ func frontEndError(text string, notFound bool) error {
 // A kvctlSession runs a command for each call. The SDK's session keeps the URL open between them.
 type kvctlSession struct {
 	urlmodel.Session
-	cfg       client.Config
+	cfg       core.Config
 	tokenFile string
 }
 
@@ -296,7 +297,7 @@ type pythonSession struct {
 	responses *json.Decoder
 }
 
-func newPythonSession(t *testing.T, sdk urlmodel.Session, cfg client.Config) pythonSession {
+func newPythonSession(t *testing.T, sdk urlmodel.Session, cfg core.Config) pythonSession {
 	cmd := exec.Command(python, "testdata/session.py", cfg.Namespace, fmt.Sprint(cfg.Writable))
 	cmd.Env = append(os.Environ(), "KVD_TOKEN="+cfg.Token)
 	cmd.Stderr = os.Stderr

@@ -14,9 +14,10 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/ports"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -29,7 +30,7 @@ const inStore = "file://"
 
 // A cluster is three nodes that require tokens and have a directory as their store.
 type cluster struct {
-	config client.Config // has the root token
+	config core.Config // has the root token
 	admin  *admin.Client
 	store  string
 }
@@ -38,12 +39,12 @@ func startCluster(t *testing.T) *cluster {
 	addrs, err := ports.TakeAddrs("127.0.0.1", 3)
 	require.NoError(t, err)
 	c := &cluster{store: t.TempDir()}
-	c.config = client.Config{
+	c.config = core.Config{Config: kvd.Config{
 		Endpoints:   addrs,
 		Token:       admin.NewRootToken(),
 		CallTimeout: time.Minute,
 		Logger:      slog.New(slog.DiscardHandler),
-	}
+	}}
 	auth := server.AuthConfig{
 		Mode:           server.AuthTokens,
 		RootTokenFile:  secretFile(t, c.config.Token),
@@ -79,7 +80,7 @@ func startCluster(t *testing.T) *cluster {
 		}
 		stops.Wait()
 	})
-	c.admin, err = admin.Dial(c.config)
+	c.admin, err = admin.Dial(c.config.Config)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.admin.Close() })
 	return c
@@ -92,7 +93,7 @@ func secretFile(t *testing.T, secret string) string {
 }
 
 // dial returns a client whose token has only the given grant.
-func (c *cluster) dial(t *testing.T, namespace string, grant admin.Grant, transport string) *client.Client {
+func (c *cluster) dial(t *testing.T, namespace string, grant admin.Grant, transport string) *core.Client {
 	token, _, err := c.admin.CreateToken(t.Context(), admin.TokenSpec{Name: rand.Text(), Grants: []admin.Grant{grant}})
 	require.NoError(t, err)
 	cfg := c.config
@@ -100,7 +101,7 @@ func (c *cluster) dial(t *testing.T, namespace string, grant admin.Grant, transp
 	cfg.Namespace = namespace
 	cfg.Transport = transport
 	cfg.Logger = slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn}))
-	sdk, err := client.Dial(t.Context(), cfg)
+	sdk, err := core.Dial(t.Context(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = sdk.Close() })
 	return sdk

@@ -11,7 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A view is a client and what it must see: the namespace's current state, or one revision.
@@ -44,8 +45,8 @@ func (w *world) pickView() view {
 func (w *world) check(want expectation, got observation, err error) expectation {
 	w.t.Helper()
 	switch {
-	case errors.Is(err, client.ErrNotFound) && want.mayBeAbsent():
-	case errors.Is(err, client.ErrChanged) && w.model.mayBeGone(want):
+	case errors.Is(err, kvd.ErrNotFound) && want.mayBeAbsent():
+	case errors.Is(err, kvd.ErrChanged) && w.model.mayBeGone(want):
 	case err != nil:
 		w.t.Fatalf("%s: got error %v, want %v", want.key, err, want.values)
 	default:
@@ -85,20 +86,20 @@ func (w *world) stat() {
 func (w *world) statKey(v view, key string) {
 	w.logf("%s: Stat %s", v.name, key)
 	info, err := v.Stat(w.ctx, []byte(key))
-	require.NotErrorIs(w.t, err, client.ErrChanged)
+	require.NotErrorIs(w.t, err, kvd.ErrChanged)
 	w.check(v.expect(key), observeInfo(info), err)
 }
 
 // A request is one item of a batch.
 type request struct {
-	item client.Item
+	item kvd.Item
 	want expectation
 }
 
 func (v view) requests(keys []string) []request {
 	var batch []request
 	for _, key := range keys {
-		batch = append(batch, request{client.Item{Key: []byte(key)}, v.expect(key)})
+		batch = append(batch, request{kvd.Item{Key: []byte(key)}, v.expect(key)})
 	}
 	return batch
 }
@@ -110,7 +111,7 @@ func (w *world) getMany() {
 
 // readBatch reads into new memory, into a destination that is just large enough, or into a smaller one.
 func (w *world) readBatch(v view, batch []request) {
-	var items []client.Item
+	var items []kvd.Item
 	var names []string
 	enough := 0
 	for _, r := range batch {
@@ -131,7 +132,7 @@ func (w *world) readBatch(v view, batch []request) {
 		free -= len(r.Value.Data)
 	}
 	for i, r := range results {
-		if tooSmall, ok := errors.AsType[*client.TooSmallError](r.Err); ok && dst != nil && len(dst) < enough {
+		if tooSmall, ok := errors.AsType[*kvd.TooSmallError](r.Err); ok && dst != nil && len(dst) < enough {
 			require.Greater(w.t, tooSmall.Size, free, "%s would have fit", batch[i].want.key)
 			w.check(batch[i].want, observation{size: int64(tooSmall.Size)}, nil)
 			continue
@@ -189,7 +190,7 @@ func (w *world) pickRangeRead(size int) rangeRead {
 	return rangeRead{pick(w, []string{"ReadAt", "Read", "WriteRange", "WriteTo"}), int64(offset), int64(length)}
 }
 
-func (w *world) readRange(name string, r *client.Reader, want expectation, read rangeRead) {
+func (w *world) readRange(name string, r *core.Reader, want expectation, read rangeRead) {
 	w.logf("%s: %s %d bytes at %d", name, read.method, read.length, read.offset)
 	offset := min(read.offset, r.Size())
 	length := min(read.length, r.Size()-offset)
@@ -202,7 +203,7 @@ func (w *world) readRange(name string, r *client.Reader, want expectation, read 
 		var n int
 		n, err = r.ReadAt(p, read.offset)
 		got.Write(p[:n])
-		if length < read.length && !errors.Is(err, client.ErrChanged) {
+		if length < read.length && !errors.Is(err, kvd.ErrChanged) {
 			w.requireError(err, io.EOF)
 			err = nil
 		}
@@ -247,16 +248,16 @@ func (w *world) pickQuery(v view) query {
 	return q
 }
 
-func (q query) options() []client.ListOption {
-	opts := []client.ListOption{client.Limit(q.limit)}
+func (q query) options() []core.ListOption {
+	opts := []core.ListOption{core.Limit(q.limit)}
 	if q.startAfter != "" {
-		opts = append(opts, client.StartAfter([]byte(q.startAfter)))
+		opts = append(opts, core.StartAfter([]byte(q.startAfter)))
 	}
 	if q.delimiter != "" {
-		opts = append(opts, client.Delimiter([]byte(q.delimiter)))
+		opts = append(opts, core.Delimiter([]byte(q.delimiter)))
 	}
 	if q.keysOnly {
-		opts = append(opts, client.KeysOnly())
+		opts = append(opts, core.KeysOnly())
 	}
 	return opts
 }
@@ -274,7 +275,7 @@ func (w *world) list() {
 	v := w.pickView()
 	q := w.pickQuery(v)
 	w.logf("%s: List %+v", v.name, q)
-	var items []client.Item
+	var items []kvd.Item
 	var listErr error
 	for item, err := range v.List(w.ctx, []byte(q.prefix), q.options()...) {
 		require.NoError(w.t, listErr, "the listing went on after an error")
@@ -298,7 +299,7 @@ func (w *world) list() {
 }
 
 // checkListing checks the items of a listing that ended with err, and returns those that are keys.
-func (w *world) checkListing(v view, q query, items []client.Item, err error) map[string]request {
+func (w *world) checkListing(v view, q query, items []kvd.Item, err error) map[string]request {
 	wants := map[string]expectation{}
 	possible := map[string]bool{}
 	var required []string
@@ -316,7 +317,7 @@ func (w *world) checkListing(v view, q query, items []client.Item, err error) ma
 			required = append(required, name)
 		}
 	}
-	if !mayFail || !errors.Is(err, client.ErrChanged) {
+	if !mayFail || !errors.Is(err, kvd.ErrChanged) {
 		require.NoError(w.t, err)
 	}
 

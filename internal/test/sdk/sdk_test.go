@@ -16,8 +16,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -148,7 +149,7 @@ type world struct {
 
 // A caller is a client with a name for the history.
 type caller struct {
-	*client.Client
+	*core.Client
 	name string
 }
 
@@ -174,9 +175,9 @@ func newWorld(t *testing.T, c *cluster, spec admin.NamespaceSpec, random *rand.R
 	require.NoError(t, err)
 
 	grant := admin.Grant{Namespace: spec.Name, Read: true}
-	w.reader = caller{c.dial(t, target, grant, client.TransportAuto), "reader"}
+	w.reader = caller{c.dial(t, target, grant, kvd.TransportAuto), "reader"}
 	grant.Write = true
-	for _, transport := range []string{"shm", "tcp", client.TransportGRPC} {
+	for _, transport := range []string{"shm", "tcp", kvd.TransportGRPC} {
 		w.writers = append(w.writers, caller{c.dial(t, target, grant, transport), transport})
 	}
 	t.Cleanup(func() {

@@ -12,14 +12,15 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // A condition is the precondition of a write. The zero condition is none.
 type condition struct {
 	name    string
-	options []client.WriteOption
+	options []core.WriteOption
 	fails   bool
 }
 
@@ -30,10 +31,10 @@ func (w *world) pickCondition(key string) condition {
 	}
 	current := w.currentVersion(key)
 	wanted := pick(w, []version{noVersion, current, current, w.retired[key]})
-	option := pick(w, []func(version) client.WriteOption{client.IfVersion, client.IfUnchanged})
+	option := pick(w, []func(version) core.WriteOption{core.IfVersion, core.IfUnchanged})
 	return condition{
 		name:    fmt.Sprintf("if version %v", wanted),
-		options: []client.WriteOption{option(wanted)},
+		options: []core.WriteOption{option(wanted)},
 		fails:   wanted != current,
 	}
 }
@@ -67,24 +68,24 @@ func (w *world) settle(keys ...string) bool {
 }
 
 // pickAttributes returns attributes and the options that set them.
-func (w *world) pickAttributes() (a attributes, opts []client.WriteOption) {
+func (w *world) pickAttributes() (a attributes, opts []core.WriteOption) {
 	if w.oneIn(3) {
 		a.contentType = pick(w, []string{"text/plain", "image/png"})
 		a.metadata = map[string]string{"step": fmt.Sprint(len(w.history))}
-		opts = append(opts, client.ContentType(a.contentType), client.Metadata(a.metadata))
+		opts = append(opts, core.ContentType(a.contentType), core.Metadata(a.metadata))
 	}
 	if w.oneIn(3) && w.model.hasOrigin() {
-		opts = append(opts, client.AsLog(true)) // keeps the value dirty
+		opts = append(opts, core.AsLog(true)) // keeps the value dirty
 	}
 	if w.oneIn(4) && !w.model.hasOrigin() && !w.model.spec.Immutable {
 		a.expires = true
-		opts = append(opts, client.TTL(time.Hour))
+		opts = append(opts, core.TTL(time.Hour))
 	}
 	return a, opts
 }
 
 // checkWrite checks the result of writing v, and updates the model. It reports whether the write took effect.
-func (w *world) checkWrite(key string, v *value, c condition, info client.Info, err error) bool {
+func (w *world) checkWrite(key string, v *value, c condition, info kvd.Info, err error) bool {
 	w.t.Helper()
 	old := w.model.current(key)
 	taken := w.model.spec.Immutable && old != nil
@@ -119,9 +120,9 @@ func (w *world) record(key string, v *value) {
 
 func (w *world) requireConflict(key string, err error) {
 	w.t.Helper()
-	conflict, ok := errors.AsType[*client.ConflictError](err)
+	conflict, ok := errors.AsType[*kvd.ConflictError](err)
 	require.True(w.t, ok, "%s: got error %v, want a conflict", key, err)
-	w.requireError(err, client.ErrConflict)
+	w.requireError(err, kvd.ErrConflict)
 	require.Equal(w.t, w.currentVersion(key), conflict.Current)
 }
 
@@ -136,7 +137,7 @@ func (w *world) put() {
 	c := w.pickCondition(key)
 	w.logf("%s: Put %s = %v %v", sdk.name, key, v, c)
 	written, err := sdk.Put(w.ctx, []byte(key), v.data, append(opts, c.options...)...)
-	w.checkWrite(key, v, c, client.Info{Size: int64(len(v.data)), Version: written}, err)
+	w.checkWrite(key, v, c, kvd.Info{Size: int64(len(v.data)), Version: written}, err)
 }
 
 func (w *world) putMany() {
@@ -145,21 +146,21 @@ func (w *world) putMany() {
 	a, opts := w.pickAttributes()
 	ifAbsent := w.oneIn(3) && w.settle(batch...) && !w.model.spec.Evict
 	if ifAbsent {
-		opts = append(opts, client.IfAbsent())
+		opts = append(opts, core.IfAbsent())
 	}
 	var values []*value
-	var entries []client.Entry
+	var entries []kvd.Entry
 	for _, key := range batch {
 		v := w.newValue(w.pickData(), a)
 		values = append(values, v)
-		entries = append(entries, client.Entry{Key: []byte(key), Value: v.data})
+		entries = append(entries, kvd.Entry{Key: []byte(key), Value: v.data})
 	}
 	w.logf("%s: PutMany %v = %v, IfAbsent %t", sdk.name, batch, values, ifAbsent)
 	results := sdk.PutMany(w.ctx, entries, opts...)
 	require.Len(w.t, results, len(batch))
 	for i, key := range batch {
 		c := condition{fails: ifAbsent && w.model.current(key) != nil}
-		info := client.Info{Size: int64(len(values[i].data)), Version: results[i].Version}
+		info := kvd.Info{Size: int64(len(values[i].data)), Version: results[i].Version}
 		w.checkWrite(key, values[i], c, info, results[i].Err)
 	}
 }
@@ -194,7 +195,7 @@ func (w *world) pickPieces(limit int) (pieces []piece, data []byte) {
 }
 
 // writePieces ignores the Writer's errors, because Close must return them.
-func (w *world) writePieces(sdk caller, dst *client.Writer, pieces []piece) {
+func (w *world) writePieces(sdk caller, dst *core.Writer, pieces []piece) {
 	for _, p := range pieces {
 		switch {
 		case p.source != "":
@@ -265,7 +266,7 @@ func (w *world) multipart() {
 	sdk := pick(w, w.writers)
 	u := &upload{key: pick(w, keys), parts: map[int][]byte{}}
 	u.attributes.contentType = pick(w, []string{"", "text/plain"})
-	m, err := sdk.CreateMultipart(w.ctx, []byte(u.key), client.ContentType(u.attributes.contentType))
+	m, err := sdk.CreateMultipart(w.ctx, []byte(u.key), core.ContentType(u.attributes.contentType))
 	require.NoError(w.t, err)
 	u.id = m.ID()
 	w.logf("%s: CreateMultipart %s: %s", sdk.name, u.key, u.id)
@@ -307,20 +308,20 @@ func (w *world) endUpload(u *upload) {
 		require.Equal(w.t, number, parts[i].Number)
 		require.EqualValues(w.t, len(u.parts[number]), parts[i].Size)
 	}
-	_, err = m.Complete(w.ctx, []client.Part{parts[0], {Number: 4}})
-	w.requireError(err, client.ErrInvalidPart)
+	_, err = m.Complete(w.ctx, []kvd.Part{parts[0], {Number: 4}})
+	w.requireError(err, kvd.ErrInvalidPart)
 
 	if w.oneIn(5) || !w.complete(m, u, parts) {
 		w.logf("%s: Abort %s", sdk.name, u.id)
 		require.NoError(w.t, m.Abort(w.ctx))
 	}
 	_, err = m.Parts(w.ctx)
-	w.requireError(err, client.ErrNoSuchUpload)
+	w.requireError(err, kvd.ErrNoSuchUpload)
 	require.False(w.t, w.isOpen(sdk, u))
 }
 
 // complete stores some of the parts, in any order. It reports whether that has ended the upload.
-func (w *world) complete(m *client.Multipart, u *upload, parts []client.Part) bool {
+func (w *world) complete(m *core.Multipart, u *upload, parts []kvd.Part) bool {
 	w.random.Shuffle(len(parts), func(i, j int) { parts[i], parts[j] = parts[j], parts[i] })
 	parts = parts[:1+w.random.IntN(len(parts))]
 	v := w.newValue(nil, u.attributes)
@@ -339,7 +340,7 @@ func (w *world) complete(m *client.Multipart, u *upload, parts []client.Part) bo
 func (w *world) isOpen(sdk caller, u *upload) bool {
 	open, err := sdk.ListMultiparts(w.ctx, []byte(u.key))
 	require.NoError(w.t, err)
-	return slices.ContainsFunc(open, func(m client.MultipartInfo) bool { return m.ID == u.id && string(m.Key) == u.key })
+	return slices.ContainsFunc(open, func(m kvd.MultipartInfo) bool { return m.ID == u.id && string(m.Key) == u.key })
 }
 
 func (w *world) copy()   { w.transfer(false) }
@@ -356,7 +357,7 @@ func (w *world) transfer(rename bool) {
 	c := w.pickCondition(dst)
 	opts := c.options
 	wanted := pick(w, []version{noVersion, noVersion, w.currentVersion(src), w.retired[src]})
-	opts = append(opts, client.IfSourceVersion(wanted))
+	opts = append(opts, core.IfSourceVersion(wanted))
 
 	name := "Copy"
 	call := sdk.Copy
@@ -369,11 +370,11 @@ func (w *world) transfer(rename bool) {
 	info, err := call(w.ctx, []byte(src), []byte(dst), opts...)
 	switch {
 	case rename && src == dst:
-		w.requireError(err, client.ErrSameKey)
+		w.requireError(err, kvd.ErrInvalid)
 	case rename && w.model.spec.Immutable:
-		w.requireError(err, client.ErrInvalid)
+		w.requireError(err, kvd.ErrInvalid)
 	case from == nil:
-		w.requireError(err, client.ErrNotFound)
+		w.requireError(err, kvd.ErrNotFound)
 	case wanted != noVersion && wanted != from.version:
 		w.requireConflict(src, err)
 	default:
@@ -406,7 +407,7 @@ func (w *world) append() {
 	w.logf("%s: Append %d bytes to %s: %v %v", sdk.name, len(tail), key, v, c)
 	info, err := sdk.Append(w.ctx, []byte(key), tail, c.options...)
 	if w.model.spec.Immutable && old != nil && !c.fails {
-		w.requireError(err, client.ErrInvalid)
+		w.requireError(err, kvd.ErrInvalid)
 		return
 	}
 	w.checkWrite(key, v, c, info, err)
@@ -415,13 +416,13 @@ func (w *world) append() {
 func (w *world) delete() {
 	sdk := pick(w, w.writers)
 	key := pick(w, keys)
-	var opts []client.WriteOption
+	var opts []core.WriteOption
 	wanted := noVersion
 	if w.settle(key) {
 		wanted = pick(w, []version{noVersion, w.currentVersion(key), w.retired[key]})
 	}
 	if wanted != noVersion {
-		opts = append(opts, client.IfVersion(wanted))
+		opts = append(opts, core.IfVersion(wanted))
 	}
 	w.logf("%s: Delete %s if version %v", sdk.name, key, wanted)
 	_, err := sdk.Delete(w.ctx, []byte(key), opts...)
@@ -452,12 +453,12 @@ func (w *world) checkDelete(key string, err error) {
 	w.t.Helper()
 	switch want := w.model.expect(key); {
 	case !want.mayExist():
-		w.requireError(err, client.ErrNotFound)
+		w.requireError(err, kvd.ErrNotFound)
 	case w.model.spec.Immutable:
 		w.requireConflict(key, err)
 		return
 	case want.mayBeAbsent():
-		w.requireError(err, nil, client.ErrNotFound)
+		w.requireError(err, nil, kvd.ErrNotFound)
 	default:
 		require.NoError(w.t, err)
 	}
@@ -472,11 +473,11 @@ func (w *world) expire() {
 		return
 	}
 	w.logf("%s: Put %s, and wait until it has expired", sdk.name, key)
-	_, err := sdk.Put(w.ctx, []byte(key), w.pickData(), client.TTL(time.Millisecond))
+	_, err := sdk.Put(w.ctx, []byte(key), w.pickData(), core.TTL(time.Millisecond))
 	require.NoError(w.t, err)
 	testutil.Eventually(w.t, "the value expires", func() bool {
 		_, err := sdk.Stat(w.ctx, []byte(key))
-		return errors.Is(err, client.ErrNotFound)
+		return errors.Is(err, kvd.ErrNotFound)
 	})
 	w.record(key, nil)
 }
@@ -484,13 +485,13 @@ func (w *world) expire() {
 // refusedWrite writes with a token or a view that forbids it. Later reads show that nothing changed.
 func (w *world) refusedWrite() {
 	sdk := w.reader
-	want := client.ErrDenied
+	want := kvd.ErrDenied
 	if w.model.readOnly() {
-		want = client.ErrInvalid
+		want = kvd.ErrInvalid
 	}
 	if v := w.pickView(); v.revision != nil {
 		sdk = v.caller
-		want = client.ErrInvalid
+		want = kvd.ErrInvalid
 	}
 	key := pick(w, keys)
 	w.logf("%s: Put, Delete and CreateMultipart %s", sdk.name, key)

@@ -11,10 +11,9 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/rdma"
@@ -35,7 +34,7 @@ type actor struct {
 	id     int // process ID on the simulated network
 	fabric *simnic.Fabric
 	clock  *clock.Manual
-	c      *client.Client // valid once dialed is true
+	c      *core.Client // valid once dialed is true
 	work   chan *history.Op
 	reopen chan struct{} // makes the actor replace its client
 	quit   context.CancelFunc
@@ -60,19 +59,19 @@ func (a *actor) transport() string { return fmt.Sprintf("simnic%d", a.id) }
 // run connects to the cluster and executes operations until ctx is canceled.
 func (a *actor) run(ctx context.Context) {
 	defer close(a.exited)
-	cfg := client.Config{
+	cfg := core.Config{Config: kvd.Config{
 		// Without a cluster ID, Dial would query all endpoints concurrently, which is not
 		// deterministic.
 		ClusterID: a.s.spec.GetClusterId(),
-		Transport: client.TransportAuto, Providers: []rdma.Provider{provider{a.fabric.Host(a.host()), a.transport()}},
-		HostID: a.host(), ClientName: a.host(),
+		Transport: kvd.TransportAuto,
+		HostID:    a.host(), ClientName: a.host(),
 		DialTimeout: 100 * time.Millisecond, ConnectTimeout: connectTimeout, CallTimeout: callTimeout,
 		Logger: slog.New(slog.DiscardHandler),
 		Connect: func(addr string) (grpc.ClientConnInterface, error) {
 			return clientWire{wire{s: a.s, from: a.id, to: nodeOf(addr)}, a}, nil
 		},
-	}
-	*tuning.Of(&cfg) = tuning.Params{
+	}, Providers: []rdma.Provider{provider{a.fabric.Host(a.host()), a.transport()}}}
+	cfg.Params = core.Params{
 		RetryMin:     500 * time.Microsecond,
 		RetryMax:     10 * time.Millisecond,
 		StallTimeout: 30 * time.Millisecond,
@@ -87,13 +86,13 @@ func (a *actor) run(ctx context.Context) {
 		}
 	}
 	if a.noCache {
-		tuning.Of(&cfg).MaxLocations = -1
+		cfg.MaxLocations = -1
 	}
 	for _, n := range a.s.nodes {
 		cfg.Endpoints = append(cfg.Endpoints, address(n.id))
 	}
 	for ctx.Err() == nil {
-		c, err := client.Dial(ctx, cfg)
+		c, err := core.Dial(ctx, cfg)
 		if err != nil {
 			wait(ctx, 5*time.Millisecond)
 			continue
@@ -158,48 +157,48 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 		return
 	}
 	key := []byte(op.Key)
-	var v client.Value
+	var v kvd.Value
 	var err error
 	switch op.Kind {
 	case history.Get:
-		level := client.DefaultConsistency
+		level := kvd.DefaultConsistency
 		if op.Consistency == "stale" {
-			level = client.Stale
+			level = kvd.Stale
 		}
-		v, err = a.c.Get(ctx, key, client.WithConsistency(level))
+		v, err = a.c.Get(ctx, key, core.WithConsistency(level))
 	case history.Put:
-		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), client.TTL(a.ttl))
+		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), core.TTL(a.ttl))
 	case history.Add:
-		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), client.IfAbsent())
+		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), core.IfAbsent())
 	case history.Swap:
-		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), client.IfVersion(op.Expect))
+		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), core.IfVersion(op.Expect))
 	case history.Del:
 		op.Version, err = a.c.Delete(ctx, key)
 	case history.Flush:
 		err = a.c.Flush(ctx, nil, nil)
 	case history.Drop:
-		op.Version, err = a.c.Delete(ctx, key, client.IfVersion(op.Expect))
+		op.Version, err = a.c.Delete(ctx, key, core.IfVersion(op.Expect))
 	}
-	op.Shard = diag.ShardOf(a.c, key)
-	var conflict *client.ConflictError
+	op.Shard = a.c.ShardOf(key)
+	var conflict *kvd.ConflictError
 	switch {
 	case err == nil && op.Kind == history.Get:
 		op.Outcome, op.Version = history.OK, v.Version
 		op.Got, op.Corruption = decode(v.Data)
-	case errors.Is(err, client.ErrCorrupt) && op.Kind == history.Get:
+	case errors.Is(err, kvd.ErrCorrupt) && op.Kind == history.Get:
 		op.Outcome = history.OK
 		op.Corruption = err.Error() // makes the checker report a violation
 	case err == nil:
 		op.Outcome = history.OK
 	case op.Kind == history.Flush:
 		op.Outcome = history.Fail
-	case errors.Is(err, client.ErrNotFound):
+	case errors.Is(err, kvd.ErrNotFound):
 		op.Outcome = history.Absent
 	case errors.As(err, &conflict):
 		op.Outcome, op.Version = history.Conflict, conflict.Current
-	case errors.Is(err, client.ErrOutcomeUnknown):
+	case errors.Is(err, kvd.ErrOutcomeUnknown):
 		op.Outcome = history.Unknown
-	case op.Kind == history.Get, errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrExhausted):
+	case op.Kind == history.Get, errors.Is(err, kvd.ErrUnavailable), errors.Is(err, kvd.ErrExhausted):
 		op.Outcome = history.Fail
 	default:
 		op.Outcome = history.Unknown

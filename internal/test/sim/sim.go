@@ -21,8 +21,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -713,7 +713,7 @@ func (s *sim) close() {
 		st := a.c.Stats()
 		for _, g := range st.Gets {
 			how := "get via READ"
-			if g.Transport == client.TransportGRPC {
+			if g.Transport == kvd.TransportGRPC {
 				how = "get via gRPC"
 			}
 			s.res.Counts[how] += int(g.Count)

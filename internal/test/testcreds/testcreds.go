@@ -14,9 +14,10 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/pki"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // lifetime is long enough that no node warns of a certificate that is about to expire.
@@ -55,7 +56,7 @@ func Create(dir string, hosts ...string) (*Set, error) {
 	if _, err := s.Renew(); err != nil {
 		return nil, err
 	}
-	s.trust, err = client.LoadTLS(client.TLSFiles{CA: s.CAFile()})
+	s.trust, err = core.LoadTLS(kvd.TLSFiles{CA: s.CAFile()})
 	return s, err
 }
 
@@ -96,8 +97,8 @@ func (s *Set) Env(token string) []string {
 }
 
 // Operator returns the configuration of a client that holds the root token.
-func (s *Set) Operator(endpoints []string) client.Config {
-	return client.Config{Endpoints: endpoints, TLS: s.TLS(), Token: s.RootToken}
+func (s *Set) Operator(endpoints []string) core.Config {
+	return core.Config{Config: kvd.Config{Endpoints: endpoints, TLS: s.TLS(), Token: s.RootToken}}
 }
 
 // HTTPClient returns a client for status pages and metrics that holds the root token. It leaves no

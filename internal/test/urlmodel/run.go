@@ -14,9 +14,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // stepTimeout only ends a step that hangs.
@@ -55,11 +55,11 @@ type Config struct {
 	Bucket Bucket
 	URL    string
 	// Operator connects to a new cluster that requires tokens. It has an operator's Token.
-	Operator client.Config
+	Operator core.Config
 	// Open opens a session, as [OpenSDK] does.
-	Open func(context.Context, client.Config) (Session, error)
+	Open func(context.Context, core.Config) (Session, error)
 	// OpenLocal opens a session without the cluster. Its argument has only Namespace, Writable and TTL.
-	OpenLocal func(context.Context, client.Config) (Session, error)
+	OpenLocal func(context.Context, core.Config) (Session, error)
 	// TTLs are those from which each session chooses one.
 	TTLs []time.Duration
 	// MaxPause is the longest time for which all users are idle.
@@ -130,7 +130,7 @@ type run struct {
 // Run takes the steps that a seed chooses. At the first result that the model does not allow, it fails
 // the test and logs the steps so far.
 func Run(t *testing.T, cfg Config) {
-	operator, err := admin.Dial(cfg.Operator)
+	operator, err := admin.Dial(cfg.Operator.Config)
 	require.NoError(t, err)
 	r := &run{
 		cfg:     cfg,

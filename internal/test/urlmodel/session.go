@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // ErrUnclassified marks the failure of a front end that does not say which of the SDK's errors it has met.
-// It passes for any expected error except [client.ErrNotFound].
+// It passes for any expected error except [kvd.ErrNotFound].
 var ErrUnclassified = errors.New("the front end failed")
 
 // A Session is a URL that a user has opened. Keys are relative to it. An empty tag selects the current objects.
@@ -26,13 +26,13 @@ type Session interface {
 	DeleteTag(ctx context.Context, name string) error
 	Tags(ctx context.Context) ([]string, error)
 	// SDK returns a client of the same user and URL, for the calls that not every front end has.
-	SDK() *client.Client
+	SDK() *core.Client
 	Close() error
 }
 
 // OpenSDK opens a Session with the Go SDK.
-func OpenSDK(ctx context.Context, cfg client.Config) (Session, error) {
-	c, err := client.Dial(ctx, cfg)
+func OpenSDK(ctx context.Context, cfg core.Config) (Session, error) {
+	c, err := core.Dial(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -40,11 +40,11 @@ func OpenSDK(ctx context.Context, cfg client.Config) (Session, error) {
 }
 
 // NewSession returns a Session that uses c, and closes it.
-func NewSession(c *client.Client) Session { return sdkSession{c} }
+func NewSession(c *core.Client) Session { return sdkSession{c} }
 
-type sdkSession struct{ *client.Client }
+type sdkSession struct{ *core.Client }
 
-func (s sdkSession) at(ctx context.Context, tag string) (*client.Client, error) {
+func (s sdkSession) at(ctx context.Context, tag string) (*core.Client, error) {
 	if tag == "" {
 		return s.Client, nil
 	}
@@ -65,15 +65,15 @@ func (s sdkSession) List(ctx context.Context, tag string) (map[string]int, error
 	if err != nil {
 		return nil, err
 	}
-	return list(ctx, view, client.KeysOnly())
+	return list(ctx, view, core.KeysOnly())
 }
 
 func (s sdkSession) Walk(ctx context.Context) (map[string]int, error) {
-	return list(ctx, s.Client, client.KeysOnly(), client.Delimiter([]byte("/")))
+	return list(ctx, s.Client, core.KeysOnly(), core.Delimiter([]byte("/")))
 }
 
 // list descends into the directories that a listing with the given options returns.
-func list(ctx context.Context, c *client.Client, opts ...client.ListOption) (map[string]int, error) {
+func list(ctx context.Context, c *core.Client, opts ...core.ListOption) (map[string]int, error) {
 	sizes := map[string]int{}
 	for pending := []string{""}; len(pending) > 0; pending = pending[1:] {
 		previous := ""
@@ -107,7 +107,7 @@ func (s sdkSession) Delete(ctx context.Context, key string) error {
 
 func (s sdkSession) Flush(ctx context.Context) error { return s.Client.Flush(ctx, nil, nil) }
 
-func (s sdkSession) SDK() *client.Client { return s.Client }
+func (s sdkSession) SDK() *core.Client { return s.Client }
 
 func (s sdkSession) Tag(ctx context.Context, name string) (string, error) {
 	return s.Client.Tag(ctx, name, "")

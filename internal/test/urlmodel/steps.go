@@ -12,9 +12,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const maxHandles = 6
@@ -104,11 +105,11 @@ func (r *run) revoke(ctx context.Context) {
 	require.NoError(r.t, r.admin.RevokeToken(ctx, u.tokenID))
 	r.users = slices.DeleteFunc(r.users, func(other *user) bool { return other == u })
 	h := &handle{user: u, team: r.cfg.URL + u.dir, dir: u.dir}
-	r.requireFailure(h, r.connect(ctx, h), client.ErrUnauthenticated)
+	r.requireFailure(h, r.connect(ctx, h), kvd.ErrUnauthenticated)
 }
 
 func (r *run) connect(ctx context.Context, h *handle) (err error) {
-	var cfg client.Config
+	var cfg core.Config
 	open := r.cfg.OpenLocal
 	if h.inCluster() {
 		open = r.cfg.Open
@@ -170,10 +171,10 @@ func (r *run) tryOpen(ctx context.Context, u *user, dir string, writable bool) *
 	err := r.connect(ctx, h)
 	switch {
 	case !strings.HasPrefix(dir, u.dir), writable && !u.mayWrite:
-		r.requireFailure(h, err, client.ErrDenied)
+		r.requireFailure(h, err, kvd.ErrDenied)
 		return nil
 	case err != nil && writable && r.writtenByOthers(h):
-		r.requireFailure(h, err, client.ErrDenied)
+		r.requireFailure(h, err, kvd.ErrDenied)
 		return nil
 	}
 	require.NoError(r.t, err)
@@ -242,8 +243,8 @@ func (r *run) read(ctx context.Context, h *handle, tag, key string) (version, er
 
 // identify returns the version that a read has returned.
 func (r *run) identify(h *handle, value string, err error) (version, error) {
-	if errors.Is(err, client.ErrNotFound) {
-		r.requireFailure(h, err, client.ErrNotFound)
+	if errors.Is(err, kvd.ErrNotFound) {
+		r.requireFailure(h, err, kvd.ErrNotFound)
 		return absent, nil
 	}
 	if err != nil {
@@ -275,9 +276,9 @@ func (r *run) get(ctx context.Context, h *handle) {
 func (r *run) getAll(ctx context.Context, h *handle) {
 	dir, _ := path.Split(r.pickKey(h.dir))
 	r.logf("%v gets all of /%s", h, dir)
-	var items []client.Item
+	var items []kvd.Item
 	for _, name := range writtenNames {
-		items = append(items, client.Item{Key: []byte(h.relative(dir + name))})
+		items = append(items, kvd.Item{Key: []byte(h.relative(dir + name))})
 	}
 	from := h.readsFrom()
 	for i, result := range h.SDK().GetMany(ctx, items, nil) {
@@ -327,7 +328,7 @@ func (r *run) readNewRevision(ctx context.Context, h *handle) {
 	from := viewpoint{team: noTeam, since: time.Now()}
 	view, err := h.SDK().At(ctx, "")
 	require.NoError(r.t, err)
-	sizes, err := list(ctx, view, client.KeysOnly())
+	sizes, err := list(ctx, view, core.KeysOnly())
 	require.NoError(r.t, err)
 	listed := inBucket(h, sizes)
 	r.requireListing(from, h.dir, listed)
@@ -346,7 +347,7 @@ func (r *run) readNewRevision(ctx context.Context, h *handle) {
 func (r *run) requireListed(h *handle, key string, listed, got version, err error) {
 	r.t.Helper()
 	if err != nil && listed != absent && listed != r.model.objects[key].latest() {
-		r.requireFailure(h, err, client.ErrChanged)
+		r.requireFailure(h, err, kvd.ErrChanged)
 		return
 	}
 	require.NoError(r.t, err)
@@ -356,10 +357,10 @@ func (r *run) requireListed(h *handle, key string, listed, got version, err erro
 // exceedGrant tries to change something with a grant that only permits reading.
 func (r *run) exceedGrant(ctx context.Context, h *handle) {
 	r.logf("%v tries to put, delete and tag", h)
-	r.requireFailure(h, h.Put(ctx, "fixed", "forbidden"), client.ErrDenied, client.ErrInvalid)
-	r.requireFailure(h, h.Delete(ctx, "fixed"), client.ErrDenied, client.ErrInvalid)
+	r.requireFailure(h, h.Put(ctx, "fixed", "forbidden"), kvd.ErrDenied, kvd.ErrInvalid)
+	r.requireFailure(h, h.Delete(ctx, "fixed"), kvd.ErrDenied, kvd.ErrInvalid)
 	_, err := h.Tag(ctx, "forbidden")
-	r.requireFailure(h, err, client.ErrDenied)
+	r.requireFailure(h, err, kvd.ErrDenied)
 }
 
 // tryFlush returns false if the flush fails with good reason.
@@ -367,7 +368,7 @@ func (r *run) tryFlush(ctx context.Context, h *handle) bool {
 	r.logf("%v flushes", h)
 	err := h.Flush(ctx)
 	if err != nil && h.user != r.users[0] && r.writtenByOthers(h) {
-		r.requireFailure(h, err, client.ErrDenied)
+		r.requireFailure(h, err, kvd.ErrDenied)
 		return false
 	}
 	require.NoError(r.t, err)
@@ -389,7 +390,7 @@ func (r *run) tag(ctx context.Context, h *handle) {
 	id, err := h.Tag(ctx, created.name)
 	existing := r.model.tagAt(created.name, h.dir)
 	if existing >= 0 && !maps.Equal(r.model.tags[existing].objects, created.objects) {
-		r.requireFailure(h, err, client.ErrAlreadyExists)
+		r.requireFailure(h, err, kvd.ErrAlreadyExists)
 		return
 	}
 	require.NoError(r.t, err)
@@ -409,7 +410,7 @@ func (r *run) deleteTag(ctx context.Context, h *handle) {
 	err := h.DeleteTag(ctx, name)
 	i := r.model.tagAt(name, h.dir)
 	if i < 0 {
-		r.requireFailure(h, err, client.ErrUnknownRevision)
+		r.requireFailure(h, err, kvd.ErrUnknownRevision)
 		return
 	}
 	require.NoError(r.t, err)
@@ -425,11 +426,11 @@ func (r *run) readTag(ctx context.Context, h *handle) {
 	sizes, err := h.List(ctx, name)
 	tags := r.model.tagsAround(name, h.dir)
 	if len(tags) == 0 {
-		r.requireFailure(h, err, client.ErrUnknownRevision)
+		r.requireFailure(h, err, kvd.ErrUnknownRevision)
 		return
 	}
 	if len(tags) > 1 {
-		r.requireFailure(h, err, client.ErrInvalidTag)
+		r.requireFailure(h, err, kvd.ErrInvalidTag)
 		return
 	}
 	require.NoError(r.t, err)

@@ -7,7 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // awaitUpload has an operator flush a key that may be dirty, so that changing it in the bucket causes no conflict.
@@ -72,7 +73,7 @@ func (r *run) delete(ctx context.Context, h *handle, key string) {
 	r.logf("%v deletes /%s", h, key)
 	if r.model.objects[key].latest() == absent {
 		_, err := h.SDK().Delete(ctx, []byte(h.relative(key)))
-		r.requireFailure(h, err, client.ErrNotFound)
+		r.requireFailure(h, err, kvd.ErrNotFound)
 		return
 	}
 	require.NoError(r.t, h.Delete(ctx, h.relative(key)))
@@ -82,9 +83,9 @@ func (r *run) delete(ctx context.Context, h *handle, key string) {
 func (r *run) create(ctx context.Context, h *handle, key string) {
 	v := r.model.newVersion(absent)
 	r.logf("%v puts version %d of /%s if that is absent", h, v, key)
-	_, err := h.SDK().Put(ctx, []byte(h.relative(key)), []byte(r.model.values[v]), client.IfAbsent())
+	_, err := h.SDK().Put(ctx, []byte(h.relative(key)), []byte(r.model.values[v]), core.IfAbsent())
 	if r.model.objects[key].latest() != absent {
-		r.requireFailure(h, err, client.ErrConflict)
+		r.requireFailure(h, err, kvd.ErrConflict)
 		return
 	}
 	require.NoError(r.t, err)
@@ -96,7 +97,7 @@ func (r *run) swap(ctx context.Context, h *handle, key string) {
 	r.logf("%v describes /%s", h, key)
 	name := []byte(h.relative(key))
 	seen, err := h.SDK().Stat(ctx, name)
-	if !errors.Is(err, client.ErrNotFound) {
+	if !errors.Is(err, kvd.ErrNotFound) {
 		require.NoError(r.t, err)
 	}
 	require.EqualValues(r.t, r.model.objects[key].latest(), seen.Size, "the version of /%s", key)
@@ -106,9 +107,9 @@ func (r *run) swap(ctx context.Context, h *handle, key string) {
 	}
 	v := r.model.newVersion(absent)
 	r.logf("%v puts version %d of /%s if that is as described", h, v, key)
-	_, err = h.SDK().Put(ctx, name, []byte(r.model.values[v]), client.IfVersion(seen.Version))
+	_, err = h.SDK().Put(ctx, name, []byte(r.model.values[v]), core.IfVersion(seen.Version))
 	if overtaken {
-		r.requireFailure(h, err, client.ErrConflict)
+		r.requireFailure(h, err, kvd.ErrConflict)
 		return
 	}
 	require.NoError(r.t, err)
@@ -135,7 +136,7 @@ func (r *run) rename(ctx context.Context, h *handle, src string) {
 	r.logf("%v renames version %d of /%s to /%s", h, v, src, dst)
 	_, err := h.SDK().Rename(ctx, []byte(h.relative(src)), []byte(h.relative(dst)))
 	if v == absent {
-		r.requireFailure(h, err, client.ErrNotFound)
+		r.requireFailure(h, err, kvd.ErrNotFound)
 		return
 	}
 	require.NoError(r.t, err)

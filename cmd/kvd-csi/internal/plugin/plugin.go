@@ -17,8 +17,8 @@ import (
 	"google.golang.org/grpc/status"
 	registration "k8s.io/kubelet/pkg/apis/pluginregistration/v1"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Config configures a plugin.
@@ -35,7 +35,7 @@ type Config struct {
 	// CAFile and ShmDir appear in client volumes, if they exist.
 	CAFile, ShmDir string
 	// Cluster returns the current settings for reaching the cluster. They include no token.
-	Cluster func() (client.Config, error)
+	Cluster func() (core.Config, error)
 	Logger  *slog.Logger
 }
 

@@ -14,7 +14,7 @@ import (
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
@@ -149,7 +149,7 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 		return fmt.Errorf(`invalid namespace %.100q; use a name from kvctl namespace ls, or the attribute "url"`,
 			spec.Namespace)
 	case strings.Contains(spec.Prefix, "//"), strings.Contains("/"+spec.Prefix, "/../"),
-		len(spec.Prefix) > client.MaxKeySize:
+		len(spec.Prefix) > kvd.MaxKeySize:
 		return fmt.Errorf("invalid prefix %.100q; use a directory within the namespace, such as train/images", spec.Prefix)
 	}
 	return nil

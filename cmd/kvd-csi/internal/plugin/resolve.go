@@ -11,9 +11,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // resolveTimeout leaves time to mount within the two minutes that the kubelet waits.
@@ -26,16 +26,16 @@ var (
 
 // resolve returns the mount that a volume needs. It asks the cluster with the pod's own token, so a pod
 // joins a mount only if it could have made it, and gets the revision that a tag names now.
-func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error) {
+func resolve(ctx context.Context, cfg core.Config, v volume) (ipc.Spec, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	spec := v.Spec
 	cfg.Namespace = v.source()
 	cfg.Writable = v.Writable
 	cfg.Token = v.Token.Text
-	cfg.Transport = client.TransportGRPC
+	cfg.Transport = kvd.TransportGRPC
 	cfg.ClientName = "kvd-csi " + v.Account
-	c, err := client.Dial(ctx, cfg)
+	c, err := core.Dial(ctx, cfg)
 	if err != nil {
 		return spec, err
 	}
@@ -44,15 +44,15 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 	view := c
 	if spec.Revision != "" {
 		if c.Origin() == "" {
-			return spec, fmt.Errorf("%w: only a namespace with an origin has revisions", client.ErrUnknownRevision)
+			return spec, fmt.Errorf("%w: only a namespace with an origin has revisions", kvd.ErrUnknownRevision)
 		}
-		if view, err = c.At(ctx, spec.Revision, client.ForPrefix([]byte(spec.Prefix))); err != nil {
+		if view, err = c.At(ctx, spec.Revision, core.ForPrefix([]byte(spec.Prefix))); err != nil {
 			return spec, err
 		}
 		spec.Revision = view.Revision()
 	}
 	empty := true
-	first := view.List(ctx, []byte(spec.Prefix), client.Delimiter([]byte("/")), client.Limit(1), client.KeysOnly())
+	first := view.List(ctx, []byte(spec.Prefix), core.Delimiter([]byte("/")), core.Limit(1), core.KeysOnly())
 	for _, err := range first {
 		if err != nil {
 			return spec, err
@@ -73,8 +73,8 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 		return spec, nil
 	}
 	// Testing the lock of any key needs write permission, and changes nothing.
-	_, err = frontend.ConflictingLock(ctx, c, []byte("any"), frontend.Shared)
-	if errors.Is(err, client.ErrDenied) {
+	_, err = c.ConflictingLock(ctx, []byte("any"), core.Shared)
+	if errors.Is(err, kvd.ErrDenied) {
 		return spec, fmt.Errorf("%w, but %w", errNoWrite, err)
 	}
 	return spec, err
@@ -93,23 +93,23 @@ func explain(v volume, audience string, err error) error {
 	}
 	code, remedy := codes.Unavailable, "see kvctl cluster health"
 	switch {
-	case errors.Is(err, client.ErrDenied) && v.Token.Text == "":
+	case errors.Is(err, kvd.ErrDenied) && v.Token.Text == "":
 		code = codes.Unauthenticated
 		remedy = fmt.Sprintf("give the driver KVD_CA, and list the audience %q in the CSIDriver's tokenRequests", audience)
 	case errors.Is(err, errNoWrite):
 		code, remedy = codes.PermissionDenied, "set readOnly: true on the volume, or "+grant("read,write")
-	case errors.Is(err, client.ErrDenied) && v.Spec.ReadOnly:
+	case errors.Is(err, kvd.ErrDenied) && v.Spec.ReadOnly:
 		code, remedy = codes.PermissionDenied, grant("read")
-	case errors.Is(err, client.ErrDenied):
+	case errors.Is(err, kvd.ErrDenied):
 		code, remedy = codes.PermissionDenied, grant("read,write")+"; a read-only volume needs only read"
-	case errors.Is(err, client.ErrUnknownNamespace):
+	case errors.Is(err, kvd.ErrUnknownNamespace):
 		code, remedy = codes.NotFound, `set the attribute "namespace" to a name from kvctl namespace ls`
-	case errors.Is(err, client.ErrUnknownRevision):
+	case errors.Is(err, kvd.ErrUnknownRevision):
 		code, remedy = codes.NotFound, `set the attribute "revision" to a tag or an ID from kvctl revisions -n `+namespace
-	case v.URL != "" && (errors.Is(err, errEmptyPrefix) || errors.Is(err, client.ErrInvalid) ||
-		errors.Is(err, client.ErrOrigin)):
+	case v.URL != "" && (errors.Is(err, errEmptyPrefix) || errors.Is(err, kvd.ErrInvalid) ||
+		errors.Is(err, kvd.ErrOrigin)):
 		code, remedy = codes.InvalidArgument, `check the attribute "url"`
-	case errors.Is(err, errEmptyPrefix), errors.Is(err, client.ErrNotListed):
+	case errors.Is(err, errEmptyPrefix), errors.Is(err, kvd.ErrNotListed):
 		code, remedy = codes.NotFound, `set the attribute "prefix" to a directory from kvctl ls -n `+namespace
 	}
 	return status.Errorf(code, "mount %s as service account %s: %v; %s", namespace, v.Account, err, remedy)

@@ -16,7 +16,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/dustin/go-humanize"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
@@ -40,7 +40,7 @@ func sizeFrom(variable string) (uint64, error) {
 	}
 	size, err := humanize.ParseBytes(text)
 	if err != nil || size == 0 {
-		return 0, fmt.Errorf("%w: %s is %q: expected a size such as 4GiB", client.ErrInvalid, variable, text)
+		return 0, fmt.Errorf("%w: %s is %q: expected a size such as 4GiB", kvd.ErrInvalid, variable, text)
 	}
 	return size, nil
 }

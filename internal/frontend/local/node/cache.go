@@ -16,10 +16,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/origin"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
@@ -177,7 +177,7 @@ func (c *cache) start(ctx context.Context) (err error) {
 	}
 	c.memory.enforce(ctx, c.node.ShedLoad)
 	go c.disk.run(ctx)
-	c.admin, err = admin.Dial(clientConfig(c.dir))
+	c.admin, err = admin.Dial(clientConfig(c.dir).Config)
 	if err != nil {
 		return err
 	}
@@ -289,7 +289,7 @@ func (c *cache) mayHaveData(ctx context.Context, namespace string, u admin.Usage
 	// Usage counts only the latest revisions, but others can have tags too.
 	cfg := clientConfig(c.dir)
 	cfg.Namespace = namespace
-	sdk, err := client.Dial(ctx, cfg)
+	sdk, err := core.Dial(ctx, cfg)
 	if err != nil {
 		return true
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -62,10 +62,10 @@ func chooseMemory(chosen uint64, m machine.Size) (uint64, error) {
 		return max(min(limit/4, memory.ToFillLink(m), m.MaxDefaultMemory()), memory.Min), nil
 	case chosen < memory.Min:
 		return 0, fmt.Errorf("%w: %s must be at least %s",
-			client.ErrInvalid, local.MemoryVariable, humanize.IBytes(memory.Min))
+			kvd.ErrInvalid, local.MemoryVariable, humanize.IBytes(memory.Min))
 	case limit != 0 && chosen > limit:
 		return 0, fmt.Errorf("%w: %s exceeds this job's memory, %s; lower or unset it",
-			client.ErrInvalid, local.MemoryVariable, humanize.IBytes(limit))
+			kvd.ErrInvalid, local.MemoryVariable, humanize.IBytes(limit))
 	}
 	return chosen, nil
 }

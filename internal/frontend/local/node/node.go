@@ -14,9 +14,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/server"
@@ -71,8 +72,8 @@ func dialer(home *local.Dir) func(context.Context, string) (net.Conn, error) {
 }
 
 // clientConfig connects to the node whose sockets are in home.
-func clientConfig(home *local.Dir) client.Config {
-	return client.Config{Endpoints: []string{local.Endpoint}, Dialer: dialer(home)}
+func clientConfig(home *local.Dir) core.Config {
+	return core.Config{Config: kvd.Config{Endpoints: []string{local.Endpoint}, Dialer: dialer(home)}}
 }
 
 // start starts a node within local.StartTimeout.

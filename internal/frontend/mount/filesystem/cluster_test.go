@@ -20,9 +20,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -47,7 +47,7 @@ func TestMain(m *testing.M) {
 // A cluster is one node in this process.
 type cluster struct {
 	network    memnet.Network
-	config     client.Config
+	config     core.Config
 	namespaces int
 }
 
@@ -68,12 +68,12 @@ func startCluster(t *testing.T, stores ...origin.Store) *cluster {
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, node.Stop(context.Background())) })
-	c.config = client.Config{
+	c.config = core.Config{Config: kvd.Config{
 		Endpoints:   []string{node.Address()},
 		Dialer:      c.network.Dial,
-		Transport:   client.TransportGRPC,
+		Transport:   kvd.TransportGRPC,
 		CallTimeout: testutil.WaitTimeout,
-	}
+	}}
 	return c
 }
 
@@ -105,23 +105,23 @@ func withFakeClock(t *testing.T, f func(t *testing.T)) {
 // A source is what mounts show. Its methods read and write it as another host would.
 type source struct {
 	t      *testing.T
-	config client.Config
-	client *client.Client
+	config core.Config
+	client *core.Client
 }
 
-func newSource(t *testing.T, cfg client.Config) *source {
+func newSource(t *testing.T, cfg core.Config) *source {
 	return &source{t: t, config: cfg, client: dial(t, cfg)}
 }
 
-func dial(t *testing.T, cfg client.Config) *client.Client {
-	c, err := client.Dial(t.Context(), cfg)
+func dial(t *testing.T, cfg core.Config) *core.Client {
+	c, err := core.Dial(t.Context(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 	return c
 }
 
 func (c *cluster) namespace(t *testing.T, spec admin.NamespaceSpec) *source {
-	operator, err := admin.Dial(c.config)
+	operator, err := admin.Dial(c.config.Config)
 	require.NoError(t, err)
 	defer operator.Close()
 	c.namespaces++
@@ -168,11 +168,11 @@ func (b *bucket) writeBack() *source {
 func (b *bucket) direct() *source {
 	cache := startCluster(b.t, b.store).config
 	cache.Namespace = b.store.URL
-	cfg := client.Config{Namespace: b.store.URL, CallTimeout: testutil.WaitTimeout}
-	tuning.Of(&cfg).Direct = &tuning.Direct{
+	cfg := core.Config{Config: kvd.Config{Namespace: b.store.URL, CallTimeout: testutil.WaitTimeout}}
+	cfg.Direct = &core.DirectConfig{
 		Store:     b.store,
 		Changed:   func(string) {},
-		DialCache: func(ctx context.Context) (any, error) { return client.Dial(ctx, cache) },
+		DialCache: func(ctx context.Context) (*core.Client, error) { return core.Dial(ctx, cache) },
 	}
 	return newSource(b.t, cfg)
 }
@@ -189,9 +189,9 @@ type contents map[string]string
 
 func (s *source) put(values contents) {
 	s.t.Helper()
-	var entries []client.Entry
+	var entries []kvd.Entry
 	for key, value := range values {
-		entries = append(entries, client.Entry{Key: []byte(key), Value: []byte(value)})
+		entries = append(entries, kvd.Entry{Key: []byte(key), Value: []byte(value)})
 	}
 	for _, result := range s.client.PutMany(s.t.Context(), entries) {
 		require.NoError(s.t, result.Err)
@@ -210,7 +210,7 @@ const absent = "<absent>"
 func (s *source) get(key string) string {
 	s.t.Helper()
 	value, err := s.client.Get(s.t.Context(), []byte(key))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return absent
 	}
 	require.NoError(s.t, err)
@@ -220,7 +220,7 @@ func (s *source) get(key string) string {
 func (s *source) all() contents {
 	s.t.Helper()
 	values := contents{}
-	for item, err := range s.client.List(s.t.Context(), nil, client.KeysOnly()) {
+	for item, err := range s.client.List(s.t.Context(), nil, core.KeysOnly()) {
 		require.NoError(s.t, err)
 		values[string(item.Key)] = s.get(string(item.Key))
 	}
@@ -245,7 +245,7 @@ func (l *link) pass() error {
 }
 
 // route returns a configuration whose requests go through l.
-func (l *link) route(cfg client.Config) client.Config {
+func (l *link) route(cfg core.Config) core.Config {
 	cfg.Connect = func(addr string) (grpc.ClientConnInterface, error) {
 		conn, err := grpc.NewClient("passthrough:"+addr,
 			grpc.WithContextDialer(cfg.Dialer), grpc.WithTransportCredentials(insecure.NewCredentials()))

@@ -6,14 +6,14 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Config configures an [FS]. All fields are required unless they say otherwise.
 type Config struct {
 	// Client selects the namespace. If Client is a view of a revision, the files never change, and
 	// the kernel may cache them indefinitely.
-	Client *client.Client
+	Client *core.Client
 	// Prefix selects the keys to show. It is empty or ends in a slash.
 	Prefix string
 	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.

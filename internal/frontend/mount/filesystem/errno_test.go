@@ -9,19 +9,19 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
 
 func TestErrnoOf(t *testing.T) {
 	for err, want := range map[error]syscall.Errno{
-		client.ErrDenied:           syscall.EACCES,
-		client.ErrFenced:           syscall.EROFS,
-		client.ErrReplaced:         syscall.EROFS,
-		client.ErrQuotaExceeded:    syscall.EDQUOT,
-		client.ErrValueTooLarge:    syscall.EFBIG,
-		client.ErrKeyTooLong:       syscall.ENAMETOOLONG,
-		client.ErrInvalidKey:       syscall.EINVAL,
+		kvd.ErrDenied:              syscall.EACCES,
+		kvd.ErrFenced:              syscall.EROFS,
+		kvd.ErrReplaced:            syscall.EROFS,
+		kvd.ErrQuotaExceeded:       syscall.EDQUOT,
+		kvd.ErrValueTooLarge:       syscall.EFBIG,
+		kvd.ErrKeyTooLong:          syscall.ENAMETOOLONG,
+		kvd.ErrInvalidKey:          syscall.EINVAL,
 		fuseconn.ErrInspectTimeout: syscall.EAGAIN,
 		syscall.ENOSPC:             syscall.ENOSPC, // of the spool's disk
 		syscall.ENOENT:             syscall.EIO,    // of a socket, and not of the program's file

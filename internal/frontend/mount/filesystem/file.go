@@ -10,9 +10,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // errReplaced means that the cluster no longer has the version of a file that a program has opened.
@@ -89,14 +89,14 @@ type file struct {
 	mu sync.RWMutex
 	// base reads the committed contents of the file. It is nil for a new file, and until the
 	// contents are needed.
-	base *client.Reader
+	base *core.Reader
 	// The uncommitted changes are in appendBuf if they are only appends to a log, and otherwise in
 	// writeBuf. At most one of the two is set.
 	writeBuf  *writeBuffer
 	appendBuf *appendBuffer
 	// reservation keeps other hosts from creating the file with O_EXCL too. It is set from such an open
 	// until the file is committed, discarded or removed.
-	reservation *frontend.Reservation
+	reservation *core.Reservation
 
 	writers       int           // the number of handles that are open for writing
 	appenders     int           // the number of writable handles whose appends are committed periodically
@@ -135,7 +135,7 @@ func (f *file) isNewAndEmptyLocked() bool {
 // value of inodeTable.currentSeq from before r was opened. Even if r reads another version, f is
 // usable if this mount has changed the file since then or has uncommitted changes to it.
 // useIfCurrent takes ownership of r only if it returns true.
-func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
+func (f *file) useIfCurrent(r *core.Reader, opened seqNum) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	n := f.inodes.copyOf(f.node)
@@ -159,7 +159,7 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 }
 
 // closeReader closes r unless it is nil.
-func closeReader(r *client.Reader) {
+func closeReader(r *core.Reader) {
 	if r != nil {
 		_ = r.Close()
 	}
@@ -174,7 +174,7 @@ func (f *file) loadLocked() error {
 		return f.err
 	}
 	r, err := f.tree.open(f.inodes.key(f.node))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return errReplaced
 	}
 	if err != nil {
@@ -249,7 +249,7 @@ func clip(p []byte, off, size int64) []byte { return p[:max(0, min(int64(len(p))
 
 // create starts the empty write buffer of a new file. flags are those of the call to open. The file
 // takes ownership of reservation, which may be nil.
-func (f *file) create(flags uint32, reservation *frontend.Reservation) {
+func (f *file) create(flags uint32, reservation *core.Reservation) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	c := always

@@ -4,7 +4,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // follow lets the readers of an open file see what other hosts have appended, as tail -f expects.
@@ -26,7 +27,7 @@ func (f *file) follow(since time.Time) error {
 	if err == nil && info.Size > n.size && tagOf(info.ETag) != f.divergedTag {
 		err = f.openAndGrowLocked(key)
 	}
-	if err != nil && !errors.Is(err, client.ErrNotFound) {
+	if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 		return err
 	}
 	f.followedAt = started
@@ -49,7 +50,7 @@ func (f *file) openAndGrowLocked(key string) error {
 
 // grow switches the inode to the version that r reads, if that version only adds bytes at the end.
 // It reports whether it did, in which case it has taken ownership of r.
-func (f *file) grow(r *client.Reader) bool {
+func (f *file) grow(r *core.Reader) bool {
 	f.versionMu.Lock()
 	defer f.versionMu.Unlock()
 	// If the two versions cannot be compared, report that the file has not grown. The caller then
@@ -60,7 +61,7 @@ func (f *file) grow(r *client.Reader) bool {
 
 // growLocked is like grow, but also returns the error of comparing the versions. The caller must
 // hold f.versionMu and must not hold f.mu.
-func (f *file) growLocked(r *client.Reader) (bool, error) {
+func (f *file) growLocked(r *core.Reader) (bool, error) {
 	f.mu.RLock()
 	base := f.base
 	// To decide whether the file has grown, compare r's size with the inode's, which is the size
@@ -92,7 +93,7 @@ func (f *file) growLocked(r *client.Reader) (bool, error) {
 //
 // switchVersion first calls allowed with f.mu held, and returns false if allowed does. Otherwise it
 // takes ownership of r and returns true. The caller must hold f.versionMu.
-func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) bool {
+func (f *file) switchVersion(r *core.Reader, from int64, allowed func() bool) bool {
 	f.mu.Lock()
 	if !allowed() {
 		f.mu.Unlock()

@@ -10,8 +10,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/time/rate"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
 
@@ -142,7 +141,7 @@ func (fs *FS) locate(dirID uint64, name string) (dentry, string) {
 
 func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
 	l, key := fs.locate(in.NodeId, name)
-	if len(name) > maxName || len(key) > client.MaxKeySize {
+	if len(name) > maxName || len(key) > kvd.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	started := fs.inodes.currentSeq()
@@ -242,10 +241,10 @@ func (fs *FS) prefetchDirAttr(n *inode) {
 // lookup finds none.
 func (fs *FS) find(key string, lookup func(path string) (attr, error)) (*attr, error) {
 	found, err := lookup(key)
-	if errors.Is(err, client.ErrInvalidKey) && fs.logLimiter.Allow() {
+	if errors.Is(err, kvd.ErrInvalidKey) && fs.logLimiter.Allow() {
 		fs.cfg.Logger.Warn("hiding a name that the mount cannot serve", "key", key, "err", err)
 	}
-	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrInvalid) {
+	if errors.Is(err, kvd.ErrNotFound) || errors.Is(err, kvd.ErrInvalid) {
 		return nil, nil
 	}
 	return &found, err
@@ -264,7 +263,7 @@ func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
 // isWritten reports whether clients may be changing a file, or anything in a directory. An open file then grows
 // with what other hosts append.
 func (fs *FS) isWritten(n *inode) bool {
-	return !fs.immutable && (fs.cfg.Client.Writable() || frontend.IsWritten(fs.cfg.Client, fs.inodes.key(n)))
+	return !fs.immutable && (fs.cfg.Client.Writable() || fs.cfg.Client.IsWritten(fs.inodes.key(n)))
 }
 
 // ttl returns how long the kernel may cache what it is told about n.

@@ -13,7 +13,8 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // errIntoItself rejects moving a directory below itself. The kernel checks that too, but misses the
@@ -176,7 +177,7 @@ func (fs *FS) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.
 	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
 	defer unshare()
 	l, key := fs.locate(in.NodeId, name)
-	if len(key) >= client.MaxKeySize {
+	if len(key) >= kvd.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	if err := fs.tree.writeMarker(key + "/"); err != nil {
@@ -282,7 +283,7 @@ func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName stri
 	if strings.HasSuffix(newName, symlinkSuffix) {
 		return fs.status("rename", n, errSymlinkName)
 	}
-	var opts []client.WriteOption
+	var opts []core.WriteOption
 	if in.Flags&unix.RENAME_NOREPLACE != 0 {
 		opts = append(opts, fs.tree.ifAbsent())
 	}
@@ -292,7 +293,7 @@ func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName stri
 // renameFile renames a file or a symbolic link. It first commits any uncommitted changes, because
 // they are bound to the old key, and committing them later would recreate the file under its old
 // name.
-func (fs *FS) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
+func (fs *FS) renameFile(n *inode, from, to dentry, opts []core.WriteOption) error {
 	unshare := fs.renames.share(from.parent, to.parent)
 	defer unshare()
 	f := fs.files.acquire(n)

@@ -14,7 +14,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
@@ -252,7 +252,7 @@ func TestDirectoryRenameStopsAtFirstFailure(t *testing.T) {
 	withFakeClock(t, func(t *testing.T) {
 		const files = 3 * parallelRenames
 		s := replicated(t)
-		longestKey := "d/" + strings.Repeat("a", client.MaxKeySize-len("d/"))
+		longestKey := "d/" + strings.Repeat("a", kvd.MaxKeySize-len("d/"))
 		s.put(contents{longestKey: ""})
 		s.put(numbered("d/f", files))
 		m := s.mount()

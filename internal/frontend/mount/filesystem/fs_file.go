@@ -10,9 +10,9 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // maxFileSize is the size in bytes of the largest file that can be written.
@@ -66,7 +66,7 @@ func (fs *FS) revalidate(f *file, caller fuseconn.Thread) error {
 	}
 	started := fs.inodes.currentSeq()
 	r, err := fs.tree.open(id.key)
-	if err != nil && !errors.Is(err, client.ErrNotFound) {
+	if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 		return err
 	}
 	if fs.makeCurrent(f, r, started) {
@@ -78,7 +78,7 @@ func (fs *FS) revalidate(f *file, caller fuseconn.Thread) error {
 
 // makeCurrent extends f by what other hosts have appended, and reports whether an open can be served
 // from it. r and opened are as for file.useIfCurrent, but makeCurrent always takes ownership of r.
-func (fs *FS) makeCurrent(f *file, r *client.Reader, opened seqNum) bool {
+func (fs *FS) makeCurrent(f *file, r *core.Reader, opened seqNum) bool {
 	if r != nil && tagOf(r.Info().ETag) != fs.inodes.copyOf(f.node).tag {
 		// Another host has changed the file. If this mount has buffered appends, commit them now.
 		// The commit also brings the other host's appends into the inode, so that this open sees
@@ -122,14 +122,14 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 	}
 	// Reject an invalid key now instead of at the commit in close. Programs check the result of
 	// open far more often than that of close.
-	if err := frontend.CheckKey(fs.tree.client, []byte(key)); err != nil {
+	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
 		return fs.status("create a file", l.parent, err)
 	}
-	var reservation *frontend.Reservation
+	var reservation *core.Reservation
 	if in.Flags&syscall.O_EXCL != 0 && sharesLocks(fs.cfg) {
 		var err error
 		reservation, err = fs.tree.reserve(key)
-		if errors.Is(err, client.ErrConflict) {
+		if errors.Is(err, kvd.ErrConflict) {
 			return fuse.Status(syscall.EEXIST) // Programs poll for lock files, so this is not logged.
 		}
 		if err != nil {

@@ -13,10 +13,10 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -58,9 +58,9 @@ func (fs *FS) lockOf(in *fuse.LkIn) lock {
 	}
 	switch in.Lk.Typ {
 	case syscall.F_RDLCK:
-		l.mode = frontend.Shared
+		l.mode = core.Shared
 	case syscall.F_WRLCK:
-		l.mode = frontend.Exclusive
+		l.mode = core.Exclusive
 	}
 	return l
 }
@@ -78,9 +78,9 @@ func (fs *FS) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Stat
 		found.mode, err = fs.locks.service.ConflictingLock(ctx, []byte(want.key), want.mode)
 	}
 	types := [...]uint32{
-		frontend.Unlocked:  syscall.F_UNLCK,
-		frontend.Shared:    syscall.F_RDLCK,
-		frontend.Exclusive: syscall.F_WRLCK,
+		core.Unlocked:  syscall.F_UNLCK,
+		core.Shared:    syscall.F_RDLCK,
+		core.Exclusive: syscall.F_WRLCK,
 	}
 	out.Lk = fuse.FileLock{Start: found.start, End: found.end, Typ: types[found.mode], Pid: found.pid}
 	return fs.status("test a lock", want.node, err)
@@ -118,7 +118,7 @@ type lockCall struct {
 // fails leaves the owner's locks as they were, except for the upgrade of a flock.
 func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
 	want := fs.lockOf(in)
-	unlocksAll := want.mode == frontend.Unlocked && want.start == 0 && want.end == lastByte
+	unlocksAll := want.mode == core.Unlocked && want.start == 0 && want.end == lastByte
 	if fs.locks.handles.isLost(in.Fh, unlocksAll) {
 		return fs.status("use a lock", want.node, errLockLostInRestart)
 	}
@@ -127,7 +127,7 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	defer fs.lockCalls.remove(callID)
 	f := fs.files.acquire(want.node)
 	defer fs.files.release(f)
-	if want.mode == frontend.Unlocked {
+	if want.mode == core.Unlocked {
 		return fs.status("unlock", f.node, fs.unlock(want))
 	}
 	if sharesLocks(fs.cfg) {
@@ -138,7 +138,7 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	switch {
 	case held > want.mode:
 		err = fs.commitBeforeUnlock(f.node, held)
-	case held == frontend.Shared && want.mode == frontend.Exclusive && want.owner.flock:
+	case held == core.Shared && want.mode == core.Exclusive && want.owner.flock:
 		// Release a shared flock before upgrading it, as Linux does. Two owners that both upgrade
 		// would otherwise wait for each other.
 		err = fs.unlock(want)
@@ -148,7 +148,7 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 		err = fs.awaitLock(ctx, want, giveUp)
 	}
 	switch {
-	case errors.Is(err, client.ErrLocked):
+	case errors.Is(err, kvd.ErrLocked):
 		return fuse.EAGAIN
 	case err != nil && ctx.Err() != nil:
 		return fuse.EINTR
@@ -176,7 +176,7 @@ func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time)
 		attempt, cancel := context.WithTimeout(ctx, fs.tree.timeout)
 		err := fs.locks.set(attempt, want)
 		cancel()
-		if !errors.Is(err, client.ErrLocked) {
+		if !errors.Is(err, kvd.ErrLocked) {
 			return err
 		}
 		select {
@@ -193,9 +193,9 @@ func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time)
 // unlock releases the locks of l's owner in l's range. The locks are released even if unlock
 // returns an error.
 func (fs *FS) unlock(l lock) error {
-	l.mode = frontend.Unlocked
+	l.mode = core.Unlocked
 	held := fs.locks.superseded(l)
-	if held == frontend.Unlocked {
+	if held == core.Unlocked {
 		return nil
 	}
 	err := fs.commitBeforeUnlock(l.node, held)
@@ -209,7 +209,7 @@ func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 		return nil
 	}
 	whole := lock{owner: lockOwner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
-	exclusive := sharesLocks(fs.cfg) && fs.locks.superseded(whole) == frontend.Exclusive
+	exclusive := sharesLocks(fs.cfg) && fs.locks.superseded(whole) == core.Exclusive
 	if exclusive && fuseconn.Thread(in.Pid).Status().Killed() {
 		// Unlocking normally commits the file, but a killed process may have written only half of
 		// it. The commit is left to the file's opener, and fails if the lock's next holder on
@@ -227,13 +227,13 @@ func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 			call.released.Store(true)
 		}
 	}
-	var held frontend.LockMode
+	var held core.LockMode
 	for _, l := range fs.locks.all() {
 		if l.handle == handle {
 			held = max(held, l.mode)
 		}
 	}
-	if held == frontend.Unlocked {
+	if held == core.Unlocked {
 		return nil
 	}
 	err := fs.commitBeforeUnlock(n, held)
@@ -243,8 +243,8 @@ func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 // commitBeforeUnlock is called before a lock of mode held on n is released or downgraded. For an
 // exclusive lock, it commits what the lock's next owner expects to see: the locked file and all
 // logs. It does not commit other open files, because they may be half written.
-func (fs *FS) commitBeforeUnlock(n *inode, held frontend.LockMode) error {
-	if held != frontend.Exclusive || !sharesLocks(fs.cfg) {
+func (fs *FS) commitBeforeUnlock(n *inode, held core.LockMode) error {
+	if held != core.Exclusive || !sharesLocks(fs.cfg) {
 		return nil
 	}
 	f := fs.files.acquire(n)
@@ -289,7 +289,7 @@ func (f *file) refresh() error {
 	// against this by reporting whether the file is still unmodified and has no error.
 	unchanged := func() bool { return f.err == nil && f.inodes.copyOf(f.node).changed == n.changed }
 	r, err := f.tree.open(f.inodes.key(f.node))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		// Another host has removed the file. Report a link count of zero, because programs that
 		// remove their lock files check st_nlink once they have the lock.
 		f.mu.Lock()
@@ -350,7 +350,7 @@ func (fs *FS) refreshNames(locked *inode) error {
 	}
 	fs.nameCheck.mu.Lock()
 	defer fs.nameCheck.mu.Unlock()
-	current := frontend.LockStateOf(fs.tree.client).Handovers
+	current := fs.tree.client.LockState().Handovers
 	if current == fs.nameCheck.handovers {
 		return nil
 	}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 // errSymlinkName rejects a name that ends in the suffix reserved for the keys of symbolic links. A
@@ -22,7 +22,7 @@ func (fs *FS) Symlink(
 	defer unshare()
 	l := dentry{fs.inodes.get(in.NodeId), name}
 	key := fs.keyOf(l, attr{isSymlink: true})
-	if len(key) > client.MaxKeySize {
+	if len(key) > kvd.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	if strings.HasSuffix(name, symlinkSuffix) {
@@ -42,7 +42,7 @@ func (fs *FS) Symlink(
 func (fs *FS) Readlink(_ <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
 	target, err := fs.tree.readSymlink(fs.inodes.key(n))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		err = errLookUpAgain
 	}
 	return target, fs.status("read a link", n, err)

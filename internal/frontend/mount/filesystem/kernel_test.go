@@ -18,7 +18,6 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -87,7 +86,7 @@ func (m *mount) serve() {
 	m.link.restore()
 	cfg := Config{
 		Client:     dial(m.t, m.link.route(m.source.config)),
-		Direct:     tuning.Of(&m.source.config).Direct != nil,
+		Direct:     m.source.config.Direct != nil,
 		Timeout:    testutil.WaitTimeout,
 		SpoolDir:   filepath.Dir(m.state.File.Name()),
 		SpoolBytes: 64 * mib,

@@ -9,9 +9,10 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // commitTimeout bounds the wait for committing the logs when the mount stops or restarts.
@@ -28,9 +29,9 @@ const maxDigested = 64 << 20
 // CheckRead lists the root directory once. A new mount calls it to report a problem that programs
 // would otherwise see only as an error number.
 func (fs *FS) CheckRead(ctx context.Context) (empty bool, err error) {
-	var skipped client.Skipped
+	var skipped kvd.Skipped
 	first := fs.tree.client.List(ctx, []byte(fs.cfg.Prefix),
-		client.Delimiter([]byte("/")), client.Limit(1), client.KeysOnly(), client.CountSkipped(&skipped))
+		core.Delimiter([]byte("/")), core.Limit(1), core.KeysOnly(), core.CountSkipped(&skipped))
 	empty = true
 	for _, err := range first {
 		if err != nil {

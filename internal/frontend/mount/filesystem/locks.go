@@ -10,9 +10,9 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // File locks
@@ -24,7 +24,7 @@ import (
 //
 // Locks have two levels. The lockTable resolves conflicts among this host's programs, including
 // byte ranges. In the cluster, the mount's client locks the whole key, in the strongest mode that
-// any local program holds. The client keeps its locks under a lease; see frontend.Lock. A
+// any local program holds. The client keeps its locks under a lease; see core.Client.SetLock. A
 // mount without a cluster has only the first level. A read-only mount leaves locks to the
 // kernel, and so does any mount for directories, whose locks FUSE does not forward.
 //
@@ -96,7 +96,7 @@ type lock struct {
 	node       *inode
 	key        string
 	start, end uint64 // the offsets of the first and the last locked byte
-	mode       frontend.LockMode
+	mode       core.LockMode
 	pid        uint32
 }
 
@@ -119,7 +119,7 @@ func (l lock) without(hole lock) (parts []lock) {
 
 // strongest returns the strongest mode among the given locks on key. That is the mode in which the
 // mount must hold the key's lock in the cluster.
-func strongest(locks []lock, key string) (mode frontend.LockMode) {
+func strongest(locks []lock, key string) (mode core.LockMode) {
 	for _, l := range locks {
 		if l.key == key {
 			mode = max(mode, l.mode)
@@ -130,31 +130,31 @@ func strongest(locks []lock, key string) (mode frontend.LockMode) {
 
 // A lockService grants the locks of keys to hosts. Package frontend documents its methods.
 type lockService interface {
-	Lock(ctx context.Context, key []byte, mode frontend.LockMode) error
-	ConflictingLock(ctx context.Context, key []byte, mode frontend.LockMode) (frontend.LockMode, error)
+	Lock(ctx context.Context, key []byte, mode core.LockMode) error
+	ConflictingLock(ctx context.Context, key []byte, mode core.LockMode) (core.LockMode, error)
 }
 
 // clusterLockService takes locks in the client's cluster.
-type clusterLockService struct{ client *client.Client }
+type clusterLockService struct{ client *core.Client }
 
-func (s clusterLockService) Lock(ctx context.Context, key []byte, mode frontend.LockMode) error {
-	return frontend.Lock(ctx, s.client, key, mode)
+func (s clusterLockService) Lock(ctx context.Context, key []byte, mode core.LockMode) error {
+	return s.client.SetLock(ctx, key, mode)
 }
 
 func (s clusterLockService) ConflictingLock(
-	ctx context.Context, key []byte, mode frontend.LockMode,
-) (frontend.LockMode, error) {
-	return frontend.ConflictingLock(ctx, s.client, key, mode)
+	ctx context.Context, key []byte, mode core.LockMode,
+) (core.LockMode, error) {
+	return s.client.ConflictingLock(ctx, key, mode)
 }
 
 // noopLockService grants every lock. A mount uses it when its locks do not exclude other hosts, as
 // when there is no cluster.
 type noopLockService struct{}
 
-func (noopLockService) Lock(context.Context, []byte, frontend.LockMode) error { return nil }
+func (noopLockService) Lock(context.Context, []byte, core.LockMode) error { return nil }
 
-func (noopLockService) ConflictingLock(context.Context, []byte, frontend.LockMode) (frontend.LockMode, error) {
-	return frontend.Unlocked, nil
+func (noopLockService) ConflictingLock(context.Context, []byte, core.LockMode) (core.LockMode, error) {
+	return core.Unlocked, nil
 }
 
 // A lockTable holds the locks of this host's programs, and resolves conflicts among them as the
@@ -219,7 +219,7 @@ func (t *lockTable) supersedes(want, l lock) bool {
 
 // superseded returns the strongest mode among the existing locks that the request want would
 // replace in whole or in part, or client.Unlocked if there are none.
-func (t *lockTable) superseded(want lock) (mode frontend.LockMode) {
+func (t *lockTable) superseded(want lock) (mode core.LockMode) {
 	for _, l := range t.all() {
 		if t.supersedes(want, l) {
 			mode = max(mode, l.mode)
@@ -233,8 +233,8 @@ func (t *lockTable) superseded(want lock) (mode frontend.LockMode) {
 func (t *lockTable) conflict(want lock) (lock, bool) {
 	for _, l := range t.all() {
 		otherOwner := l.owner.flock == want.owner.flock && l.owner != want.owner
-		exclusive := max(l.mode, want.mode) == frontend.Exclusive
-		if want.mode != frontend.Unlocked && otherOwner && exclusive && l.overlaps(want) && t.sameFile(l, want) {
+		exclusive := max(l.mode, want.mode) == core.Exclusive
+		if want.mode != core.Unlocked && otherOwner && exclusive && l.overlaps(want) && t.sameFile(l, want) {
 			return l, true
 		}
 	}
@@ -242,7 +242,7 @@ func (t *lockTable) conflict(want lock) (lock, bool) {
 }
 
 // set applies want, which locks a range or, with the mode client.Unlocked, unlocks it. It returns
-// client.ErrLocked without waiting if another owner on any host has a conflicting lock. Unlocking
+// kvd.ErrLocked without waiting if another owner on any host has a conflicting lock. Unlocking
 // takes effect even if the cluster returns an error.
 func (t *lockTable) set(ctx context.Context, want lock) error {
 	select {
@@ -253,18 +253,18 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 	}
 	want.key = t.inodes.key(want.node)
 	if _, ok := t.conflict(want); ok {
-		return client.ErrLocked
+		return kvd.ErrLocked
 	}
 	old := t.all()
-	if want.mode != frontend.Unlocked && !t.handles.hasRoomFor(want.handle) {
+	if want.mode != core.Unlocked && !t.handles.hasRoomFor(want.handle) {
 		return errTooManyLocks
 	}
 	next := t.withoutRange(old, want)
-	if want.mode != frontend.Unlocked {
+	if want.mode != core.Unlocked {
 		next = append(next, want)
 	}
 	mode := strongest(next, want.key)
-	weakens := want.mode == frontend.Unlocked || mode < strongest(old, want.key)
+	weakens := want.mode == core.Unlocked || mode < strongest(old, want.key)
 	if !weakens {
 		if err := t.service.Lock(ctx, []byte(want.key), mode); err != nil {
 			return err
@@ -322,9 +322,9 @@ func (t *lockTable) drop(handle uint64) error {
 // releaseUnneeded replaces the table's list of locks with next, and releases or downgrades the
 // mount's locks in the cluster to what next requires. held lists the local locks for which the
 // mount currently holds locks in the cluster. The only error that releaseUnneeded returns is
-// client.ErrLockLost. The caller must hold t.updateSem.
+// kvd.ErrLockLost. The caller must hold t.updateSem.
 func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
-	excess := map[string]frontend.LockMode{}
+	excess := map[string]core.LockMode{}
 	for _, l := range held {
 		excess[l.key] = max(excess[l.key], l.mode)
 	}
@@ -342,7 +342,7 @@ func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 		// This call releases or downgrades the mount's lock on key in the cluster. If the request
 		// fails, the client keeps retrying it in the background, so the only error worth reporting
 		// is ErrLockLost, which means that the lock was lost while programs relied on it.
-		if lost := t.service.Lock(ctx, []byte(key), mode); errors.Is(lost, client.ErrLockLost) {
+		if lost := t.service.Lock(ctx, []byte(key), mode); errors.Is(lost, kvd.ErrLockLost) {
 			err = lost
 		}
 		cancel()
@@ -353,7 +353,7 @@ func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 
 // move calls rename, which renames the key or prefix from to the key or prefix to, and transfers
 // this host's locks to the new keys. If another host has a conflicting lock on one of the new keys,
-// move returns client.ErrLocked without calling rename.
+// move returns kvd.ErrLocked without calling rename.
 func (t *lockTable) move(from, to string, rename func() error) error {
 	moves := func(l lock) bool {
 		named := l.key == from || (strings.HasSuffix(from, "/") && strings.HasPrefix(l.key, from))
@@ -469,16 +469,16 @@ func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
 	return ok
 }
 
-// checkLockLosses returns client.ErrLockLost if the mount has lost its file locks since a buffer
+// checkLockLosses returns kvd.ErrLockLost if the mount has lost its file locks since a buffer
 // was created. losses is the value that client.LockState.Losses had at that time. Committing such a
 // buffer could overwrite the work of a host that has taken over a lock.
 //
-// Call checkLockLosses after creating the client.Writer for the commit. The cluster rejects a
+// Call checkLockLosses after creating the core.Writer for the commit. The cluster rejects a
 // Writer only for a loss after its creation, so checking first would miss a loss between the two
 // steps.
 func (t tree) checkLockLosses(losses uint64) error {
-	if frontend.LockStateOf(t.client).Losses != losses {
-		return client.ErrLockLost
+	if t.client.LockState().Losses != losses {
+		return kvd.ErrLockLost
 	}
 	return nil
 }

@@ -8,9 +8,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Logs
@@ -99,7 +99,7 @@ type appendBuffer struct {
 // appends committed periodically. That is never so in a namespace that forbids overwriting keys,
 // which would reject every commit after the first.
 func (e *fileEnv) isLog(flags uint32) bool {
-	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !frontend.Immutable(e.tree.client)
+	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !e.tree.client.Immutable()
 }
 
 // append adds p to the end of the file, and returns the file's previous size.
@@ -134,7 +134,7 @@ func (f *file) append(p []byte) (oldSize int64, err error) {
 // beginAppendsLocked starts an empty append buffer. If the file is new and empty, the append buffer
 // replaces its write buffer.
 func (f *file) beginAppendsLocked() {
-	f.appendBuf = &appendBuffer{lockLosses: frontend.LockStateOf(f.tree.client).Losses}
+	f.appendBuf = &appendBuffer{lockLosses: f.tree.client.LockState().Losses}
 	if f.writeBuf != nil {
 		f.appendBuf.lockLosses = f.writeBuf.lockLosses
 		f.writeBuf.close()
@@ -233,7 +233,7 @@ func (f *file) resolveAppendsLocked() error {
 // to the resulting version. It retries for as long as other hosts append first.
 func (f *file) commitAppendsLocked(unixMS int64) error {
 	key := f.inodes.key(f.node)
-	var written client.Info
+	var written kvd.Info
 	delay := backoff.Backoff{Min: 500 * time.Microsecond, Max: maxAppendDelay, Jitter: rand.Float64}
 	for {
 		var err error
@@ -241,7 +241,7 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		if err == nil {
 			break
 		}
-		if !errors.Is(err, client.ErrConflict) {
+		if !errors.Is(err, kvd.ErrConflict) {
 			return f.discardLocked(err)
 		}
 		time.Sleep(delay.Next())
@@ -266,20 +266,20 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 
 // tryAppendLocked makes one attempt to commit the append buffer. It updates f.base to the key's
 // current version, and appends on the condition that the key still has that version. It returns
-// client.ErrConflict if another host changes the key in between.
-func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
-	var current client.Info
+// kvd.ErrConflict if another host changes the key in between.
+func (f *file) tryAppendLocked(key string, unixMS int64) (kvd.Info, error) {
+	var current kvd.Info
 	r, err := f.openLogLocked(key)
 	switch {
-	case errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() > 0:
+	case errors.Is(err, kvd.ErrNotFound) && f.baseSizeLocked() > 0:
 		return current, errWriteConflict
-	case errors.Is(err, client.ErrNotFound):
+	case errors.Is(err, kvd.ErrNotFound):
 	case err != nil:
 		return current, err
 	default:
 		err := f.rebaseLocked(r)
-		if errors.Is(err, client.ErrChanged) && f.tree.hasReplaced(key, r.Info()) {
-			return current, client.ErrConflict // Another host has appended during the comparison.
+		if errors.Is(err, kvd.ErrChanged) && f.tree.hasReplaced(key, r.Info()) {
+			return current, kvd.ErrConflict // Another host has appended during the comparison.
 		}
 		if err != nil {
 			return current, err
@@ -289,7 +289,7 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 			return current, nil
 		}
 	}
-	w, err := f.tree.create(context.Background(), key, true, client.IfUnchanged(current.Version))
+	w, err := f.tree.create(context.Background(), key, true, core.IfUnchanged(current.Version))
 	if err != nil {
 		return current, err
 	}
@@ -305,9 +305,9 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 
 // openLogLocked opens the key's current version. A direct mount first creates a new log empty, because
 // an append whose request is lost can be repeated only if an object shows that it had no effect.
-func (f *file) openLogLocked(key string) (*client.Reader, error) {
+func (f *file) openLogLocked(key string) (*core.Reader, error) {
 	r, err := f.tree.open(key)
-	isNew := errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() == 0
+	isNew := errors.Is(err, kvd.ErrNotFound) && f.baseSizeLocked() == 0
 	if !isNew || !f.tree.direct {
 		return r, err
 	}
@@ -321,7 +321,7 @@ func (f *file) openLogLocked(key string) (*client.Reader, error) {
 
 // rebaseLocked makes r the Reader of the file's committed contents (f.base), and takes ownership of
 // r. It returns errWriteConflict and keeps f.base if r does not start with the bytes of f.base.
-func (f *file) rebaseLocked(r *client.Reader) error {
+func (f *file) rebaseLocked(r *core.Reader) error {
 	if f.base != nil {
 		ok, err := f.tree.extends(r, f.base)
 		if err == nil && !ok {
@@ -342,7 +342,7 @@ func (f *file) rebaseLocked(r *client.Reader) error {
 
 // includesAppendsLocked reports whether r starts with the bytes of f.base followed by those of the
 // append buffer. It returns false if r cannot be read.
-func (f *file) includesAppendsLocked(r *client.Reader) bool {
+func (f *file) includesAppendsLocked(r *core.Reader) bool {
 	off := f.baseSizeLocked()
 	found := make([]byte, len(f.appendBuf.data))
 	if r.Size() < off+int64(len(found)) || f.tree.read(r, found, off) != nil || !bytes.Equal(found, f.appendBuf.data) {
@@ -356,7 +356,7 @@ func (f *file) includesAppendsLocked(r *client.Reader) bool {
 }
 
 // extends reports whether r starts with all the bytes of old.
-func (t tree) extends(r, old *client.Reader) (bool, error) {
+func (t tree) extends(r, old *core.Reader) (bool, error) {
 	if r.Info().ETag == old.Info().ETag {
 		return true, nil
 	}
@@ -365,15 +365,15 @@ func (t tree) extends(r, old *client.Reader) (bool, error) {
 	return r.HasPrefix(ctx, old)
 }
 
-// mayComparePartly reports whether extends may check only the end of old, as client.Reader.HasPrefix
+// mayComparePartly reports whether extends may check only the end of old, as core.Reader.HasPrefix
 // describes. The kernel must then drop its pages of old, in case the bytes before that have changed.
-func (t tree) mayComparePartly(old *client.Reader) bool {
+func (t tree) mayComparePartly(old *core.Reader) bool {
 	const minCopiedBytes = 16 << 20
 	return t.direct && old.Size() >= minCopiedBytes && old.Info().Digest == [16]byte{}
 }
 
 // hasReplaced reports whether key is known to have another version than old.
-func (t tree) hasReplaced(key string, old client.Info) bool {
+func (t tree) hasReplaced(key string, old kvd.Info) bool {
 	current, err := t.stat(key)
 	return err == nil && current.Version != old.Version
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 const (
@@ -34,17 +34,17 @@ func (fs *FS) CheckLoss() error {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), lossCheckTimeout)
 	defer cancel()
-	var backlog *client.Backlog
-	err := fs.cfg.Client.Flush(ctx, []byte(fs.cfg.Prefix), func(b client.Backlog) {
+	var backlog *kvd.Backlog
+	err := fs.cfg.Client.Flush(ctx, []byte(fs.cfg.Prefix), func(b kvd.Backlog) {
 		backlog = &b
 		cancel()
 	})
 	switch {
-	case errors.Is(err, client.ErrFenced):
+	case errors.Is(err, kvd.ErrFenced):
 		return err
 	case backlog == nil:
 		return fmt.Errorf("%w: %w", ErrLossUnknown, err)
-	case errors.Is(backlog.Err, client.ErrValueLost):
+	case errors.Is(backlog.Err, kvd.ErrValueLost):
 		return backlog.Err
 	}
 	return backlog.Loss

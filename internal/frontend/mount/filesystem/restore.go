@@ -11,8 +11,9 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Restoring inodes and handles
@@ -236,7 +237,7 @@ func (f *file) saveDigest() {
 
 // checkVersion returns errReplaced unless r reads the version that n represents, or another one
 // whose first n.size bytes match the hash saved in n.digest.
-func (t tree) checkVersion(r *client.Reader, n inode) error {
+func (t tree) checkVersion(r *core.Reader, n inode) error {
 	if tagOf(r.Info().ETag) == n.tag {
 		return nil
 	}
@@ -251,7 +252,7 @@ func (t tree) checkVersion(r *client.Reader, n inode) error {
 }
 
 // sum hashes the first size bytes of r.
-func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
+func (t tree) sum(r *core.Reader, size int64) (uint64, error) {
 	hash := xxh3.New()
 	buf := make([]byte, min(size, fuseconn.MaxRequest))
 	for off := int64(0); off < size; off += fuseconn.MaxRequest {
@@ -275,7 +276,7 @@ func (fs *FS) resumeFollowing(node *inode) error {
 		return nil
 	}
 	r, err := fs.tree.open(fs.inodes.key(node))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return nil
 	}
 	if err != nil {

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
 
@@ -35,7 +35,7 @@ func (fs *FS) lookupAndOpen(l dentry, key string) (*inode, *file, error) {
 		switch {
 		case err == nil:
 			n = fs.observe(l, new(fileAttr(r.Info())), started)
-		case errors.Is(err, client.ErrNotFound):
+		case errors.Is(err, kvd.ErrNotFound):
 			n, err = fs.lookup(l, key)
 		}
 		if err != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -93,7 +93,7 @@ func cutAlias(alias string) (name string, ok bool) {
 // modification time.
 func tagOf(etag string) uint64 { return xxh3.HashString(etag) | 1 }
 
-func fileAttr(info client.Info) attr {
+func fileAttr(info kvd.Info) attr {
 	a := attr{tag: tagOf(info.ETag), size: info.Size}
 	if !info.ModTime.IsZero() {
 		a.modTime = info.ModTime.UnixMilli()
@@ -101,8 +101,8 @@ func fileAttr(info client.Info) attr {
 	return a
 }
 
-func itemAttr(item client.Item) attr {
-	return fileAttr(client.Info{Size: item.Size, ModTime: item.ModTime, ETag: item.ETag})
+func itemAttr(item kvd.Item) attr {
+	return fileAttr(kvd.Info{Size: item.Size, ModTime: item.ModTime, ETag: item.ETag})
 }
 
 // storedTime converts Unix milliseconds to a modification time for package client. Zero becomes one
@@ -132,7 +132,7 @@ type entry struct {
 // directory under its first alias that is not taken, and a symbolic link as a regular file that is
 // named like its key.
 type tree struct {
-	client  *client.Client
+	client  *core.Client
 	timeout time.Duration // bounds each request to the cluster
 	direct  bool          // see Config.Direct
 }
@@ -143,12 +143,12 @@ func (t tree) context() (context.Context, context.CancelFunc) {
 
 // ifAbsent returns the option of a write that must not replace a file. Logs, temporary files and mv
 // all need it, and must also work in a bucket that rejects conditions. A direct client then only looks
-// before it writes, and logs a warning. It also repeats a lost request, which client.IfAbsent forbids.
-func (t tree) ifAbsent() client.WriteOption {
+// before it writes, and logs a warning. It also repeats a lost request, which core.IfAbsent forbids.
+func (t tree) ifAbsent() core.WriteOption {
 	if t.direct {
-		return client.IfUnchanged(0)
+		return core.IfUnchanged(0)
 	}
-	return client.IfAbsent()
+	return core.IfAbsent()
 }
 
 // transferTimeout bounds a call that writes or copies a file. On a direct mount that takes as long as
@@ -165,10 +165,10 @@ func (t tree) timeoutError() error {
 }
 
 // lookup returns the attributes of the file, directory or symbolic link at path, which is a key
-// without any suffix. It returns client.ErrNotFound if there is none.
+// without any suffix. It returns kvd.ErrNotFound if there is none.
 func (t tree) lookup(path string) (attr, error) {
 	info, err := t.stat(path)
-	if !errors.Is(err, client.ErrNotFound) {
+	if !errors.Is(err, kvd.ErrNotFound) {
 		return fileAttr(info), err
 	}
 	if found, err := t.hasDir(path + "/"); found || err != nil {
@@ -181,7 +181,7 @@ func (t tree) lookup(path string) (attr, error) {
 		link.isSymlink = true
 		return link, nil
 	}
-	if err != nil && !errors.Is(err, client.ErrNotFound) && !errors.Is(err, client.ErrInvalid) {
+	if err != nil && !errors.Is(err, kvd.ErrNotFound) && !errors.Is(err, kvd.ErrInvalid) {
 		return attr{}, err
 	}
 	if first, ok := cutAlias(name); ok {
@@ -189,13 +189,13 @@ func (t tree) lookup(path string) (attr, error) {
 			return attr{isDir: true, isAlias: true}, err
 		}
 	}
-	return attr{}, client.ErrNotFound
+	return attr{}, kvd.ErrNotFound
 }
 
 // lookupByListing is like lookup, but lists the keys that start with path.
 func (t tree) lookupByListing(path string) (attr, error) {
 	name := path[strings.LastIndexByte(path, '/')+1:]
-	if _, isAlias := cutAlias(name); isAlias || frontend.CheckKey(t.client, []byte(path)) != nil {
+	if _, isAlias := cutAlias(name); isAlias || t.client.CheckKey([]byte(path)) != nil {
 		return t.lookup(path)
 	}
 	items, err := t.list(path, "", pageSize)
@@ -205,7 +205,7 @@ func (t tree) lookupByListing(path string) (attr, error) {
 	if len(items) == pageSize {
 		return t.lookup(path)
 	}
-	bySuffix := map[string]client.Item{}
+	bySuffix := map[string]kvd.Item{}
 	for _, item := range items {
 		bySuffix[string(item.Key[len(path):])] = item
 	}
@@ -220,12 +220,12 @@ func (t tree) lookupByListing(path string) (attr, error) {
 		link.isSymlink = true
 		return link, nil
 	}
-	return attr{}, client.ErrNotFound
+	return attr{}, kvd.ErrNotFound
 }
 
 func (t tree) hasDir(dir string) (bool, error) {
-	var skipped client.Skipped
-	items, err := t.list(dir, "", 1, client.CountSkipped(&skipped))
+	var skipped kvd.Skipped
+	items, err := t.list(dir, "", 1, core.CountSkipped(&skipped))
 	return len(items) > 0 || skipped.Count > 0, err
 }
 
@@ -236,27 +236,27 @@ func (t tree) dirTime(dir string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if slices.ContainsFunc(items, func(item client.Item) bool { return item.IsPrefix }) {
-		nested, err := t.listKeys(dir, client.Limit(dirTimeKeys))
+	if slices.ContainsFunc(items, func(item kvd.Item) bool { return item.IsPrefix }) {
+		nested, err := t.listKeys(dir, core.Limit(dirTimeKeys))
 		if err != nil {
 			return 0, err
 		}
 		items = append(items, nested...)
 	}
-	newest := slices.MaxFunc(append(items, client.Item{}), func(a, b client.Item) int {
+	newest := slices.MaxFunc(append(items, kvd.Item{}), func(a, b kvd.Item) int {
 		return a.ModTime.Compare(b.ModTime)
 	})
 	return itemAttr(newest).modTime, nil
 }
 
-func (t tree) stat(key string) (client.Info, error) {
+func (t tree) stat(key string) (kvd.Info, error) {
 	ctx, cancel := t.context()
 	defer cancel()
 	return t.client.Stat(ctx, []byte(key))
 }
 
 // open returns a Reader of the key's current value.
-func (t tree) open(key string) (*client.Reader, error) {
+func (t tree) open(key string) (*core.Reader, error) {
 	// The Reader keeps using this context after Open returns, so the context cannot have a
 	// deadline. A timer cancels it only if Open itself takes too long.
 	ctx, cancel := context.WithCancel(context.Background())
@@ -272,7 +272,7 @@ func (t tree) open(key string) (*client.Reader, error) {
 }
 
 // read fills p from r, which must have that many bytes at off.
-func (t tree) read(r *client.Reader, p []byte, off int64) error {
+func (t tree) read(r *core.Reader, p []byte, off int64) error {
 	ctx, cancel := t.context()
 	defer cancel()
 	_, err := r.ReadAtContext(ctx, p, off)
@@ -280,22 +280,22 @@ func (t tree) read(r *client.Reader, p []byte, off int64) error {
 }
 
 // list returns up to limit keys and subdirectories of dir that follow the key after.
-func (t tree) list(dir, after string, limit int, opts ...client.ListOption) ([]client.Item, error) {
-	opts = append(opts, client.Delimiter([]byte("/")), client.Limit(limit))
+func (t tree) list(dir, after string, limit int, opts ...core.ListOption) ([]kvd.Item, error) {
+	opts = append(opts, core.Delimiter([]byte("/")), core.Limit(limit))
 	if after != "" {
-		opts = append(opts, client.StartAfter([]byte(after)))
+		opts = append(opts, core.StartAfter([]byte(after)))
 	}
 	return t.listKeys(dir, opts...)
 }
 
-func (t tree) listKeys(dir string, opts ...client.ListOption) ([]client.Item, error) {
-	if len(dir) > client.MaxKeySize {
+func (t tree) listKeys(dir string, opts ...core.ListOption) ([]kvd.Item, error) {
+	if len(dir) > kvd.MaxKeySize {
 		return nil, nil
 	}
 	ctx, cancel := t.context()
 	defer cancel()
-	var items []client.Item
-	for item, err := range t.client.List(ctx, []byte(dir), append(opts, client.KeysOnly())...) {
+	var items []kvd.Item
+	for item, err := range t.client.List(ctx, []byte(dir), append(opts, core.KeysOnly())...) {
 		if err != nil {
 			return nil, err
 		}
@@ -306,18 +306,18 @@ func (t tree) listKeys(dir string, opts ...client.ListOption) ([]client.Item, er
 
 // holdsOnly reports whether dir is empty or has key, a file or a subdirectory, as its only entry.
 func (t tree) holdsOnly(dir, key string) (bool, error) {
-	var skipped client.Skipped
-	items, err := t.list(dir, "", 2, client.CountSkipped(&skipped))
+	var skipped kvd.Skipped
+	items, err := t.list(dir, "", 2, core.CountSkipped(&skipped))
 	hasOthers := len(items) > 1 || (len(items) == 1 && string(items[0].Key) != key)
 	return !hasOthers && skipped.Count == 0, err
 }
 
 // writeMarker writes the empty key that represents the directory dir while it has no entries. It
-// returns client.ErrConflict if that key exists.
+// returns kvd.ErrConflict if that key exists.
 func (t tree) writeMarker(dir string) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Put(ctx, []byte(dir), nil, client.IfUnchanged(0))
+	_, err := t.client.Put(ctx, []byte(dir), nil, core.IfUnchanged(0))
 	return err
 }
 
@@ -326,23 +326,23 @@ func (t tree) remove(key string) (found bool, err error) {
 	ctx, cancel := t.context()
 	defer cancel()
 	_, err = t.client.Delete(ctx, []byte(key))
-	if errors.Is(err, client.ErrNotFound) {
+	if errors.Is(err, kvd.ErrNotFound) {
 		return false, nil
 	}
 	return err == nil, err
 }
 
-// reserve claims the right to create key. It returns client.ErrConflict if the key exists or is being
+// reserve claims the right to create key. It returns kvd.ErrConflict if the key exists or is being
 // created.
-func (t tree) reserve(key string) (*frontend.Reservation, error) {
+func (t tree) reserve(key string) (*core.Reservation, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	return frontend.Reserve(ctx, t.client, []byte(key))
+	return t.client.Reserve(ctx, []byte(key))
 }
 
-// writeSymlink stores a symbolic link under key. It returns client.ErrConflict if the key exists.
+// writeSymlink stores a symbolic link under key. It returns kvd.ErrConflict if the key exists.
 func (t tree) writeSymlink(key, target string) (attr, error) {
-	w, err := t.create(context.Background(), key, false, client.IfUnchanged(0))
+	w, err := t.create(context.Background(), key, false, core.IfUnchanged(0))
 	if err != nil {
 		return attr{}, err
 	}
@@ -364,7 +364,7 @@ func (t tree) readSymlink(key string) ([]byte, error) {
 	if err == nil && !validTarget(int64(len(v.Data))) {
 		// The stored value is empty or too long to be a link's target. The mount shows such a key
 		// as a regular file with symlinkSuffix in its name, so the link no longer exists.
-		return nil, client.ErrNotFound
+		return nil, kvd.ErrNotFound
 	}
 	return v.Data, err
 }
@@ -373,12 +373,12 @@ func (t tree) readSymlink(key string) ([]byte, error) {
 func (t tree) setModTime(key string, unixMS int64) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Copy(ctx, []byte(key), []byte(key), client.ModTime(storedTime(unixMS)))
+	_, err := t.client.Copy(ctx, []byte(key), []byte(key), core.ModTime(storedTime(unixMS)))
 	return err
 }
 
-func (t tree) rename(from, to string, opts ...client.WriteOption) error {
-	if len(to) > client.MaxKeySize {
+func (t tree) rename(from, to string, opts ...core.WriteOption) error {
+	if len(to) > kvd.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
@@ -395,7 +395,7 @@ func (t tree) renameDir(from, to string) error {
 	}
 	g, ctx := errgroup.WithContext(context.Background())
 	g.SetLimit(parallelRenames)
-	for item, err := range t.client.List(ctx, []byte(from), client.KeysOnly()) {
+	for item, err := range t.client.List(ctx, []byte(from), core.KeysOnly()) {
 		// Check ctx explicitly, because the listing yields the rest of its current page even after
 		// a failed rename has canceled ctx.
 		if err := cmp.Or(err, ctx.Err()); err != nil {
@@ -404,7 +404,7 @@ func (t tree) renameDir(from, to string) error {
 		key := string(item.Key)
 		g.Go(func() error {
 			err := t.rename(key, to+key[len(from):])
-			if errors.Is(err, client.ErrNotFound) {
+			if errors.Is(err, kvd.ErrNotFound) {
 				return nil // Another client has deleted the key since it was listed.
 			}
 			return err
@@ -417,7 +417,7 @@ func (t tree) renameDir(from, to string) error {
 // neither directory has a completion marker without its files. Any file may be such a marker, so it
 // copies the files in the order of their writes, and deletes the originals in reverse.
 func (t tree) renameDirInOrder(from, to string) error {
-	items, skipped, err := frontend.ListInWriteOrder(context.Background(), t.client, []byte(from), nil)
+	items, skipped, err := t.client.ListInWriteOrder(context.Background(), []byte(from), nil)
 	if err != nil {
 		return err
 	}
@@ -426,17 +426,17 @@ func (t tree) renameDirInOrder(from, to string) error {
 			"or rename the directory there", skipped.Count, skipped.Example)
 	}
 	if len(items) == 0 {
-		return client.ErrNotFound // Another host has removed or renamed the directory.
+		return kvd.ErrNotFound // Another host has removed or renamed the directory.
 	}
-	copyItem := func(item *client.Item) error {
+	copyItem := func(item *kvd.Item) error {
 		err := t.copyItem(item, to+string(item.Key[len(from):]))
-		if errors.Is(err, client.ErrNotFound) {
+		if errors.Is(err, kvd.ErrNotFound) {
 			item.Version = 0 // Another client has deleted the key since it was listed.
 			return nil
 		}
 		return err
 	}
-	removeCopied := func(item *client.Item) error {
+	removeCopied := func(item *kvd.Item) error {
 		if item.Version == 0 {
 			return nil
 		}
@@ -459,16 +459,16 @@ func (t tree) renameDirInOrder(from, to string) error {
 // copyItem copies a listed key to the key to, and preserves its modification time. It sets
 // item.Version to the version that it has copied, which is the only one that a rename may delete.
 // That need not be the listed one, because a listing can be older or newer than the cache.
-func (t tree) copyItem(item *client.Item, to string, opts ...client.WriteOption) error {
-	if len(to) > client.MaxKeySize {
+func (t tree) copyItem(item *kvd.Item, to string, opts ...core.WriteOption) error {
+	if len(to) > kvd.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
 	defer cancel()
 	for {
-		source := []client.WriteOption{client.ModTime(item.ModTime), client.IfSourceVersion(item.Version)}
+		source := []core.WriteOption{core.ModTime(item.ModTime), core.IfSourceVersion(item.Version)}
 		_, err := t.client.Copy(ctx, item.Key, []byte(to), append(source, opts...)...)
-		conflict, ok := errors.AsType[*client.ConflictError](err)
+		conflict, ok := errors.AsType[*kvd.ConflictError](err)
 		if !ok || !conflict.Source {
 			return err
 		}
@@ -478,11 +478,11 @@ func (t tree) copyItem(item *client.Item, to string, opts ...client.WriteOption)
 
 // removeItem deletes a listed key. If the key has changed or disappeared since it was listed,
 // removeItem leaves it alone and returns nil.
-func (t tree) removeItem(item client.Item) error {
+func (t tree) removeItem(item kvd.Item) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	_, err := t.client.Delete(ctx, item.Key, client.IfUnchanged(item.Version))
-	if errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrNotFound) {
+	_, err := t.client.Delete(ctx, item.Key, core.IfUnchanged(item.Version))
+	if errors.Is(err, kvd.ErrConflict) || errors.Is(err, kvd.ErrNotFound) {
 		return nil
 	}
 	return err
@@ -504,8 +504,8 @@ type cursor struct {
 // next returns the next page of entries, which may be empty even if c.done is false. skipped
 // describes the names that the origin cannot serve, and the keys that are not valid file names.
 // After an error, the cursor is unchanged and next can be called again.
-func (c *cursor) next() (entries []entry, skipped client.Skipped, err error) {
-	items, err := c.tree.list(c.dir, c.after, pageSize, client.CountSkipped(&skipped))
+func (c *cursor) next() (entries []entry, skipped kvd.Skipped, err error) {
+	items, err := c.tree.list(c.dir, c.after, pageSize, core.CountSkipped(&skipped))
 	if err != nil {
 		return nil, skipped, err
 	}
@@ -540,7 +540,7 @@ func (c *cursor) next() (entries []entry, skipped client.Skipped, err error) {
 // entryOf converts item, a listed key or prefix, to a directory entry with the name under which
 // tree.lookup would find it. If the item cannot be shown, the entry's name fails validName. c.after
 // must be item's key, and rest must hold item and the items after it in the page.
-func (c *cursor) entryOf(item client.Item, rest []client.Item) (entry, error) {
+func (c *cursor) entryOf(item kvd.Item, rest []kvd.Item) (entry, error) {
 	key := c.after
 	for len(c.files) > 0 && !strings.HasPrefix(key, c.files[len(c.files)-1]) {
 		c.files = c.files[:len(c.files)-1]
@@ -569,13 +569,13 @@ func (c *cursor) dirEntry(path string) (entry, error) {
 	}
 	for n := 1; ; n++ {
 		alias := aliasOf(name, n)
-		if len(alias) > maxName || len(c.dir+alias) > client.MaxKeySize {
+		if len(alias) > maxName || len(c.dir+alias) > kvd.MaxKeySize {
 			return entry{}, fmt.Errorf("%q is both a file and a directory, and too long to show the directory "+
 				"with the suffix %s; rename the file with kvctl mv", path, aliasSuffix)
 		}
 		found, err := c.tree.lookup(c.dir + alias)
 		switch {
-		case errors.Is(err, client.ErrNotFound):
+		case errors.Is(err, kvd.ErrNotFound):
 			return entry{}, nil // The directory was removed after it was listed.
 		case err != nil:
 			return entry{}, err
@@ -588,8 +588,8 @@ func (c *cursor) dirEntry(path string) (entry, error) {
 // dirFollows reports whether the subdirectory dir comes later in the listing. It searches rest, the
 // remainder of the current page, and asks the cluster only if the page ends before dir would
 // appear.
-func (c *cursor) dirFollows(dir string, rest []client.Item) (bool, error) {
-	i, found := slices.BinarySearchFunc(rest, dir, func(item client.Item, dir string) int {
+func (c *cursor) dirFollows(dir string, rest []kvd.Item) (bool, error) {
+	i, found := slices.BinarySearchFunc(rest, dir, func(item kvd.Item, dir string) int {
 		return strings.Compare(string(item.Key), dir)
 	})
 	if i < len(rest) || c.done {

@@ -8,9 +8,8 @@ import (
 	"iter"
 	"syscall"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -55,18 +54,18 @@ type writeBuffer struct {
 	tree       tree
 	key        string // empty if the file has no name and will never be committed
 	condition  condition
-	log        bool        // the file was written with O_APPEND
-	replaces   bool        // the opened version was truncated or overwritten
-	readWrite  bool        // the file was opened with O_RDWR
-	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
-	lockLosses uint64      // how often the mount had lost its file locks when the buffer was created
+	log        bool     // the file was written with O_APPEND
+	replaces   bool     // the opened version was truncated or overwritten
+	readWrite  bool     // the file was opened with O_RDWR
+	original   kvd.Info // describes the opened version; zero for a new file or after truncation to zero
+	lockLosses uint64   // how often the mount had lost its file locks when the buffer was created
 	// reservation, if set, is that of a new file's name, and ends with the commit. The file owns it.
-	reservation *frontend.Reservation
+	reservation *core.Reservation
 
 	size    int64
 	spooled spoolFile
 	writer  *writer // streams to the cluster; nil until the first sequential write or the commit
-	base    *client.Reader
+	base    *core.Reader
 	baseLen int64 // the number of leading bytes of base that are part of the file
 	// rewound is set once base has been replaced by a Reader of the bytes that were sent to writer.
 	// Unlike the original base, that Reader belongs to the buffer, which must close it.
@@ -77,9 +76,9 @@ type writeBuffer struct {
 
 // newWriteBuffer returns a buffer that starts with the contents of base, which is nil for a new
 // file. The caller must keep base open until the buffer is closed.
-func newWriteBuffer(t tree, area *spoolArea, key string, base *client.Reader, c condition) *writeBuffer {
+func newWriteBuffer(t tree, area *spoolArea, key string, base *core.Reader, c condition) *writeBuffer {
 	b := &writeBuffer{tree: t, key: key, condition: c, base: base, spooled: spoolFile{area: area}}
-	b.lockLosses = frontend.LockStateOf(t.client).Losses
+	b.lockLosses = t.client.LockState().Losses
 	if base != nil {
 		b.original = base.Info()
 		b.size = base.Size()
@@ -134,7 +133,7 @@ func (b *writeBuffer) checkOverwrite(off, n int64) error {
 // begin creates b.writer with the buffer's commit condition. If appending is set, the writer starts
 // with the contents of the version that was opened.
 func (b *writeBuffer) begin(appending bool) error {
-	opts := []client.WriteOption{client.AsLog(b.log)}
+	opts := []core.WriteOption{core.AsLog(b.log)}
 	// A new version of the file would lose the old one's content type and metadata, so pass them to
 	// the writer. A writer that appends inherits them automatically.
 	if b.original.ETag != "" && !appending {
@@ -144,7 +143,7 @@ func (b *writeBuffer) begin(appending bool) error {
 		if err != nil {
 			return err
 		}
-		opts = append(opts, client.AttributesOf(original))
+		opts = append(opts, core.AttributesOf(original))
 	}
 	switch b.condition {
 	case ifAbsent:
@@ -155,17 +154,17 @@ func (b *writeBuffer) begin(appending bool) error {
 		// modification time changes it too. Check the contents by their ETag instead, and make the
 		// write conditional on the version number that the key has now.
 		current, err := b.tree.stat(b.key)
-		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != b.original.ETag) {
+		if errors.Is(err, kvd.ErrNotFound) || (err == nil && current.ETag != b.original.ETag) {
 			return errWriteConflict
 		}
 		if err != nil {
 			return err
 		}
-		opts = append(opts, client.IfUnchanged(current.Version))
+		opts = append(opts, core.IfUnchanged(current.Version))
 	}
 	ctx := context.Background()
 	if b.rewindable {
-		ctx = tuning.WithRewind(ctx)
+		opts = append(opts, core.Rewindable())
 	}
 	var err error
 	b.writer, err = b.tree.create(ctx, b.key, appending, opts...)
@@ -173,9 +172,9 @@ func (b *writeBuffer) begin(appending bool) error {
 }
 
 // ifAbsent returns the write option that keeps a new file from replacing another.
-func (b *writeBuffer) ifAbsent() client.WriteOption {
+func (b *writeBuffer) ifAbsent() core.WriteOption {
 	if b.reservation != nil {
-		return frontend.Reserved(b.reservation)
+		return core.Reserved(b.reservation)
 	}
 	return b.tree.ifAbsent()
 }
@@ -183,7 +182,7 @@ func (b *writeBuffer) ifAbsent() client.WriteOption {
 // translateError converts an error that means that the buffer's commit condition has failed to the
 // error that the program should see. It returns other errors unchanged.
 func (b *writeBuffer) translateError(err error) error {
-	if b.condition == ifUnchanged && errors.Is(err, client.ErrConflict) {
+	if b.condition == ifUnchanged && errors.Is(err, kvd.ErrConflict) {
 		return errWriteConflict
 	}
 	return err
@@ -210,7 +209,7 @@ func (b *writeBuffer) truncate(size int64) error {
 	b.replaces = b.replaces || size < b.original.Size
 	if size == 0 {
 		b.dropWriter()
-		b.original = client.Info{}
+		b.original = kvd.Info{}
 		if b.condition == ifUnchanged {
 			b.condition = always
 		}
@@ -285,14 +284,14 @@ func (b *writeBuffer) ReadAt(p []byte, off int64) (n int, err error) {
 
 // commit stores the buffer's contents as the key's value, with the given modification time in Unix
 // milliseconds.
-func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
+func (b *writeBuffer) commit(unixMS int64) (kvd.Info, error) {
 	if !b.spooled.empty() {
 		if err := b.rewindIfStreamed(b.spooled.spans[0].start); err != nil {
-			return client.Info{}, err
+			return kvd.Info{}, err
 		}
 	}
 	if err := b.checkHoles(); err != nil {
-		return client.Info{}, err
+		return kvd.Info{}, err
 	}
 	// The new version of the file refers to long unchanged ranges of the previous version instead
 	// of copying them. If that splits the file into too many extents, the commit fails, and is
@@ -301,12 +300,12 @@ func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	// locally and would be lost with it.
 	repeatable := b.writer == nil
 	err := b.finish(unixMS, minShared)
-	if repeatable && errors.Is(err, client.ErrTooManyExtents) {
+	if repeatable && errors.Is(err, kvd.ErrTooManyExtents) {
 		b.dropWriter()
 		err = b.finish(unixMS, b.size+1)
 	}
 	if err != nil {
-		return client.Info{}, b.translateError(err)
+		return kvd.Info{}, b.translateError(err)
 	}
 	return b.writer.Info(), nil
 }

@@ -8,8 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -81,9 +81,9 @@ func TestEditsKeepAttributes(t *testing.T) {
 			{name: "replace", flags: replacing, keeps: false},
 		} {
 			key := []byte(test.name)
-			require.NoError(t, failure(s.client.Put(t.Context(), key, []byte("old"), client.ContentType(contentType))))
+			require.NoError(t, failure(s.client.Put(t.Context(), key, []byte("old"), core.ContentType(contentType))))
 			require.NoError(t, m.writeFile(test.name, test.flags, "x"))
-			info, err := s.client.Stat(t.Context(), key, client.WithAttributes())
+			info, err := s.client.Stat(t.Context(), key, core.WithAttributes())
 			require.NoError(t, err)
 			require.Equal(t, test.keeps, info.ContentType == contentType, test.name)
 		}

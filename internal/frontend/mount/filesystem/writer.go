@@ -4,19 +4,19 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// A writer is a client.Writer with a timeout for each call. A client.Writer has only one context
+// A writer is a core.Writer with a timeout for each call. A core.Writer has only one context
 // for its whole life, so a deadline on that context would limit how long a file can stay open.
 type writer struct {
-	*client.Writer
+	*core.Writer
 	tree   tree
 	cancel context.CancelCauseFunc
 }
 
 // create returns a writer for key, which starts with the current value if appending is set.
-func (t tree) create(ctx context.Context, key string, appending bool, opts ...client.WriteOption) (*writer, error) {
+func (t tree) create(ctx context.Context, key string, appending bool, opts ...core.WriteOption) (*writer, error) {
 	open := t.client.Create
 	if appending {
 		open = t.client.OpenAppend
@@ -43,12 +43,12 @@ func (w *writer) Write(p []byte) (int, error) {
 	return w.Writer.Write(p)
 }
 
-func (w *writer) CopyRange(r *client.Reader, off, n int64) error {
+func (w *writer) CopyRange(r *core.Reader, off, n int64) error {
 	defer w.startTimeout().Stop()
 	return w.Writer.CopyRange(r, off, n)
 }
 
-func (w *writer) Rewind() (*client.Reader, error) {
+func (w *writer) Rewind() (*core.Reader, error) {
 	defer w.startTimeout().Stop()
 	return w.Writer.Rewind()
 }

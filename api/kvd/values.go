@@ -1,0 +1,148 @@
+package kvd
+
+import (
+	"time"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// MaxKeySize is the length in bytes of the longest key.
+const MaxKeySize = layout.MaxKeySize
+
+// Limits on the attributes of a value, in bytes.
+const (
+	MaxContentTypeSize = layout.MaxContentTypeSize
+	// MaxMetadataSize limits the total length of the names and values passed to client.Metadata.
+	MaxMetadataSize = layout.MaxMetadataSize
+)
+
+// Info describes one version of a value. The caller owns its maps.
+type Info struct {
+	Size    int64     // in bytes
+	Version uint64    // as in [Value]
+	Expires time.Time // zero if the value does not expire
+	// ModTime is when the value was written, in whole milliseconds by the clock of its shard's
+	// leader, unless the writer chose a time with client.ModTime. In a cache namespace it is the origin's
+	// time. Clocks can go backward, so it does not order writes; see [Item.WriteOrder].
+	ModTime time.Time
+	// ETag changes whenever the contents do. Unlike Version, it survives a rename and a restore
+	// from backup. It is an opaque string of ASCII letters, digits and hyphens, without the quotes
+	// that HTTP requires. Different tags do not imply different contents.
+	ETag string
+	// Digest is the big-endian 128-bit XXH3 hash of the contents. It detects accidental
+	// differences, not deliberate ones. It is zero if it is unknown, as in a cache namespace.
+	Digest [16]byte
+
+	// These are the value's attributes, as set by client.ContentType, client.Metadata and client.Headers. For those of
+	// an origin object, use client.WithAttributes or client.Reader.Stat.
+	ContentType string
+	Metadata    map[string]string
+	Headers     map[string]string
+	// AttributesUnknown means that those were asked for, but the origin failed to answer.
+	AttributesUnknown bool
+
+	// Dirty means that the origin does not have this value yet. See Client.WritesBack.
+	Dirty bool
+}
+
+// The names that client.Headers accepts. They and their values are those of S3, whatever the origin is.
+const (
+	HeaderCacheControl       = layout.CacheControl       // Cache-Control
+	HeaderContentDisposition = layout.ContentDisposition // Content-Disposition
+	HeaderContentEncoding    = layout.ContentEncoding    // Content-Encoding
+	HeaderContentLanguage    = layout.ContentLanguage    // Content-Language
+	HeaderExpires            = layout.Expires            // Expires
+	HeaderRedirect           = layout.Redirect           // X-Amz-Website-Redirect-Location
+	HeaderStorageClass       = layout.StorageClass       // X-Amz-Storage-Class
+	HeaderTagging            = layout.Tagging            // X-Amz-Tagging
+	HeaderEncryption         = layout.Encryption         // X-Amz-Server-Side-Encryption
+	HeaderEncryptionKey      = layout.EncryptionKey      // X-Amz-Server-Side-Encryption-Aws-Kms-Key-Id
+	HeaderEncryptionContext  = layout.EncryptionContext  // X-Amz-Server-Side-Encryption-Context
+	HeaderBucketKey          = layout.BucketKey          // X-Amz-Server-Side-Encryption-Bucket-Key-Enabled
+)
+
+// Value is the result of a get.
+type Value struct {
+	// Data is owned by the caller. After GetInto, it aliases the destination if the value fit.
+	Data []byte
+	// Version identifies this value among those that the key has had, and is never zero. It is opaque:
+	// compare it only for equality, or pass it to client.IfVersion.
+	Version uint64
+	// Expires is the expiry time, or zero if the value does not expire.
+	Expires time.Time
+}
+
+// Result is the outcome for one key of a GetMany.
+type Result struct {
+	Value  Value
+	Offset int // position of Value.Data in the slice passed to GetMany
+	Err    error
+}
+
+// Item describes a key. List returns items, whose slices the caller owns, and GetMany reads them.
+type Item struct {
+	Key     []byte
+	Value   []byte // nil with KeysOnly
+	Version uint64
+	Size    int64     // size of the value in bytes
+	Expires time.Time // zero if the value does not expire
+	// ModTime and ETag are as in [Info]. Without KeysOnly, they are zero if the value that was read
+	// may not be the one that was listed.
+	ModTime time.Time
+	ETag    string
+	Dirty   bool // as in [Info]
+	// WriteOrder increases with each write to a namespace that Client.WritesBack. It is zero for a
+	// value that was only found in the origin, and in other namespaces.
+	WriteOrder uint64
+	// IsPrefix means that Key is a common prefix and the other fields are zero. See client.Delimiter.
+	IsPrefix bool
+	// Handle makes Client.GetMany read this version of an origin object and no other. It is opaque,
+	// and valid in any Client of the namespace. It is empty in a replicated namespace.
+	Handle []byte
+}
+
+// Skipped describes the names in an origin that a listing omits because kvd cannot serve them: names that are
+// not valid keys, symbolic links that cannot be followed, and special files. Directory markers do not count,
+// and a directory may count as one name.
+type Skipped struct {
+	Count   int64
+	Example string // names one of them, and says why it is omitted
+}
+
+// A Range is the Length bytes at Offset in a key's value.
+type Range struct {
+	Key            []byte
+	Offset, Length int64
+}
+
+// Entry is a key and the value to store under it.
+type Entry struct {
+	Key, Value []byte
+}
+
+// WriteResult is the outcome for one key of a PutMany or DeleteMany.
+type WriteResult struct {
+	Version uint64
+	Err     error
+}
+
+// Limits on multipart uploads. They are the same as in S3, but there is no minimum size.
+const (
+	MaxParts    = layout.MaxParts    // parts are numbered from 1 to MaxParts
+	MaxPartSize = layout.MaxPartSize // in bytes
+)
+
+// Part describes one part of a multipart upload.
+type Part struct {
+	Number  int
+	Size    int64     // in bytes
+	ETag    string    // see Info.ETag
+	ModTime time.Time // set only by Multipart.Parts
+}
+
+// MultipartInfo describes an open multipart upload.
+type MultipartInfo struct {
+	Key     []byte
+	ID      string
+	Created time.Time
+}

@@ -1,0 +1,72 @@
+package core
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/revision"
+)
+
+// Client reads and writes one namespace.
+type Client struct {
+	cfg     Config
+	objects *object.Namespace
+	backend backend
+
+	prefix   []byte               // see Prefix
+	revision *revision.Snapshot   // nil unless the Client is a view of one
+	files    []*revision.Snapshot // the revisions that AtFile has read for a view
+}
+
+// A backend owns what a Client and its views are connected to. It is a clusterBackend or a directBackend.
+type backend interface {
+	// layers returns the protocols of the Client's cluster, or object.ErrNeedsCluster.
+	layers() (*object.Layers, error)
+	// connect returns the Client that sends a view's requests to nodes. It dials that one if necessary,
+	// whereas connected returns nil.
+	connect(ctx context.Context, view *Client) (*Client, error)
+	connected(view *Client) *Client
+	awaitCredentials()
+	stats() kvd.Stats
+	close() error
+}
+
+// Close releases all locks and closes all connections.
+func (c *Client) Close() error {
+	if c.revision != nil {
+		return nil // a view does not own the connections
+	}
+	return c.backend.close()
+}
+
+// connect returns the Client that has c's sessions with nodes, which is c unless that is direct.
+func (c *Client) connect(ctx context.Context) (*Client, error) { return c.backend.connect(ctx, c) }
+
+// connected is like connect, but returns nil instead of dialing.
+func (c *Client) connected() *Client { return c.backend.connected(c) }
+
+// Origin returns the URL that the namespace caches, which ends in a slash, or "" if it is replicated.
+func (c *Client) Origin() string { return c.objects.Info().Origin }
+
+// Writable reports whether the Client can write; see Config.Writable.
+func (c *Client) Writable() bool { return c.objects.Writable() }
+
+// convert applies f to each element. It preserves nil.
+func convert[From, To any](from []From, f func(From) To) []To {
+	if from == nil {
+		return nil
+	}
+	to := make([]To, len(from))
+	for i := range from {
+		to[i] = f(from[i])
+	}
+	return to
+}
+
+// Retryable reports whether a call that failed with err is safe to repeat and may succeed.
+func Retryable(err error) bool { return conn.Retryable(err) }
+
+// Cause describes why a request failed, for a caller that names the operation and the node itself.
+func Cause(err error) string { return conn.Cause(err) }

@@ -1,0 +1,170 @@
+package core
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/shm"
+)
+
+// Config configures a Client. It adds to the public settings those that only kvd's programs and tests have.
+type Config struct {
+	kvd.Config
+	Params
+
+	// Direct, if set, makes the Client write straight to an origin, and takes the place of Endpoints.
+	Direct *DirectConfig
+	// Providers lists the available transports in order of preference. The default is shm, verbs
+	// and tcp. Client.Close closes each rdma.Initiator that the Client created from these
+	// providers.
+	Providers []rdma.Provider
+}
+
+// LocalEndpoint stands for the address of the local cache in Config.Endpoints.
+const LocalEndpoint = conn.LocalEndpoint
+
+// WithDefaults returns a copy of c with defaults for its unset fields. Dial calls it automatically.
+func (c Config) WithDefaults() Config {
+	if c.Namespace == "" {
+		c.Namespace = "default"
+	}
+	if c.ClientName == "" {
+		c.ClientName = defaultClientName()
+	}
+	if c.Transport == "" {
+		c.Transport = kvd.TransportAuto
+	}
+	if c.HostID == "" {
+		c.HostID = shm.HostID()
+	}
+	setDefault(&c.DialTimeout, 30*time.Second)
+	setDefault(&c.ConnectTimeout, 2*time.Second)
+	setDefault(&c.CallTimeout, 5*time.Second)
+	setDefault(&c.TTL, time.Minute)
+	if c.Logger == nil {
+		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	c.Params.setDefaults()
+	setDefault(&c.ReadAheadBytes, c.Machine.ClientBytes())
+	return c
+}
+
+func setDefault[T comparable](field *T, value T) {
+	var zero T
+	if *field == zero {
+		*field = value
+	}
+}
+
+// Validate checks the configuration. Any error that it returns matches [ErrInvalid].
+func (c Config) Validate() error {
+	if len(c.Endpoints) == 0 && c.Direct == nil {
+		return fmt.Errorf("%w: no endpoints: specify the host:port of at least one kvd node", kvd.ErrInvalid)
+	}
+	var errs []error
+	if err := objecturl.CheckName(c.Namespace); err != nil {
+		errs = append(errs, fmt.Errorf("%w namespace: %w", kvd.ErrInvalid, err))
+	}
+	if c.ReadAheadBytes < 0 {
+		errs = append(errs, fmt.Errorf("%w: ReadAheadBytes must not be negative", kvd.ErrInvalid))
+	}
+	for _, e := range c.Endpoints {
+		if _, _, err := net.SplitHostPort(e); err != nil {
+			errs = append(errs, fmt.Errorf("%w: endpoint %q must be host:port (%v)", kvd.ErrInvalid, e, err))
+		}
+	}
+	if _, err := conn.ParseTimeline(c.Timeline); err != nil {
+		errs = append(errs, err)
+	}
+	if c.Consistency > kvd.Stale {
+		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable or Stale",
+			kvd.ErrInvalid, c.Consistency))
+	}
+	for _, d := range []struct {
+		name  string
+		value time.Duration
+	}{
+		{"DialTimeout", c.DialTimeout}, {"ConnectTimeout", c.ConnectTimeout}, {"CallTimeout", c.CallTimeout},
+		{"TTL", c.TTL},
+	} {
+		if d.value < 0 {
+			errs = append(errs, fmt.Errorf("%w: %s %v must not be negative", kvd.ErrInvalid, d.name, d.value))
+		}
+	}
+	for _, e := range c.Endpoints {
+		if err := c.ConnConfig().CheckPlaintext(e); err != nil {
+			errs = append(errs, err)
+		}
+	}
+	if c.Token != "" && c.TokenFile != "" {
+		errs = append(errs, fmt.Errorf("%w: both a token and a token file (%s) are set; use only one",
+			kvd.ErrInvalid, c.TokenFile))
+	}
+	if c.RequireTLS && c.TLS == nil {
+		errs = append(errs, fmt.Errorf("%w: RequireTLS is set but TLS is not configured", kvd.ErrInvalid))
+	}
+	return errors.Join(errs...)
+}
+
+func defaultClientName() string {
+	host, err := os.Hostname()
+	if err != nil {
+		host = "unknown"
+	}
+	return fmt.Sprintf("%s@%s:%d", filepath.Base(os.Args[0]), host, os.Getpid())
+}
+
+// ConnConfig returns the settings of the gRPC connections.
+func (c Config) ConnConfig() conn.Config {
+	return conn.Config{
+		Endpoints:           c.Endpoints,
+		ClusterID:           c.ClusterID,
+		ConnectTimeout:      c.ConnectTimeout,
+		Token:               c.Token,
+		TokenFile:           c.TokenFile,
+		AllowPlaintextToken: c.AllowPlaintextToken,
+		TLS:                 c.TLS,
+		RootCAs:             conn.ReloadCAs(c.CAFile, c.TLS),
+		Requester:           c.Requester,
+		Dialer:              c.Dialer,
+		Connect:             c.Connect,
+		Logger:              c.Logger,
+	}
+}
+
+func (c Config) sessionConfig() session.Config {
+	timeline, _ := conn.ParseTimeline(c.Timeline) // checked by Validate
+	return session.Config{
+		Config:              c.ConnConfig(),
+		Namespace:           c.Namespace,
+		Writable:            c.Writable,
+		DerivedURL:          c.DerivedURL,
+		Targets:             c.Targets,
+		Timeline:            timeline,
+		ClientName:          c.ClientName,
+		Transport:           c.Transport,
+		Providers:           c.Providers,
+		HostID:              c.HostID,
+		RequireRDMA:         c.RequireRDMA,
+		RequireTLS:          c.RequireTLS,
+		AllowPlaintextReads: c.AllowPlaintextReads,
+		DialTimeout:         c.DialTimeout,
+		CallTimeout:         c.CallTimeout,
+		StallTimeout:        c.StallTimeout,
+		RetryMin:            c.RetryMin,
+		RetryMax:            c.RetryMax,
+		Machine:             c.Machine,
+		Jitter:              c.Jitter,
+		Clock:               c.Clock,
+	}
+}

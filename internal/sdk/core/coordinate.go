@@ -1,0 +1,64 @@
+package core
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
+)
+
+// Wait blocks until a key's version differs from the given one, and returns the new version.
+func (c *Client) Wait(ctx context.Context, key []byte, version uint64) (uint64, error) {
+	current, err := c.objects.Wait(ctx, c.fullKey(key), version)
+	if err != nil {
+		return 0, fmt.Errorf("wait for %q: %w", key, err)
+	}
+	return current, nil
+}
+
+// Add atomically adds delta to a key's value, an int64 in decimal, and returns the sum.
+func (c *Client) Add(ctx context.Context, key []byte, delta int64, opts ...WriteOption) (sum int64, err error) {
+	o, err := writeOptions("add", opts)
+	if err != nil {
+		return 0, err
+	}
+	return c.objects.Add(ctx, c.fullKey(key), delta, o)
+}
+
+// A LockOption configures [Client.Lock].
+type LockOption struct{ noWait bool }
+
+// NoWait makes [Client.Lock] return [ErrLocked] instead of waiting.
+func NoWait() LockOption { return LockOption{noWait: true} }
+
+// Lock takes the exclusive, advisory lock of a key, which need not exist.
+func (c *Client) Lock(ctx context.Context, key []byte, opts ...LockOption) (*Lock, error) {
+	l, err := c.lock(ctx, c.fullKey(key), opts)
+	if err != nil {
+		return nil, fmt.Errorf("lock %q: %w", key, err)
+	}
+	return l, nil
+}
+
+func (c *Client) lock(ctx context.Context, key []byte, opts []LockOption) (*Lock, error) {
+	if err := c.objects.Info().CheckKey(key); err != nil {
+		return nil, err
+	}
+	if origin := c.Origin(); origin != "" {
+		return nil, fmt.Errorf("%w: %s cannot hold locks; use a namespace without an origin, such as default",
+			kvd.ErrInvalid, origin)
+	}
+	layers, err := c.backend.layers()
+	if err != nil {
+		return nil, err
+	}
+	if slices.Contains(opts, NoWait()) {
+		return layers.Locks.TryLock(ctx, key)
+	}
+	return layers.Locks.Lock(ctx, key, layers.Records)
+}
+
+// A Lock is a lock that [Client.Lock] has taken.
+type Lock = lock.Handle

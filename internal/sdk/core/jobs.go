@@ -1,0 +1,116 @@
+package core
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/revision"
+)
+
+func jobOf(j *kvdv1.Job) kvd.Job {
+	if j == nil {
+		return kvd.Job{}
+	}
+	p := j.GetProgress()
+	return kvd.Job{
+		ID:             fmt.Sprintf("%016x", j.GetId()),
+		Kind:           strings.ToLower(strings.TrimPrefix(j.GetKind().String(), "KIND_")),
+		Prefix:         string(j.GetPrefix()),
+		Node:           j.GetNode(),
+		Err:            revision.JobError(j),
+		Revision:       p.GetRevision(),
+		Started:        object.Time(j.GetStartedUnixMs()),
+		Finished:       object.Time(j.GetFinishedUnixMs()),
+		Objects:        p.GetObjects(),
+		Bytes:          p.GetBytes(),
+		Skipped:        p.GetSkipped(),
+		SkippedExample: p.GetSkippedExample(),
+		TotalObjects:   p.GetTotalObjects(),
+		TotalBytes:     p.GetTotalBytes(),
+		Failed:         p.GetFailed(),
+		FetchedBytes:   p.GetFetchedBytes(),
+		CachedBytes:    p.GetCachedBytes(),
+	}
+}
+
+func (c *Client) runJob(ctx context.Context, op string, want *kvdv1.Job, progress func(kvd.Job)) (kvd.Job, error) {
+	origin, err := c.objects.Origin(op)
+	if err != nil {
+		return kvd.Job{}, err
+	}
+	j, err := origin.RunJob(ctx, op, want, func(j *kvdv1.Job) {
+		if progress != nil {
+			progress(jobOf(j))
+		}
+	})
+	return jobOf(j), err
+}
+
+// Warm makes the nodes fetch the objects with the prefix, in parallel.
+func (c *Client) Warm(ctx context.Context, prefix []byte, opts kvd.WarmOptions) (kvd.Job, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return kvd.Job{}, err
+	}
+	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_WARM, Prefix: c.fullPrefix(prefix), BytesPerSecond: opts.BytesPerSecond}
+	if opts.MeasureOnly {
+		want.Kind = kvdv1.Job_KIND_MEASURE
+	}
+	listing, err := c.listing(ctx, prefix, nil, func(j *kvdv1.Job) {
+		if opts.Progress != nil {
+			opts.Progress(kvd.Job{Kind: "list", Prefix: string(want.Prefix), TotalObjects: j.GetProgress().GetObjects()})
+		}
+	})
+	if err == nil {
+		err = c.requireInCache(ctx, listing.origin, listing.snapshot)
+	}
+	if err != nil {
+		return kvd.Job{}, fmt.Errorf("warm: %w", err)
+	}
+	if listing.Revision() == "" { // there are no objects
+		want.StartedUnixMs = time.Now().UnixMilli()
+		want.FinishedUnixMs = want.StartedUnixMs
+		return jobOf(want), nil
+	}
+	want.Progress = &kvdv1.JobProgress{Revision: listing.Revision()}
+	return c.runJob(ctx, "warm", want, opts.Progress)
+}
+
+// Jobs returns the running jobs that overlap the Client's URL, and those that finished last.
+func (c *Client) Jobs(ctx context.Context) ([]kvd.Job, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	catalog, err := c.catalog(ctx, "list jobs", read.Linearizable)
+	var jobs []kvd.Job
+	for _, j := range catalog.GetJobs() {
+		if c.overlaps(j.GetPrefix()) {
+			jobs = append(jobs, jobOf(j))
+		}
+	}
+	return jobs, err
+}
+
+// CancelJob stops a job, whose error then matches [context.Canceled].
+func (c *Client) CancelJob(ctx context.Context, id string) error {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return err
+	}
+	number, err := strconv.ParseUint(id, 16, 64)
+	if err != nil {
+		return fmt.Errorf("cancel job: %w: %q is not the ID of a job", kvd.ErrInvalid, id)
+	}
+	return c.changeCatalog(ctx, "cancel job", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
+		_, err := rpc.CancelJob(ctx, &kvdv1.CancelJobRequest{NamespaceId: c.objects.Info().ID, Id: number})
+		return err
+	})
+}

@@ -1,0 +1,174 @@
+package core
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+)
+
+const (
+	// A List that returns values reads at most this many, or about this many bytes, at a time.
+	listBatchKeys  = 256
+	listBatchBytes = 4 << 20
+)
+
+// List iterates over the keys with the given prefix in key order, stopping after the first error.
+func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[kvd.Item, error] {
+	o := mergeListOptions(opts)
+	return func(yield func(kvd.Item, error) bool) {
+		if err := c.list(ctx, prefix, o, yield); err != nil {
+			yield(kvd.Item{}, err)
+		}
+	}
+}
+
+// list passes items to yield until that returns false.
+func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield func(kvd.Item, error) bool) error {
+	left := cmp.Or(o.limit, math.MaxInt)
+	query := object.Query{
+		Prefix:     c.fullPrefix(prefix),
+		StartAfter: c.fullKey(o.startAfter),
+		Delimiter:  o.delimiter,
+		Limit:      o.limit,
+	}
+	query.Consistency = c.readOptions([]ReadOption{WithConsistency(o.consistency)}).Consistency
+	query.Skipped = (*object.Skipped)(o.skipped)
+	for listed, err := range c.listPastLimit(ctx, query) {
+		if err != nil {
+			return err
+		}
+		page := c.itemsOf(listed)
+		for len(page) > 0 {
+			items := nextBatch(page[:min(len(page), left)])
+			page = page[len(items):]
+			if !o.keysOnly {
+				items, err = c.readValues(ctx, items, WithConsistency(o.consistency))
+			}
+			for _, it := range items {
+				if !yield(it, nil) {
+					return nil
+				}
+			}
+			left -= len(items)
+			if err != nil || left == 0 {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// listPastLimit continues a listing that has ended at its limit if the caller wants more, as it does
+// after omitting keys whose values were not found.
+func (c *Client) listPastLimit(ctx context.Context, q object.Query) object.Pages {
+	return func(yield func([]object.Item, error) bool) {
+		for {
+			listed := 0
+			var last []byte
+			for page, err := range c.objects.List(ctx, q) {
+				if len(page) > 0 {
+					last = bytes.Clone(page[len(page)-1].Key)
+				}
+				listed += len(page)
+				if !yield(page, err) || err != nil {
+					return
+				}
+			}
+			if q.Limit == 0 || listed < q.Limit {
+				return
+			}
+			q.StartAfter = last
+		}
+	}
+}
+
+// nextBatch returns the leading items whose values are read together.
+func nextBatch(items []kvd.Item) []kvd.Item {
+	var size int64
+	for i, it := range items {
+		if i == listBatchKeys || size >= listBatchBytes {
+			return items[:i]
+		}
+		size += it.Size
+	}
+	return items
+}
+
+func (c *Client) itemsOf(listed []object.Item) []kvd.Item {
+	return slices.DeleteFunc(convert(listed, c.itemOf), hasNoKey)
+}
+
+func (c *Client) itemOf(it object.Item) kvd.Item {
+	return kvd.Item{
+		Key:        c.ownKey(it.Key),
+		Version:    it.Version,
+		Size:       it.Size,
+		IsPrefix:   it.IsPrefix,
+		Expires:    object.Time(it.Expiry),
+		ModTime:    object.Time(it.ModTime),
+		ETag:       it.ETag,
+		Handle:     it.Handle,
+		Dirty:      it.Dirty,
+		WriteOrder: it.WriteOrder,
+	}
+}
+
+// readValues returns items with their current values, omitting keys that no longer exist. After an
+// error it returns the items that precede the failed one.
+func (c *Client) readValues(ctx context.Context, items []kvd.Item, opt ReadOption) ([]kvd.Item, error) {
+	wanted := slices.DeleteFunc(slices.Clone(items), func(it kvd.Item) bool { return it.IsPrefix })
+	results := c.GetMany(ctx, wanted, nil, opt)
+	kept := items[:0]
+	for _, it := range items {
+		if !it.IsPrefix {
+			v, err := results[0].Value, results[0].Err
+			results = results[1:]
+			if errors.Is(err, kvd.ErrNotFound) {
+				continue
+			}
+			if err != nil {
+				return kept, err
+			}
+			if v.Version != it.Version {
+				it.Handle = nil
+				it.ModTime = time.Time{}
+				it.ETag = ""
+			}
+			it.Value = v.Data
+			it.Version = v.Version
+			it.Size = int64(len(v.Data))
+			it.Expires = v.Expires
+		}
+		kept = append(kept, it)
+	}
+	return kept, nil
+}
+
+func mergeListOptions(opts []ListOption) ListOption {
+	o := ListOption{}
+	for _, p := range opts {
+		o.keysOnly = o.keysOnly || p.keysOnly
+		if p.startAfter != nil {
+			o.startAfter = p.startAfter
+		}
+		if p.delimiter != nil {
+			o.delimiter = p.delimiter
+		}
+		o.skipped = cmp.Or(p.skipped, o.skipped)
+		if p.limit > 0 {
+			o.limit = p.limit
+		}
+		if p.consistency != kvd.DefaultConsistency {
+			o.consistency = p.consistency
+		}
+	}
+	return o
+}

@@ -1,0 +1,85 @@
+package core
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
+)
+
+// A LockMode is how a Client holds the lock of a key. A greater mode excludes more.
+type LockMode int
+
+const (
+	// Unlocked means that the Client does not hold the lock.
+	Unlocked = LockMode(kvdv1.LockMode_LOCK_MODE_UNSPECIFIED)
+	// Shared excludes other Clients' exclusive locks.
+	Shared = LockMode(kvdv1.LockMode_LOCK_MODE_SHARED)
+	// Exclusive excludes all locks of other Clients.
+	Exclusive = LockMode(kvdv1.LockMode_LOCK_MODE_EXCLUSIVE)
+)
+
+// SetLock sets the mode in which the Client holds the advisory lock of a key, which need not exist. It
+// does not wait for other Clients, but returns [kvd.ErrLocked]. If raising the mode fails, the Client keeps
+// the previous one. Lowering it always takes effect, although after an error others may see that late.
+// Calls for one key must not be concurrent, or mixed with [Client.Lock].
+//
+// The Client renews its locks in the background. If it is unreachable for the cluster's
+// --lock-ttl, another Client can take one of them, and this one then loses all. From that moment the
+// cluster rejects all of its writes and deletes, of any key, with [kvd.ErrLockLost]. That lasts until it has
+// unlocked every key, and for good for the Writers that are open by then. Time in which the cluster is
+// down does not count against a lock.
+func (c *Client) SetLock(ctx context.Context, key []byte, mode LockMode) error {
+	locks, err := c.locksFor(key, mode)
+	if err != nil {
+		return err
+	}
+	return locks.Set(ctx, c.fullKey(key), kvdv1.LockMode(mode))
+}
+
+// ConflictingLock returns the mode of another Client's lock because of which [Client.SetLock] would return
+// [kvd.ErrLocked], or Unlocked if there is none.
+func (c *Client) ConflictingLock(ctx context.Context, key []byte, mode LockMode) (LockMode, error) {
+	locks, err := c.locksFor(key, mode)
+	if err != nil {
+		return Unlocked, err
+	}
+	blocker, err := locks.Blocker(ctx, c.fullKey(key), kvdv1.LockMode(mode))
+	return LockMode(blocker), err
+}
+
+// locksFor checks the arguments of a call, and returns the table that serves it.
+func (c *Client) locksFor(key []byte, mode LockMode) (*lock.Table, error) {
+	layers, err := c.backend.layers()
+	if err != nil {
+		return nil, fmt.Errorf("lock: %w", err)
+	}
+	if mode < Unlocked || mode > Exclusive {
+		return nil, fmt.Errorf("lock: %w: unknown mode %d", kvd.ErrInvalid, mode)
+	}
+	if err := c.CheckKey(key); err != nil {
+		return nil, fmt.Errorf("lock: %w", err)
+	}
+	return layers.Locks, nil
+}
+
+// LockState is for a caller of [Client.SetLock] that caches reads or buffers writes. Both fields only grow.
+type LockState struct {
+	// Handovers has changed after a call to SetLock if another Client has held an exclusive lock since the
+	// previous one. What was read before may then be out of date.
+	Handovers uint64
+	// Losses changes when the Client unlocks the last of the keys that it has lost. What was buffered
+	// before must then not be written. Check it after creating the Writer.
+	Losses uint64
+}
+
+// LockState returns the Client's current LockState.
+func (c *Client) LockState() LockState {
+	layers, err := c.backend.layers()
+	if err != nil {
+		return LockState{}
+	}
+	return LockState(layers.Locks.State())
+}

@@ -1,0 +1,77 @@
+package core
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+)
+
+// objectCheckTimeout keeps an outage of the origin from delaying Dial for long.
+const objectCheckTimeout = time.Second
+
+// objectCheckAge lets the ranks of a job share one check of their URL.
+const objectCheckAge = 5 * time.Second
+
+// IsURL reports whether a Config.Namespace is the URL of data instead of a name.
+func IsURL(namespace string) bool { return objecturl.Is(namespace) }
+
+// Namespace returns the name of the Client's namespace.
+func (c *Client) Namespace() string { return c.objects.Info().Name }
+
+// Prefix returns what the Client puts before each key.
+func (c *Client) Prefix() string { return string(cmp.Or(c.connected(), c).prefix) }
+
+// objectKey returns the key of the object that the Client's URL could also name, and whether there is one.
+func (c *Client) objectKey() ([]byte, bool) {
+	if strings.HasSuffix(c.cfg.Namespace, "/") {
+		return nil, false
+	}
+	return bytes.CutSuffix(c.prefix, []byte("/"))
+}
+
+// checkNotObject fails if it finds that the Client's URL names an object, which would otherwise pass for an
+// empty directory.
+func (c *Client) checkNotObject(ctx context.Context) error {
+	key, ok := c.objectKey()
+	if !ok {
+		return nil
+	}
+	whole := *c
+	whole.prefix = nil
+	whole.objects = c.objects.ShareAbsences(objectCheckAge)
+	if _, err := whole.Stat(ctx, key); err == nil {
+		return fmt.Errorf("%w: %s names an object; use the URL of its directory, or add a slash if you mean a prefix",
+			kvd.ErrInvalid, c.cfg.Namespace)
+	}
+	return nil
+}
+
+// fullPrefix returns a prefix of the caller's keys as one of the namespace's. It does not allocate unless
+// the Client has a prefix.
+func (c *Client) fullPrefix(prefix []byte) []byte {
+	if len(c.prefix) == 0 {
+		return prefix
+	}
+	return slices.Concat(c.prefix, prefix)
+}
+
+// fullKey is like fullPrefix for a key. An empty one stays empty, and so invalid.
+func (c *Client) fullKey(key []byte) []byte {
+	if len(key) == 0 {
+		return key
+	}
+	return c.fullPrefix(key)
+}
+
+// ownKey is the inverse of fullKey.
+func (c *Client) ownKey(key []byte) []byte { return bytes.TrimPrefix(key, c.prefix) }
+
+// hasNoKey reports whether a listed item is the directory marker of the Client's prefix.
+func hasNoKey(it kvd.Item) bool { return len(it.Key) == 0 }

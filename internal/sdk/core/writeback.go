@@ -1,0 +1,125 @@
+package core
+
+import (
+	"context"
+	"slices"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// WritesBack reports whether the Client is writable and has an origin.
+func (c *Client) WritesBack() bool { return c.objects.WritesBack() }
+
+// Backlog describes all dirty writes and deletes in the Client's namespace.
+func (c *Client) Backlog(ctx context.Context) (kvd.Backlog, error) { return c.objects.Backlog(ctx) }
+
+// Flush waits until the origin has every write and delete under prefix that was acknowledged before the call.
+func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(kvd.Backlog)) error {
+	if err := c.objects.Flush(ctx, c.fullPrefix(prefix), progress); err != nil {
+		return err
+	}
+	// Dial accepts the URL of an object that it does not find, as after a rollback or a dirty delete. Only a
+	// writer has declared that its URL is a directory.
+	key, mayBeObject := c.objectKey()
+	if !mayBeObject || len(prefix) > 0 || c.cfg.Writable {
+		return nil
+	}
+	return c.objects.Flush(ctx, []byte(layout.ExactPrefix(string(key))), progress)
+}
+
+// Timeline returns the Client's timeline, which never changes. It is Config.Timeline if that is set, and
+// otherwise empty unless [Client.WritesBack].
+func (c *Client) Timeline() kvd.Timeline {
+	return conn.FormatTimeline(c.objects.Info().Timeline)
+}
+
+// ListInWriteOrder returns the keys under prefix, without values, from the oldest to the newest. It is
+// meant for a namespace that [Client.WritesBack]: copying them one by one in this order, or deleting them
+// in the reverse, never leaves the origin with a marker that lacks the files written before it.
+//
+// Objects that were not written through the Client's cluster come first, by their time in the origin.
+// Without a cluster, the write time in kvd's metadata breaks ties. Items whose order remains unknown have
+// the same [kvd.Item.WriteOrder], which here counts from 1.
+//
+// If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under
+// prefix that the listing omits, which a copy would leave behind.
+func (c *Client) ListInWriteOrder(
+	ctx context.Context, prefix []byte, include func(key []byte) bool,
+) ([]kvd.Item, kvd.Skipped, error) {
+	var skipped object.Skipped
+	query := object.Query{
+		Prefix:      slices.Concat(c.prefix, prefix),
+		Consistency: c.objects.DefaultConsistency(),
+		Skipped:     &skipped,
+	}
+	items, err := c.objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
+		return include == nil || include(key[len(c.prefix):])
+	})
+	return c.itemsOf(items), kvd.Skipped(skipped), err
+}
+
+// OrderedByCommit makes a large new value reach the origin after all changes that precede its commit, and not
+// only those that precede its [Writer]. A front end that defers commits needs it, because its program
+// may open a completion marker when the data is closed, but not yet committed.
+func OrderedByCommit() WriteOption { return WriteOption{orderedByCommit: true} }
+
+// A Resolution decides a conflict between a dirty change and the origin.
+type Resolution int
+
+const (
+	// Overwrite applies the change to whatever the origin has now.
+	Overwrite = Resolution(kvdv1.ResolveRequest_RESOLUTION_OVERWRITE)
+	// Discard drops all dirty changes of the key, which then has the origin's value. It also works
+	// for a key that is blocked for another reason, such as a name that the origin rejects.
+	//
+	// If the key's oldest changes have lost their data, as a copy does whose source has left the origin,
+	// Discard drops only those, and the later ones are uploaded. While the origin is down, it assumes
+	// that of a first change that is such a copy.
+	Discard = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD)
+)
+
+// Resolve unblocks a key that [kvd.Backlog] reports, even while the origin is down. Unlike there, the key does not
+// include [Client.Prefix]. Resolve returns [kvd.ErrNotFound] if the key has no dirty change, and requires
+// permission to write.
+func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
+	return c.objects.Resolve(ctx, slices.Concat(c.prefix, key), kvdv1.ResolveRequest_Resolution(r))
+}
+
+// A Rollback describes the changes that [Client.RollBack] discards: those under the Client's URL that have lost
+// their data (see [kvd.ErrValueLost]), and all that wait for them. Its fields are:
+//
+//	Changes int64 // their number; zero if none is lost
+//	Bytes   int64 // their size
+//	Earlier int64 // the number of earlier changes of the same keys, which are kept
+//	Listed  []struct {
+//		Key    string
+//		Delete bool
+//		Size   int64 // in bytes
+//		Lost   bool
+//	} // the oldest 1,000, in order
+type Rollback = object.Rollback
+
+// PlanRollback describes what a rollback would discard. It requires permission to write.
+func (c *Client) PlanRollback(ctx context.Context) (Rollback, error) {
+	return c.objects.PlanRollback(ctx)
+}
+
+// RollBack waits until the origin has a plan's earlier changes, and then discards the plan's at once, so that
+// each of their keys has what the origin has. It fences the Clients whose URLs contain one of those keys,
+// including this one.
+//
+// If the plan is outdated, as it is once a holder has returned, it discards nothing and returns [kvd.ErrConflict].
+func (c *Client) RollBack(ctx context.Context, plan Rollback) error {
+	return c.objects.RollBack(ctx, plan)
+}
+
+// AcknowledgeLoss ends the reports of [kvd.ErrPossibleLoss] under the Client's URL. It recovers nothing, ends no
+// fence, and requires permission to write. If a loss may also concern keys outside the URL, it returns that
+// error, which names the URL to use.
+func (c *Client) AcknowledgeLoss(ctx context.Context) error {
+	return c.objects.AcknowledgeLoss(ctx)
+}

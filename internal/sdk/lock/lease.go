@@ -1,0 +1,357 @@
+package lock
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// renewalsPerTTL leaves a renewal time to outlast a change of leaders.
+	renewalsPerTTL = 6
+	// parallelFences is the number of shards whose fences are raised at a time.
+	parallelFences = 16
+	// closeTimeout bounds how long an unreachable cluster delays Close.
+	closeTimeout = 3 * time.Second
+)
+
+// A lease is the time for which the cluster keeps a client's claims. It is opened when it is first needed, and
+// again after it has ended.
+type lease struct {
+	cluster *session.Cluster
+	secret  uint64   // proves that a lease is this client's
+	claims  []claims // fixed before the first request
+
+	// turn is full during an update. It guards sequence. Renewals need it, so its
+	// holder must wait for no shard but the lock shard.
+	turn     chan struct{}
+	sequence uint64
+
+	commonFence atomic.Uint64 // a fence that all shards have
+
+	mu         sync.Mutex // also guards the state of the claims
+	id         uint64     // zero if the lease is not open
+	succession uint32     // of the lease; see session.Cluster.Succession
+	confirmed  uint64     // a log index at which the lease existed
+	ttl        time.Duration
+	deadline   time.Time
+	handovers  uint64 // see State
+	closed     bool
+}
+
+// claims are the locks (a Table) or the reservations (a Reservations) that a lease keeps.
+type claims interface {
+	// anyLocked reports whether the cluster may have any of them.
+	anyLocked() bool
+	// errLocked returns an error while no update may be sent.
+	errLocked() error
+	// settleLocked adds the unsettled keys to a request. If that has no certain outcome, unsettleLocked
+	// makes all of its keys unsettled.
+	settleLocked(*kvdv1.LockRequest)
+	unsettleLocked(*kvdv1.LockRequest)
+	// expireLocked reports that the lease has ended, and closeLocked that the client is about to end it.
+	expireLocked()
+	closeLocked()
+}
+
+// A change is what an update does besides renewing the lease and settling keys. Its functions are called with
+// lease.mu held.
+type change struct {
+	check   func() error // if set, it can prevent each attempt
+	request func(*kvdv1.LockRequest)
+	granted func(*kvdv1.LockResponse)
+	refused error // the result if the cluster refuses
+}
+
+// A SendFunc sends a write with the given value in its locked_at field.
+type SendFunc func(lockedAt uint64) (*kvdv1.WriteResponse, error)
+
+// remainingLocked returns for how much longer the lease is certain to last, if that is positive.
+func (l *lease) remainingLocked() time.Duration {
+	if l.id == 0 || l.closed || l.succession != l.cluster.Succession() {
+		return 0
+	}
+	return time.Until(l.deadline)
+}
+
+// guard sends a write with the log index that confirmedLocked returns. If a shard has fenced that index, guard
+// makes an update with the given change, which confirms the claims at a later one, and tries again.
+func (l *lease) guard(
+	ctx context.Context, confirmedLocked func() (uint64, error), confirm *change, send SendFunc,
+) (*kvdv1.WriteResponse, error) {
+	var fence uint64
+	for {
+		l.mu.Lock()
+		lockedAt, err := confirmedLocked()
+		l.mu.Unlock()
+		if err != nil {
+			return nil, err
+		}
+		if lockedAt != 0 && lockedAt < fence {
+			return nil, fmt.Errorf("%w: a shard's fence, %d, is ahead of the log of the locks", kvd.ErrCorrupt, fence)
+		}
+		resp, err := send(lockedAt)
+		if resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_FENCED {
+			return resp, err
+		}
+		fence = resp.GetVersion()
+		if err := l.update(ctx, confirm); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// update renews the lease, settles all keys, and then makes a change, unless that is nil.
+func (l *lease) update(ctx context.Context, c *change) error {
+	ctx, cancel := l.cluster.WithDeadline(ctx)
+	defer cancel()
+	for {
+		resp, err := l.tryUpdate(ctx, c)
+		if resp == nil || err != nil {
+			return err
+		}
+		switch resp.GetOutcome() {
+		case kvdv1.LockResponse_OUTCOME_GRANTED:
+			return nil
+		case kvdv1.LockResponse_OUTCOME_REFUSED:
+			if c == nil {
+				return kvd.ErrLocked
+			}
+			return c.refused
+		case kvdv1.LockResponse_OUTCOME_NO_LEASE:
+		case kvdv1.LockResponse_OUTCOME_UNFENCED:
+			if err := l.raiseFences(ctx, resp.GetFence()); err != nil {
+				return err
+			}
+		default:
+			return fmt.Errorf("%w: unexpected outcome %v of a lock request", kvd.ErrIncompatible, resp.GetOutcome())
+		}
+	}
+}
+
+// tryUpdate takes the turn and sends one update. The response is nil if there is nothing to send.
+func (l *lease) tryUpdate(ctx context.Context, c *change) (*kvdv1.LockResponse, error) {
+	select {
+	case l.turn <- struct{}{}:
+		defer func() { <-l.turn }()
+	case <-ctx.Done():
+		return nil, l.cluster.AbortError(ctx, "lock", "waiting for an earlier request", nil)
+	}
+	l.mu.Lock()
+	lease := l.id
+	err := l.checkLocked(c)
+	l.mu.Unlock()
+	switch {
+	case err != nil:
+	case lease == 0 && c == nil:
+		return nil, nil
+	case lease == 0:
+		lease, err = l.open(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return l.send(ctx, lease, c)
+}
+
+// checkLocked returns the reason for which an update cannot be sent, if any.
+func (l *lease) checkLocked(c *change) error {
+	if l.closed {
+		return kvd.ErrClosed
+	}
+	for _, claims := range l.claims {
+		if err := claims.errLocked(); err != nil {
+			return err
+		}
+	}
+	if c == nil || c.check == nil {
+		return nil
+	}
+	return c.check()
+}
+
+// open starts a lease. The caller must have the turn.
+func (l *lease) open(ctx context.Context) (lease uint64, err error) {
+	succession := l.cluster.Succession()
+	resp, err := l.call(ctx, l.shard(), func() *kvdv1.LockRequest {
+		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_OPEN, Secret: l.secret}
+	})
+	if err != nil {
+		return 0, err
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.closed {
+		return 0, kvd.ErrClosed
+	}
+	if l.succession != succession {
+		l.commonFence.Store(0)
+	}
+	l.succession = succession
+	l.id = resp.GetApplied()
+	l.ttl = time.Duration(resp.GetTtlMs()) * time.Millisecond
+	interval := l.ttl / renewalsPerTTL
+	l.cluster.Go(func() { l.renew(resp.GetApplied(), interval) })
+	return l.id, nil
+}
+
+// send makes one update and records its result. The caller must have the turn.
+func (l *lease) send(ctx context.Context, lease uint64, c *change) (*kvdv1.LockResponse, error) {
+	keys := &kvdv1.LockRequest{}
+	l.mu.Lock()
+	for _, claims := range l.claims {
+		claims.settleLocked(keys)
+	}
+	if c != nil {
+		c.request(keys)
+	}
+	l.mu.Unlock()
+
+	var sent time.Time
+	resp, err := l.call(ctx, l.shard(), func() *kvdv1.LockRequest {
+		sent = time.Now()
+		l.sequence++
+		return &kvdv1.LockRequest{
+			Action:    kvdv1.LockRequest_ACTION_UPDATE,
+			Lease:     lease,
+			Sequence:  l.sequence,
+			Locks:     keys.Locks,
+			Fence:     l.commonFence.Load(),
+			Secret:    l.secret,
+			Unreserve: keys.Unreserve,
+			Reserve:   keys.Reserve,
+		}
+	})
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	switch {
+	case err != nil:
+		for _, claims := range l.claims {
+			claims.unsettleLocked(keys)
+		}
+	case resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_NO_LEASE:
+		l.id = 0
+		for _, claims := range l.claims {
+			claims.expireLocked()
+		}
+	case resp.GetOutcome() != kvdv1.LockResponse_OUTCOME_SUPERSEDED:
+		l.deadline = sent.Add(l.ttl)
+		l.confirmed = resp.GetApplied()
+		l.handovers = resp.GetHandovers()
+		if c != nil && resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_GRANTED {
+			c.granted(resp)
+		}
+	}
+	return resp, err
+}
+
+// raiseFences makes all shards reject the writes of revoked leases. The caller must not have the
+// turn.
+func (l *lease) raiseFences(ctx context.Context, fence uint64) error {
+	var g errgroup.Group
+	g.SetLimit(parallelFences)
+	for i := range l.cluster.Namespace().Shards {
+		shard := l.cluster.Namespace().Shard(i + 1)
+		g.Go(func() error {
+			_, err := l.call(ctx, shard, func() *kvdv1.LockRequest {
+				return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_FENCE, Shard: shard.ID, Fence: fence}
+			})
+			return err
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	l.commonFence.Store(fence) // if that lowers it, the next update raises it again
+	return nil
+}
+
+// renew keeps a lease alive whenever it is needed, until it has ended or the client is closed.
+func (l *lease) renew(lease uint64, interval time.Duration) {
+	ctx := l.cluster.Context()
+	for syncutil.Sleep(ctx, interval) {
+		l.mu.Lock()
+		needed := l.neededLocked()
+		ended := l.id != lease
+		l.mu.Unlock()
+		if ended {
+			return
+		}
+		if needed {
+			_ = l.update(ctx, nil) // the next round tries again, and writes report a loss
+		}
+	}
+}
+
+// neededLocked reports whether the lease may hold any claims.
+func (l *lease) neededLocked() bool { return slices.ContainsFunc(l.claims, claims.anyLocked) }
+
+// Close releases all locks and reservations. If the cluster does not answer, they expire.
+func (l *lease) Close() {
+	l.mu.Lock()
+	id := l.id
+	updating := len(l.turn) > 0
+	needed := id != 0 && !l.closed && (updating || l.neededLocked())
+	l.closed = true
+	for _, claims := range l.claims {
+		claims.closeLocked()
+	}
+	l.mu.Unlock()
+	if !needed {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+	defer cancel()
+	_, _ = l.call(ctx, l.shard(), func() *kvdv1.LockRequest {
+		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_CLOSE, Lease: id, Secret: l.secret}
+	})
+}
+
+// shardKey returns a key of the namespace's lock shard.
+func (l *lease) shardKey() []byte { return layout.WatermarkKey(l.cluster.Namespace().ID) }
+
+// shard returns the namespace's lock shard.
+func (l *lease) shard() *session.Shard {
+	_, shard := l.cluster.Namespace().HashKey(l.shardKey())
+	return shard
+}
+
+// leasedFrom reports whether r leads to the cluster that has granted the lease, and not to a successor.
+func (l *lease) leasedFrom(r *conn.Remote) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.succession == r.Succession
+}
+
+// call sends a request to a shard's leader. It calls next for each attempt.
+func (l *lease) call(
+	ctx context.Context, shard *session.Shard, next func() *kvdv1.LockRequest,
+) (resp *kvdv1.LockResponse, err error) {
+	err = l.cluster.CallLeader(ctx, "lock", shard, func(ctx context.Context, r *conn.Remote) (err error) {
+		req := next()
+		req.NamespaceId = l.cluster.Namespace().ID
+		if req.GetLease() != 0 && !l.leasedFrom(r) { // its number may belong to another client there
+			req.Lease = 0
+			if req.GetAction() == kvdv1.LockRequest_ACTION_UPDATE {
+				resp = &kvdv1.LockResponse{Outcome: kvdv1.LockResponse_OUTCOME_NO_LEASE}
+				return nil
+			}
+		}
+		resp, err = r.KV.Lock(ctx, req)
+		return err
+	})
+	return resp, err
+}

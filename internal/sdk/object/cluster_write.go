@@ -1,0 +1,277 @@
+package object
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/upload"
+	"github.com/kvd-io/kvd/internal/sdk/write"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// clusterDestination writes through a cluster. Every put ends in Namespace.commit, which sends the key's record
+// to the leader of its shard. A condition may need a lookup first, so each view has a destination of its own.
+type clusterDestination struct{ ns *Namespace }
+
+func (d clusterDestination) create(ctx context.Context, p *put) (draft, error) {
+	p.bulk = true
+	p.lockLosses = new(d.ns.layers.Locks.State().Losses)
+	return &clusterDraft{ns: d.ns, ctx: ctx, put: p}, nil
+}
+
+func (d clusterDestination) put(ctx context.Context, p put, value []byte) (uint64, error) {
+	if len(value) > d.ns.inlineLimit() {
+		return d.ns.putStreamed(ctx, p, value)
+	}
+	return d.ns.commit(ctx, &p, value, nil)
+}
+
+// inlineLimit returns the size in bytes of the largest value that is not split into chunks.
+func (ns *Namespace) inlineLimit() int {
+	return cmp.Or(ns.Info().MaxValue, layout.ChunkSize)
+}
+
+// commit sends a put of either an inline value or the manifest of chunks that have been stored.
+func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest *layout.Manifest) (uint64, error) {
+	req := ns.putRequest(p.key, inline, &p.WriteOptions)
+	if manifest != nil {
+		req.Value = manifest.Encode()
+		req.Manifest = true
+	}
+	if ns.WritesBack() && p.sourceKey != nil {
+		req.SourceKey = ns.Info().StoredKey(p.sourceKey)
+		req.Source = p.source
+	}
+	var err error
+	req.Precondition, err = ns.putCondition(ctx, p)
+	if err != nil {
+		return 0, fmt.Errorf("put: %w", err)
+	}
+	changed := ns.trackChange(p.key)
+	resp, err := ns.send(ctx, p, req)
+	if touched := p.source != nil && bytes.Equal(p.key, p.sourceKey); !touched {
+		changed(resp)
+	}
+	switch {
+	case err != nil:
+		return 0, err
+	case resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED:
+		return ns.outcome("put", resp, &p.WriteOptions)
+	case p.source != nil:
+		return 0, fmt.Errorf("put: %w: the source was replaced", kvd.ErrChanged)
+	}
+	return 0, fmt.Errorf("put: %w: it was replaced while the upload was being completed", kvd.ErrInvalidPart)
+}
+
+// send sends the request for a put, fenced by the client's locks and the put's reservation.
+func (ns *Namespace) send(ctx context.Context, p *put, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	send := func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
+		req.LockedAt = lockedAt
+		return ns.layers.Writes.Put(ctx, req, p.bulk)
+	}
+	if p.Reservation == nil {
+		return ns.layers.Locks.Guard(ctx, p.lockLosses, send)
+	}
+	if !p.Reservation.IsFor(ns.layers.Reservations, req.GetKey()) {
+		return nil, fmt.Errorf("put: %w: the reservation is of another key or client", kvd.ErrInvalid)
+	}
+	req.ReservedBy = p.Reservation.Lease()
+	return p.Reservation.Guard(ctx, p.lockLosses, send)
+}
+
+func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRequest {
+	return &kvdv1.PutRequest{
+		NamespaceId:     ns.Info().ID,
+		Key:             ns.Info().StoredKey(key),
+		Value:           value,
+		Precondition:    o.precondition(),
+		TtlMs:           uint64((o.TTL + time.Millisecond - 1) / time.Millisecond),
+		Attributes:      o.Attributes.Encode(),
+		ModifiedUnixMs:  unixMillis(o.ModTime),
+		ExpiresUnixMs:   unixMillis(o.expires),
+		Log:             o.Log != nil && *o.Log,
+		OrderedByCommit: o.OrderedByCommit,
+		Directory:       ns.Info().DirectoryOf(key),
+		Timeline:        ns.Info().Timeline,
+	}
+}
+
+// putCondition returns the complete condition of a put, or nil.
+func (ns *Namespace) putCondition(ctx context.Context, p *put) (*kvdv1.Precondition, error) {
+	if !p.conditional() {
+		return ns.withAssumption(p.key, nil), nil
+	}
+	return ns.withUnwrittenVersion(ctx, p.key, &p.WriteOptions)
+}
+
+// outcome converts the leader's response to a write into the write's version or error.
+func (ns *Namespace) outcome(op string, resp *kvdv1.WriteResponse, o *WriteOptions) (uint64, error) {
+	var err error
+	switch resp.GetOutcome() {
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED:
+		return resp.GetVersion(), nil
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
+		err = &kvd.ConflictError{Current: resp.GetVersion(), Immutable: ns.immutable() && !o.conditional()}
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
+		err = kvd.ErrNotFound
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_INTEGER:
+		err = fmt.Errorf("%w: the value is not a decimal 64-bit integer without white space", kvd.ErrInvalid)
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_OVERFLOW:
+		err = fmt.Errorf("%w: the sum does not fit in a signed 64-bit integer", kvd.ErrInvalid)
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
+		err = upload.ErrIncomplete
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
+		err = upload.ErrExpired
+	default:
+		err = fmt.Errorf("%w: unrecognized write outcome %v", kvd.ErrIncompatible, resp.GetOutcome())
+	}
+	return 0, fmt.Errorf("%s: %w", op, err)
+}
+
+// Reserve reserves a key that is absent. It returns kvd.ErrConflict if the key exists or is reserved.
+func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation, error) {
+	if ns.direct != nil {
+		return nil, ErrNeedsCluster
+	}
+	if err := ns.CheckPut(key); err != nil {
+		return nil, err
+	}
+	r, err := ns.layers.Reservations.Reserve(ctx, bytes.Clone(ns.Info().StoredKey(key)))
+	if errors.Is(err, kvd.ErrLocked) {
+		return nil, fmt.Errorf("%w: the key is being created", kvd.ErrConflict)
+	}
+	if err != nil {
+		return nil, err
+	}
+	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if errors.Is(err, kvd.ErrNotFound) {
+		return r, nil
+	}
+	r.Release(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return nil, &kvd.ConflictError{Current: o.Version}
+}
+
+func (d clusterDestination) delete(ctx context.Context, key []byte, opts WriteOptions) (_ uint64, err error) {
+	ns := d.ns
+	req := &kvdv1.DeleteRequest{
+		NamespaceId: ns.Info().ID,
+		Key:         ns.Info().StoredKey(key),
+		Directory:   ns.Info().DirectoryOf(key),
+		Timeline:    ns.Info().Timeline,
+	}
+	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, &opts)
+	if err != nil {
+		return 0, fmt.Errorf("delete: %w", err)
+	}
+	changed := ns.trackChange(key)
+	resp, err := ns.layers.Locks.Guard(ctx, nil, func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
+		req.LockedAt = lockedAt
+		return ns.layers.Writes.Delete(ctx, req)
+	})
+	if err != nil {
+		return 0, err
+	}
+	changed(resp)
+	return ns.outcome("delete", resp, &opts)
+}
+
+func (d clusterDestination) writeMany(ctx context.Context, b *write.Batch) []write.Result {
+	return d.ns.layers.Writes.WriteMany(ctx, b)
+}
+
+func (d clusterDestination) openBase(ctx context.Context, key []byte) (*Reader, error) {
+	return d.ns.Open(ctx, key, read.Linearizable)
+}
+
+func (d clusterDestination) appendBackoff() *backoff.Backoff {
+	return d.ns.layers.Cluster.NewBackoff(0)
+}
+
+// openSource fetches nothing from an origin, which may make the copy by itself. If the copy only touches
+// the key, the Reader may be unable to read.
+func (clusterDestination) openSource(ctx context.Context, c *copyCall) (*Reader, error) {
+	if !c.ns.WritesBack() {
+		return c.ns.Open(ctx, c.src, read.Linearizable)
+	}
+	o, err := c.ns.Lookup(ctx, c.src, read.Options{Consistency: read.Linearizable, Attributes: true, OmitValue: true})
+	if err != nil {
+		return nil, err
+	}
+	if !o.InOrigin() && !c.touches() {
+		return c.ns.Open(ctx, c.src, read.Linearizable)
+	}
+	info, err := c.ns.describe(ctx, &o, read.Linearizable)
+	if err != nil {
+		return nil, err
+	}
+	return c.ns.newReader(ctx, o, info), nil
+}
+
+func (clusterDestination) copy(ctx context.Context, c *copyCall, r *Reader) (Info, error) {
+	from, withoutBytes, err := c.describeSource(ctx, r)
+	if err != nil {
+		return Info{}, err
+	}
+	p := c.newPut(from)
+	if withoutBytes {
+		return c.writeWithoutBytes(ctx, &p, r)
+	}
+	copyRange := (*Writer).CopyRange
+	if c.crossesDirectories() {
+		p.sourceKey = nil
+		copyRange = (*Writer).moveRange
+	}
+	w, err := c.ns.create(ctx, p)
+	if err != nil {
+		return Info{}, err
+	}
+	_ = copyRange(w, r, 0, r.Size()) // Close returns any error
+	err = w.Close()
+	return w.info, err
+}
+
+// archives are the storage classes whose objects must be restored before they can be copied.
+var archives = []string{"GLACIER", "DEEP_ARCHIVE"}
+
+// describeSource also reports whether the cluster or its origin can make the copy by itself. If in doubt
+// it says no: reading the bytes then fails the call, instead of blocking the uploads afterwards.
+func (c *copyCall) describeSource(ctx context.Context, r *Reader) (info Info, withoutBytes bool, err error) {
+	if c.touches() || !r.object.InOrigin() {
+		return r.info, c.touches(), nil
+	}
+	info = r.info
+	current := true // a copy that the origin has yet to make was checked when it was written
+	if r.object.Manifest.OriginKey == "" {
+		info, current, err = r.askOrigin(ctx)
+	}
+	isMarker := bytes.HasSuffix(c.dst, []byte("/"))
+	archived := slices.Contains(archives, info.Headers[layout.StorageClass])
+	// A copy onto itself would replace the object that its readers need.
+	return info, current && !c.ontoItself() && !c.crossesDirectories() && !isMarker && !archived, err
+}
+
+func (c *copyCall) writeWithoutBytes(ctx context.Context, p *put, r *Reader) (to Info, err error) {
+	if err := p.check(); err != nil {
+		return Info{}, err
+	}
+	p.source = &kvdv1.CopySource{Version: r.info.Version, Size: r.info.Size}
+	if r.object.InOrigin() {
+		p.source.OriginVersion = []byte(r.object.Manifest.OriginVersion)
+	}
+	to = Info{Size: r.info.Size, ETag: r.info.ETag, Digest: r.info.Digest, Dirty: r.info.Dirty || !c.ontoItself()}
+	to.Version, err = c.ns.commit(ctx, p, nil, nil)
+	return to, err
+}
