@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Consistency is the guarantee that a read provides. Package client documents the levels, and
+// Consistency is the guarantee that a read provides. Package kvd documents the levels, and
 // numbers them in the same way.
 type Consistency uint8
 
@@ -95,7 +95,7 @@ func (r *Record) describe(o *layout.Object, opts Options) error {
 	return nil
 }
 
-// Config configures a Reader. Package client documents the fields and applies their defaults.
+// Config configures a Reader. Its fields, and their defaults, are those of core.Config.
 type Config struct {
 	HedgeMin     time.Duration
 	MaxLocations int

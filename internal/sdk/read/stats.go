@@ -77,7 +77,7 @@ type counters struct {
 	hedges                                         atomic.Uint64
 }
 
-// Stats holds a Reader's counters. Package client documents the fields.
+// Stats holds a Reader's counters. Package kvd documents the fields.
 type Stats struct {
 	Gets []GetCount
 

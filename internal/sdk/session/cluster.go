@@ -20,7 +20,7 @@ const (
 	TransportGRPC = "grpc"
 )
 
-// Config configures a Cluster. Package client documents the fields and applies their defaults.
+// Config configures a Cluster. Its fields, and their defaults, are those of core.Config.
 type Config struct {
 	conn.Config
 	Namespace  string

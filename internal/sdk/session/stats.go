@@ -7,7 +7,7 @@ const (
 	ViaGRPC = 0
 )
 
-// Stats holds a Cluster's counters. Package client documents the fields of these types.
+// Stats holds a Cluster's counters. Package kvd documents the fields of these types.
 type Stats struct {
 	TransportFallbacks []TransportFallback
 	TopologyUpdates    uint64

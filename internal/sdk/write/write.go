@@ -72,7 +72,7 @@ func (s *Sender) sequencer(sh *session.Shard) *Sequencer {
 	}
 }
 
-// Stats holds a Sender's counters. Package client documents the fields.
+// Stats holds a Sender's counters. Package kvd documents the fields.
 type Stats struct {
 	Writes, WriteRetries, AmbiguousAttempts, UnknownOutcomes uint64
 }
