@@ -438,7 +438,7 @@ func TestBackupOfComposedAndDamagedValues(t *testing.T) {
 		require.NoError(t, err)
 		contents := func(w io.Writer) error {
 			for span := range m.Spans(0, m.Size) {
-				data, err := e.Span(ctx, importer.Cluster(), items[0], span)
+				data, err := e.Span(ctx, importer.Cluster(), items[0], adminSpan(span))
 				require.NoError(t, err)
 				_, _ = w.Write(data)
 			}
@@ -460,7 +460,7 @@ func TestBackupOfComposedAndDamagedValues(t *testing.T) {
 		_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: m.Encode(), Manifest: true})
 		require.NoError(t, err)
 		damaged := &kvdv1.BackupItem{NamespaceId: 1, Key: c.key, Value: m.Encode()}
-		_, err = e.Span(ctx, importer.Cluster(), damaged, m.SpanAt(0))
+		_, err = e.Span(ctx, importer.Cluster(), damaged, adminSpan(m.SpanAt(0)))
 		require.ErrorIs(t, err, kvd.ErrCorrupt, "a new export would not help")
 	})
 }

@@ -259,7 +259,7 @@ func TestLargeValueExportHold(t *testing.T) {
 		require.NoError(t, err)
 		resp, err := importer.ImportLarge(ctx, items[0], func(w io.Writer) error {
 			for span := range m.Spans(0, m.Size) {
-				data, err := e.Span(ctx, importer.Cluster(), items[0], span)
+				data, err := e.Span(ctx, importer.Cluster(), items[0], adminSpan(span))
 				require.NoError(t, err)
 				_, _ = w.Write(data)
 			}
@@ -275,7 +275,7 @@ func TestLargeValueExportHold(t *testing.T) {
 		time.Sleep(3 * time.Minute)
 		c.requireStored(21)
 		c.requireValue(20000)
-		_, err = e.Span(ctx, importer.Cluster(), items[0], m.SpanAt(0))
+		_, err = e.Span(ctx, importer.Cluster(), items[0], adminSpan(m.SpanAt(0)))
 		require.ErrorIs(t, err, admin.ErrExportLost)
 	})
 }
@@ -303,7 +303,11 @@ func TestExportReportsManifestWithoutChunks(t *testing.T) {
 		commit()
 		items, err := e.Next(ctx)
 		require.NoError(t, err)
-		_, err = e.Span(ctx, importer.Cluster(), items[0], m.SpanAt(0))
+		_, err = e.Span(ctx, importer.Cluster(), items[0], adminSpan(m.SpanAt(0)))
 		require.ErrorIs(t, err, kvd.ErrCorrupt)
 	})
+}
+
+func adminSpan(s layout.Span) admin.Span {
+	return admin.Span{ID: s.ID, Index: s.Index, ChunkLen: s.ChunkLen, Offset: s.Offset, Length: s.Length}
 }

@@ -63,13 +63,22 @@ func (e *Export) hold(ctx context.Context) bool {
 	return true
 }
 
+// A Span is the part of one chunk that holds consecutive bytes of a value, as its manifest describes it.
+type Span struct {
+	ID       [16]byte // of the value that the chunk was written for
+	Index    int64    // of the chunk
+	ChunkLen int      // length of the whole chunk
+	Offset   int      // within the chunk
+	Length   int
+}
+
 // Span returns one span of an exported item that has a manifest. c must describe the exporting
 // cluster. Span may be called concurrently with Next.
 //
 // It returns [ErrExportLost] if the chunk has been garbage-collected, and [client.ErrCorrupt] if
 // the value is damaged, so that a new export would fail in the same way.
 func (e *Export) Span(
-	ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, span layout.Span,
+	ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, span Span,
 ) ([]byte, error) {
 	op := fmt.Sprintf("export key %q", it.GetKey())
 	chunkKey := layout.ChunkKey(span.ID, span.Index)

@@ -453,7 +453,8 @@ func (b *backupRun) page(ctx context.Context, e *admin.Export, page []*kvdv1.Bac
 			n, err = len(page), b.w.Items(page)
 		case 0:
 			n = 1
-			err = b.w.Large(page[0], func(span layout.Span) ([]byte, error) {
+			err = b.w.Large(page[0], func(s layout.Span) ([]byte, error) {
+				span := admin.Span{ID: s.ID, Index: s.Index, ChunkLen: s.ChunkLen, Offset: s.Offset, Length: s.Length}
 				data, err := e.Span(ctx, b.cluster, page[0], span)
 				if errors.Is(err, kvd.ErrCorrupt) {
 					return nil, fmt.Errorf("%w: %v", backup.ErrOmitted, err)

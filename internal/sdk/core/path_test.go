@@ -166,7 +166,8 @@ func TestRequireRDMA(t *testing.T) {
 		dial := func(edit func(*Config, *clienttest.Net)) (*Client, error) {
 			net := &clienttest.Net{Cluster: cluster, Transport: "fake"}
 			cfg := Config{Config: kvd.Config{
-				Endpoints: []string{cluster.Nodes[0].Addr}, HostID: "host", RequireRDMA: true, Dialer: clienttest.Network.Dial,
+				Endpoints: []string{cluster.Nodes[0].Addr}, HostID: "host", RequireRDMA: true,
+				Dialer: clienttest.Network.Dial,
 			}, Providers: []rdma.Provider{net, tcp.Provider{}}}
 			edit(&cfg, net)
 			return Dial(context.Background(), cfg)
