@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -122,7 +123,7 @@ func (h *clusterHolders) stalled(ctx context.Context, namespace uint32, first *k
 func (h *clusterHolders) member(id uint64) (*session.Node, error) {
 	n := h.cluster.Members.Node(id)
 	if n == nil {
-		return nil, fmt.Errorf("%w: node %d is not known to be a member", conn.ErrUnavailable, id)
+		return nil, fmt.Errorf("%w: node %d is not known to be a member", kvd.ErrUnavailable, id)
 	}
 	return n, nil
 }
