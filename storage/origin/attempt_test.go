@@ -89,6 +89,22 @@ func TestOutage(t *testing.T) {
 	})
 }
 
+func TestProbeDoesNotStarveAPacedRetry(t *testing.T) {
+	withScripted(t, func(t *testing.T, d *scripted, o *Origin) {
+		d.set(func(context.Context, string) error {
+			if d.requests.Load()%2 == 1 {
+				return ErrOverloaded
+			}
+			return nil
+		})
+		const reads = 100
+		for range reads {
+			require.NoError(t, read(t.Context(), o, "a"))
+		}
+		require.EqualValues(t, 2*reads, d.requests.Load())
+	})
+}
+
 func TestFaultEndsWithoutCallers(t *testing.T) {
 	for _, cause := range []error{ErrUnavailable, ErrDenied, ErrMisconfigured} {
 		withScripted(t, func(t *testing.T, d *scripted, o *Origin) {

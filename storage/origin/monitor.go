@@ -15,6 +15,11 @@ const (
 	// hungAfter is the same for requests that have neither failed nor been answered.
 	hungAfter = 5 * time.Second
 
+	// probeAfter is how long an origin must fail before it is probed. It exceeds the longest backoff and
+	// the longest interval of a pacer, so that a retry goes first. A probe is not paced, and would
+	// otherwise take each turn that an overloaded origin has for the retry.
+	probeAfter = outageAfter / 2
+
 	// A failing origin is probed every probeInterval while it has callers, and every
 	// idleProbeInterval if it has none or a probe hangs. Its failure is forgotten when it has had no
 	// callers for forgetAfter.
@@ -182,7 +187,7 @@ func (m *monitor) probeWhileFailing() {
 		m.probing = m.failure != nil
 		done := !m.probing
 		prompt := idle < idleProbeInterval && m.probes == 0
-		due := time.Since(m.silentSince) >= probeInterval && (prompt || time.Since(probed) >= idleProbeInterval)
+		due := time.Since(m.silentSince) >= probeAfter && (prompt || time.Since(probed) >= idleProbeInterval)
 		probe := m.probe
 		m.mu.Unlock()
 		if done {

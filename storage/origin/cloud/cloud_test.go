@@ -263,8 +263,6 @@ func TestStoreOfManyBuckets(t *testing.T) {
 }
 
 func TestTransientFaults(t *testing.T) {
-	// Two requests succeed after each failure, because the origin's probe may come before the retry.
-	const period = 3
 	// The cases mostly wait between retries, so they run at once.
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -274,9 +272,9 @@ func TestTransientFaults(t *testing.T) {
 	} {
 		s := startS3(t)
 		o := open(t, s.BucketURL("many"), "")
-		s.SetFaults(s3test.Faults{Failure: failure, Every: period, Unordered: true})
+		s.SetFaults(s3test.Faults{Failure: failure, Every: 2, Unordered: true})
 		check := func(t *testing.T) {
-			for range period {
+			for range 2 {
 				_, data, err := o.ReadFirst(t.Context(), want.Key, 1<<20, allocate)
 				require.NoError(t, err)
 				require.True(t, bytes.Equal(want.Bytes(), data))
