@@ -349,16 +349,28 @@ func TestSlowState(t *testing.T) {
 		})
 		rival := s.start(1)
 		runs := c.dial("runs")
-		// The write needs a new lease record, which may queue behind one that is being written. The
-		// requests for both take longer than a client's default timeout.
-		ctx, cancel := context.WithTimeout(c.ctx, testLease)
-		defer cancel()
-		_, err := runs.Put(ctx, []byte("slow"), []byte("checkpoint"))
-		require.NoError(t, err)
+		require.NoError(t, c.save(runs, "slow"))
 		require.NoError(t, c.flush(runs, time.Minute))
 		time.Sleep(3 * testLease)
 		require.False(t, rival.holds())
 		c.awaitReasons()
+	})
+}
+
+// The first write after an idle period needs a new lease record. It must get one within a client's
+// default timeout, whichever request of a renewal is in flight.
+func TestWriteDuringASlowRenewal(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		setHook(c.states, func(context.Context, string) error {
+			time.Sleep(time.Second)
+			return nil
+		})
+		runs := c.dial("runs")
+		for offset := 100 * time.Millisecond; offset < 4*time.Second; offset += time.Second / 2 {
+			time.Sleep(2*testLease + offset)
+			require.NoError(t, c.save(runs, offset.String()), "at offset %v", offset)
+		}
 	})
 }
 

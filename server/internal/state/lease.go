@@ -153,6 +153,8 @@ type leaderTerm struct {
 	saves    *rounds[saveResult]
 	// appending lets one goroutine at a time append a record. It also guards stoppingAt.
 	appending *semaphore.Weighted
+	// recorded is notified of each record that append has written.
+	recorded syncutil.Notifier
 	// stoppingAt is when the cluster was last known to be stopping.
 	stoppingAt time.Time
 	// cleaning lets one call of markClean run at a time, so that the ranks of a job that all flush
@@ -416,6 +418,32 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	if err != nil {
 		return err
 	}
+	err = t.appendAfter(ctx, last, edit)
+	// A write that has asked for a permit in the meantime waits for another record. The listing that
+	// ends an append has just shown which record is the newest, so that one needs no read. The write
+	// thus waits for no more requests than if it had found no append in flight.
+	for err == nil && t.hasUnlistedRequests() {
+		err = t.appendAfter(ctx, t.appended(), nil)
+	}
+	return err
+}
+
+// hasUnlistedRequests reports whether a permit was requested for a namespace that the latest record
+// does not list as dirty.
+func (t *leaderTerm) hasUnlistedRequests() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for namespace := range t.mu.requested {
+		if _, listed := slices.BinarySearch(t.mu.record.GetDirty(), namespace); !listed {
+			return true
+		}
+	}
+	return false
+}
+
+// appendAfter appends one record after last, which the caller has just found to be the newest. The
+// caller must hold t.appending.
+func (t *leaderTerm) appendAfter(ctx context.Context, last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) error {
 	// Confirm that this node is still the Raft leader after reading the newest lease record, not
 	// before. Otherwise a deposed leader could read a record that the next leader has written, and
 	// supersede it with one that is based on outdated metadata.
@@ -441,6 +469,7 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	if err := t.write(ctx, next); err != nil {
 		return err
 	}
+	defer t.recorded.Notify()
 	if last.GetTermId() != t.id {
 		t.saves.wake.Notify()
 	}
@@ -605,7 +634,10 @@ func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLeas
 // waits for a renewal. If the renewal fails, the response has the error instead of a permit.
 func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) (*kvdv1.PermitResponse, error) {
 	var renewErr error
-	for renewed := false; ; renewed = true {
+	var renewal *round[error] // the one that this call waits for, or nil
+	renewed := false
+	for {
+		recorded := t.recorded.Changed()
 		if err := t.confirmLeadership(ctx); err != nil {
 			return nil, err
 		}
@@ -627,8 +659,16 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) 
 			t.renewals.wake.Notify()
 			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage()}, nil
 		}
-		var ok bool
-		if renewErr, ok = t.renewals.await(ctx); !ok {
+		if renewal == nil {
+			renewal = t.renewals.demand()
+		}
+		select {
+		case <-recorded: // An append that was already in flight may have listed the namespace.
+		case <-renewal.done:
+			renewErr = renewal.result
+			renewed = true
+			renewal = nil
+		case <-ctx.Done():
 			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "state %s does not answer", t.cfg.name())
 		}
 	}

@@ -48,15 +48,20 @@ func (r *rounds[R]) run(ctx context.Context, interval time.Duration, task func(d
 	}
 }
 
-// await returns the result of a round that begins after the call, or false if ctx is done first.
-func (r *rounds[R]) await(ctx context.Context) (result R, ok bool) {
+// demand returns a round that begins after the call.
+func (r *rounds[R]) demand() *round[R] {
 	r.mu.Lock()
+	defer r.mu.Unlock()
 	if r.next == nil {
 		r.next = &round[R]{done: make(chan struct{})}
 	}
-	next := r.next
-	r.mu.Unlock()
 	r.wake.Notify()
+	return r.next
+}
+
+// await returns the result of a round that begins after the call, or false if ctx is done first.
+func (r *rounds[R]) await(ctx context.Context) (result R, ok bool) {
+	next := r.demand()
 	select {
 	case <-next.done:
 		return next.result, true
