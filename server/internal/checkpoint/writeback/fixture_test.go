@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -50,6 +51,8 @@ type world struct {
 	shard *fsm.Shard
 	// originSkew is how far the origin's clock is ahead.
 	originSkew time.Duration
+	// alone is whether the cluster has only one node.
+	alone atomic.Bool
 
 	mu      sync.Mutex
 	term    uint64
@@ -184,7 +187,11 @@ func (w *world) put(name, contents string, edits ...edit) (version uint64) {
 
 // putLarge writes a large value, as a copy of source unless that is empty.
 func (w *world) putLarge(name, contents, source string, edits ...edit) (version uint64) {
-	m := layout.Manifest{Size: largeSize, ChunkSize: layout.ChunkSize, Digest: layout.Digest([]byte(contents))}
+	return w.putInPieces(name, contents, source, largeSize, edits...)
+}
+
+func (w *world) putInPieces(name, contents, source string, size int64, edits ...edit) (version uint64) {
+	m := layout.Manifest{Size: size, ChunkSize: layout.ChunkSize, Digest: layout.Digest([]byte(contents))}
 	binary.BigEndian.PutUint64(m.ID[8:], w.shard.AppliedIndex())
 	m.ID = m.ID.WithPieces()
 	w.mu.Lock()
@@ -459,8 +466,11 @@ func (n *node) Describe(_ context.Context, key string) (d layout.Description, er
 	return d, err
 }
 
-func (*node) Read(context.Context, *kvdv1.Change, layout.Manifest) ([]byte, error) {
-	panic("no value has one part")
+func (n *node) Read(_ context.Context, c *kvdv1.Change, _ layout.Manifest) ([]byte, error) {
+	assert.Less(n.t, c.Size, int64(largeSize), "only a value of one part is read whole")
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return []byte(n.large[layout.ValueID(c.ValueId)]), nil
 }
 
 func (*node) Reserve(context.Context, string, int) (func(), error) { return func() {}, nil }
@@ -536,7 +546,7 @@ func (n *node) addPart(u origin.Upload) error {
 	return nil
 }
 
-func (*node) Alone() bool { return false }
+func (n *node) Alone() bool { return n.alone.Load() }
 
 func (*node) DeleteWait(context.Context) (time.Duration, error) { return 0, nil }
 

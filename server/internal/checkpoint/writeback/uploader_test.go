@@ -392,6 +392,34 @@ func TestOnlyUnansweredRequestsDelay(t *testing.T) {
 	}
 }
 
+// A cluster of one node sends a value of one part as a put, and a larger cluster as a multipart upload.
+// A change of method must not make the cluster forget a put that is still in flight.
+func TestLatePutAfterTheClusterHasGrown(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.alone.Store(true)
+		w.setFault(func(op, _ string) error {
+			if op == "change" {
+				return errLate
+			}
+			return nil
+		})
+		w.elect()
+		w.putInPieces("k", "value", "", layout.ChunkSize+1)
+		pass(time.Second)
+		w.stop()
+		require.NotEmpty(w.t, w.lateRequests)
+
+		w.alone.Store(false)
+		w.setFault(nil)
+		w.elect()
+		pass(time.Second)
+		require.Equal(w.t, "value", w.contents()["k"])
+		w.delete("k")
+		w.settle()
+		require.Empty(w.t, w.contents(), "the late put has brought the deleted object back")
+	})
+}
+
 func TestLogsAreDeferredAndMerged(t *testing.T) {
 	inWorld(t, func(w *world) {
 		uploads := 0
