@@ -88,7 +88,7 @@ SMOKE_FAULTS ?= kill,stop,transfer,halves,one-way,isolate-leader
 PIECES_FAULTS ?= wipe,rollback,bit-flip,drain,kill-all,kill-writer
 SMOKE_SEED ?= 134
 
-MAIN_TARGETS = build demo test cover check check-full lint generate tidy bench clean
+MAIN_TARGETS = build demo test python-smoke cover check check-full lint generate tidy bench clean
 
 # describe prints the targets that match the regular expression $1.
 describe = grep -hE '^($1):.*\#\# ' $(MAKEFILE_LIST) | awk -F':.*\#\# ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -101,14 +101,21 @@ help:
 help-all:
 	@$(call describe,[a-z0-9-]+)
 
+# Go prints nothing while it compiles.
+EXPLAIN_WAIT = [ -e bin/kvd ] || printf '%s\n' \
+	'Compiling kvd and its libraries: Pebble, gRPC, and the clients of S3, GCS and Azure.' \
+	'The first build takes a few minutes on two cores. Later builds, tests and pip install reuse it.'
+
 .PHONY: build
 build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
+	@$(EXPLAIN_WAIT)
+	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
 .PHONY: demo
 demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
+	@$(EXPLAIN_WAIT)
 	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ ./cmd/kvd ./demo
 	bin/demo $(DEMO_ARGS)
 

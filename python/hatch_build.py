@@ -11,6 +11,8 @@ from pathlib import Path
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PROGRAMS = ["kvd-agent", "kvd"]  # the second serves URLs if there is no cluster
+# These are the Makefile's flags, so that neither compiles again what the other has.
+GOFLAGS = "-trimpath -tags=pebblegozstd"
 
 
 def package_version():
@@ -39,8 +41,11 @@ class AgentHook(BuildHookInterface):
         if not shutil.which(go):
             sys.exit("building kvd requires Go (https://go.dev/dl); installing a wheel does not")
 
+        own_flags = subprocess.check_output([go, "env", "GOFLAGS"], text=True).strip()
+        env = {**os.environ, "GOFLAGS": f"{own_flags} {GOFLAGS}"}
+
         def run(*command):
-            return subprocess.check_output(command, cwd=repository)
+            return subprocess.check_output(command, cwd=repository, env=env)
 
         # A wheel may be for another architecture, so its programs stay out of the source tree.
         self.scratch = tempfile.TemporaryDirectory()
@@ -50,7 +55,7 @@ class AgentHook(BuildHookInterface):
         packages = [f"./cmd/{program}" for program in PROGRAMS]
         run("rdma/verbs/ibv/probe.sh")
         ldflags = f"-ldflags=-s -w -X main.version={os.environ.get('RELEASE_VERSION', 'dev')}"
-        run(go, "build", "-trimpath", "-buildvcs=false", ldflags, "-o", out, *packages)
+        run(go, "build", "-buildvcs=false", ldflags, "-o", out, *packages)
         notices.write_bytes(run("internal/tools/notices.sh", *packages))
         goarch = run(go, "env", "GOARCH").decode().strip()
 

@@ -15,6 +15,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/machine"
 )
 
 const (
@@ -174,7 +175,7 @@ func (d *drive) takeOutOfUse(cause error) {
 	d.mu.Unlock()
 	switch {
 	case previous != nil || cause == fs.ErrClosed:
-	case fsutil.IsShortage(f.Err):
+	case machine.IsShortage(f.Err):
 		d.log.Warn("stopped using a cache drive for lack of open files or memory; raise ulimit -n or free some memory",
 			"err", f.Err)
 	default:

@@ -17,6 +17,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/machine"
 )
 
 const (
@@ -257,7 +258,7 @@ func (f *trackedFile) Write(p []byte) (int, error) {
 	n, err := f.File.Write(p)
 	// pebble.Open never returns after a failed MANIFEST write, so wait for space or memory instead.
 	// Unlike a sync, a write is safe to retry.
-	for err != nil && (vfs.IsNoSpaceError(err) || fsutil.IsShortage(err)) && !f.w.opened.Load() {
+	for err != nil && (vfs.IsNoSpaceError(err) || machine.IsShortage(err)) && !f.w.opened.Load() {
 		time.Sleep(tableBackoff)
 		var more int
 		more, err = f.File.Write(p[n:])

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -196,7 +197,7 @@ func readFull(f io.ReaderAt, dst []byte, off int64) error {
 // piece's leader calls Confirm, which then verifies the whole file. A shortage has nothing to do
 // with the copy, and would only make that verification fail too.
 func (s *Store) suspect(e *entry, cause error) {
-	if fsutil.IsShortage(cause) {
+	if machine.IsShortage(cause) {
 		e.drive.log.Warn("failed to read written data; raise ulimit -n, or free some memory", "err", cause)
 		return
 	}

@@ -15,13 +15,6 @@ func IsDamage(err error) bool {
 	return isAny(err, fs.ErrNotExist, syscall.ENOTDIR, io.EOF, io.ErrUnexpectedEOF) || isAny(err, mediaErrors...)
 }
 
-// IsShortage reports whether err means that the process or its host has run out of file
-// descriptors, mappings or memory.
-func IsShortage(err error) bool { return isAny(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM) }
-
-// ShortageRemedy is the advice for an error that satisfies [IsShortage].
-const ShortageRemedy = "kvd has run out of open files or memory, so raise its ulimit -n or free some memory"
-
 func isAny(err error, targets ...error) bool {
 	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }

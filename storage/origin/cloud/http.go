@@ -15,7 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -228,8 +228,8 @@ func transportError(err error) error {
 		return origin.Answered(transportError(&url.Error{Err: unsent.error}))
 	}
 	remedy := "check the service and the network between it and the node"
-	if fsutil.IsShortage(err) {
-		remedy = fsutil.ShortageRemedy
+	if machine.IsShortage(err) {
+		remedy = machine.ShortageRemedy
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		converted := fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)

@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -192,8 +192,8 @@ func (c *cache) start(ctx context.Context) (err error) {
 // directory may be the cause.
 func startError(dir string, err error) error {
 	switch {
-	case fsutil.IsShortage(err):
-		return fmt.Errorf("%w; %s", err, fsutil.ShortageRemedy)
+	case machine.IsShortage(err):
+		return fmt.Errorf("%w; %s", err, machine.ShortageRemedy)
 	case errors.Is(err, server.ErrConfig):
 		return err // names its own remedy
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -99,7 +100,7 @@ func startDisposable(ctx context.Context, dir *local.Dir, cfg server.Config) (*s
 // isUnusable reports whether the error of a node's start is evidence against the data in dataDir. A node is refused if
 // it has quarantined its data, since it has no peer to rebuild that from.
 func isUnusable(err error, dataDir string) bool {
-	if isFull(err) || fsutil.IsShortage(err) {
+	if isFull(err) || machine.IsShortage(err) {
 		return false
 	}
 	file, ok := errors.AsType[*os.PathError](err)

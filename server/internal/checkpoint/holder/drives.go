@@ -13,7 +13,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/storage/piece"
 )
@@ -68,7 +68,7 @@ func (d *Drives) Lock() error {
 			continue
 		}
 		lock, err := d.cfg.FS.Lock(filepath.Join(dir, "pieces.lock"))
-		if fsutil.IsShortage(err) {
+		if machine.IsShortage(err) {
 			return fmt.Errorf("lock --write-dir %s: %w", dir, err)
 		}
 		if _, cannotOpen := errors.AsType[*fs.PathError](err); cannotOpen {
