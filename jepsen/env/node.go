@@ -13,6 +13,8 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+
+	"github.com/prometheus/procfs"
 )
 
 // Node is a position (slot) in the cluster that one kvd process fills at a time. It outlives
@@ -253,16 +255,12 @@ func (n *Node) Term(ctx context.Context) error {
 
 // Stopped reports whether the process is suspended by a signal.
 func (n *Node) Stopped() bool {
-	pid := n.PID()
-	if pid == 0 {
-		return false
-	}
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	proc, err := procfs.NewProc(n.PID())
 	if err != nil {
 		return false
 	}
-	_, rest, ok := bytes.Cut(b[bytes.LastIndexByte(b, ')'):], []byte(" "))
-	return ok && len(rest) > 0 && rest[0] == 'T'
+	stat, err := proc.Stat()
+	return err == nil && stat.State == "T"
 }
 
 // Crashes returns the unexpected exits and any panics or data races in the log.

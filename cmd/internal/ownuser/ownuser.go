@@ -3,7 +3,6 @@
 package ownuser
 
 import (
-	"encoding/binary"
 	"fmt"
 	"net"
 	"net/http"
@@ -13,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"google.golang.org/grpc/codes"
 )
 
@@ -125,32 +125,22 @@ func peerUser(c net.Conn) (user int, found bool) {
 // scanForOwner is like queryOwner, for kernels and sandboxes that lack sock_diag. It reads the table
 // of all sockets, which is too slow for a host with thousands. See proc_net(5).
 func scanForOwner(peer, self netip.AddrPort) (user int, found bool) {
-	const localField, remoteField, stateField, userField = 1, 2, 3, 7
-	const established = "01" // a socket that is closing appears to be root's
-	// gRPC for C and Java reaches IPv4 addresses through IPv6 sockets.
-	for file, form := range map[string]func(netip.Addr) []byte{"/proc/net/tcp": as4, "/proc/net/tcp6": as16} {
-		table, _ := os.ReadFile(file)
-		from := procAddress(form(peer.Addr()), peer.Port())
-		to := procAddress(form(self.Addr()), self.Port())
-		for line := range strings.Lines(string(table)) {
-			f := strings.Fields(line)
-			if len(f) > userField && f[localField] == from && f[remoteField] == to && f[stateField] == established {
-				user, err := strconv.Atoi(f[userField])
-				return user, err == nil
-			}
+	const established = 1 // a socket that is closing appears to be root's
+	proc, err := procfs.NewDefaultFS()
+	if err != nil {
+		return 0, false
+	}
+	// gRPC for C and Java reaches IPv4 addresses through IPv6 sockets. A host may lack either table.
+	ipv4, _ := proc.NetTCP()  //nolint:staticcheck // Its replacement is sock_diag.
+	ipv6, _ := proc.NetTCP6() //nolint:staticcheck // Its replacement is sock_diag.
+	for _, s := range append(ipv4, ipv6...) {
+		if s.St == established && isAddress(peer, s.LocalAddr, s.LocalPort) && isAddress(self, s.RemAddr, s.RemPort) {
+			return int(s.UID), true
 		}
 	}
 	return 0, false
 }
 
-func as4(a netip.Addr) []byte  { return a.Unmap().AsSlice() }
-func as16(a netip.Addr) []byte { return netip.AddrFrom16(a.As16()).AsSlice() }
-
-// procAddress formats an address as /proc/net/tcp does.
-func procAddress(ip []byte, port uint16) string {
-	var text strings.Builder
-	for ; len(ip) > 0; ip = ip[4:] {
-		fmt.Fprintf(&text, "%08X", binary.NativeEndian.Uint32(ip))
-	}
-	return fmt.Sprintf("%s:%04X", &text, port)
+func isAddress(a netip.AddrPort, ip net.IP, port uint64) bool {
+	return ip.Equal(a.Addr().AsSlice()) && port == uint64(a.Port())
 }

@@ -19,6 +19,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -338,16 +339,18 @@ func (n *Node) StatusPage() string { return strings.TrimSuffix(n.Metrics, "metri
 
 // PeakMemory returns the peak resident set size of the running process in bytes.
 func (n *Node) PeakMemory() (uint64, error) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))
-	var kib uint64
+	var status procfs.ProcStatus
+	proc, err := procfs.NewProc(n.PID())
 	if err == nil {
-		_, field, _ := strings.Cut(string(status), "VmHWM:")
-		_, err = fmt.Sscan(field, &kib)
+		status, err = proc.NewStatus()
+	}
+	if err == nil && status.VmHWM == 0 {
+		err = os.ErrProcessDone // a zombie has no memory
 	}
 	if err != nil {
 		return 0, fmt.Errorf("devcluster: read the peak memory of node %d, which may have exited: %w", n.ID, err)
 	}
-	return kib << 10, nil
+	return status.VmHWM, nil
 }
 
 // SetBinary sets the kvd executable for future starts of this node.

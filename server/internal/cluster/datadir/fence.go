@@ -1,14 +1,14 @@
 package datadir
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"log/slog"
 	"os"
-	"strconv"
 	"strings"
 	"time"
+
+	"github.com/prometheus/procfs"
 
 	"github.com/kvd-io/kvd/rdma/shm"
 )
@@ -103,8 +103,8 @@ type process struct {
 
 func currentProcess() process {
 	hostname, _ := os.Hostname()
-	_, start, _ := readProcStat(os.Getpid())
-	return process{HostID: shm.HostID(), Hostname: hostname, PID: os.Getpid(), Start: start}
+	stat, _ := readProcStat(os.Getpid())
+	return process{HostID: shm.HostID(), Hostname: hostname, PID: os.Getpid(), Start: stat.Starttime}
 }
 
 // visibleTo reports whether the two processes share a kernel and a PID namespace. Mount namespaces
@@ -118,15 +118,12 @@ func (p process) visibleTo(other process) bool {
 // alive reports whether process p may still hold file descriptors. A zombie process whose threads
 // have all exited holds none.
 func (p process) alive() bool {
-	state, start, err := readProcStat(p.PID)
-	if err != nil || start != p.Start {
+	stat, err := readProcStat(p.PID)
+	if err != nil || stat.Starttime != p.Start {
 		return false
 	}
-	if state != 'Z' && state != 'X' {
-		return true
-	}
-	threads, err := os.ReadDir(fmt.Sprintf("/proc/%d/task", p.PID))
-	return err == nil && len(threads) > 1
+	exited := stat.State == "Z" || stat.State == "X"
+	return !exited || stat.NumThreads > 1
 }
 
 // wait sleeps for d. If ctx ends first, it returns an error that names p.
@@ -139,18 +136,10 @@ func (p process) wait(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// readProcStat returns the state and start time of a process.
-func readProcStat(pid int) (state byte, start uint64, err error) {
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+func readProcStat(pid int) (procfs.ProcStat, error) {
+	proc, err := procfs.NewProc(pid)
 	if err != nil {
-		return 0, 0, err
+		return procfs.ProcStat{}, err
 	}
-	// The command name, in parentheses, may itself contain spaces and parentheses.
-	fields := bytes.Fields(b[bytes.LastIndexByte(b, ')')+1:])
-	const stateField, startField = 0, 19
-	if len(fields) <= startField {
-		return 0, 0, fmt.Errorf("/proc/%d/stat has too few fields", pid)
-	}
-	start, err = strconv.ParseUint(string(fields[startField]), 10, 64)
-	return fields[stateField][0], start, err
+	return proc.Stat()
 }

@@ -29,8 +29,9 @@ func startChild(t *testing.T) (*os.Process, process) {
 	})
 	p := currentProcess()
 	p.PID = cmd.Process.Pid
-	_, p.Start, err = readProcStat(p.PID)
+	stat, err := readProcStat(p.PID)
 	require.NoError(t, err)
+	p.Start = stat.Starttime
 	return cmd.Process, p
 }
 
