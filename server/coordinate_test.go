@@ -268,7 +268,7 @@ func TestLockHolderLearnsOfItsLossFirst(t *testing.T) {
 	const ttl = 3 * time.Second
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) {
 		key, file := []byte("leader"), []byte("file")
-		successor := c.dial("default")
+		nextHolder := c.dial("default")
 		var link watchedDialer
 		defer link.hung.Store(false)
 		c.cfg.Dialer = link.dial
@@ -280,7 +280,7 @@ func TestLockHolderLearnsOfItsLossFirst(t *testing.T) {
 		require.NoError(t, first.Err())
 
 		link.hung.Store(true)
-		second, err := successor.Lock(c.ctx, key)
+		second, err := nextHolder.Lock(c.ctx, key)
 		require.NoError(t, err)
 		select {
 		case <-first.Lost():
@@ -304,7 +304,7 @@ func TestLockHolderLearnsOfItsLossFirst(t *testing.T) {
 
 		require.NoError(t, sdk.Close())
 		require.ErrorIs(t, third.Err(), client.ErrLockLost)
-		_, err = successor.Lock(c.ctx, key, client.NoWait())
+		_, err = nextHolder.Lock(c.ctx, key, client.NoWait())
 		require.NoError(t, err, "Close releases locks")
 	}, func(cfg *Config) { cfg.LockTTL = ttl })
 }

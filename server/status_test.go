@@ -81,7 +81,7 @@ func TestReadyOnceCaughtUp(t *testing.T) {
 		c.stopNode(2)
 		require.NoError(t, os.RemoveAll(c.cfgs[2].DataDir))
 		c.mustStart(2)
-		within(t, time.Minute, "the successor to be ready", ready)
+		within(t, time.Minute, "the new member to be ready", ready)
 		for shard := uint32(1); shard <= shards; shard++ {
 			voters := c.nodes[c.leaderOf(shard)].store.Replicas.Get(shard).Report().GetVoters()
 			require.Contains(t, voters, c.nodes[2].cluster.Members.NodeID())

@@ -182,7 +182,7 @@ func (s *Shard) evictSlotLocked(r slotRef) {
 		s.stats.Evictions++
 		s.n.mu.stats.Evictions++
 	}
-	s.unlinkLocked(s.table, r, layout.StateEvicted, true, successor{})
+	s.unlinkLocked(s.table, r, layout.StateEvicted, true, replacement{})
 }
 
 // evictFromChainLocked frees an index slot in a full bucket chain by evicting its least recently

@@ -6,7 +6,7 @@ package arena
 // Two kinds of client state refer to an ID, and neither can make a client accept other bytes:
 //
 //   - Cached addresses. A region is released only once all its pages are free, and so could already
-//     hold other data of the namespace. An address in its successor is no different: layout_gen has
+//     hold other data of the namespace. An address in its replacement is no different: layout_gen has
 //     changed and the reuse delay has passed. IDs never move between namespaces.
 //   - A connection's mapping, length or remote key for the region. Config.OnRegionAdded ends the
 //     connections that may have those.

@@ -210,7 +210,7 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, req request) 
 			s.abandonLocked(b)
 			return old, true
 		}
-		s.unlinkLocked(*t, r, layout.StateSuperseded, false, successor{slot, b})
+		s.unlinkLocked(*t, r, layout.StateSuperseded, false, replacement{slot, b})
 		return b, true
 	}
 	r, ok := s.findSlotLocked(t, h)
@@ -260,7 +260,7 @@ func (s *Shard) nonResidentLocked(t *table, h layout.KeyHash, key []byte) {
 		return
 	}
 	if r, _, ok := t.find(s.n, h, key); ok {
-		s.unlinkLocked(t, r, layout.StateSuperseded, true, successor{})
+		s.unlinkLocked(t, r, layout.StateSuperseded, true, replacement{})
 		return
 	}
 	s.markIncompleteLocked(t, h.HomeBucket(t.Buckets))
@@ -279,7 +279,7 @@ func (s *Shard) Delete(key []byte, reason layout.State) {
 		return
 	}
 	if r, _, ok := s.table.find(s.n, h, key); ok {
-		s.unlinkLocked(s.table, r, reason, false, successor{})
+		s.unlinkLocked(s.table, r, reason, false, replacement{})
 	}
 }
 

@@ -6,9 +6,9 @@ import (
 	"github.com/kvd-io/kvd/internal/base/chaos"
 )
 
-// successor is the new, not yet live object that takes over an index slot when the old object is
+// replacement is the new, not yet live object that takes over an index slot when the old object is
 // removed. The zero value leaves the slot empty.
-type successor struct {
+type replacement struct {
 	slot  layout.Slot
 	block block
 }
@@ -19,11 +19,11 @@ type successor struct {
 //     bucket would not work, because a reader may already be past it.
 //  2. Store the old object's state, which readers with a cached address check.
 //  3. Store the slot.
-//  4. Make the successor live. This is the linearization point of an overwrite; between steps 2 and
+//  4. Make the replacement live. This is the linearization point of an overwrite; between steps 2 and
 //     4 readers find no live object and retry.
 //  5. Store the bucket's checksum. Until then the bucket cannot prove a key absent.
 //  6. Free the old block for immediate reuse within its class.
-func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExists bool, next successor) {
+func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExists bool, next replacement) {
 	n := s.n
 	old := n.blockLocked(t.slot(r).Place())
 	if stillExists && leavesMark(reason) {
@@ -47,10 +47,10 @@ func leavesMark(reason layout.State) bool {
 	return !chaos.Enabled || reason != layout.StateEvicted || !chaos.Broken(chaos.EvictUnmarked)
 }
 
-// invalidateLocked stores the state of the object that leaves a slot. Its successor must not be
+// invalidateLocked stores the state of the object that leaves a slot. Its replacement must not be
 // live yet, or a reader with a cached address could return the old value after another has returned
 // the new one.
-func (s *Shard) invalidateLocked(t *table, r slotRef, old block, reason layout.State, next successor) {
+func (s *Shard) invalidateLocked(t *table, r slotRef, old block, reason layout.State, next replacement) {
 	if chaos.Enabled && next.slot != 0 && chaos.Broken(chaos.OverwriteReversed) {
 		s.setSlotLocked(t, r, next.slot)
 		s.setStateLocked(next.block, layout.StateLive)

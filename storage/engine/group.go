@@ -260,7 +260,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 		upper = end
 	}
 	if o.StartAfter != nil {
-		// Appending a zero byte gives the key's immediate successor.
+		// Appending a zero byte gives the smallest greater key.
 		after := append(appendKVKey(nil, g.id, namespace, o.StartAfter), 0)
 		if bytes.Compare(after, lower) > 0 {
 			lower = after

@@ -77,7 +77,7 @@ func (s *Snapshot) ItemsAfter(key []byte, f func(key, value []byte) error) error
 	}
 	from, _ := groupBounds(s.group)
 	if len(key) > 0 {
-		// Appending a zero byte gives the key's immediate successor.
+		// Appending a zero byte gives the smallest greater key.
 		from = append(append(from[:groupLen], key...), 0)
 	}
 	var buf []byte
@@ -170,7 +170,7 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 	}
 	from := appendGroup(nil, s.group, stateKV)
 	if after != nil {
-		// Appending a zero byte gives the key's immediate successor.
+		// Appending a zero byte gives the smallest greater key.
 		from = append(appendKVKey(nil, s.group, after.Namespace, after.Key), 0)
 	}
 	var buf []byte

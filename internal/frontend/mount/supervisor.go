@@ -141,7 +141,7 @@ type Supervisor struct {
 	// that the Supervisor starts mounts the file system.
 	Device *os.File
 	// State is the shared memory file in which each process that serves the mount leaves the open
-	// requests and inodes for its successor. [NewState] creates it.
+	// requests and inodes for the next one. [NewState] creates it.
 	State *os.File
 	// Resumed is set if another Supervisor has served the mount before this one.
 	Resumed bool

@@ -77,8 +77,8 @@ func (r *readCall) confirm(rt *session.Route, gen uint64) reason {
 }
 
 // termConfirmed reports whether the voters in the bitmask, which know of no newer term, prove that
-// the route's leader is current. Only a quorum does, because a deposed leader may not know of its
-// successor.
+// the route's leader is current. Only a quorum does, because a deposed leader may not know of the
+// new one.
 func termConfirmed(rt *session.Route, voters uint8) bool {
 	return rt.Quorum.Reached(voters) || chaos.Broken(chaos.NoConfirmation)
 }

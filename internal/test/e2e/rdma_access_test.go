@@ -180,7 +180,7 @@ func TestRDMAAccess(t *testing.T) {
 			return nil
 		})
 		// Evicted clients keep reconnecting, and the kernel's list is not a snapshot: it may show
-		// both an evicted queue pair and its successor.
+		// both an evicted queue pair and its replacement.
 		awaitQueuePairs(t, s, budget)
 		for _, n := range s.Nodes() {
 			require.Contains(t, s.logOf(t, n.ID), "limit of queue pairs reached")

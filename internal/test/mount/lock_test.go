@@ -316,9 +316,9 @@ func TestPausedHolderIsFenced(t *testing.T) {
 			require.NoError(t, err)
 
 			a.signalHost(syscall.SIGSTOP)
-			successor := b.locked("lock")
+			nextHolder := b.locked("lock")
 			writeFile(t, b.path("data"), "new")
-			require.NoError(t, successor.Close())
+			require.NoError(t, nextHolder.Close())
 			writeFile(t, bystander.path("unrelated"), "written")
 			a.signalHost(syscall.SIGCONT)
 

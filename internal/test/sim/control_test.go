@@ -52,7 +52,7 @@ var focusOf = map[chaos.Variant]string{
 	chaos.ServedEarly:         "fast election",
 	chaos.SnapshotUnannounced: "catch up",
 	chaos.TermAfterMessage:    "fast election",
-	chaos.Unfenced:            "slow successor",
+	chaos.Unfenced:            "slow new leader",
 
 	chaos.BusySlotReused:    "full buffers",
 	chaos.CommitUncovered:   "unsealed commit",

@@ -32,7 +32,7 @@ var focuses = map[string]focus{
 	"hidden restart":   {tune: func(p *params) { p.mapped = true }, scenario: func(s *sim, _ *node) { s.hiddenRestart() }},
 	"eviction":         {tune: (*params).shrinkArena, scenario: func(s *sim, _ *node) { s.evictDuringRead() }},
 	"isolated write":   {scenario: (*sim).isolatedWrite},
-	"slow successor":   {scenario: (*sim).slowSuccessor},
+	"slow new leader":  {scenario: (*sim).slowNewLeader},
 	"growth":           {scenario: (*sim).hiddenGrowth},
 	"catch up":         {scenario: (*sim).hiddenCatchUp},
 

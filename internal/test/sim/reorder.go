@@ -8,13 +8,13 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-// slowSuccessor deposes the leader n between two READs of one batch, and lets n publish a write
-// that its successor has committed but not yet applied. The write reuses the block that the
+// slowNewLeader deposes the leader n between two READs of one batch, and lets n publish a write
+// that the new leader has committed but not yet applied. The write reuses the block that the
 // client is reading.
 //
 // A client that sampled n's control record before the object would return that write, and the next
-// get would find an older value at the successor.
-func (s *sim) slowSuccessor(n *node) {
+// get would find an older value at the new leader.
+func (s *sim) slowNewLeader(n *node) {
 	const (
 		shard = 1
 		size  = 64
@@ -24,7 +24,7 @@ func (s *sim) slowSuccessor(n *node) {
 	if to == n || !ok {
 		return
 	}
-	s.recordFault("slow successor", "node %d follows node %d; client %d reads", to.id, n.id, a.id)
+	s.recordFault("slow new leader", "node %d follows node %d; client %d reads", to.id, n.id, a.id)
 	s.scripted = true
 	defer func() { s.scripted = false }()
 	get := func(key string) {

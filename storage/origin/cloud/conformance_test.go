@@ -326,7 +326,7 @@ func testNames(t *testing.T, f fixture) {
 // changeAll creates objects, and then replaces or deletes them. It returns the first versions, which
 // have the constant content.
 func (f fixture) changeAll(o *origin.Origin) (old []origin.Object) {
-	successors := map[string][]string{
+	overwrites := map[string][]string{
 		"same size": {"abcdefghij"},
 		"shorter":   {"a"},
 		"emptied":   {""},
@@ -334,11 +334,11 @@ func (f fixture) changeAll(o *origin.Origin) (old []origin.Object) {
 		"deleted":   nil,
 	}
 	f.put("deleted2", []byte(content)) // it has another key as its prefix, and keeps the origin from being empty
-	for key := range successors {
+	for key := range overwrites {
 		require.NoError(f.t, f.subject.put(f.absolute(key), []byte(content), f.attributes))
 		old = append(old, f.listed(o, key))
 	}
-	for key, versions := range successors {
+	for key, versions := range overwrites {
 		for _, data := range versions {
 			f.put(key, []byte(data))
 		}

@@ -88,10 +88,10 @@ func (r *Reader) FromPreviousOwners(ctx context.Context, read Read) {
 }
 
 // previousOwner returns the healthy node that would cache a chunk if only the nodes that joined
-// before successor existed, or the zero Node.
-func previousOwner(nodes []Node, successor uint64, placement layout.KeyHash) Node {
+// before newOwner existed, or the zero Node.
+func previousOwner(nodes []Node, newOwner uint64, placement layout.KeyHash) Node {
 	return failover.Best(nodes, func(n Node) float64 {
-		if n.ID >= successor || n.Health() != nodehealth.Healthy {
+		if n.ID >= newOwner || n.Health() != nodehealth.Healthy {
 			return 0
 		}
 		return n.score(placement)

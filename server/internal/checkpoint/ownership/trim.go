@@ -14,8 +14,8 @@ import (
 // comes to need the directory in between would still find it in the head, and so have nothing to write. It
 // therefore advances the catalog's sequence, which makes the swap fail.
 //
-// For example, a leader finds a directory empty, and is paused. Its successor admits a write there. Without the
-// successor's update, the old leader could then remove the directory, and hide the write from readers.
+// For example, a leader finds a directory empty, and is paused. A new leader admits a write there. Without the
+// new leader's update, the old leader could then remove the directory, and hide the write from readers.
 
 // TrimWritten removes the written directories that have no records and lie under none of the active ones. This
 // node must lead the namespace's queue.

@@ -245,7 +245,7 @@ func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change)
 }
 
 // dequeue removes c from the upload queue, and frees the data that was kept for its upload. c must
-// be the oldest change of its key, because dequeue makes c's successor the head of the key's list
+// be the oldest change of its key, because dequeue makes the next one the head of the key's list
 // of changes.
 func (s *Shard) dequeue(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if err := errors.Join(s.deleteChange(b, namespace, c), s.releaseData(b, namespace, c)); err != nil {

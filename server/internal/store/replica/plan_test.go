@@ -92,15 +92,15 @@ func TestPlanMoveWaitsForLearners(t *testing.T) {
 		{name: "unwanted learner", conf: learning, leader: 1, desired: nodes{1, 2, 4}, want: moveStep{removeLearner: 5}},
 		{name: "no desired placement", conf: learning, leader: 1},
 		{
-			name:    "one successor has caught up",
+			name:    "one new voter has caught up",
 			conf:    joint,
 			leader:  1,
 			desired: nodes{4, 5},
 			behind:  nodes{4},
 			want:    moveStep{transferTo: 5},
 		},
-		{name: "no successor has caught up", conf: joint, leader: 1, desired: nodes{4, 5}, behind: nodes{4, 5}},
-		{name: "a successor leads", conf: joint, leader: 4, desired: nodes{4, 5}, want: moveStep{leaveJoint: true}},
+		{name: "no new voter has caught up", conf: joint, leader: 1, desired: nodes{4, 5}, behind: nodes{4, 5}},
+		{name: "a new voter leads", conf: joint, leader: 4, desired: nodes{4, 5}, want: moveStep{leaveJoint: true}},
 	} {
 		caughtUp := func(id uint64) bool { return !slices.Contains(c.behind, id) }
 		require.Equal(t, c.want, planMove(c.leader, c.conf, c.desired, caughtUp), c.name)
