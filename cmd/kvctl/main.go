@@ -260,7 +260,7 @@ Exit codes:
 		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",
 		newCluster(s), newStatus(s), newShards(s), s.withURLs(s.oneKey, newExplain(s)),
-		newDoctor(s), newBench(s), newReport(s))
+		newDoctor(s))
 	cliflags.GroupCommands(root, "Maintain nodes",
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newTransfer(s))
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))

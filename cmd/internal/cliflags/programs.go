@@ -26,9 +26,9 @@ var (
 	KvctlProgram = Program{
 		Name: "kvctl",
 		Commands: []string{
-			"add", "apply", "backup", "bench", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
+			"add", "apply", "backup", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
 			"drain", "dump", "evict", "explain", "flush", "get", "grant", "jobs", "load", "lock", "ls", "members",
-			"mv", "namespace", "ns", "put", "rebalance", "report", "resolve", "restore", "revisions",
+			"mv", "namespace", "ns", "put", "rebalance", "resolve", "restore", "revisions",
 			"shards", "stat", "status", "tag", "token", "transfer", "wait", "warm",
 		},
 	}

@@ -14,17 +14,23 @@ import (
 )
 
 // diagnose derives findings from the collected facts, with problems first. It performs no I/O.
-func diagnose(h Host, v verbs.Report, c *Cluster, req Requirements) []Finding {
+func diagnose(r *Report, req Requirements) []Finding {
 	var out findings
-	out.devices(h, v, req)
-	if v.Usable {
-		out.ports(h, v)
-		out.memlock(h, v, req)
+	out.devices(r.Host, r.RDMA, req)
+	if r.RDMA.Usable {
+		out.ports(r.Host, r.RDMA)
+		out.memlock(r.RDMA, req)
 	}
-	out.arena(h, req)
-	out.hugePages(h, req)
-	if c != nil {
-		out.cluster(h, v, c, req)
+	out.arena(r.Host, req)
+	out.hugePages(r.Host, req)
+	if r.Cluster != nil {
+		out.cluster(r.Host, r.RDMA, r.Cluster, req)
+	}
+	if r.Network != nil {
+		out.network(r.Network)
+	}
+	if r.Reads != nil {
+		out.reads(r.Reads)
 	}
 	slices.SortStableFunc(out, func(a, b Finding) int {
 		return rank(a.Level) - rank(b.Level)
@@ -274,7 +280,7 @@ func interfaceMTU(h Host, name string) int {
 }
 
 // memlock compares the memlock limit with the amount of memory that a node would pin.
-func (out *findings) memlock(h Host, v verbs.Report, req Requirements) {
+func (out *findings) memlock(v verbs.Report, req Requirements) {
 	soft := v.Memlock.Soft
 	used, iwarp := 0, false
 	for _, d := range v.Devices {
@@ -283,7 +289,7 @@ func (out *findings) memlock(h Host, v verbs.Report, req Requirements) {
 			iwarp = iwarp || d.Transport == "iwarp"
 		}
 	}
-	if soft < 0 || (h.IPCLock && !iwarp) || used == 0 {
+	if soft < 0 || (v.Memlock.Exempt && !iwarp) || used == 0 {
 		return
 	}
 	advice := "raise the limit with ulimit -l or systemd's LimitMEMLOCK (for the container runtime in Kubernetes), " +
@@ -367,7 +373,9 @@ func (out *findings) node(h Host, v verbs.Report, n Node, req Requirements) {
 			out.add(Problem, area, remedy(p, h), "transport %s failed: %s", p.Transport, p.Detail)
 		}
 	}
-	if req.RequireRDMA && n.Transport != "verbs" && len(*out) == before {
+	// The probe prefers shared memory for a node on this host, unlike a client that requires RDMA.
+	hasRDMA := slices.ContainsFunc(n.Paths, func(p Path) bool { return p.Transport == "verbs" && p.Usable })
+	if req.RequireRDMA && !hasRDMA && len(*out) == before {
 		out.add(Problem, area, "give the node an RDMA device and include verbs in its --transports",
 			"reads use %s (%s), but RDMA is required", n.Transport, n.Reason)
 	}
@@ -420,6 +428,18 @@ func remedy(p Path, h Host) string {
 		return "check that both ports are active with the same VLAN, MTU and partition, and ping between the GID addresses"
 	}
 	return "see the node's log"
+}
+
+func (out *findings) reads(r *Reads) {
+	switch {
+	case r.Wrong > 0 || r.Stale > 0:
+		out.add(Problem, "reads", "this is a bug in kvd, so please report it", "%s", r)
+	case r.Unwritable:
+		out.add(Notice, "reads", "select a namespace without an origin that your token can write (--namespace), "+
+			"or use --hosts, which needs no cluster or token", "reads were not verified: %s", r.Error)
+	case r.Error != "":
+		out.add(Problem, "reads", "run kvctl cluster health", "failed to verify reads: %s", r.Error)
+	}
 }
 
 func loopback(address string) bool {

@@ -317,12 +317,12 @@ func TestDiagnoseHost(t *testing.T) {
 		"CAP_IPC_LOCK": {
 			base:   roce,
 			req:    Requirements{ArenaBytes: 16 << 30},
-			change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true },
+			change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft, v.Memlock.Exempt = 8<<20, true },
 		},
 		"CAP_IPC_LOCK with iWARP": {
 			base:   roce,
 			req:    Requirements{ArenaBytes: 16 << 30},
-			change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) },
+			change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft, v.Memlock.Exempt = 8<<20, true; iwarp(v) },
 			want: []want{
 				{level: Problem, area: "memory", message: "16 GiB are needed"},
 			},
@@ -357,7 +357,7 @@ func TestDiagnoseHost(t *testing.T) {
 			if c.change != nil {
 				c.change(&h, &v)
 			}
-			mustFind(t, c.want, diagnose(h, v, nil, c.req))
+			mustFind(t, c.want, diagnose(&Report{Host: h, RDMA: v}, c.req))
 		})
 	}
 }
@@ -514,7 +514,7 @@ func TestDiagnoseCluster(t *testing.T) {
 			cluster := &Cluster{Nodes: []Node{good()}}
 			n := &cluster.Nodes[0]
 			c.change(cluster, n)
-			mustFind(t, c.want, diagnose(h, v, cluster, c.req))
+			mustFind(t, c.want, diagnose(&Report{Host: h, RDMA: v, Cluster: cluster}, c.req))
 		})
 	}
 }
@@ -532,4 +532,15 @@ func TestProblemsComeFirst(t *testing.T) {
 	r.evaluate(Requirements{})
 	require.True(t, r.Healthy)
 	require.Equal(t, "no problems, 1 notice", r.Summary())
+}
+
+func TestRequireRDMAWithANodeOnThisHost(t *testing.T) {
+	h, v := roce()
+	paths := []Path{{Transport: "shm", Usable: true, Reason: "none"}, {Transport: "verbs", Usable: true, Reason: "none"}}
+	node := Node{ID: 1, SameHost: true, Transport: "shm", Paths: paths}
+	r := &Report{Host: h, RDMA: v, Cluster: &Cluster{Nodes: []Node{node}}}
+	require.Empty(t, diagnose(r, Requirements{RequireRDMA: true}))
+
+	node.Paths[1] = Path{Transport: "verbs", Reason: "not_served"}
+	require.Len(t, diagnose(r, Requirements{RequireRDMA: true}), 1)
 }

@@ -1,6 +1,15 @@
-// Package doctor diagnoses a host's RDMA setup and its connectivity to a cluster. "kvctl doctor"
-// prints the full report, and kvd logs a summary at startup.
+// Package doctor tests a host's RDMA setup and its connections to a cluster. "kvctl doctor" prints the
+// report, and kvd logs a summary at startup.
 //
-// Collecting facts (host.go, cluster.go) is separate from deriving findings (diagnose.go), so every
+// A [Report] grows in three steps, of which only the last writes to the cluster or loads the network:
+//
+//  1. [Inspect] describes the host and its devices (host.go).
+//  2. [Report.AddCluster] probes each transport to each node (cluster.go).
+//  3. [Report.AddLoadTest] measures the bandwidth of each path (network.go), and verifies reads of
+//     values that are being overwritten (reads.go).
+//
+// A [Site] runs all three on several hosts, against a temporary cluster.
+//
+// Collecting facts is separate from deriving findings (diagnose.go, network_diagnose.go), so every
 // finding can be tested without RDMA hardware.
 package doctor

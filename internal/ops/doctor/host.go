@@ -8,27 +8,37 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
-// hostView provides access to the host, so that tests can substitute a fake.
+// hostView provides access to the host, so that tests can substitute a fake. Whatever it cannot
+// read counts as unknown, because drivers and containers expose different files.
 type hostView struct {
-	root   fs.FS                   // the root file system
-	access func(path string) error // checks read and write permission
-	env    func(string) string
-	uid    int
-	hostID string
+	root        fs.FS                       // the root file system
+	access      func(path string) error     // checks read and write permission
+	process     func() (procfs.Proc, error) // returns this process
+	memoryBytes uint64
+	env         func(string) string
+	uid         int
+	hostID      string
 }
 
 func thisHost() hostView {
+	memoryBytes, _ := memlimit.FromSystem() // zero if unknown
 	return hostView{
 		root: os.DirFS("/"),
 		access: func(p string) error {
 			return unix.Access(p, unix.R_OK|unix.W_OK)
 		},
-		env: os.Getenv, uid: os.Getuid(), hostID: shm.HostID(),
+		process:     procfs.Self,
+		memoryBytes: memoryBytes,
+		env:         os.Getenv,
+		uid:         os.Getuid(),
+		hostID:      shm.HostID(),
 	}
 }
 
@@ -46,22 +56,20 @@ var rdmaVendors = map[string]string{"15b3": "mlx5_ib", "1425": "iw_cxgb4", "1d0f
 const (
 	classNetwork    = "0x0200"
 	classInfiniBand = "0x0207"
-	capIPCLock      = 14
 )
 
 // collect gathers facts about the host, leaving unavailable ones empty.
 func (s hostView) collect() Host {
 	h := Host{
+		Name:      s.text("proc/sys/kernel/hostname"),
 		Kernel:    s.text("proc/sys/kernel/osrelease"),
 		ID:        s.hostID,
 		UID:       s.uid,
 		Container: s.container(),
-		Devices:   s.names("sys/class/infiniband"),
+		Devices:   s.names(devicesDir),
 		THP:       chosen(s.text("sys/kernel/mm/transparent_hugepage/enabled")),
 		THPShared: chosen(s.text("sys/kernel/mm/transparent_hugepage/shmem_enabled")),
 	}
-	caps, _ := strconv.ParseUint(field(s.text("proc/self/status"), "CapEff"), 16, 64)
-	h.IPCLock = caps&(1<<capIPCLock) != 0
 	h.DeviceFiles = s.deviceFiles()
 	for _, name := range modules {
 		if _, err := fs.Stat(s.root, path.Join("sys/module", name)); err == nil {
@@ -72,7 +80,7 @@ func (s hostView) collect() Host {
 	}
 	h.Adapters = s.adapters()
 	h.CgroupRDMA = s.cgroupLimits()
-	h.MemoryBytes = s.memoryBytes()
+	h.MemoryBytes = s.memoryBytes
 	h.HugePages = s.hugePages()
 	h.NUMA = s.numa()
 	for _, name := range s.names("sys/class/net") {
@@ -120,16 +128,6 @@ func (s hostView) names(dir string) []string {
 		out = append(out, e.Name())
 	}
 	return out
-}
-
-// field returns the value of the "name: value" line in text.
-func field(text, name string) string {
-	for line := range strings.Lines(text) {
-		if rest, ok := strings.CutPrefix(line, name+":"); ok {
-			return strings.TrimSpace(rest)
-		}
-	}
-	return ""
 }
 
 // chosen returns the bracketed option in a sysfs value such as "always [madvise] never".
@@ -250,14 +248,11 @@ func (s hostView) hugePages() []HugePages {
 	return out
 }
 
-func (s hostView) memoryBytes() uint64 {
-	total := field(s.text("proc/meminfo"), "MemTotal")
-	kib, _ := strconv.ParseUint(strings.TrimSuffix(total, " kB"), 10, 64)
-	return kib << 10
-}
-
 func (s hostView) numa() []NUMANode {
-	allowed := cpuList(field(s.text("proc/self/status"), "Cpus_allowed_list"))
+	var status procfs.ProcStatus
+	if self, err := s.process(); err == nil {
+		status, _ = self.NewStatus()
+	}
 	var out []NUMANode
 	for _, name := range s.names("sys/devices/system/node") {
 		id, err := strconv.Atoi(strings.TrimPrefix(name, "node"))
@@ -266,7 +261,7 @@ func (s hostView) numa() []NUMANode {
 		}
 		n := NUMANode{ID: id, CPUs: s.text(path.Join("sys/devices/system/node", name, "cpulist"))}
 		for cpu := range cpuList(n.CPUs) {
-			n.Allowed = n.Allowed || allowed[cpu]
+			n.Allowed = n.Allowed || slices.Contains(status.CpusAllowedList, uint64(cpu))
 		}
 		out = append(out, n)
 	}

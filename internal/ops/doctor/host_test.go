@@ -3,9 +3,11 @@ package doctor
 import (
 	"encoding/json"
 	"io/fs"
+	"os"
 	"testing"
 	"testing/fstest"
 
+	"github.com/prometheus/procfs"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -21,15 +23,28 @@ func files(content map[string]string) fstest.MapFS {
 }
 
 func fakeHostView(root fs.FS) hostView {
-	return hostView{root: root, access: func(string) error {
-		return nil
-	}, env: func(string) string { return "" }, uid: 1000, hostID: "host/1"}
+	return hostView{
+		root:    root,
+		access:  func(string) error { return nil },
+		process: func() (procfs.Proc, error) { return procfs.Proc{}, fs.ErrNotExist },
+		env:     func(string) string { return "" },
+		uid:     1000,
+		hostID:  "host/1",
+	}
+}
+
+// fakeProcess returns a value for hostView.process whose directory in /proc has one file.
+func fakeProcess(t *testing.T, name, text string) func() (procfs.Proc, error) {
+	dir := t.TempDir()
+	require.NoError(t, os.CopyFS(dir, files(map[string]string{"1/" + name: text})))
+	proc, err := procfs.NewFS(dir)
+	require.NoError(t, err)
+	return func() (procfs.Proc, error) { return proc.Proc(1) }
 }
 
 func TestCollect(t *testing.T) {
 	root := files(map[string]string{
 		"proc/sys/kernel/osrelease": "6.1.0-18-amd64\n",
-		"proc/self/status":          "Name:\tkvd\nCapEff:\t0000000000004000\nCpus_allowed_list:\t4-5\n",
 		"proc/self/cgroup":          "0::/system.slice/kvd.service\n",
 		"sys/fs/cgroup/system.slice/kvd.service/rdma.max": "mlx5_0 hca_handle=2 " +
 			"hca_object=2000\nmlx5_1 hca_handle=max hca_object=max\n",
@@ -63,6 +78,7 @@ func TestCollect(t *testing.T) {
 		"sys/class/net/eth1/mtu":                                     "1500\n",
 	})
 	s := fakeHostView(root)
+	s.process = fakeProcess(t, "status", "Name:\tkvd\nCpus_allowed_list:\t4-5\n")
 	s.access = func(p string) error {
 		if p == "/dev/infiniband/uverbs0" {
 			return unix.EACCES
@@ -73,7 +89,6 @@ func TestCollect(t *testing.T) {
 	require.Equal(t, "6.1.0-18-amd64", h.Kernel)
 	require.Equal(t, "host/1", h.ID)
 	require.Equal(t, 1000, h.UID)
-	require.True(t, h.IPCLock)
 	require.Empty(t, h.Container)
 	require.Equal(t, []string{"mlx5_0"}, h.Devices)
 	require.Len(t, h.DeviceFiles, 2)

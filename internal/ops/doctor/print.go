@@ -20,8 +20,21 @@ import (
 // textWidth is the width at which table cells wrap.
 const textWidth = 60
 
-// PrintFindings writes the findings as a table.
-func (r *Report) PrintFindings(w io.Writer) { printer{w}.findings(r) }
+// Print writes each host's report, and then their summaries and the errors.
+func (r *SiteReport) Print(w io.Writer) {
+	p := printer{w}
+	for _, host := range r.Hosts {
+		p.line("== %s", host.Host.Name)
+		host.Print(w)
+		p.line("")
+	}
+	for _, host := range r.Hosts {
+		p.line("%s: %s", host.Host.Name, host.Summary())
+	}
+	for _, message := range r.Errors {
+		p.line("problem: %s", message)
+	}
+}
 
 // Print writes the findings as a table, followed by the underlying facts.
 func (r *Report) Print(w io.Writer) {
@@ -31,6 +44,12 @@ func (r *Report) Print(w io.Writer) {
 	p.rdma(r)
 	if r.Cluster != nil {
 		p.cluster(r.Cluster)
+	}
+	if r.Network != nil {
+		p.network(r.Network)
+	}
+	if r.Reads != nil && r.Reads.Count > 0 {
+		p.line("%s", r.Reads)
 	}
 }
 
@@ -251,6 +270,65 @@ func (p printer) cluster(c *Cluster) {
 	}
 	t.Render()
 	p.line("Latency is measured with %d READs of 64 bytes per transport after a warm-up (RPCs for grpc).", c.ReadsMeasured)
+}
+
+func (p printer) network(n *Network) {
+	p.line("\nNETWORK")
+	t := p.table("node", "path", "p50", "p99", "bandwidth", "of link", "retransmits", "congestion")
+	for _, result := range n.Results {
+		t.AppendRow(result.row())
+	}
+	t.Render()
+	for _, result := range n.Results {
+		if result.Error != "" {
+			p.line("node %d, %s: %s", result.NodeID, result.path(), result.Error)
+		}
+	}
+}
+
+const unknown = "-"
+
+func (r *Measurement) row() table.Row {
+	if r.Error != "" {
+		return table.Row{r.NodeID, r.path(), "failed", unknown, unknown, unknown, unknown, unknown}
+	}
+	bandwidth := unknown
+	ofLink := unknown
+	retransmits := unknown
+	congestion := unknown
+	if r.BitsPerSecond > 0 {
+		bandwidth = formatRate(r.BitsPerSecond)
+	}
+	if share, known := r.linkShare(); known {
+		ofLink = fmt.Sprintf("%.0f%% of %s", 100*share, formatRate(r.LinkBitsPerSecond))
+	}
+	if r.BitsPerSecond > 0 && r.Transport != transportShm {
+		retransmits = fmt.Sprint(r.Counters.sum(retransmissionCounters))
+		congestion = fmt.Sprint(r.Counters.sum(congestionCounters))
+	}
+	return table.Row{
+		r.NodeID, r.path(), formatLatency(int64(r.P50)), formatLatency(int64(r.P99)),
+		bandwidth, ofLink, retransmits, congestion,
+	}
+}
+
+// path describes what was measured: a single rail, or the transport of a default client.
+func (r *Measurement) path() string {
+	switch {
+	case r.Port != "" && len(r.Rails) > 0:
+		return r.Port + " to " + portName(r.Rails[0].RemoteDevice, r.Rails[0].RemotePort)
+	case r.Port != "":
+		return r.Port
+	case len(r.Rails) > 1:
+		return fmt.Sprintf("default (%s, %d rails)", r.Transport, len(r.Rails))
+	case r.Transport != "":
+		return "default (" + r.Transport + ")"
+	}
+	return "default"
+}
+
+func formatRate(bitsPerSecond uint64) string {
+	return strings.TrimSpace(humanize.SIWithDigits(float64(bitsPerSecond), 1, "b/s"))
 }
 
 func formatLatency(ns int64) string {

@@ -8,7 +8,8 @@ import (
 )
 
 // Report holds the collected facts and findings. Its JSON encoding is the output of "kvctl -o json
-// doctor", so existing fields must keep their meaning.
+// doctor", so existing fields must keep their meaning. Users attach it to issues, so it must not
+// contain credentials, keys or values.
 type Report struct {
 	Version string    `json:"version"` // version of the reporting binary
 	Time    time.Time `json:"time"`
@@ -19,6 +20,9 @@ type Report struct {
 	RDMA     verbs.Report `json:"rdma"`
 	// Cluster is nil unless AddCluster was called.
 	Cluster *Cluster `json:"cluster,omitempty"`
+	// Network and Reads are nil unless AddLoadTest was called.
+	Network *Network `json:"network,omitempty"`
+	Reads   *Reads   `json:"reads,omitempty"`
 }
 
 // Level is the severity of a Finding.
@@ -51,11 +55,11 @@ type Requirements struct {
 
 // Host describes the local machine or container.
 type Host struct {
+	Name      string `json:"name"`
 	Kernel    string `json:"kernel"`
 	ID        string `json:"id"` // host ID; a client can use a node's shared memory only if their IDs match
 	UID       int    `json:"uid"`
 	Container string `json:"container,omitempty"` // detected runtime, such as kubernetes or docker
-	IPCLock   bool   `json:"cap_ipc_lock"`        // CAP_IPC_LOCK bypasses the memlock limit
 
 	Devices     []string     `json:"rdma_devices"` // kernel device names
 	DeviceFiles []DeviceFile `json:"device_files"` // files in /dev/infiniband
@@ -156,7 +160,7 @@ type Path struct {
 
 // evaluate recomputes Findings and Healthy from the collected facts.
 func (r *Report) evaluate(req Requirements) {
-	r.Findings = orEmpty(diagnose(r.Host, r.RDMA, r.Cluster, req))
+	r.Findings = orEmpty(diagnose(r, req))
 	r.Healthy = true
 	for _, f := range r.Findings {
 		r.Healthy = r.Healthy && f.Level != Problem

@@ -58,3 +58,19 @@ func TestRDMADoctor(t *testing.T) {
 }
 
 type doctorGID struct{ device, address string }
+
+// TestRDMALoadTest checks that kvctl doctor measures the default path and the rail over verbs.
+func TestRDMALoadTest(t *testing.T) {
+	t.Setenv("KVD_RDMA_DEVICES", guestEnv(t, "KVD_GUEST_RXE"))
+	out, report := rdmaNodes(t).loadTest(t, "--nodes", "1", "--timeout", "100s", "--connect-timeout", "30s")
+	require.Zero(t, out.code, out.text())
+	require.Contains(t, out.stdout, "emulated in software")
+	require.Len(t, report.Network.Results, 2)
+	require.Positive(t, report.Reads.Count)
+	for _, r := range report.Network.Results {
+		require.Equal(t, "verbs", r.Transport)
+		require.NotEmpty(t, r.Rails)
+		require.Positive(t, r.BitsPerSecond)
+		require.NotEmpty(t, r.Counters, "Soft-RoCE counts its packets")
+	}
+}

@@ -52,3 +52,13 @@ func pathBy(t testing.TB, n doctor.Node, transport string) doctor.Path {
 	require.NotEqual(t, -1, i, "%+v", n)
 	return n.Paths[i]
 }
+
+// loadTest runs kvctl doctor --load-test and returns its output and report. It checks that no key remains.
+func (c *cluster) loadTest(t *testing.T, args ...string) (result, doctor.Report) {
+	t.Helper()
+	common := []string{"-o", "json", "doctor", "--load-test", "--duration", "1s", "--reads", "10"}
+	out := c.kvctl(t, append(common, args...)...)
+	report := doctorReport(t, out)
+	require.NotContains(t, c.kvctl(t, "ls").stdout, ".kvctl")
+	return out, report
+}

@@ -88,12 +88,9 @@ var allowed = map[string][]string{
 	"internal/frontend/revisionfile":     {"client", "client/frontend", "internal/frontend/local"},
 	"internal/frontend/s3gateway":        {"client", "client/admin", "client/clientprom", "client/frontend"},
 
-	"internal/ops/bench":  {"client/...", "rdma/...", "internal/ops/doctor"},
 	"internal/ops/doctor": {"client/...", "rdma/..."},
 	"internal/ops/health": {"api/...", "client/..."},
-	"internal/ops/report": {"client/...", "rdma/...", "internal/ops/doctor",
-		"internal/ops/bench"},
-	"internal/ops/web": {"api/...", "client/...", "internal/ops/health"},
+	"internal/ops/web":    {"api/...", "client/...", "internal/ops/health"},
 
 	"internal/ops/backup":     {"api/...", "client", "storage/layout"},
 	"internal/ops/devcluster": nil,

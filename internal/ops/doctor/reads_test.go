@@ -1,4 +1,4 @@
-package report
+package doctor
 
 import (
 	"context"
@@ -15,6 +15,7 @@ import (
 // historyStore keeps the first and the last value of each key, and answers reads with a function of them.
 type historyStore struct {
 	answer func(first, last []byte) []byte
+	putErr error
 
 	mu          sync.Mutex
 	first, last map[string][]byte
@@ -33,7 +34,7 @@ func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...client.Wri
 		s.first[string(key)] = value
 	}
 	s.last[string(key)] = value
-	return 0, nil
+	return 0, s.putErr
 }
 
 func (s *historyStore) Delete(_ context.Context, key []byte, _ ...client.WriteOption) (uint64, error) {
@@ -68,10 +69,27 @@ func TestReadOutcomes(t *testing.T) {
 func TestCheckReadsCountsAndCleansUp(t *testing.T) {
 	s := &historyStore{first: map[string][]byte{}, last: map[string][]byte{}}
 	s.answer = func(_, last []byte) []byte { return last[1:] }
-	reads, err := checkReads(t.Context(), s, time.Millisecond)
-	require.NoError(t, err)
+	reads := checkReads(t.Context(), s, time.Millisecond)
+	require.Empty(t, reads.Error)
 	require.Positive(t, reads.Count)
 	require.Equal(t, reads.Count, reads.Wrong)
-	require.False(t, reads.correct())
+	require.Equal(t, Problem, findingFor(t, reads).Level)
 	require.Empty(t, s.last)
+}
+
+func findingFor(t *testing.T, reads *Reads) Finding {
+	h, v := roce()
+	found := diagnose(&Report{Host: h, RDMA: v, Reads: reads}, Requirements{})
+	require.Len(t, found, 1)
+	return found[0]
+}
+
+func TestDenialHasARemedy(t *testing.T) {
+	s := &historyStore{first: map[string][]byte{}, last: map[string][]byte{}, putErr: client.ErrDenied}
+	require.Contains(t, findingFor(t, checkReads(t.Context(), s, 0)).Remedy, "--namespace")
+
+	s.putErr = client.ErrUnavailable
+	found := findingFor(t, checkReads(t.Context(), s, 0))
+	require.Equal(t, Problem, found.Level)
+	require.NotContains(t, found.Remedy, "--namespace")
 }

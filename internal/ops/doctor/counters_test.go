@@ -1,4 +1,4 @@
-package bench
+package doctor
 
 import (
 	"testing"
@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-func TestSystem(t *testing.T) {
+func TestCounters(t *testing.T) {
 	files := fstest.MapFS{}
 	write := func(name, text string) { files[name] = &fstest.MapFile{Data: []byte(text + "\n")} }
 	const device = devicesDir + "/mlx5_0/"
@@ -20,17 +20,17 @@ func TestSystem(t *testing.T) {
 	write(device+"ports/1/counters/unsupported", "N/A (no PMA)")
 	write(device+"ports/1/hw_counters/packet_seq_err", "5")
 	write(device+"ports/1/hw_counters/lifespan", "10")
-	write("proc/net/snmp", "Ip: Forwarding\nIp: 1\nTcp: OutSegs RetransSegs\nTcp: 100 7")
-	sys := system{files}
+	sys := fakeHostView(files)
+	sys.process = fakeProcess(t, "net/snmp", "Ip: Forwarding\nIp: 1\nTcp: OutSegs RetransSegs\nTcp: 100 7\n")
 
 	require.InEpsilon(t, 108.8e9, sys.pcieSpeed("mlx5_0"), 0.001)
 	require.Zero(t, sys.pcieSpeed("rxe0"))
 
-	path := &Result{Rails: []rdma.Rail{{Device: "mlx5_0", Port: 1}}}
+	path := &Measurement{Rails: []rdma.Rail{{Device: "mlx5_0", Port: 1}}}
 	before := sys.counters(path)
 	write(device+"ports/1/hw_counters/packet_seq_err", "8")
 	write(device+"ports/1/counters/port_xmit_wait", "0") // reset by an operator
 	require.Equal(t, Counters{"packet_seq_err": 3}, sys.counters(path).since(before))
 
-	require.Equal(t, Counters{"RetransSegs": 7}, sys.counters(&Result{Transport: transportTCP}))
+	require.Equal(t, Counters{"RetransSegs": 7}, sys.counters(&Measurement{Transport: transportTCP}))
 }

@@ -1,12 +1,9 @@
-package bench
+package doctor
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strings"
-
-	"github.com/kvd-io/kvd/internal/ops/doctor"
 )
 
 const (
@@ -20,20 +17,20 @@ const expectedShare = 0.75
 
 // A cause explains why a path falls short.
 type cause struct {
-	level   doctor.Level
+	level   Level
 	message string
 	remedy  string
 }
 
-func problem(message, remedy string) cause { return cause{doctor.Problem, message, remedy} }
+func problem(message, remedy string) cause { return cause{Problem, message, remedy} }
 
-func notice(message, remedy string) cause { return cause{doctor.Notice, message, remedy} }
+func notice(message, remedy string) cause { return cause{Notice, message, remedy} }
 
-// diagnose returns the findings for a report's measurements. Paths with the same cause share one
+// network adds the findings for the measurements. Paths with the same cause share one
 // finding, so that a large cluster yields a short list.
-func diagnose(r *Report) []doctor.Finding {
+func (out *findings) network(r *Network) {
 	var causes []cause
-	paths := map[cause][]*Result{}
+	paths := map[cause][]*Measurement{}
 	for i := range r.Results {
 		result := &r.Results[i]
 		for _, c := range r.explain(result) {
@@ -43,24 +40,17 @@ func diagnose(r *Report) []doctor.Finding {
 			paths[c] = append(paths[c], result)
 		}
 	}
-	findings := []doctor.Finding{}
 	for _, c := range causes {
-		findings = append(findings,
-			doctor.Finding{Level: c.level, Area: describePaths(paths[c]), Message: c.message, Remedy: c.remedy})
+		out.add(c.level, describePaths(paths[c]), c.remedy, "%s", c.message)
 	}
 	if r.CleanupError != "" {
-		findings = append(findings, doctor.Finding{
-			Level: doctor.Notice, Area: "cleanup", Message: "failed to delete the test values: " + r.CleanupError,
-			Remedy: fmt.Sprintf("the keys under %s expire within an hour", keyPrefix),
-		})
+		out.add(Notice, "cleanup", "the keys under "+keyPrefix+" expire within an hour",
+			"failed to delete the test values: %s", r.CleanupError)
 	}
-	rank := map[doctor.Level]int{doctor.Problem: 0, doctor.Notice: 1}
-	slices.SortStableFunc(findings, func(a, b doctor.Finding) int { return cmp.Compare(rank[a.Level], rank[b.Level]) })
-	return findings
 }
 
 // explain returns what the user should know about one measurement.
-func (r *Report) explain(result *Result) []cause {
+func (r *Network) explain(result *Measurement) []cause {
 	if result.Error != "" {
 		return []cause{r.explainFailure(result)}
 	}
@@ -93,36 +83,36 @@ func (r *Report) explain(result *Result) []cause {
 	return causes
 }
 
-func (r *Report) explainFailure(result *Result) cause {
+func (r *Network) explainFailure(result *Measurement) cause {
 	if result.Port != "" &&
-		r.any(func(o *Result) bool { return o.NodeID == result.NodeID && len(o.Rails) > 0 && o.Error == "" }) {
+		r.any(func(o *Measurement) bool { return o.NodeID == result.NodeID && len(o.Rails) > 0 && o.Error == "" }) {
 		return problem("the rail does not work, although another rail reaches the node",
-			"check the link state, address, route and MTU at both ends; see the error above")
+			"check the link state, address, route and MTU at both ends; see the error under NETWORK")
 	}
-	return problem("one-sided reads failed", "see the error above; run kvctl doctor and kvctl cluster health")
+	return problem("one-sided reads failed", "see the error under NETWORK, and run kvctl cluster health")
 }
 
 // explainTransport describes a path that does not use RDMA.
-func (r *Report) explainTransport(result *Result) cause {
+func (r *Network) explainTransport(result *Measurement) cause {
 	switch {
 	case result.Transport == transportShm:
 		return notice(
 			"the node is on this host, so clients read it through shared memory; the result is the speed of a memory copy",
-			"run kvctl bench on another host to measure the network")
+			"run kvctl doctor --load-test on another host to measure the network")
 	case len(r.Ports) > 0:
 		return problem("clients read over TCP although this host has an RDMA device",
-			"run kvctl doctor to see why RDMA is not used")
+			"see under CLUSTER why RDMA is not used")
 	case result.Counters.sum(retransmissionCounters) > 0:
 		return notice("measured over TCP, not RDMA, and TCP on this host saw lost or reordered segments",
 			"if the bandwidth is too low, check the switch for drops")
 	}
 	return notice("measured over TCP, not RDMA; one connection is limited by a CPU core at each end",
-		"several client processes together reach more; kvctl doctor shows whether this host can use RDMA")
+		"several client processes together reach more; RDMA DEVICES shows whether this host can use RDMA")
 }
 
 // explainShortfall returns the most likely reason why an RDMA path is slow. It prefers direct
 // evidence to comparisons with other paths.
-func (r *Report) explainShortfall(result *Result) cause {
+func (r *Network) explainShortfall(result *Measurement) cause {
 	railSpeed := result.LinkBitsPerSecond / uint64(len(result.Rails))
 	switch {
 	case result.BufferError != "":
@@ -144,10 +134,10 @@ func (r *Report) explainShortfall(result *Result) cause {
 	case result.Port == "" && r.portsReachLinkSpeed(result):
 		return notice("each rail reaches its speed alone, so one process or this host's memory limits their sum",
 			"a job with one process per GPU uses the rails in parallel")
-	case r.any(func(o *Result) bool { return o.Port == result.Port && fast(o) }):
+	case r.any(func(o *Measurement) bool { return o.Port == result.Port && fast(o) }):
 		return problem("the node or its link, because the same path is fast to other nodes",
 			"run kvctl doctor --local on the node, and check its PCIe link, huge pages and load")
-	case r.any(func(o *Result) bool { return o.NodeID == result.NodeID && fast(o) }):
+	case r.any(func(o *Measurement) bool { return o.NodeID == result.NodeID && fast(o) }):
 		return problem("this rail, because other rails are fast to the same node",
 			"check the rail's switch, and the NUMA node of its devices")
 	}
@@ -156,17 +146,17 @@ func (r *Report) explainShortfall(result *Result) cause {
 			"and compare with ib_read_bw")
 }
 
-func fast(r *Result) bool {
+func fast(r *Measurement) bool {
 	share, _ := r.linkShare()
 	return share >= expectedShare
 }
 
-func (r *Report) any(match func(*Result) bool) bool {
-	return slices.ContainsFunc(r.Results, func(result Result) bool { return match(&result) })
+func (r *Network) any(match func(*Measurement) bool) bool {
+	return slices.ContainsFunc(r.Results, func(result Measurement) bool { return match(&result) })
 }
 
 // anyPort reports whether a local port of the result's rails matches.
-func (r *Report) anyPort(result *Result, match func(Port) bool) bool {
+func (r *Network) anyPort(result *Measurement, match func(Port) bool) bool {
 	for _, rail := range result.Rails {
 		for _, p := range r.Ports {
 			if p.Device == rail.Device && p.Number == rail.Port && match(p) {
@@ -178,10 +168,10 @@ func (r *Report) anyPort(result *Result, match func(Port) bool) bool {
 }
 
 // portsReachLinkSpeed reports whether each of the result's rails was fast when measured alone.
-func (r *Report) portsReachLinkSpeed(result *Result) bool {
+func (r *Network) portsReachLinkSpeed(result *Measurement) bool {
 	for _, rail := range result.Rails {
 		port := portName(rail.Device, rail.Port)
-		if !r.any(func(o *Result) bool { return o.NodeID == result.NodeID && o.Port == port && fast(o) }) {
+		if !r.any(func(o *Measurement) bool { return o.NodeID == result.NodeID && o.Port == port && fast(o) }) {
 			return false
 		}
 	}
@@ -189,7 +179,7 @@ func (r *Report) portsReachLinkSpeed(result *Result) bool {
 }
 
 // describePaths names the nodes and ports of some results, such as "nodes 1, 2 via mlx5_0:1".
-func describePaths(results []*Result) string {
+func describePaths(results []*Measurement) string {
 	var nodes, ports []string
 	for _, r := range results {
 		if id := fmt.Sprint(r.NodeID); !slices.Contains(nodes, id) {

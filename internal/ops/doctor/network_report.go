@@ -1,36 +1,22 @@
-// Package bench is the acceptance test behind "kvctl bench". It measures one-sided READs from this
-// host to a running cluster, compares them with the speed of the links and explains shortfalls.
-//
-// Run collects the facts, diagnose turns them into findings without any I/O, and Report.Print
-// formats both.
-package bench
+package doctor
 
 import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Report holds the measurements and findings of one run. Users attach its JSON encoding to
-// issues, so it must not contain credentials, keys or values.
-type Report struct {
-	Version string    `json:"version"`
-	Time    time.Time `json:"time"`
-	// Findings lists problems before notices.
-	Findings []doctor.Finding `json:"findings"`
-	Results  []Result         `json:"results"`
+// Network holds the measurements of one-sided READs from this host.
+type Network struct {
+	Results []Measurement `json:"results"`
 	// Written is the number of bytes that the run wrote to give the nodes memory to read.
 	Written int `json:"written_bytes"`
 	// WriteError and CleanupError are set if writing or deleting those values failed.
 	WriteError   string `json:"write_error,omitempty"`
 	CleanupError string `json:"cleanup_error,omitempty"`
 
-	Host  doctor.Host  `json:"host"`
-	RDMA  verbs.Report `json:"rdma"`
-	Ports []Port       `json:"ports"` // the local ports that clients use
+	Ports []Port `json:"ports"` // the local ports that clients use
 }
 
 // Port is a port of one of this host's RDMA devices.
@@ -48,8 +34,8 @@ func (p Port) String() string { return portName(p.Device, p.Number) }
 
 func portName(device string, number int) string { return fmt.Sprintf("%s:%d", device, number) }
 
-// Result is the measurement of one path to one node.
-type Result struct {
+// Measurement describes the speed of one path to one node.
+type Measurement struct {
 	NodeID  uint64 `json:"node_id"`
 	Address string `json:"address"`
 	// Port names the only local port that the path may use. It is empty for the path that a client
@@ -79,20 +65,9 @@ type Result struct {
 }
 
 // linkShare returns the bandwidth as a fraction of the link speed, if both are known.
-func (r *Result) linkShare() (share float64, known bool) {
+func (r *Measurement) linkShare() (share float64, known bool) {
 	if r.BitsPerSecond == 0 || r.LinkBitsPerSecond == 0 {
 		return 0, false
 	}
 	return float64(r.BitsPerSecond) / float64(r.LinkBitsPerSecond), true
-}
-
-// Problems returns the number of findings that are problems.
-func (r *Report) Problems() int {
-	n := 0
-	for _, f := range r.Findings {
-		if f.Level == doctor.Problem {
-			n++
-		}
-	}
-	return n
 }

@@ -1,4 +1,4 @@
-package bench
+package doctor
 
 import (
 	"cmp"
@@ -6,24 +6,21 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Config configures Run.
-type Config struct {
-	Version string // of the running binary
-	Client  client.Config
+// LoadTest configures [Report.AddLoadTest].
+type LoadTest struct {
+	Client client.Config
 	// Nodes holds the IDs of the nodes to measure. If it is empty, all are measured.
 	Nodes []uint64
-	// Duration is the length of each bandwidth measurement.
+	// Duration is how long reads are verified. Each bandwidth measurement takes a tenth of it.
 	Duration time.Duration
 	// Progress is called before each measurement.
 	Progress func(done, total int)
@@ -31,7 +28,9 @@ type Config struct {
 
 const (
 	// keyPrefix starts the keys of the values that a run writes.
-	keyPrefix = ".kvctl-bench/"
+	keyPrefix = ".kvctl-doctor/"
+	// hasOrigin is why a run writes nothing to a cache namespace: the values would reach its bucket.
+	hasOrigin = "the namespace has an origin"
 	// valueBytes is large enough to make a node allocate a region of several MiB.
 	valueBytes = 256 << 10
 	// valueTTL removes the values of a run that was killed before it could delete them.
@@ -43,45 +42,33 @@ const (
 	counterDelay = 20 * time.Millisecond
 )
 
-// Run measures the default path to each node, and then each local RDMA port separately. It returns
-// an error only if it cannot start or ctx ends; other failures are part of the report.
-func Run(ctx context.Context, cfg Config) (*Report, error) {
-	devices, err := verbs.FromEnv()
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", client.ErrInvalid, err)
+// AddLoadTest measures the network and verifies reads. It writes about 20 MiB to the namespace, and
+// deletes them. Call it after AddCluster. It returns an error only if cfg names an unknown node or ctx
+// ends; other failures are findings.
+func (r *Report) AddLoadTest(ctx context.Context, cfg LoadTest, devices verbs.Provider, req Requirements) error {
+	if r.Cluster.Error != "" {
+		return ctx.Err()
 	}
+	defer r.evaluate(req)
 	c, err := client.Dial(ctx, cfg.Client)
 	if err != nil {
-		return nil, err
+		r.Reads = &Reads{Error: err.Error()}
+		return ctx.Err()
 	}
 	defer func() { _ = c.Close() }()
 	nodes, err := selectNodes(c.Stats().Peers, cfg.Nodes)
 	if err != nil {
-		return nil, err
+		return err
 	}
-
-	host := doctor.Inspect(cfg.Version, devices, doctor.Requirements{})
-	report := &Report{Version: cfg.Version, Time: time.Now().UTC(), Host: host.Host, RDMA: host.RDMA}
-	r := &run{cfg: cfg, nodes: nodes, report: report, sys: system{os.DirFS("/")}}
+	host := thisHost()
+	r.Network = &Network{}
 	if slices.Contains([]string{"", client.TransportAuto, devices.Name()}, cfg.Client.Transport) {
-		report.Ports = r.sys.ports(host.RDMA)
+		r.Network.Ports = host.ports(r.RDMA)
 	}
-
-	var written [][]byte
-	if slices.ContainsFunc(nodes, func(n client.PeerStats) bool { return lacksData(ctx, c, n.NodeID) }) {
-		written = r.write(ctx, c)
-	}
-	r.measureNodes(ctx, c, "")
-	for _, port := range report.Ports {
-		r.measurePort(ctx, devices, port)
-	}
-	r.cleanUp(context.WithoutCancel(ctx), c, written)
-	if err := ctx.Err(); err != nil {
-		return nil, err
-	}
-	slices.SortStableFunc(report.Results, func(a, b Result) int { return cmp.Compare(a.NodeID, b.NodeID) })
-	report.Findings = diagnose(report)
-	return report, nil
+	measuring := &run{cfg: cfg, nodes: nodes, host: host, report: r.Network}
+	measuring.measureAll(ctx, c, devices)
+	r.Reads = verifyReads(ctx, c, cfg.Duration)
+	return ctx.Err()
 }
 
 func selectNodes(all []client.PeerStats, ids []uint64) ([]client.PeerStats, error) {
@@ -99,12 +86,25 @@ func selectNodes(all []client.PeerStats, ids []uint64) ([]client.PeerStats, erro
 	return nodes, nil
 }
 
-// run holds the state of one call to Run.
+// run holds the state of the measurements of one load test.
 type run struct {
-	cfg    Config
+	cfg    LoadTest
 	nodes  []client.PeerStats
-	sys    system
-	report *Report
+	host   hostView
+	report *Network
+}
+
+// measureAll measures the default path to each node, and then each local RDMA port separately.
+func (r *run) measureAll(ctx context.Context, c *client.Client, devices verbs.Provider) {
+	if slices.ContainsFunc(r.nodes, func(n client.PeerStats) bool { return lacksData(ctx, c, n.NodeID) }) {
+		written := r.write(ctx, c)
+		defer r.cleanUp(context.WithoutCancel(ctx), c, written)
+	}
+	r.measureNodes(ctx, c, "")
+	for _, port := range r.report.Ports {
+		r.measurePort(ctx, devices, port)
+	}
+	slices.SortStableFunc(r.report.Results, func(a, b Measurement) int { return cmp.Compare(a.NodeID, b.NodeID) })
 }
 
 // lacksData reports whether a node is reachable but has no memory to measure bandwidth with.
@@ -121,7 +121,7 @@ func lacksData(ctx context.Context, c *client.Client, nodeID uint64) bool {
 // exist afterwards.
 func (r *run) write(ctx context.Context, c *client.Client) (keys [][]byte) {
 	if c.Origin() != "" {
-		r.report.WriteError = "cache namespaces are read-only"
+		r.report.WriteError = hasOrigin
 		return nil
 	}
 	prefix := keyPrefix + rand.Text()
@@ -163,7 +163,7 @@ func (r *run) measurePort(ctx context.Context, devices verbs.Provider, port Port
 	if err != nil {
 		for _, n := range r.nodes {
 			r.report.Results = append(r.report.Results,
-				Result{NodeID: n.NodeID, Address: n.Address, Port: port.String(), Error: err.Error()})
+				Measurement{NodeID: n.NodeID, Address: n.Address, Port: port.String(), Error: err.Error()})
 		}
 		return
 	}
@@ -178,7 +178,7 @@ func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
 			return
 		}
 		r.cfg.Progress(len(r.report.Results), len(r.nodes)*(1+len(r.report.Ports)))
-		result := Result{NodeID: n.NodeID, Address: n.Address, Port: port}
+		result := Measurement{NodeID: n.NodeID, Address: n.Address, Port: port}
 		if err := r.measure(ctx, c, &result); err != nil {
 			result.Error = err.Error()
 		}
@@ -186,7 +186,7 @@ func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
 	}
 }
 
-func (r *run) measure(ctx context.Context, c *client.Client, result *Result) error {
+func (r *run) measure(ctx context.Context, c *client.Client, result *Measurement) error {
 	conn, err := openWithData(ctx, c, result.NodeID)
 	if err != nil {
 		return err
@@ -195,7 +195,8 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Result) err
 	result.Transport, result.Reason = conn.Transport()
 	result.DataBytes = conn.DataBytes()
 
-	times, err := conn.Latency(ctx, r.cfg.Duration/5)
+	duration := r.cfg.Duration / 10
+	times, err := conn.Latency(ctx, duration/5)
 	if err != nil {
 		return err
 	}
@@ -206,19 +207,19 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Result) err
 	}
 
 	// The warm-up faults in the memory and gives further rails time to connect.
-	if _, _, err := conn.Bandwidth(ctx, r.cfg.Duration/2); err != nil {
+	if _, _, err := conn.Bandwidth(ctx, duration/2); err != nil {
 		return err
 	}
 	result.Rails = conn.Rails()
-	result.LinkBitsPerSecond = r.sys.linkSpeed(result)
+	result.LinkBitsPerSecond = r.host.linkSpeed(result)
 	if conn.Unregistered != nil {
 		result.BufferError = conn.Unregistered.Error()
 	}
 	time.Sleep(counterDelay)
-	before := r.sys.counters(result)
-	bytes, took, err := conn.Bandwidth(ctx, r.cfg.Duration)
+	before := r.host.counters(result)
+	bytes, took, err := conn.Bandwidth(ctx, duration)
 	time.Sleep(counterDelay)
-	result.Counters = r.sys.counters(result).since(before)
+	result.Counters = r.host.counters(result).since(before)
 	if err != nil {
 		return err
 	}

@@ -1,4 +1,4 @@
-package report
+package doctor
 
 import (
 	"bytes"
@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/shellword"
 )
 
 // A Site is a set of hosts that have no cluster.
@@ -24,10 +25,22 @@ type Site struct {
 	Launcher []string
 	// BinDir is searched for kvd and kvctl before each host's PATH, since hosts often share a file system.
 	BinDir string
-	// Flags are passed to "kvctl report" on each host.
+	// Flags are passed to "kvctl doctor" on each host.
 	Flags []string
 	// Progress is told of each step as it begins.
 	Progress func(step string)
+}
+
+// A SiteReport holds what each host of a Site found.
+type SiteReport struct {
+	Hosts []Report `json:"hosts"`
+	// Errors says why the cluster did not start or keep running, or why a host has no report.
+	Errors []string `json:"errors,omitempty"`
+}
+
+// Healthy reports whether every host was tested, and none found a problem.
+func (r *SiteReport) Healthy() bool {
+	return len(r.Errors) == 0 && !slices.ContainsFunc(r.Hosts, func(host Report) bool { return !host.Healthy })
 }
 
 const (
@@ -66,7 +79,7 @@ exit $status
 
 // Examine starts a temporary cluster with a node on each host, tests one host at a time as its client, and
 // removes the cluster. The cluster has only test data, and no authentication.
-func (s Site) Examine(ctx context.Context) *Report {
+func (s Site) Examine(ctx context.Context) *SiteReport {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	s.Progress("starting a node on each host")
@@ -78,18 +91,23 @@ func (s Site) Examine(ctx context.Context) *Report {
 		}()
 	}
 
-	r := &Report{}
+	r := &SiteReport{}
 	err := s.awaitCluster(ctx)
 	for _, endpoint := range s.endpoints() {
-		if err == nil && ctx.Err() == nil {
-			r.Hosts = append(r.Hosts, s.examineHost(ctx, hostOf(endpoint)))
+		if err != nil || ctx.Err() != nil {
+			break
+		}
+		if host, err := s.examineHost(ctx, hostOf(endpoint)); err != nil {
+			r.Errors = append(r.Errors, err.Error())
+		} else {
+			r.Hosts = append(r.Hosts, host)
 		}
 	}
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
 	if err != nil {
-		r.Error = err.Error()
+		r.Errors = append(r.Errors, err.Error())
 	}
 
 	s.Progress("removing the nodes")
@@ -153,9 +171,9 @@ func (s Site) awaitCluster(ctx context.Context) error {
 	return nil
 }
 
-func (s Site) examineHost(ctx context.Context, host string) Host {
+func (s Site) examineHost(ctx context.Context, host string) (Report, error) {
 	s.Progress("testing " + host)
-	args := append([]string{"--endpoints", strings.Join(s.endpoints(), ","), "-o", "json", "report", "--file", ""},
+	args := append([]string{"--endpoints", strings.Join(s.endpoints(), ","), "-o", "json", "doctor", "--load-test"},
 		s.Flags...)
 	out, err := s.run(ctx, host, "exec kvctl "+quote(args...)+"\n")
 
@@ -163,11 +181,11 @@ func (s Site) examineHost(ctx context.Context, host string) Host {
 	// printed something before it.
 	var r Report
 	start := max(bytes.IndexByte(out, '{'), 0)
-	if decodeErr := json.Unmarshal(out[start:], &r); decodeErr != nil || len(r.Hosts) != 1 {
-		return Host{Name: host, Error: fmt.Sprintf("run kvctl report: %v", errors.Join(err, decodeErr))}
+	if decodeErr := json.Unmarshal(out[start:], &r); decodeErr != nil {
+		return Report{}, fmt.Errorf("run kvctl doctor on %s: %w", host, errors.Join(err, decodeErr))
 	}
-	r.Hosts[0].Name = host
-	return r.Hosts[0]
+	r.Host.Name = host
+	return r, nil
 }
 
 // run passes a script to a shell on a host, and returns its output. The shell's standard input stays open
@@ -199,7 +217,7 @@ func (s Site) run(ctx context.Context, host, script string) ([]byte, error) {
 func quote(words ...string) string {
 	quoted := make([]string, len(words))
 	for i, word := range words {
-		quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		quoted[i] = shellword.Quote(word)
 	}
 	return strings.Join(quoted, " ")
 }

@@ -1,10 +1,11 @@
-package report
+package doctor
 
 import (
 	"bytes"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"maps"
 	mathrand "math/rand/v2"
@@ -29,37 +30,38 @@ type Reads struct {
 	// Transports counts the reads by transport, and Retries the attempts that the client rejected, by reason.
 	Transports map[string]uint64 `json:"transports"`
 	Retries    map[string]uint64 `json:"retries"`
-}
 
-func (r *Reads) correct() bool { return r.Wrong == 0 && r.Stale == 0 }
-
-func (r *Reads) addStats(s client.Stats) {
-	r.Retries = s.Retries
-	r.Transports = map[string]uint64{}
-	for _, g := range s.Gets {
-		r.Transports[g.Transport] += g.Count
-	}
+	// Error is why the verification did not finish. Unwritable means that the namespace or the token
+	// rules out test values.
+	Error      string `json:"error,omitempty"`
+	Unwritable bool   `json:"unwritable,omitempty"`
 }
 
 // String returns the outcome as a sentence.
 func (r *Reads) String() string {
 	transports := strings.Join(slices.Sorted(maps.Keys(r.Transports)), " and ")
-	reads := fmt.Sprintf("%d reads during writes, over %s", r.Count, transports)
-	if r.correct() {
-		return reads + ": all correct"
+	return fmt.Sprintf("%d reads during writes, over %s: %d wrong and %d stale", r.Count, transports, r.Wrong, r.Stale)
+}
+
+// verifyReads runs checkReads with a client that has made no other reads, and adds its statistics.
+func verifyReads(ctx context.Context, c *client.Client, d time.Duration) *Reads {
+	if c.Origin() != "" {
+		return &Reads{Error: hasOrigin, Unwritable: true}
 	}
-	return fmt.Sprintf("problem: %s: %d wrong and %d stale; this is a bug in kvd, so please report it",
-		reads, r.Wrong, r.Stale)
+	r := checkReads(ctx, c, d)
+	stats := c.Stats()
+	r.Retries = stats.Retries
+	r.Transports = map[string]uint64{}
+	for _, g := range stats.Gets {
+		r.Transports[g.Transport] += g.Count
+	}
+	return r
 }
 
 // valueSizes spans one packet, many packets, and several chunks.
 var valueSizes = []int{64, 4 << 10, 128 << 10, 3 << 20}
 
-const (
-	keysPerSize = 3
-	// valueTTL removes the values of a run that was killed before it could delete them.
-	valueTTL = time.Hour
-)
+const keysPerSize = 3
 
 // A store is the part of a [client.Client] that is checked.
 type store interface {
@@ -118,7 +120,7 @@ func (r *register) read(ctx context.Context, s store, tally *Reads) error {
 }
 
 // checkReads overwrites some keys for about the given time, and checks what concurrent reads return.
-func checkReads(ctx context.Context, s store, d time.Duration) (*Reads, error) {
+func checkReads(ctx context.Context, s store, d time.Duration) *Reads {
 	var registers []*register
 	defer func() {
 		for _, r := range registers {
@@ -126,10 +128,10 @@ func checkReads(ctx context.Context, s store, d time.Duration) (*Reads, error) {
 		}
 	}()
 	for _, size := range slices.Repeat(valueSizes, keysPerSize) {
-		r := &register{key: []byte(".kvctl-report/" + rand.Text()), size: size}
+		r := &register{key: []byte(keyPrefix + rand.Text()), size: size}
 		registers = append(registers, r)
 		if err := r.write(ctx, s); err != nil {
-			return nil, err
+			return &Reads{Error: err.Error(), Unwritable: errors.Is(err, client.ErrDenied)}
 		}
 	}
 
@@ -140,16 +142,16 @@ func checkReads(ctx context.Context, s store, d time.Duration) (*Reads, error) {
 		group.Go(func() error { return repeat(end, func() error { return r.write(running, s) }) })
 		group.Go(func() error { return repeat(end, func() error { return r.read(running, s, &tallies[i]) }) })
 	}
-	if err := group.Wait(); err != nil {
-		return nil, err
-	}
 	total := &Reads{}
+	if err := group.Wait(); err != nil {
+		total.Error = err.Error()
+	}
 	for _, tally := range tallies {
 		total.Count += tally.Count
 		total.Wrong += tally.Wrong
 		total.Stale += tally.Stale
 	}
-	return total, nil
+	return total
 }
 
 // repeat calls f until it fails or the end has passed, and at least once.

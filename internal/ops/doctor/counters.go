@@ -1,29 +1,62 @@
-package bench
+package doctor
 
 import (
-	"io/fs"
 	"net"
 	"path"
-	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// system reads facts about the network from /sys and /proc. Whatever it cannot read counts as
-// unknown, because drivers and containers expose different files.
-type system struct{ root fs.FS }
+// Counters maps the kernel's names of counters to their values.
+type Counters map[string]uint64
+
+// The counters that indicate each kind of trouble, from the InfiniBand port counters, the drivers
+// mlx5, bnxt_re, irdma and rxe, and TCP.
+var (
+	retransmissionCounters = []string{
+		"local_ack_timeout_err", "packet_seq_err", "implied_nak_seq_err", "out_of_sequence", "roce_adp_retrans",
+		"to_retransmits", "seq_err_naks_rcvd", "oos_drop_count",
+		"completer_retry_err", "rcvd_seq_err", "out_of_seq_request",
+		"RetransSegs", "TCPOFOQueue",
+	}
+	congestionCounters = []string{
+		"port_xmit_wait", "port_xmit_discards",
+		"np_ecn_marked_roce_packets", "rp_cnp_handled", "rx_ecn_marked_pkts", "RxECNMrkd", "cnpHandled",
+		"InCEPkts",
+	}
+	linkErrorCounters = []string{
+		"symbol_error", "port_rcv_errors", "link_error_recovery", "link_downed", "local_link_integrity_errors",
+		"rx_icrc_encapsulated",
+	}
+)
+
+// since returns the counters that have increased, and by how much.
+func (c Counters) since(before Counters) Counters {
+	increase := Counters{}
+	for name, now := range c {
+		if was, ok := before[name]; ok && now > was {
+			increase[name] = now - was
+		}
+	}
+	return increase
+}
+
+func (c Counters) sum(names []string) (total uint64) {
+	for _, name := range names {
+		total += c[name]
+	}
+	return total
+}
+
+// receivedBytes returns the traffic that the ports received, which they count in 4-byte words.
+func (c Counters) receivedBytes() uint64 { return 4 * c["port_rcv_data"] }
 
 const devicesDir = "sys/class/infiniband"
 
-func (s system) text(name string) string {
-	b, _ := fs.ReadFile(s.root, name)
-	return strings.TrimSpace(string(b))
-}
-
 // ports returns the ports that the report marks as used.
-func (s system) ports(report verbs.Report) []Port {
+func (s hostView) ports(report verbs.Report) []Port {
 	var ports []Port
 	for _, d := range report.Devices {
 		for _, p := range d.Ports {
@@ -39,13 +72,13 @@ func (s system) ports(report verbs.Report) []Port {
 }
 
 // isSoftware reports whether the kernel emulates the device on top of a network interface.
-func (s system) isSoftware(device string) bool {
+func (s hostView) isSoftware(device string) bool {
 	description := s.text(path.Join(devicesDir, device, "node_desc"))
 	return description == "rxe" || strings.HasPrefix(description, "Software iWARP")
 }
 
 // pcieSpeed returns the capacity of a device's PCIe link in bits per second, or zero.
-func (s system) pcieSpeed(device string) uint64 {
+func (s hostView) pcieSpeed(device string) uint64 {
 	dir := path.Join(devicesDir, device, "device")
 	speed, _, _ := strings.Cut(s.text(dir+"/current_link_speed"), " ") // such as "16.0 GT/s PCIe"
 	gigatransfers, _ := strconv.ParseFloat(speed, 64)
@@ -55,7 +88,7 @@ func (s system) pcieSpeed(device string) uint64 {
 }
 
 // linkSpeed returns the nominal speed of a measured path in bits per second, or zero.
-func (s system) linkSpeed(r *Result) uint64 {
+func (s hostView) linkSpeed(r *Measurement) uint64 {
 	if r.Transport == transportTCP {
 		megabits, _ := strconv.ParseUint(s.text(path.Join("sys/class/net", interfaceTo(r.Address), "speed")), 10, 64)
 		return megabits * 1e6
@@ -88,7 +121,7 @@ func interfaceTo(addr string) string {
 }
 
 // counters returns the current counters of the ports or the protocol that a path uses.
-func (s system) counters(r *Result) Counters {
+func (s hostView) counters(r *Measurement) Counters {
 	if r.Transport == transportTCP {
 		return s.tcpCounters()
 	}
@@ -96,10 +129,9 @@ func (s system) counters(r *Result) Counters {
 	for _, rail := range r.Rails {
 		for _, group := range []string{"counters", "hw_counters"} {
 			dir := path.Join(devicesDir, rail.Device, "ports", strconv.Itoa(rail.Port), group)
-			files, _ := fs.ReadDir(s.root, dir)
-			for _, f := range files {
-				if n, err := strconv.ParseUint(s.text(path.Join(dir, f.Name())), 10, 64); err == nil {
-					all[f.Name()] += n
+			for _, name := range s.names(dir) {
+				if n, err := strconv.ParseUint(s.text(path.Join(dir, name)), 10, 64); err == nil {
+					all[name] += n
 				}
 			}
 		}
@@ -109,18 +141,19 @@ func (s system) counters(r *Result) Counters {
 
 // tcpCounters returns the counters of this network namespace that show lost segments. The sender
 // is the node, so its losses appear here as segments that arrive out of order.
-func (s system) tcpCounters() Counters {
+func (s hostView) tcpCounters() Counters {
+	self, err := s.process()
+	if err != nil {
+		return nil
+	}
+	snmp, _ := self.Snmp()
+	netstat, _ := self.Netstat()
 	all := Counters{}
-	for _, file := range []string{"proc/net/snmp", "proc/net/netstat"} {
-		// Each line of names is followed by a line of values.
-		for pair := range slices.Chunk(strings.Split(s.text(file), "\n"), 2) {
-			names := strings.Fields(pair[0])
-			values := strings.Fields(pair[len(pair)-1])
-			for i, name := range names[:min(len(names), len(values))] {
-				if name == "RetransSegs" || name == "TCPOFOQueue" || name == "InCEPkts" {
-					all[name], _ = strconv.ParseUint(values[i], 10, 64)
-				}
-			}
+	for name, value := range map[string]*float64{
+		"RetransSegs": snmp.RetransSegs, "TCPOFOQueue": netstat.TCPOFOQueue, "InCEPkts": netstat.InCEPkts,
+	} {
+		if value != nil {
+			all[name] = uint64(*value)
 		}
 	}
 	return all
