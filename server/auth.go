@@ -11,8 +11,6 @@ import (
 type (
 	// AuthConfig configures token authentication and the peer secret.
 	AuthConfig = auth.Config
-	// AuthMode selects whether requests require a token.
-	AuthMode = auth.Mode
 	// TLSConfig names a node's certificate, key and CA files.
 	TLSConfig = auth.TLSConfig
 	// TLS holds a node's certificate and CAs and reloads them when their files change.

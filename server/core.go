@@ -183,12 +183,6 @@ func (c *Core) RepairPieces(ctx context.Context) error { return c.n.checkpoint.M
 // not overlap.
 func (c *Core) SweepCopies(ctx context.Context) error { return c.n.checkpoint.Holder.Sweep(ctx) }
 
-// ScrubCopies verifies the node's copies of pieces. RepairPieces then replaces the damaged ones.
-func (c *Core) ScrubCopies(ctx context.Context) error {
-	_, err := c.n.drives.Scrub(ctx)
-	return err
-}
-
 // Pieces returns the records of all pieces in the local replica of a shard, which must exist.
 func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 	err = c.n.store.Replicas.Get(shard).ScanPieces(func(p *kvdv1.Piece) bool {
