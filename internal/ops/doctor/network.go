@@ -9,15 +9,15 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
 // LoadTest configures [Report.AddLoadTest].
 type LoadTest struct {
-	Client client.Config
+	Client core.Config
 	// Nodes holds the IDs of the nodes to measure. If it is empty, all are measured.
 	Nodes []uint64
 	// Duration is how long reads are verified. Each bandwidth measurement takes a tenth of it.
@@ -50,7 +50,7 @@ func (r *Report) AddLoadTest(ctx context.Context, cfg LoadTest, devices verbs.Pr
 		return ctx.Err()
 	}
 	defer r.evaluate(req)
-	c, err := client.Dial(ctx, cfg.Client)
+	c, err := core.Dial(ctx, cfg.Client)
 	if err != nil {
 		r.Reads = &Reads{Error: err.Error()}
 		return ctx.Err()
@@ -62,7 +62,7 @@ func (r *Report) AddLoadTest(ctx context.Context, cfg LoadTest, devices verbs.Pr
 	}
 	host := thisHost()
 	r.Network = &Network{}
-	if slices.Contains([]string{"", client.TransportAuto, devices.Name()}, cfg.Client.Transport) {
+	if slices.Contains([]string{"", kvd.TransportAuto, devices.Name()}, cfg.Client.Transport) {
 		r.Network.Ports = host.ports(r.RDMA)
 	}
 	measuring := &run{cfg: cfg, nodes: nodes, host: host, report: r.Network}
@@ -71,15 +71,15 @@ func (r *Report) AddLoadTest(ctx context.Context, cfg LoadTest, devices verbs.Pr
 	return ctx.Err()
 }
 
-func selectNodes(all []client.PeerStats, ids []uint64) ([]client.PeerStats, error) {
+func selectNodes(all []kvd.PeerStats, ids []uint64) ([]kvd.PeerStats, error) {
 	if len(ids) == 0 {
 		return all, nil
 	}
-	var nodes []client.PeerStats
+	var nodes []kvd.PeerStats
 	for _, id := range ids {
-		i := slices.IndexFunc(all, func(n client.PeerStats) bool { return n.NodeID == id })
+		i := slices.IndexFunc(all, func(n kvd.PeerStats) bool { return n.NodeID == id })
 		if i < 0 {
-			return nil, fmt.Errorf("%w: node %d is not a member of the cluster; see kvctl members", client.ErrNotFound, id)
+			return nil, fmt.Errorf("%w: node %d is not a member of the cluster; see kvctl members", kvd.ErrNotFound, id)
 		}
 		nodes = append(nodes, all[i])
 	}
@@ -89,14 +89,14 @@ func selectNodes(all []client.PeerStats, ids []uint64) ([]client.PeerStats, erro
 // run holds the state of the measurements of one load test.
 type run struct {
 	cfg    LoadTest
-	nodes  []client.PeerStats
+	nodes  []kvd.PeerStats
 	host   hostView
 	report *Network
 }
 
 // measureAll measures the default path to each node, and then each local RDMA port separately.
-func (r *run) measureAll(ctx context.Context, c *client.Client, devices verbs.Provider) {
-	if slices.ContainsFunc(r.nodes, func(n client.PeerStats) bool { return lacksData(ctx, c, n.NodeID) }) {
+func (r *run) measureAll(ctx context.Context, c *core.Client, devices verbs.Provider) {
+	if slices.ContainsFunc(r.nodes, func(n kvd.PeerStats) bool { return lacksData(ctx, c, n.NodeID) }) {
 		written := r.write(ctx, c)
 		defer r.cleanUp(context.WithoutCancel(ctx), c, written)
 	}
@@ -108,7 +108,7 @@ func (r *run) measureAll(ctx context.Context, c *client.Client, devices verbs.Pr
 }
 
 // lacksData reports whether a node is reachable but has no memory to measure bandwidth with.
-func lacksData(ctx context.Context, c *client.Client, nodeID uint64) bool {
+func lacksData(ctx context.Context, c *core.Client, nodeID uint64) bool {
 	conn, err := openWithData(ctx, c, nodeID)
 	if err != nil {
 		return false
@@ -119,33 +119,33 @@ func lacksData(ctx context.Context, c *client.Client, nodeID uint64) bool {
 
 // write stores enough values to reach every node that has a replica. It returns the keys that may
 // exist afterwards.
-func (r *run) write(ctx context.Context, c *client.Client) (keys [][]byte) {
+func (r *run) write(ctx context.Context, c *core.Client) (keys [][]byte) {
 	if c.Origin() != "" {
 		r.report.WriteError = hasOrigin
 		return nil
 	}
 	prefix := keyPrefix + rand.Text()
 	value := make([]byte, valueBytes)
-	entries := make([]client.Entry, max(32, 4*len(c.Stats().Peers)))
+	entries := make([]kvd.Entry, max(32, 4*len(c.Stats().Peers)))
 	for i := range entries {
-		entries[i] = client.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value}
+		entries[i] = kvd.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value}
 	}
-	for i, result := range c.PutMany(ctx, entries, client.TTL(valueTTL)) {
+	for i, result := range c.PutMany(ctx, entries, core.TTL(valueTTL)) {
 		if result.Err == nil {
 			r.report.Written += valueBytes
 		} else {
 			r.report.WriteError = result.Err.Error()
 		}
-		if !errors.Is(result.Err, client.ErrDenied) {
+		if !errors.Is(result.Err, kvd.ErrDenied) {
 			keys = append(keys, entries[i].Key)
 		}
 	}
 	return keys
 }
 
-func (r *run) cleanUp(ctx context.Context, c *client.Client, keys [][]byte) {
+func (r *run) cleanUp(ctx context.Context, c *core.Client, keys [][]byte) {
 	for _, result := range c.DeleteMany(ctx, keys) {
-		if result.Err != nil && !errors.Is(result.Err, client.ErrNotFound) {
+		if result.Err != nil && !errors.Is(result.Err, kvd.ErrNotFound) {
 			r.report.CleanupError = result.Err.Error()
 		}
 	}
@@ -159,7 +159,7 @@ func (r *run) measurePort(ctx context.Context, devices verbs.Provider, port Port
 	cfg.Providers = []rdma.Provider{devices}
 	cfg.Transport = devices.Name()
 	cfg.RequireRDMA = false // report each node's error instead of failing the Dial
-	c, err := client.Dial(ctx, cfg)
+	c, err := core.Dial(ctx, cfg)
 	if err != nil {
 		for _, n := range r.nodes {
 			r.report.Results = append(r.report.Results,
@@ -172,7 +172,7 @@ func (r *run) measurePort(ctx context.Context, devices verbs.Provider, port Port
 }
 
 // measureNodes measures one node at a time, so that the measurements do not disturb each other.
-func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
+func (r *run) measureNodes(ctx context.Context, c *core.Client, port string) {
 	for _, n := range r.nodes {
 		if ctx.Err() != nil {
 			return
@@ -186,7 +186,7 @@ func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
 	}
 }
 
-func (r *run) measure(ctx context.Context, c *client.Client, result *Measurement) error {
+func (r *run) measure(ctx context.Context, c *core.Client, result *Measurement) error {
 	conn, err := openWithData(ctx, c, result.NodeID)
 	if err != nil {
 		return err
@@ -230,10 +230,10 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Measurement
 
 // openWithData opens a connection to a node. On an RDMA transport it waits briefly for memory to
 // read.
-func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*diag.Conn, error) {
+func openWithData(ctx context.Context, c *core.Client, nodeID uint64) (*core.Conn, error) {
 	deadline := time.Now().Add(registrationWait)
 	for {
-		conn, err := diag.OpenConn(ctx, c, nodeID)
+		conn, err := c.OpenConn(ctx, nodeID)
 		if err != nil || conn.DataBytes() > 0 || conn.Rails() == nil || time.Now().After(deadline) {
 			return conn, err
 		}

@@ -16,7 +16,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Reads is the outcome of reading values while they are overwritten. A real device can complete READs in
@@ -44,7 +45,7 @@ func (r *Reads) String() string {
 }
 
 // verifyReads runs checkReads with a client that has made no other reads, and adds its statistics.
-func verifyReads(ctx context.Context, c *client.Client, d time.Duration) *Reads {
+func verifyReads(ctx context.Context, c *core.Client, d time.Duration) *Reads {
 	if c.Origin() != "" {
 		return &Reads{Error: hasOrigin, Unwritable: true}
 	}
@@ -63,11 +64,11 @@ var valueSizes = []int{64, 4 << 10, 128 << 10, 3 << 20}
 
 const keysPerSize = 3
 
-// A store is the part of a [client.Client] that is checked.
+// A store is the part of a [core.Client] that is checked.
 type store interface {
-	Get(ctx context.Context, key []byte, opts ...client.ReadOption) (client.Value, error)
-	Put(ctx context.Context, key, value []byte, opts ...client.WriteOption) (uint64, error)
-	Delete(ctx context.Context, key []byte, opts ...client.WriteOption) (uint64, error)
+	Get(ctx context.Context, key []byte, opts ...core.ReadOption) (kvd.Value, error)
+	Put(ctx context.Context, key, value []byte, opts ...core.WriteOption) (uint64, error)
+	Delete(ctx context.Context, key []byte, opts ...core.WriteOption) (uint64, error)
 }
 
 // A register is a key with one writer, whose values are numbered from 1.
@@ -90,7 +91,7 @@ func (r *register) value(n uint64) []byte {
 
 func (r *register) write(ctx context.Context, s store) error {
 	next := r.acknowledged.Load() + 1
-	if _, err := s.Put(ctx, r.key, r.value(next), client.TTL(valueTTL)); err != nil {
+	if _, err := s.Put(ctx, r.key, r.value(next), core.TTL(valueTTL)); err != nil {
 		return err
 	}
 	r.acknowledged.Store(next)
@@ -100,7 +101,7 @@ func (r *register) write(ctx context.Context, s store) error {
 // read adds the outcome of one read to a tally.
 func (r *register) read(ctx context.Context, s store, tally *Reads) error {
 	oldest := r.acknowledged.Load()
-	got, err := s.Get(ctx, r.key, client.WithConsistency(client.Linearizable))
+	got, err := s.Get(ctx, r.key, core.WithConsistency(kvd.Linearizable))
 	if err != nil {
 		return err
 	}
@@ -131,7 +132,7 @@ func checkReads(ctx context.Context, s store, d time.Duration) *Reads {
 		r := &register{key: []byte(keyPrefix + rand.Text()), size: size}
 		registers = append(registers, r)
 		if err := r.write(ctx, s); err != nil {
-			return &Reads{Error: err.Error(), Unwritable: errors.Is(err, client.ErrDenied)}
+			return &Reads{Error: err.Error(), Unwritable: errors.Is(err, kvd.ErrDenied)}
 		}
 	}
 

@@ -9,7 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // historyStore keeps the first and the last value of each key, and answers reads with a function of them.
@@ -21,13 +22,13 @@ type historyStore struct {
 	first, last map[string][]byte
 }
 
-func (s *historyStore) Get(_ context.Context, key []byte, _ ...client.ReadOption) (client.Value, error) {
+func (s *historyStore) Get(_ context.Context, key []byte, _ ...core.ReadOption) (kvd.Value, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return client.Value{Data: s.answer(s.first[string(key)], s.last[string(key)])}, nil
+	return kvd.Value{Data: s.answer(s.first[string(key)], s.last[string(key)])}, nil
 }
 
-func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...client.WriteOption) (uint64, error) {
+func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...core.WriteOption) (uint64, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.first[string(key)] == nil {
@@ -37,7 +38,7 @@ func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...client.Wri
 	return 0, s.putErr
 }
 
-func (s *historyStore) Delete(_ context.Context, key []byte, _ ...client.WriteOption) (uint64, error) {
+func (s *historyStore) Delete(_ context.Context, key []byte, _ ...core.WriteOption) (uint64, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.last, string(key))
@@ -85,10 +86,10 @@ func findingFor(t *testing.T, reads *Reads) Finding {
 }
 
 func TestDenialHasARemedy(t *testing.T) {
-	s := &historyStore{first: map[string][]byte{}, last: map[string][]byte{}, putErr: client.ErrDenied}
+	s := &historyStore{first: map[string][]byte{}, last: map[string][]byte{}, putErr: kvd.ErrDenied}
 	require.Contains(t, findingFor(t, checkReads(t.Context(), s, 0)).Remedy, "--namespace")
 
-	s.putErr = client.ErrUnavailable
+	s.putErr = kvd.ErrUnavailable
 	found := findingFor(t, checkReads(t.Context(), s, 0))
 	require.Equal(t, Problem, found.Level)
 	require.NotContains(t, found.Remedy, "--namespace")
