@@ -92,12 +92,9 @@ var allowed = map[string][]string{
 	"internal/frontend/revisionfile":     {core, "internal/frontend/local"},
 	"internal/frontend/s3gateway":        {core, admin, "client/clientprom"},
 
-	"internal/ops/bench":  {core, admin, "rdma/...", "internal/ops/doctor"},
 	"internal/ops/doctor": {core, admin, "rdma/..."},
 	"internal/ops/health": {"api/...", core, admin},
-	"internal/ops/report": {core, admin, "rdma/...", "internal/ops/doctor",
-		"internal/ops/bench"},
-	"internal/ops/web": {"api/...", core, admin, "internal/ops/health"},
+	"internal/ops/web":    {"api/...", core, admin, "internal/ops/health"},
 
 	"internal/ops/backup":     {"api/...", core, "storage/layout"},
 	"internal/ops/devcluster": nil,
