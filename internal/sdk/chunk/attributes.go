@@ -28,7 +28,7 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 	const size = layout.AttributesHeadSize
 	span := layout.Span{ID: scope.AttributesID(q.Manifest.ID, q.ModTime), ChunkLen: size, Length: size}
 	parts := []part{{Span: span, valueKey: q.Key, dst: make([]byte, size)}}
-	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
+	call := func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 		p := parts[0]
 		if s := n.Live(); !q.Verify && readable(s) && ctx.Err() == nil {
 			uncounted := NewReader(r.cluster) // attributes are not data
@@ -45,7 +45,8 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 		if !q.Verify && errors.Is(p.Err, conn.ErrOriginUnavailable) {
 			p.Err = fmt.Errorf("%w: %v", conn.ErrOrigin, p.Err)
 		}
-	})
+	}
+	r.callNodes(ctx, r.placeAll(parts), math.MaxInt, call)
 	return attributes, verified, parts[0].Err
 }
 

@@ -28,10 +28,11 @@ func (r *Reader) Describe(ctx context.Context, lookups []Lookup, willRead bool) 
 	for i := range lookups {
 		parts[i] = part{request: i, valueKey: lookups[i].Key}
 	}
-	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
+	call := func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Read: willRead}
 		requestDescriptions(ctx, n, req, parts, lookups, waiting)
-	})
+	}
+	r.callNodes(ctx, r.placeAll(parts), math.MaxInt, call)
 	for i := range parts {
 		lookups[i].Err = parts[i].Err
 	}

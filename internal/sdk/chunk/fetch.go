@@ -28,10 +28,10 @@ func (r *Reader) fetch(
 		NamespaceId: r.cluster.Namespace().ID,
 		Mode:        mode,
 		OneSided:    s != nil,
-		ReadAhead:   parts[0].ahead,
-		Random:      parts[0].random,
+		ReadAhead:   parts[0].purpose == forPrefetch,
+		Random:      parts[0].access == accessRandom,
+		Revision:    r.revision,
 	}
-	req.Revision = r.revision
 	req.Chunks = make([]*kvdv1.FetchRequest_Chunk, len(parts))
 	dsts := make([][]byte, len(parts))
 	for i, p := range parts {
@@ -52,7 +52,7 @@ func (r *Reader) fetch(
 			}
 			var addressed []*part
 			for _, result := range resp.GetResults() {
-				if p := parts[result.GetPosition()]; r.applyResult(n, p, result) {
+				if p := parts[result.GetPosition()]; r.applyResult(n, mode, p, result) {
 					addressed = append(addressed, p)
 				}
 			}
@@ -105,22 +105,24 @@ func (p *part) wanted() *kvdv1.FetchRequest_Chunk {
 }
 
 // applyResult records a node's answer for a part, and reports whether it is an address to read.
-func (r *Reader) applyResult(n *session.Node, p *part, result *kvdv1.FetchResponse_Result) bool {
+func (r *Reader) applyResult(
+	n *session.Node, mode kvdv1.FetchRequest_Mode, p *part, result *kvdv1.FetchResponse_Result,
+) bool {
 	if failure := result.GetError(); failure != nil {
 		p.Err = conn.FromDetail(n.Addr(), failure.GetDetail(), failure.GetMessage())
 		return false
 	}
 	switch delivery := result.GetDelivery(); {
 	case p.dst == nil:
-		p.tier = result.GetTier()
+		p.complete(result.GetTier())
 	case delivery == kvdv1.FetchResponse_DELIVERY_INLINE:
-		p.tier = result.GetTier()
+		p.complete(result.GetTier())
 		r.count.addResponse(p.tier, p.Length)
 	case delivery == kvdv1.FetchResponse_DELIVERY_OBJECT || delivery == kvdv1.FetchResponse_DELIVERY_SLOT:
 		p.place = layout.Place{Region: result.GetRegion(), Offset: result.GetOffset()}
 		p.answer = result
 		return true
-	case p.onlyIfHeld:
+	case mode == kvdv1.FetchRequest_MODE_READ_CACHED:
 		p.Err = errNotHeld
 	}
 	return false

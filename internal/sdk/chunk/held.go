@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/failover"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
@@ -22,7 +23,7 @@ func (p *part) written() bool { return p.manifest != nil && !p.manifest.Cached()
 
 // readHeld reads the written parts that a node on this host has, unless that node will be asked first
 // anyway. It returns the parts that are left, and modifies the slice.
-func (r *Reader) readHeld(ctx context.Context, parts []*part, maxBytes int, call nodeCall) []*part {
+func (r *Reader) readHeld(ctx context.Context, parts []*part, maxBytes int) []*part {
 	isCandidate := func(p *part) bool { return p.written() && p.through == nil }
 	if !slices.ContainsFunc(parts, isCandidate) {
 		return parts
@@ -37,16 +38,15 @@ func (r *Reader) readHeld(ctx context.Context, parts []*part, maxBytes int, call
 		}
 		if n != failover.Best(r.cluster.Members.All(), score) {
 			p.Node = n
-			p.onlyIfHeld = true
 			asked = append(asked, p)
 		}
 	}
 	if len(asked) == 0 {
 		return parts
 	}
-	inParallel(r, makeBatches(asked, maxBytes), nil, func(b *batch, waiting func()) { b.send(ctx, call, waiting) })
-	for _, p := range asked {
-		p.onlyIfHeld = false
+	call := func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
+		r.readFrom(ctx, n, kvdv1.FetchRequest_MODE_READ_CACHED, parts, waiting)
 	}
+	r.sendAll(ctx, makeBatches(asked, maxBytes), call)
 	return slices.DeleteFunc(parts, (*part).succeeded)
 }

@@ -48,7 +48,7 @@ func (r *Reader) SendHints(ctx context.Context, mode kvdv1.FetchRequest_Mode, hi
 			break
 		}
 		g.Go(func() error {
-			r.callNodes(ctx, parts, maxBytes, call)
+			r.callNodes(ctx, r.placeAll(parts), maxBytes, call)
 			for i := range parts {
 				if parts[i].Err != nil {
 					return fmt.Errorf("key %q: %w", parts[i].valueKey, parts[i].Err)

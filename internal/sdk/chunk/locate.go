@@ -32,9 +32,10 @@ func (r *Reader) Locate(ctx context.Context, chunks []Chunk) {
 		span := layout.Span{ID: c.Manifest.ID, Index: c.Index, ChunkLen: c.Len()}
 		parts[i] = part{Span: span, valueKey: c.Key, manifest: c.Manifest}
 	}
-	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
+	call := func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 		r.fetchInline(ctx, n, kvdv1.FetchRequest_MODE_LOCATE, parts, waiting)
-	})
+	}
+	r.callNodes(ctx, r.placeAll(parts), math.MaxInt, call)
 	for i := range parts {
 		chunks[i].Tier = parts[i].tier
 		chunks[i].Err = parts[i].Err

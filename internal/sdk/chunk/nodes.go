@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"sync"
+	"sync/atomic"
 
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -15,6 +17,16 @@ import (
 // Scope returns the names under which nodes cache the namespace's objects.
 func (r *Reader) Scope() layout.CacheScope {
 	return layout.CacheScope{Seed: r.cluster.Namespace().Seed, Namespace: r.cluster.Namespace().ID}
+}
+
+// placeAll places the parts, and returns pointers to them.
+func (r *Reader) placeAll(parts []part) []*part {
+	placed := make([]*part, len(parts))
+	for i := range parts {
+		placed[i] = &parts[i]
+		r.place(placed[i])
+	}
+	return placed
 }
 
 // place sets the fields that say where a part is. One without a manifest is cached metadata.
@@ -105,23 +117,9 @@ type nodeCall func(ctx context.Context, n *session.Node, parts []*part, waiting 
 
 // callNodes sends each part to its best node, in batches of about maxBytes, and to other nodes if
 // that fails. It leaves the outcome in each part's Err.
-func (r *Reader) callNodes(ctx context.Context, parts []part, maxBytes int, call nodeCall) {
-	pending := make([]*part, len(parts))
-	for i := range parts {
-		pending[i] = &parts[i]
-		r.place(pending[i])
-	}
-	r.awaitLeaders(ctx, pending)
-	through := r.chooseThrough(ctx, pending)
-	pending = r.readHeld(ctx, pending, maxBytes, call)
-	_ = owner.Run(ctx, r.cluster, "get", pending, r.score, func(ctx context.Context, parts []*part) {
-		send := func(b *batch, waiting func()) {
-			if b.parts[0].readsThrough() && !r.coldThrough.Load() {
-				waiting = func() {} // the node waits for the host's link, which more requests would not speed up
-			}
-			b.send(ctx, call, waiting)
-		}
-		inParallel(r, makeBatches(parts, maxBytes), through, send)
+func (r *Reader) callNodes(ctx context.Context, parts []*part, maxBytes int, call nodeCall) {
+	_ = owner.Run(ctx, r.cluster, "get", parts, r.score, func(ctx context.Context, parts []*part) {
+		r.sendAll(ctx, makeBatches(parts, maxBytes), call)
 	})
 }
 
@@ -174,6 +172,76 @@ func firstRun(parts []*part) (run []*part, bytes int) {
 		bytes += p.fetchSize()
 	}
 	return parts[:n], bytes
+}
+
+// sendAll makes a call for every batch, r.Parallelism at a time. A call that reports that it is waiting
+// for the origin lets another start, so the number in flight grows with the origin's latency. It must
+// do so on its own goroutine.
+func (r *Reader) sendAll(ctx context.Context, batches []*batch, call nodeCall) {
+	if len(batches) == 1 {
+		batches[0].send(ctx, call, func() {})
+		return
+	}
+	workers := min(r.Parallelism(), len(batches))
+	first := 0
+	if workers < len(batches) {
+		first = int(r.startOf(batches) * float64(len(batches)))
+	}
+	var started, spare atomic.Int64
+	spare.Store(int64(r.coldParallelism() - workers))
+	var wg sync.WaitGroup
+	var work func()
+	work = func() {
+		replaced := false
+		waiting := func() {
+			if replaced {
+				return
+			}
+			replaced = spare.Add(-1) >= 0
+			if replaced {
+				wg.Go(work)
+			} else {
+				spare.Add(1)
+			}
+		}
+		for !replaced {
+			i := int(started.Add(1)) - 1
+			if i >= len(batches) {
+				return
+			}
+			b := batches[(first+i)%len(batches)]
+			if b.parts[0].readsThrough() && !r.coldThrough.Load() {
+				// The node waits for the host's link, which more requests would not speed up.
+				b.send(ctx, call, func() {})
+			} else {
+				b.send(ctx, call, waiting)
+			}
+		}
+		spare.Add(1)
+	}
+	for range workers - 1 {
+		wg.Go(work)
+	}
+	work()
+	wg.Wait()
+}
+
+// startOf returns the position, in [0, 1), at which to begin batches that do not all start at once. It is
+// random, or the ranks of a job that load the same checkpoint would all ask the same few nodes at any moment.
+// Clients that read through the same node agree on it. They then need the same chunks at about the same
+// time, and other hosts need others.
+func (r *Reader) startOf(batches []*batch) float64 {
+	var through *session.Node
+	for _, b := range batches {
+		if n := b.parts[0].through; n != nil && (through == nil || n.ID < through.ID) {
+			through = n
+		}
+	}
+	if through == nil {
+		return r.cluster.Config().Jitter(0)
+	}
+	_, fraction := math.Modf(float64(through.ID) * math.Phi)
+	return fraction
 }
 
 // send makes the call, and abandons it if the node turns out to be hung.

@@ -3,7 +3,6 @@ package chunk
 import (
 	"context"
 	"slices"
-	"sync"
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -25,40 +24,6 @@ const (
 	// the same request.
 	maxMissedLookups = 8
 )
-
-// Range is a request for len(Dst) bytes of a value, starting at Offset. They must all be within
-// the value.
-type Range struct {
-	Key      []byte // of the value
-	Manifest *layout.Manifest
-	Offset   int64
-	Dst      []byte
-	// Checksum, unless it is zero, is the XXH3 hash of the requested bytes. It lets a one-sided READ
-	// fetch only those, instead of the whole blocks that the chunk's own checksums cover.
-	Checksum uint64
-	// ReadAhead lets other requests to the origin go first.
-	ReadAhead bool
-	// Scan means that the range is part of a long sequential read.
-	Scan bool
-	// Random means that the rest of the range's chunks is unlikely to be read soon, so a miss need not
-	// load it.
-	Random bool
-	// Lazy allows the read to end once the node on this host has the bytes in shared memory; see Left.
-	Lazy bool
-	// Again means that a Lazy read of the range has been counted in the statistics.
-	Again bool
-
-	// Err is the outcome. It matches conn.ErrChanged if a chunk no longer exists. After an error,
-	// the contents of Dst are undefined.
-	Err error
-	// Resident reports whether one-sided READs found the whole range in memory, and Cold whether any
-	// of it came from the origin.
-	Resident, Cold bool
-	// Local reports whether the whole range was copied from shared memory, without waiting for a node.
-	Local bool
-	// Left reports whether a Lazy read has left bytes in shared memory, so that Dst is incomplete.
-	Left bool
-}
 
 // Reader reads the chunks of one namespace. It is safe for concurrent use.
 type Reader struct {
@@ -87,76 +52,79 @@ func (r *Reader) At(revision string) *Reader {
 	return &view
 }
 
-// Read fills the ranges in parallel and sets their outcomes. It transfers only the blocks that they
-// overlap, and writes nothing to their destinations after it returns.
-func (r *Reader) Read(ctx context.Context, ranges []Range) {
-	pooled := partPool.Get(len(ranges))
-	defer partPool.Put(pooled)
-	parts := *pooled
+// Read fills the destinations of the ranges in parallel, and returns a result for each. It transfers only
+// the blocks that they overlap, and writes nothing to the destinations after it returns.
+func (r *Reader) Read(ctx context.Context, ranges []Range) []Result {
+	parts := partPool.Get(len(ranges))
+	defer partPool.Put(parts)
+	*parts = appendParts(*parts, ranges)
+	maxBytes := batchBytes
+	if r.expectsMisses() {
+		// Smaller batches copy resident chunks in parallel. For the others, each costs a request.
+		maxBytes = layout.MaxFetchBytes
+	}
+
+	pending := r.placeAll(*parts)
+	r.awaitLeaders(ctx, pending)
+	r.chooseThrough(ctx, pending)
+	pending = r.readHeld(ctx, pending, maxBytes)
+	r.callNodes(ctx, pending, maxBytes, r.readBatch)
+
+	results := make([]Result, len(ranges))
+	for i := range *parts {
+		p := &(*parts)[i]
+		results[p.request] = results[p.request].merge(Result{Err: p.Err, source: p.source, deferred: p.deferred})
+	}
+	return results
+}
+
+// appendParts divides ranges at the boundaries of their chunks.
+func appendParts(parts []part, ranges []Range) []part {
 	for i := range ranges {
 		rg := &ranges[i]
+		access := rg.access
+		if len(rg.Dst) >= layout.ChunkSize {
+			access = accessScan
+		}
 		dst := rg.Dst
 		for span := range rg.Manifest.Spans(rg.Offset, int64(len(dst))) {
 			parts = append(parts, part{
-				Span:      span,
-				request:   i,
-				valueKey:  rg.Key,
-				manifest:  rg.Manifest,
-				dst:       dst[:span.Length],
-				ahead:     rg.ReadAhead,
-				random:    rg.Random,
-				shareable: rg.shareable(),
-				lazy:      rg.Lazy,
-				again:     rg.Again,
+				Span:     span,
+				request:  i,
+				valueKey: rg.Key,
+				manifest: rg.Manifest,
+				dst:      dst[:span.Length],
+				access:   access,
+				purpose:  rg.purpose,
 			})
 			if span.Length == len(rg.Dst) {
 				parts[len(parts)-1].checksum = rg.Checksum
 			}
 			dst = dst[span.Length:]
 		}
-		rg.Err = nil
-		rg.Resident = true
-		rg.Local = true
-		rg.Cold = false
-		rg.Left = false
 	}
-	*pooled = parts
-	maxBytes := batchBytes
-	if r.missedLookups.Load() >= maxMissedLookups {
-		// Smaller batches copy resident chunks in parallel. For the others, each costs a request.
-		maxBytes = layout.MaxFetchBytes
-	}
-	r.callNodes(ctx, parts, maxBytes, r.readFrom)
-	for i := range parts {
-		p := &parts[i]
-		rg := &ranges[p.request]
-		if rg.Err == nil {
-			rg.Err = p.Err
-		}
-		rg.Resident = rg.Resident && p.resident
-		rg.Local = rg.Local && p.local
-		rg.Left = rg.Left || p.left
-		rg.Cold = rg.Cold || p.tier == kvdv1.Tier_TIER_ORIGIN
+	return parts
+}
+
+// readBatch is the nodeCall of Read. It chooses the mode, which tells the node where to look on a miss.
+func (r *Reader) readBatch(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
+	switch last := parts[len(parts)-1]; {
+	case last.readsThrough():
+		r.readFrom(ctx, n, kvdv1.FetchRequest_MODE_READ_THROUGH, parts, waiting)
+		r.noteThrough(last.tier)
+	case last.cached():
+		r.readFrom(ctx, n, kvdv1.FetchRequest_MODE_READ, parts, waiting)
+	default:
+		r.readFrom(ctx, n, kvdv1.FetchRequest_MODE_READ_REPLICATED, parts, waiting)
 	}
 }
 
-// readFrom is a nodeCall. It reads what it finds in the node's memory, and asks for the addresses of
-// the rest. Whatever goes wrong with those, it asks once more, for the data itself.
-func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
-	mode := kvdv1.FetchRequest_MODE_READ_REPLICATED
-	skipLookup := false
-	if parts[0].cached() {
-		mode = kvdv1.FetchRequest_MODE_READ
-		skipLookup = r.missedLookups.Load() >= maxMissedLookups
-	}
-	if parts[0].onlyIfHeld {
-		mode = kvdv1.FetchRequest_MODE_READ_CACHED
-	}
-	if parts[0].readsThrough() {
-		mode = kvdv1.FetchRequest_MODE_READ_THROUGH
-		last := parts[len(parts)-1]
-		defer func() { r.noteThrough(last.tier) }()
-	}
+// readFrom reads what it finds in a node's memory, and asks for the addresses of the rest. Whatever goes
+// wrong with those, it asks once more, for the data itself. It modifies the slice.
+func (r *Reader) readFrom(
+	ctx context.Context, n *session.Node, mode kvdv1.FetchRequest_Mode, parts []*part, waiting func(),
+) {
+	skipLookup := parts[0].cached() && r.expectsMisses()
 	s := n.Live()
 	if readable(s) && ctx.Err() == nil && (s.Sync || !skipLookup) {
 		r.readResident(ctx, s, parts)
@@ -170,8 +138,15 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 		r.count.stagingFailures.Add(uint64(len(unread)))
 	}
 	r.fetchInline(ctx, n, mode, unread, waiting)
+	r.noteMisses(parts)
+}
 
-	if slices.ContainsFunc(parts, func(p *part) bool { return p.cached() && p.tier != kvdv1.Tier_TIER_MEMORY }) {
+// expectsMisses reports whether searching a node's index is unlikely to be worth a round trip.
+func (r *Reader) expectsMisses() bool { return r.missedLookups.Load() >= maxMissedLookups }
+
+// noteMisses records whether the parts of a batch that a node was asked for needed more than its memory.
+func (r *Reader) noteMisses(asked []*part) {
+	if slices.ContainsFunc(asked, func(p *part) bool { return p.cached() && p.tier != kvdv1.Tier_TIER_MEMORY }) {
 		r.missedLookups.Add(1)
 	} else if r.missedLookups.Load() != 0 { // most calls change nothing and must not contend for the cache line
 		r.missedLookups.Store(0)
@@ -192,35 +167,42 @@ var partPool syncutil.SlicePool[part]
 
 // A part is the share of a request that lies in one chunk.
 type part struct {
+	// What to read.
 	layout.Span
-	request   int // position in the caller's slice
-	valueKey  []byte
-	manifest  *layout.Manifest
-	dst       []byte // nil if the request moves no data
-	checksum  uint64 // see Range.Checksum; zero if the range has several parts
-	ahead     bool   // see Range.ReadAhead
-	random    bool   // see Range.Random
-	shareable bool   // see Range.shareable
-	lazy      bool   // see Range.Lazy
-	again     bool   // see Range.Again
+	request  int // position in the caller's slice
+	valueKey []byte
+	manifest *layout.Manifest
+	dst      []byte // nil if the request moves no data
+	checksum uint64 // see Range.Checksum; zero if the range has several parts
+	access   access
+	purpose  purpose
 
+	// Where it is. Reader.place and Reader.chooseThrough set these.
 	key       []byte // of the chunk
 	cacheKey  layout.CacheKey
 	hash      layout.KeyHash
 	placement layout.KeyHash // ranks the nodes
 	shard     uint32         // whose index holds the key; layout.LocalShard if the chunk is cached
 	through   *session.Node  // the host's node, if that is asked before the owners
-	shared    bool           // the part is shareable, and there are nodes on this host and on others
-	refusals  int            // how often that node was overloaded
-	// onlyIfHeld keeps the node from looking elsewhere; see readHeld.
-	onlyIfHeld bool
-	lookup
 
-	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
-	resident bool       // one-sided READs found the chunk in memory
-	local    bool       // see Range.Local
-	left     bool       // see Range.Left
+	// The attempts so far.
 	owner.State
+	lookup
+	refusals int // how often the host's node was overloaded
+
+	// The outcome, which is zero until the read succeeds.
+	tier     kvdv1.Tier // where the node had the chunk
+	source   source
+	deferred bool // see Result
+}
+
+// complete records that a node has served the part from a tier.
+func (p *part) complete(tier kvdv1.Tier) {
+	p.tier = tier
+	p.source = fromNode
+	if tier == kvdv1.Tier_TIER_ORIGIN {
+		p.source = fromOrigin
+	}
 }
 
 func (p *part) succeeded() bool { return p.tier != kvdv1.Tier_TIER_UNSPECIFIED }
@@ -238,57 +220,3 @@ func hasOwners(m *layout.Manifest) bool { return m.Cached() || m.ID.InPieces() }
 
 // cached reports whether a part has an owner, which gets it from an origin or from the holders of a piece.
 func (p *part) cached() bool { return p.shard == layout.LocalShard }
-
-// inParallel calls f for every item, r.Parallelism at a time. A call that reports that it is waiting
-// for the origin lets another start, so the number in flight grows with the origin's latency. It must
-// do so on its own goroutine.
-//
-// If the items do not all start at once, it begins at a random one, or where the other clients of
-// the node through, if that is not nil, begin. Otherwise the ranks of a job that load the same checkpoint
-// would all ask the same few nodes at any moment.
-func inParallel[T any](r *Reader, items []T, through *session.Node, f func(item T, waiting func())) {
-	if len(items) == 1 {
-		f(items[0], func() {})
-		return
-	}
-	workers := min(r.Parallelism(), len(items))
-	first := 0
-	if workers < len(items) {
-		start := r.cluster.Config().Jitter(0)
-		if through != nil {
-			start = startOf(through)
-		}
-		first = int(start * float64(len(items)))
-	}
-	var started, spare atomic.Int64
-	spare.Store(int64(r.coldParallelism() - workers))
-	var wg sync.WaitGroup
-	var work func()
-	work = func() {
-		replaced := false
-		waiting := func() {
-			if replaced {
-				return
-			}
-			replaced = spare.Add(-1) >= 0
-			if replaced {
-				wg.Go(work)
-			} else {
-				spare.Add(1)
-			}
-		}
-		for !replaced {
-			i := int(started.Add(1)) - 1
-			if i >= len(items) {
-				return
-			}
-			f(items[(first+i)%len(items)], waiting)
-		}
-		spare.Add(1)
-	}
-	for range workers - 1 {
-		wg.Go(work)
-	}
-	work()
-	wg.Wait()
-}

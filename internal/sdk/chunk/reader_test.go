@@ -89,16 +89,22 @@ func (f *fixture) object(index int64) (layout.Place, []byte) {
 	return entry.Place(), n.Region[entry.Place().Offset:][:layout.ClassSize(entry.Class())]
 }
 
+// A finishedRead is a request with its result.
+type finishedRead struct {
+	Range
+	Result
+}
+
 // read reads a range and checks that it gets the right bytes or an error.
-func (f *fixture) read(off, n int) Range {
+func (f *fixture) read(off, n int) finishedRead {
 	guarded := make([]byte, n+2)
 	ranges := []Range{{Manifest: &f.manifest, Offset: int64(off), Dst: guarded[1 : n+1]}}
-	f.reader.Read(f.t.Context(), ranges)
-	if ranges[0].Err == nil {
+	results := f.reader.Read(f.t.Context(), ranges)
+	if results[0].Err == nil {
 		require.True(f.t, bytes.Equal(f.value[off:][:n], ranges[0].Dst), "wrong data in %d bytes at %d", n, off)
 	}
 	require.Zero(f.t, guarded[0]|guarded[n+1])
-	return ranges[0]
+	return finishedRead{ranges[0], results[0]}
 }
 
 // transferred returns the bytes that READs have fetched since the last call.
@@ -123,7 +129,7 @@ func TestReadFetchesOnlyOverlappedBlocks(t *testing.T) {
 				before := f.reader.Stats().Bytes
 				rg := f.read(off, end-off)
 				require.NoError(t, rg.Err)
-				require.True(t, rg.Resident)
+				require.Equal(t, end > off, rg.source.resident())
 				blocks := 0
 				for s := range f.manifest.Spans(int64(off), int64(end-off)) {
 					from, to := layout.BlockRange(s.ChunkLen, s.Offset, s.Length)
@@ -139,20 +145,20 @@ func TestReadFetchesOnlyOverlappedBlocks(t *testing.T) {
 
 func TestReadWithChecksumFetchesOnlyItsBytes(t *testing.T) {
 	const n = 4000
-	read := func(f *fixture, off int) Range {
+	read := func(f *fixture, off int) finishedRead {
 		want := f.value[off:][:n]
 		ranges := []Range{{Manifest: &f.manifest, Offset: int64(off), Dst: make([]byte, n), Checksum: xxh3.Hash(want)}}
-		f.reader.Read(f.t.Context(), ranges)
-		require.NoError(f.t, ranges[0].Err)
+		results := f.reader.Read(f.t.Context(), ranges)
+		require.NoError(f.t, results[0].Err)
 		require.Equal(f.t, want, ranges[0].Dst)
-		return ranges[0]
+		return finishedRead{ranges[0], results[0]}
 	}
 	withFixture(t, "across blocks", func(t *testing.T, f *fixture) {
-		require.True(t, read(f, block-100).Resident)
+		require.True(t, read(f, block-100).source.resident())
 		require.InDelta(t, n, f.transferred(), 500)
 	})
 	withFixture(t, "across chunks", func(t *testing.T, f *fixture) {
-		require.True(t, read(f, chunkSize-100).Resident)
+		require.True(t, read(f, chunkSize-100).source.resident())
 	})
 	withFixture(t, "overwritten", func(t *testing.T, f *fixture) {
 		_, memory := f.object(0)
@@ -162,7 +168,7 @@ func TestReadWithChecksumFetchesOnlyItsBytes(t *testing.T) {
 			memory[n/2] ^= 1
 			done(err)
 		}
-		require.False(t, read(f, 0).Resident)
+		require.False(t, read(f, 0).source.resident())
 	})
 }
 
@@ -223,7 +229,7 @@ func TestReadRejectsWrongBlocks(t *testing.T) {
 				rg := f.read(block, n)
 				require.True(t, changed)
 				require.NoError(t, rg.Err)
-				require.False(t, rg.Resident)
+				require.False(t, rg.source.resident())
 			})
 		}
 	}
@@ -231,7 +237,7 @@ func TestReadRejectsWrongBlocks(t *testing.T) {
 
 func TestReadFollowsMovedIndex(t *testing.T) {
 	withFixture(t, "new table", func(t *testing.T, f *fixture) {
-		require.True(t, f.read(0, 10).Resident)
+		require.True(t, f.read(0, 10).source.resident())
 		// The old table and object stay intact, but the node no longer vouches for them.
 		at, mem := f.object(0)
 		layout.EncodeObject(mem, f.Seed, at, layout.Object{Key: []byte(f.key(0)), Value: randomBytes(2, chunkSize)})
@@ -241,7 +247,7 @@ func TestReadFollowsMovedIndex(t *testing.T) {
 		f.Nodes[0].MakeTable(1)
 		f.Mu.Unlock()
 		f.Put(f.key(0), string(f.value[:chunkSize]))
-		require.True(t, f.read(0, 10).Resident)
+		require.True(t, f.read(0, 10).source.resident())
 	})
 }
 
@@ -284,9 +290,9 @@ func TestReadFailures(t *testing.T) {
 			{Manifest: &f.manifest, Offset: chunkSize - 1, Dst: make([]byte, 2)},
 			{Manifest: &f.manifest, Offset: 2 * chunkSize, Dst: make([]byte, 2)},
 		}
-		f.reader.Read(t.Context(), ranges)
-		require.ErrorIs(t, ranges[0].Err, conn.ErrChanged)
-		require.NoError(t, ranges[1].Err)
+		results := f.reader.Read(t.Context(), ranges)
+		require.ErrorIs(t, results[0].Err, conn.ErrChanged)
+		require.NoError(t, results[1].Err)
 	})
 	withFixture(t, "wrong length", func(t *testing.T, f *fixture) {
 		f.Put(f.key(0), string(f.value[:chunkSize+1]))
@@ -311,7 +317,7 @@ func TestSlowTransferIsNotRepeated(t *testing.T) {
 		size := len(f.value) - 10
 		rg := f.read(5, size)
 		require.NoError(t, rg.Err)
-		require.True(t, rg.Resident)
+		require.True(t, rg.source.resident())
 		require.InEpsilon(t, size, f.transferred(), 0.01)
 		require.Zero(t, f.reader.Stats().RPCBytes)
 	})

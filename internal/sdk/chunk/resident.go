@@ -142,7 +142,7 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 		n := 0
 		var reads uint64
 		for ; n < len(parts) && (!a.Session.Sync || a.Bytes() < syncReadBytes); n++ {
-			if !a.leaves(parts[n]) {
+			if !a.defers(parts[n]) {
 				a.addReads(parts[n])
 				reads++
 			}
@@ -161,19 +161,17 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 	}
 }
 
-// leaves reports whether a part can stay where it is for now. Unlike an object, a slot is soon reused.
-func (a attempt) leaves(p *part) bool {
-	// The window of a cold read is too large for the CPU's cache, so copying into it costs as much as
-	// copying out of it again.
-	cold := p.answer.GetTier() == kvdv1.Tier_TIER_ORIGIN
-	return p.lazy && (p.shared || cold) && a.Session.Sync && !p.inSlot()
+// defers reports whether a part can stay in shared memory until a caller needs it, which saves a copy.
+// Unlike an object, a slot is soon reused.
+func (a attempt) defers(p *part) bool {
+	return p.purpose == forPrefetch && a.Session.Sync && !p.inSlot()
 }
 
 // verify completes a part if its READs have returned the right bytes.
 func (a attempt) verify(p *part, fresh bool) {
 	switch late := p.late; {
-	case a.leaves(p):
-		p.left = true
+	case a.defers(p):
+		p.deferred = true
 		a.accept(p, p.answer.GetTier())
 	case late != nil && !bytes.Equal(p.head, late.head):
 		p.late = nil
@@ -316,14 +314,16 @@ func (a attempt) accept(p *part, tier kvdv1.Tier) {
 	p.Err = nil
 	p.late = nil
 	if tier != kvdv1.Tier_TIER_UNSPECIFIED && tier != kvdv1.Tier_TIER_MEMORY {
-		p.tier = tier
+		p.complete(tier)
 		a.reader.count.addTier(tier)
 		return
 	}
 	p.tier = kvdv1.Tier_TIER_MEMORY
-	p.resident = true
-	p.local = a.Session.Sync && p.answer == nil
-	if !p.again {
+	p.source = fromNodeMemory
+	if a.Session.Sync && p.answer == nil {
+		p.source = fromSharedMemory
+	}
+	if p.purpose != forDeferredCopy {
 		a.reader.count.oneSided.Add(1)
 		a.Session.NoteRead(p.hash.Tag(p.shard), p.hitBytes())
 	}

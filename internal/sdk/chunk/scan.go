@@ -2,13 +2,12 @@ package chunk
 
 import (
 	"slices"
-	"sync"
 
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
-	// minScan is the number of bytes from which neighboring reads are a scan; see Range.Scan.
+	// minScan is the number of bytes from which neighboring reads are a scan.
 	minScan = layout.ChunkSize / 2
 	// maxDisorder is how many times its own size a read may be away from the previous one.
 	maxDisorder = 4
@@ -19,22 +18,22 @@ const (
 )
 
 // An access says how a read relates to the earlier ones.
-type access int
+type access uint8
 
 const (
+	// accessSample is one of a short run of neighboring reads. A mapped sample can take several.
+	accessSample access = iota
 	// accessScan is a read at the start of the value, or one of a run of neighboring reads that began
-	// there or has reached minScan.
-	accessScan access = iota
-	// accessSample is one of a shorter run of reads. A mapped sample can take several.
-	accessSample
-	// accessRandom is a read that continues no recent one.
+	// there or has reached minScan. It may go through the host's node.
+	accessScan
+	// accessRandom is a read that continues no recent one. The rest of its chunks is unlikely to be
+	// read soon, so a miss need not load it.
 	accessRandom
 )
 
 // A scanDetector tells a scan from reads of samples. The kernel sends a mount several reads of a scan at
-// once, so they arrive only roughly in order. It is safe for concurrent use.
+// once, so they arrive only roughly in order.
 type scanDetector struct {
-	mu     sync.Mutex
 	end    int64 // of the latest read
 	bytes  int64 // read since the latest seek, not counting the first read
 	sought bool  // the current run of reads began with a seek
@@ -45,8 +44,6 @@ type scanDetector struct {
 
 // observe records a read of size bytes at off, and classifies it.
 func (d *scanDetector) observe(off, size int64) access {
-	d.mu.Lock()
-	defer d.mu.Unlock()
 	reach := maxDisorder * size
 	if d.bytes >= minScan {
 		reach = max(reach, scanReach)
@@ -74,14 +71,9 @@ func (d *scanDetector) observe(off, size int64) access {
 
 // announce records that all bytes from off up to end will be read.
 func (d *scanDetector) announce(off, end int64) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
 	d.bytes = end - off
 	d.end = end
 }
 
-func (d *scanDetector) active() bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.bytes >= minScan
-}
+// active reports whether the current run of reads has reached minScan.
+func (d *scanDetector) active() bool { return d.bytes >= minScan }

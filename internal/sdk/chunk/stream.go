@@ -1,6 +1,7 @@
 package chunk
 
 import (
+	"bytes"
 	"context"
 	"io"
 	"math/bits"
@@ -10,13 +11,15 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/machine"
-	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
 	// minWindow is the number of bytes that a stream reads ahead at first.
 	minWindow = 2 * layout.BlockSize
+	// minUnbuffered is the size from which a read copies from shared memory straight into the caller's
+	// buffer. Only whole blocks can be verified, so smaller reads would copy most blocks twice or more.
+	minUnbuffered = 2 * layout.BlockSize
 	// largeRead is the size from which a read is parallel enough by itself. If the value is in
 	// memory, reading ahead of it would only add a copy.
 	largeRead = 4 << 20
@@ -28,13 +31,13 @@ const (
 	// would not be faster.
 	warmShare = 4
 	// minRandomSize is the size from which a value is not expected to be read completely; see
-	// Range.Random. In a smaller one, a seek usually leads to a footer or an index.
+	// accessRandom. In a smaller one, a seek usually leads to a footer or an index.
 	minRandomSize = 64 << 20
 )
 
 // RangeReader reads ranges of values. *Reader implements it.
 type RangeReader interface {
-	Read(ctx context.Context, ranges []Range)
+	Read(ctx context.Context, ranges []Range) []Result
 	Parallelism() int
 }
 
@@ -52,9 +55,10 @@ type RangeReader interface {
 // While the data comes from the origin, the window opens faster, and the number of prefetches grows
 // whenever the reader has to wait, until it covers the origin's latency.
 //
-// On one of several hosts, what the local node has or fetches for a prefetch stays in its shared memory,
-// and is copied a chunk at a time when the reader gets there. The ranks of a host then do not each fill
-// a window of their own. What that node has just fetched from the origin stays there on a single host too.
+// Shared memory has no latency to hide, so the window stays closed while reads find their bytes there.
+// Once it is open, a prefetch only makes sure that a node has its chunks. If they are then in shared
+// memory, their copy is deferred until the reader gets there. Each byte is thus copied once, and the ranks
+// of a host do not each fill a window of their own.
 type Stream struct {
 	ctx      context.Context
 	reader   RangeReader
@@ -63,31 +67,17 @@ type Stream struct {
 	manifest *layout.Manifest
 	member   member
 	running  sync.WaitGroup // counts the prefetches in flight
-	waiters  atomic.Int32   // calls of WriteRange that wait for a prefetch without holding mu
-	scan     scanDetector
+	readers  atomic.Int32   // calls that have moved the window and wait for bytes; the stream is not idle meanwhile
 
-	mu         sync.Mutex  // held during a read
-	next       int64       // offset at which the last read ended, or -1
-	stop       int64       // offset beyond which nothing is read ahead
+	mu         sync.Mutex // never held while a call waits for bytes
+	scan       scanDetector
+	next       int64       // offset at which the last read ends, or -1
 	sequential int64       // bytes read sequentially, not counting the first read
-	resident   bool        // the latest bytes were in a node's memory
-	local      bool        // the latest bytes were in shared memory
+	source     source      // of the latest bytes
 	coldUntil  int64       // the bytes before this offset are expected to come from the origin
 	extra      int         // prefetches allowed in addition to RangeReader.Parallelism while cold
-	ahead      []*prefetch // consecutive; the first may start before next, or be collected from the second
+	ahead      []*prefetch // consecutive; the first may start before next, or be a deferred copy from the second
 	idle       *time.Timer // drops the read-ahead
-}
-
-// A prefetch is a range within one chunk, or one run of chunks, that is being read in the background.
-type prefetch struct {
-	request [1]Range // valid once done is closed
-	start   int64
-	end     int64
-	done    chan struct{}
-	cancel  context.CancelFunc
-	buf     *[]byte
-	budget  *Budget      // is charged for buf; may be nil
-	users   atomic.Int32 // the stream and the goroutine that fills buf
 }
 
 // NewStream returns a Stream for the value with the given key and manifest, which must not be
@@ -99,130 +89,185 @@ func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []by
 }
 
 // ReadAt fills p with the bytes at off, which must all be within the value. If it fails, it returns
-// the number of leading bytes that are valid. Only one of several concurrent calls takes part in
-// read-ahead.
+// the number of leading bytes that are valid.
 func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
+	rg := Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p}
+	prefetches := make([]*prefetch, 0, 2)
+
+	s.mu.Lock()
 	kind := s.scan.observe(off, int64(len(p)))
-	if !s.joinReadAhead(off) {
-		rg := s.readDirect(ctx, p, off, kind)
-		if rg.Err != nil {
-			return 0, rg.Err
-		}
-		return len(p), nil
+	rg.access = s.accessLocked(kind, len(p))
+	usesWindow := s.usesWindowLocked(off)
+	if usesWindow {
+		s.readers.Add(1)
+		defer s.readers.Add(-1)
+		prefetches = s.advanceLocked(prefetches, off, rg.end(), kind)
 	}
-	defer s.mu.Unlock()
-	end := off + int64(len(p))
-	continues := s.seekLocked(off)
-	if continues && kind == accessScan {
-		s.sequential += int64(len(p))
+	s.mu.Unlock()
+
+	n, err := s.readPrefetched(ctx, prefetches, p, off)
+	if err != nil || n == len(p) {
+		return n, err
 	}
-	s.next = end
-	s.stop = s.manifest.Size
-	useful := s.sequential > 0 || (continues && len(p) < layout.BlockSize)
-	readAhead := useful && !(s.resident && len(p) >= largeRead)
-	n := 0
-	for n < len(p) && ctx.Err() == nil { // if ctx is done, the direct read reports that
-		pos := off + int64(n)
-		// Reads of less than a block go through the window, or each would fetch the block again.
-		if readAhead && (len(s.ahead) > 0 || len(p)-n < layout.BlockSize) {
-			s.extendLocked(pos)
-		}
-		if len(s.ahead) == 0 {
-			break
-		}
-		data, err := s.awaitLocked(ctx, pos)
-		if err != nil {
-			return n, err
-		}
-		n += copy(p[n:], data)
-		s.dropBeforeLocked(off + int64(n))
+
+	rg.Offset += int64(n)
+	rg.Dst = p[n:]
+	result := s.reader.Read(ctx, []Range{rg})[0]
+	if usesWindow {
+		s.observe(result, rg.end(), false)
 	}
-	if n == len(p) {
-		return n, nil
+	if result.Err != nil {
+		return n, result.Err
 	}
-	if readAhead {
-		s.extendLocked(end)
-	}
-	rg := s.readDirect(ctx, p[n:], off+int64(n), kind)
-	if rg.Err != nil {
-		s.resetLocked()
-		return n, rg.Err
-	}
-	s.observeLocked(&rg, false)
 	return len(p), nil
 }
 
-// joinReadAhead locks the stream, unless the read at off must bypass the window. That is so if another
-// read is in progress, or if it is a read of a scan that a later one has overtaken. Treating that as a
-// seek would discard the window.
-func (s *Stream) joinReadAhead(off int64) bool {
-	if !s.mu.TryLock() {
-		return false
+// accessLocked returns the access to request for a read of the given kind and size. A mistake costs
+// transfers, so the read counts as a sample unless the evidence is strong.
+func (s *Stream) accessLocked(kind access, size int) access {
+	switch {
+	case s.scan.active() || size >= layout.ChunkSize:
+		return accessScan
+	case kind == accessRandom && s.manifest.Size >= minRandomSize && size < minScan:
+		return accessRandom
 	}
-	if len(s.ahead) > 0 && off < s.ahead[0].start && s.scan.active() {
-		s.mu.Unlock()
-		return false
-	}
-	return true
+	return accessSample
 }
 
-// observeLocked adapts the read-ahead to a range that has been read, and that the reader may have had
-// to wait for.
-func (s *Stream) observeLocked(rg *Range, waited bool) {
-	if rg.Again {
-		return // the prefetch that left it has been observed
+// usesWindowLocked reports whether a read at off may move the window. A seek discards the window, so a read
+// elsewhere bypasses it if another is using it, or if a later read of the same scan has overtaken this one.
+func (s *Stream) usesWindowLocked(off int64) bool {
+	if s.continuesLocked(off) {
+		return true
 	}
-	s.resident = rg.Resident
-	s.local = rg.Local
-	if waited && s.idle != nil {
-		s.idle.Reset(releaseAfter)
-	}
-	// Others who read the same value make a part of it cached, so one hit does not end a cold read.
-	if rg.Cold {
-		s.coldUntil = rg.Offset + int64(len(rg.Dst)) + int64(s.reader.Parallelism())*layout.MaxFetchBytes
-	}
-	if rg.Cold && waited {
-		// Prefetches that start together arrive together, so the reader may wait only once in a round
-		// trip. A constant step would then take many of those to open a large window.
-		allowed := s.reader.Parallelism() + s.extra
-		s.extra = min(s.extra+allowed/2, machine.MaxRequests)
-	}
+	overtaken := len(s.ahead) > 0 && off < s.ahead[0].start && s.scan.active()
+	return !overtaken && s.readers.Load() == 0
 }
 
-func (s *Stream) readDirect(ctx context.Context, p []byte, off int64, kind access) Range {
-	request := []Range{{
-		Key:      s.key,
-		Manifest: s.manifest,
-		Offset:   off,
-		Dst:      p,
-		Scan:     s.scan.active(),
-		Random:   kind == accessRandom && s.manifest.Size >= minRandomSize && len(p) < minScan,
-	}}
-	s.reader.Read(ctx, request)
-	return request[0]
+// advanceLocked moves the window past a read from off up to end. It appends the prefetches that hold the
+// read's leading bytes to held. The caller must release them.
+func (s *Stream) advanceLocked(held []*prefetch, off, end int64, kind access) []*prefetch {
+	size := end - off
+	continues := s.seekLocked(off)
+	if continues && kind == accessScan {
+		s.sequential += size
+	}
+	s.next = end
+
+	// Reads of less than a block go through the window, or each would fetch the block again.
+	buffered := continues && size < layout.BlockSize && end < s.manifest.Size
+	if buffered && len(s.ahead) == 0 {
+		s.extendLocked(off, s.manifest.Size)
+	}
+	fastEnough := (s.source.resident() && size >= largeRead) || (s.inSharedMemoryLocked(off) && size >= minUnbuffered)
+	for _, f := range s.ahead {
+		f.retain()
+		held = append(held, f)
+		if f.end >= end {
+			break
+		}
+	}
+	s.dropBeforeLocked(end)
+	if buffered || (s.sequential > 0 && !fastEnough) {
+		s.extendLocked(end, s.manifest.Size)
+	}
+	return held
+}
+
+// inSharedMemoryLocked reports whether the window is closed and the bytes at pos are expected to be in
+// shared memory.
+func (s *Stream) inSharedMemoryLocked(pos int64) bool {
+	return s.source == fromSharedMemory && len(s.ahead) == 0 && pos >= s.coldUntil
+}
+
+// readPrefetched fills as much of p, the buffer for the bytes at off, as the prefetches hold, and releases
+// them. If ctx is done, it stops early and leaves it to the read of the rest to report that.
+func (s *Stream) readPrefetched(ctx context.Context, prefetches []*prefetch, p []byte, off int64) (int, error) {
+	defer func() {
+		for _, f := range prefetches {
+			f.release()
+		}
+	}()
+	n := 0
+	for _, f := range prefetches {
+		if ctx.Err() != nil || !s.await(f, ctx.Done()) {
+			break
+		}
+		if f.result.Err != nil {
+			return n, f.result.Err
+		}
+		for n < len(p) && off+int64(n) < f.end {
+			rg, deferred := f.rangeAt(off + int64(n))
+			dst := p[n:min(len(p), n+len(rg.Dst))]
+			var err error
+			switch {
+			case !deferred:
+				copy(dst, rg.Dst)
+			case len(p) >= minUnbuffered && !f.evicted.Load():
+				err = s.copyUnbuffered(ctx, f, rg, dst)
+			default:
+				err = s.copyBuffered(ctx, f, rg, dst)
+			}
+			if err != nil {
+				return n, err
+			}
+			n += len(dst)
+		}
+	}
+	return n, nil
+}
+
+// copyUnbuffered fills dst with the leading bytes of a range that f has deferred.
+func (s *Stream) copyUnbuffered(ctx context.Context, f *prefetch, rg Range, dst []byte) error {
+	rg.Dst = dst
+	rg.purpose = forDeferredCopy
+	result := s.reader.Read(ctx, []Range{rg})[0]
+	if !result.source.resident() {
+		f.evicted.Store(true)
+	}
+	return result.Err
+}
+
+// copyBuffered is like copyUnbuffered, but reads the whole range and keeps it for the following reads.
+func (s *Stream) copyBuffered(ctx context.Context, f *prefetch, rg Range, dst []byte) error {
+	buffer := s.readDeferred(ctx, rg)
+	defer buffer.release()
+	if buffer.result.Err != nil {
+		return buffer.result.Err
+	}
+	copy(dst, *buffer.buf)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.ahead) > 0 && s.ahead[0] == f && buffer.start <= s.next {
+		buffer.retain()
+		s.ahead = slices.Insert(s.ahead, 0, buffer)
+	}
+	return nil
+}
+
+// readDeferred reads a deferred range into a buffer of its own, which unlike the prefetch's is likely to be
+// in the CPU's cache. The caller must release the result.
+func (s *Stream) readDeferred(ctx context.Context, rg Range) *prefetch {
+	rg.purpose = forDeferredCopy
+	f := newPrefetch(ctx, rg, len(rg.Dst))
+	f.observed.Store(true) // the source that matters is that of the prefetch which deferred the range
+	f.run(s.reader)
+	return f
 }
 
 // WriteRange writes the bytes from off up to end to w, without copying the data that it has read
 // ahead and without reading beyond end. It returns the number of bytes written. In addition to the
 // budget, it may use one chunk of memory.
 func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
+	s.mu.Lock()
 	s.scan.announce(off, end)
+	s.mu.Unlock()
 	pos := off
 	for pos < end {
-		f := s.readLocal(pos, end)
-		if f == nil {
-			f = s.take(pos, end)
-		}
-		waited := !f.ready()
-		s.await(f)
-		err := f.request[0].Err
-		if err == nil {
-			s.mu.Lock()
-			s.observeLocked(&f.request[0], waited)
-			s.mu.Unlock()
-			pos, err = s.write(w, f, pos, min(end, f.end))
-		}
+		f := s.take(pos, end)
+		n, err := s.write(w, f, pos, min(end, f.end))
 		f.release()
+		pos += n
 		if err != nil {
 			s.mu.Lock()
 			s.resetLocked()
@@ -233,88 +278,114 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 	return pos - off, nil
 }
 
-// write writes the bytes of a finished prefetch from pos up to end, and returns how far it got.
-func (s *Stream) write(w io.Writer, f *prefetch, pos, end int64) (_ int64, err error) {
-	if f.request[0].Left {
-		for pos < end && err == nil {
-			piece := s.collect(s.ctx, pos, end)
-			if err = piece.request[0].Err; err == nil {
-				pos, err = s.write(w, piece, pos, piece.end)
-			}
-			piece.release()
-		}
-		return pos, err
-	}
-	data := f.request[0].Dst[pos-f.start : end-f.start]
-	n, err := w.Write(data)
-	if err == nil && n < len(data) {
-		err = io.ErrShortWrite
-	}
-	return pos + int64(n), err
-}
-
-// collect reads bytes that a prefetch has left in shared memory, from pos to the end of its chunk or to
-// stop. It does so on the caller's goroutine.
-func (s *Stream) collect(ctx context.Context, pos, stop int64) *prefetch {
-	size := min(int64(s.manifest.SpanAt(pos).Length), stop-pos)
-	f, read := s.newPrefetch(pos, int(size), nil)
-	defer context.AfterFunc(ctx, f.cancel)()
-	f.request[0].Again = true
-	f.request[0].Scan = true
-	read()
-	return f
-}
-
-// await waits for a prefetch that has left the stream. However long that takes, the stream is not idle.
-func (s *Stream) await(f *prefetch) {
-	s.waiters.Add(1)
-	defer s.waiters.Add(-1)
-	<-f.done
-}
-
-// readLocal reads from pos to the end of its chunk on the caller's goroutine, if the previous read
-// found its bytes in shared memory and nothing has been read ahead. Otherwise it returns nil.
-//
-// Such a read has no latency to hide, and it costs a third less CPU time if the bytes are still in
-// the core's cache when they are written.
-func (s *Stream) readLocal(pos, stop int64) *prefetch {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.local || len(s.ahead) > 0 || pos < s.coldUntil {
-		return nil
-	}
-	s.stop = stop
-	f, read := s.newPrefetch(pos, s.spanLocked(pos).Length, nil)
-	s.next = f.end
-	read()
-	return f
-}
-
-// take opens the window fully and removes the prefetch that holds the byte at pos. The stream is not
-// locked while the caller uses it, so a writer that blocks leaves the stream idle.
+// take returns a finished prefetch that holds the byte at pos, and opens the window behind it fully, up to
+// stop. The prefetch is no longer the stream's, so a writer that blocks leaves the stream idle.
 func (s *Stream) take(pos, stop int64) *prefetch {
+	s.readers.Add(1)
+	defer s.readers.Add(-1)
+
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.seekLocked(pos)
-	s.stop = stop
-	s.sequential = s.manifest.Size
+	size := s.span(pos, stop).Length
+	inSharedMemory := s.inSharedMemoryLocked(pos)
 	var f *prefetch
-	if len(s.ahead) > 0 {
+	switch {
+	case inSharedMemory:
+		f = s.newPrefetchLocked(pos, size, forCaller)
+	case len(s.ahead) == 0:
+		f = s.startLocked(pos, size, forCaller)
+	default:
 		f = s.ahead[0]
 		s.ahead = slices.Delete(s.ahead, 0, 1)
-	} else {
-		f = s.start(pos, s.spanLocked(pos).Length, nil)
 	}
 	s.next = f.end
-	s.extendLocked(f.end)
+	if !inSharedMemory {
+		s.sequential = s.manifest.Size
+		s.extendLocked(f.end, stop)
+	}
+	s.mu.Unlock()
+
+	if inSharedMemory {
+		// It costs a third less CPU time if the bytes are still in this core's cache when they are written.
+		f.run(s.reader)
+	}
+	s.await(f, nil)
 	return f
 }
 
-// seekLocked prepares for a read at off and reports whether that continues the previous one.
-// Skipping forward within the window counts as continuing.
-func (s *Stream) seekLocked(off int64) bool {
+// write writes the bytes of a finished prefetch from off up to end, and returns how many it has written.
+func (s *Stream) write(w io.Writer, f *prefetch, off, end int64) (int64, error) {
+	pos := off
+	err := f.result.Err
+	for pos < end && err == nil {
+		rg, deferred := f.rangeAt(pos)
+		rg.Dst = rg.Dst[:min(rg.end(), end)-pos]
+		var n int64
+		if deferred {
+			buffer := s.readDeferred(s.ctx, rg)
+			n, err = s.write(w, buffer, pos, buffer.end)
+			buffer.release()
+		} else {
+			n, err = bytes.NewReader(rg.Dst).WriteTo(w)
+		}
+		pos += n
+	}
+	return pos - off, err
+}
+
+// await waits for a prefetch, and returns false if canceled is closed first.
+func (s *Stream) await(f *prefetch, canceled <-chan struct{}) bool {
+	waited := !f.ready()
+	if waited {
+		select {
+		case <-f.done:
+		case <-canceled:
+			return false
+		}
+	}
+	if !f.observed.Swap(true) {
+		s.observe(f.result, f.end, waited)
+	}
+	return true
+}
+
+// observe adapts the read-ahead to the result of a read that ends at the given offset. waited means that it
+// was a prefetch that came too late.
+func (s *Stream) observe(result Result, end int64, waited bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if result.Err != nil {
+		s.resetLocked() // the next read tries again
+		return
+	}
+	s.source = result.source
+	if waited && s.idle != nil {
+		s.idle.Reset(releaseAfter)
+	}
+	if result.source != fromOrigin {
+		return
+	}
+	// Others who read the same value make a part of it cached, so one hit does not end a cold read.
+	s.coldUntil = end + int64(s.reader.Parallelism())*layout.MaxFetchBytes
+	if waited {
+		// Prefetches that start together arrive together, so the reader may wait only once in a round
+		// trip. A constant step would then take many of those to open a large window.
+		allowed := s.reader.Parallelism() + s.extra
+		s.extra = min(s.extra+allowed/2, machine.MaxRequests)
+	}
+}
+
+// continuesLocked reports whether a read at off continues the previous one. Skipping forward within the
+// window counts as continuing.
+func (s *Stream) continuesLocked(off int64) bool {
 	inWindow := len(s.ahead) > 0 && s.ahead[0].start <= off && off < s.ahead[len(s.ahead)-1].end
-	if off == s.next || inWindow {
+	return off == s.next || inWindow
+}
+
+// seekLocked prepares for a read at off and reports whether that continues the previous one. Afterwards the
+// first prefetch, if there is one, holds the byte at off.
+func (s *Stream) seekLocked(off int64) bool {
+	if s.continuesLocked(off) {
 		s.dropBeforeLocked(off)
 		return true
 	}
@@ -322,14 +393,14 @@ func (s *Stream) seekLocked(off int64) bool {
 	return false
 }
 
-// extendLocked starts prefetches until the window that begins at pos is covered or the budget is
-// exhausted. If there are prefetches already, the first must hold the byte at pos.
-func (s *Stream) extendLocked(pos int64) {
+// extendLocked starts prefetches until the window that begins at pos is covered, they reach stop, or
+// the budget is exhausted. If there are prefetches already, the first must hold the byte at pos.
+func (s *Stream) extendLocked(pos, stop int64) {
 	end := pos
 	if len(s.ahead) > 0 {
 		end = s.ahead[len(s.ahead)-1].end
 	}
-	if len(s.ahead) == 0 && end >= s.stop {
+	if len(s.ahead) == 0 && end >= stop {
 		s.budget.leave(&s.member)
 		return
 	}
@@ -353,19 +424,19 @@ func (s *Stream) extendLocked(pos int64) {
 	share := func() int64 { return int64(s.budget.share(&s.member) / divisor) }
 	wanted := min(max(minWindow, growth*min(s.sequential, int64(s.budget.limit))), int64(limit)*unit)
 	window := min(wanted, share())
-	if window <= end-pos || end >= s.stop {
+	if window <= end-pos || end >= stop {
 		return
 	}
 	for window < wanted && s.budget.evictIdle(&s.member) {
 		window = min(wanted, share())
 	}
-	for end-pos < window && end < s.stop && len(s.ahead) < limit {
+	for end-pos < window && end < stop && len(s.ahead) < limit {
 		// Half a window per prefetch lets one be consumed while the next is in flight. Ending at
 		// a block boundary keeps the next from fetching the same block.
-		span := s.spanLocked(end)
+		span := s.span(end, stop)
 		size := max(layout.BlockSize, 1<<(bits.Len64(uint64(window))-1)/2)
 		if hasOwners(s.manifest) && size > layout.ChunkSize {
-			size = int(min(unit-end%unit, s.stop-end))
+			size = int(min(unit-end%unit, stop-end))
 		} else {
 			size = min(span.Length, size-span.Offset%layout.BlockSize)
 		}
@@ -374,107 +445,34 @@ func (s *Stream) extendLocked(pos int64) {
 				return
 			}
 		}
-		s.ahead = append(s.ahead, s.start(end, size, s.budget))
+		s.ahead = append(s.ahead, s.startLocked(end, size, forPrefetch))
 		end += int64(size)
 	}
 }
 
-// spanLocked returns the bytes from pos to the end of its chunk, or to s.stop if that is closer.
-func (s *Stream) spanLocked(pos int64) layout.Span {
+// span returns the bytes from pos to the end of its chunk, or to stop if that is closer.
+func (s *Stream) span(pos, stop int64) layout.Span {
 	span := s.manifest.SpanAt(pos)
-	span.Length = int(min(int64(span.Length), s.stop-pos))
+	span.Length = int(min(int64(span.Length), stop-pos))
 	return span
 }
 
-// bufferSize returns the memory that protoalias.Buffers uses for n bytes.
-func bufferSize(n int) int { return 1 << bits.Len(uint(n-1)) }
-
-// start begins reading size bytes at off. If budget is not nil, the caller has reserved their memory
-// there.
-func (s *Stream) start(off int64, size int, budget *Budget) *prefetch {
-	f, read := s.newPrefetch(off, size, budget)
-	s.running.Go(read)
+// newPrefetchLocked prepares a read of size bytes at off. With forPrefetch, the caller has reserved their
+// memory in the budget.
+func (s *Stream) newPrefetchLocked(off int64, size int, why purpose) *prefetch {
+	rg := Range{Key: s.key, Manifest: s.manifest, Offset: off, access: s.accessLocked(accessSample, size), purpose: why}
+	f := newPrefetch(s.ctx, rg, size)
+	if why == forPrefetch {
+		f.budget = s.budget
+	}
 	return f
 }
 
-// newPrefetch is like start, but leaves it to the caller to call read.
-func (s *Stream) newPrefetch(off int64, size int, budget *Budget) (f *prefetch, read func()) {
-	ctx, cancel := context.WithCancel(s.ctx)
-	f = &prefetch{
-		start:  off,
-		end:    off + int64(size),
-		done:   make(chan struct{}),
-		cancel: cancel,
-		buf:    protoalias.Buffers.Get(size),
-		budget: budget,
-	}
-	f.request[0] = Range{
-		Key:       s.key,
-		Manifest:  s.manifest,
-		Offset:    off,
-		Dst:       *f.buf,
-		ReadAhead: budget != nil,
-		Lazy:      budget != nil,
-		Scan:      s.scan.active(),
-	}
-	f.users.Store(2)
-	return f, func() {
-		s.reader.Read(ctx, f.request[:])
-		f.release()
-		close(f.done)
-	}
-}
-
-func (f *prefetch) ready() bool {
-	select {
-	case <-f.done:
-		return true
-	default:
-		return false
-	}
-}
-
-// release ends one use of f. The first cancels the read, and the second frees the memory.
-func (f *prefetch) release() {
-	f.cancel()
-	if f.users.Add(-1) > 0 {
-		return
-	}
-	protoalias.Buffers.Put(f.buf)
-	if f.budget != nil {
-		f.budget.release(bufferSize(int(f.end - f.start)))
-	}
-}
-
-// awaitLocked waits for the first prefetch and returns its bytes from pos on. It returns none if ctx
-// is done first.
-func (s *Stream) awaitLocked(ctx context.Context, pos int64) ([]byte, error) {
-	f := s.ahead[0]
-	waited := !f.ready()
-	select {
-	case <-f.done:
-	case <-ctx.Done():
-		return nil, nil
-	}
-	rg := &f.request[0]
-	if rg.Err != nil {
-		s.resetLocked() // the next read tries again
-		return nil, rg.Err
-	}
-	s.observeLocked(rg, waited)
-	if !rg.Left {
-		return rg.Dst[pos-f.start:], nil
-	}
-	piece := s.collect(ctx, pos, f.end)
-	s.ahead = slices.Insert(s.ahead, 0, piece)
-	if err := piece.request[0].Err; err != nil {
-		s.resetLocked()
-		if ctx.Err() != nil {
-			return nil, nil
-		}
-		return nil, err
-	}
-	return piece.request[0].Dst, nil
+// startLocked is like newPrefetchLocked, and runs the prefetch in the background.
+func (s *Stream) startLocked(off int64, size int, why purpose) *prefetch {
+	f := s.newPrefetchLocked(off, size, why)
+	s.running.Go(func() { f.run(s.reader) })
+	return f
 }
 
 // dropBeforeLocked releases the prefetches that end at or before pos.
@@ -500,7 +498,7 @@ func (s *Stream) resetLocked() {
 
 // yield implements member.yield.
 func (s *Stream) yield() bool {
-	if s.waiters.Load() > 0 || !s.mu.TryLock() {
+	if s.readers.Load() > 0 || !s.mu.TryLock() {
 		return false
 	}
 	defer s.mu.Unlock()
@@ -519,7 +517,7 @@ func (s *Stream) newIdleTimer() (t *time.Timer) {
 }
 
 // Close releases the stream's memory. The caller should first cancel the contexts of any reads in
-// progress, because Close waits for them.
+// progress, because Close waits for their prefetches.
 func (s *Stream) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

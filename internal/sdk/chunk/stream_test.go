@@ -32,13 +32,11 @@ type fakeReader struct {
 	parallelism int
 
 	mu       sync.Mutex
-	oneSided bool
-	local    bool
-	cold     bool
-	leaves   bool // lazy reads
+	source   source
+	defers   func(chunk int64) bool // may be nil
 	delay    time.Duration
 	err      error
-	requests []Range
+	requests []Range // one for each call
 }
 
 // withSource runs a test with a budget of which the given number of bytes is for cached data.
@@ -56,27 +54,32 @@ func withSource(t *testing.T, budget int, test func(*testing.T, *fakeReader)) {
 
 func (f *fakeReader) Parallelism() int { return cmp.Or(f.parallelism, minRequests) }
 
-func (f *fakeReader) Read(ctx context.Context, ranges []Range) {
-	rg := &ranges[0]
+func (f *fakeReader) Read(ctx context.Context, ranges []Range) []Result {
+	whole := ranges[0]
+	whole.Dst = whole.Dst[:ranges[len(ranges)-1].end()-whole.Offset]
 	f.mu.Lock()
-	f.requests = append(f.requests, *rg)
-	rg.Resident = f.oneSided
-	rg.Local = f.local
-	rg.Cold = f.cold
-	rg.Left = rg.Lazy && f.leaves
-	rg.Err = f.err
+	f.requests = append(f.requests, whole)
+	results := slices.Repeat([]Result{{Err: f.err, source: f.source}}, len(ranges))
 	delay := f.delay
 	f.mu.Unlock()
 	assert.LessOrEqual(f.t, f.budget.Used(), f.budget.limit)
 	select {
 	case <-time.After(delay):
-		if !rg.Left {
+	case <-ctx.Done():
+		return slices.Repeat([]Result{{Err: ctx.Err()}}, len(ranges))
+	}
+	for i, rg := range ranges {
+		results[i].deferred = rg.purpose == forPrefetch && f.defers != nil && f.defers(rg.Offset/layout.ChunkSize)
+		if !results[i].deferred {
 			copy(rg.Dst, streamValue()[rg.Offset:])
 		}
-	case <-ctx.Done():
-		rg.Err = ctx.Err()
 	}
+	return results
 }
+
+func allChunks(int64) bool { return true }
+
+func mostChunks(chunk int64) bool { return chunk%3 != 0 }
 
 // set changes the reader's behavior.
 func (f *fakeReader) set(change func()) {
@@ -111,9 +114,10 @@ func (f *fakeReader) scan(s *Stream, from, to, step int) {
 	}
 }
 
-func TestBytesLeftInSharedMemoryAreCollected(t *testing.T) {
+func TestDeferredBytesAreCopied(t *testing.T) {
 	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
-		src.leaves = true
+		src.defers = mostChunks
+		src.source = fromNodeMemory
 		src.manifest.InOrigin = true // for prefetches of several chunks
 		s := src.open()
 		rng := rand.New(rand.NewPCG(1, 2))
@@ -131,10 +135,68 @@ func TestBytesLeftInSharedMemoryAreCollected(t *testing.T) {
 			pos = end + rng.IntN(2)*rng.IntN(1000)
 		}
 		synctest.Wait()
-		require.True(t, slices.ContainsFunc(src.requests, func(rg Range) bool { return rg.Again }))
+		require.True(t, slices.ContainsFunc(src.requests, func(rg Range) bool { return rg.purpose == forDeferredCopy }))
 		for _, rg := range src.requests {
-			require.False(t, rg.Again && len(rg.Dst) > layout.ChunkSize)
+			if rg.purpose == forDeferredCopy {
+				require.LessOrEqual(t, len(rg.Dst), layout.ChunkSize)
+				require.True(t, mostChunks(rg.Offset/layout.ChunkSize), "the prefetch has copied the bytes at %d", rg.Offset)
+			}
 		}
+	})
+}
+
+func TestSharedMemoryIsNotReadAhead(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		src.source = fromSharedMemory
+		s := src.open()
+		src.scan(s, 0, 4*mib, minUnbuffered)
+		require.Equal(t, 4*mib, src.fetched())
+
+		src.set(func() { src.source = fromNode })
+		src.scan(s, 4*mib, 4*mib+2*minUnbuffered, minUnbuffered)
+		require.Greater(t, src.fetched(), 8*mib, "one miss opens the window")
+	})
+}
+
+func TestDeferredCopyIsUnbufferedUnlessEvicted(t *testing.T) {
+	const off, reads = 5 * layout.ChunkSize, 8
+	for from, want := range map[source]int{fromSharedMemory: reads, fromOrigin: 2} {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+			src.defers = allChunks
+			src.source = fromNodeMemory
+			s := src.open()
+			src.scan(s, 0, off, minUnbuffered)
+			src.set(func() {
+				src.source = from
+				src.requests = nil
+			})
+			src.scan(s, off, off+reads*minUnbuffered, minUnbuffered)
+			synctest.Wait()
+			copies := slices.DeleteFunc(src.requests, func(rg Range) bool { return rg.purpose == forPrefetch })
+			require.Equal(t, want, len(copies))
+		})
+	}
+}
+
+// The kernel sends a mount the next read of a scan before the previous one is answered.
+func TestConcurrentReadsShareWindow(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		const size, inFlight = 128 << 10, 4
+		src.source = fromOrigin
+		src.manifest.InOrigin = true
+		src.delay = time.Second
+		s := src.open()
+		start := time.Now()
+		for off := 0; off < len(streamValue()); off += inFlight * size {
+			var wg sync.WaitGroup
+			for i := range inFlight {
+				wg.Go(func() { src.scan(s, off+i*size, off+(i+1)*size, size) })
+				synctest.Wait()
+			}
+			wg.Wait()
+		}
+		require.Equal(t, len(streamValue()), src.fetched(), "every byte is fetched once")
+		require.LessOrEqual(t, time.Since(start), 4*src.delay)
 	})
 }
 
@@ -152,7 +214,7 @@ func TestRandomReadsAreExact(t *testing.T) {
 func TestSamplesOfSeveralReadsAreExact(t *testing.T) {
 	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		const read, sample = 128 << 10, 512 << 10
-		src.cold = true
+		src.source = fromOrigin
 		s := src.open()
 		for _, off := range []int{9 * mib, 2 * mib, 15 * mib} {
 			src.scan(s, off, off+sample, read)
@@ -197,14 +259,14 @@ func TestScanSurvivesDisorder(t *testing.T) {
 		}
 		synctest.Wait()
 		for _, rg := range src.requests {
-			require.True(t, rg.Scan || rg.Offset < mib, "read at %d", rg.Offset)
+			require.True(t, rg.access == accessScan || rg.Offset < mib, "read at %d", rg.Offset)
 		}
 
 		src.requests = nil
 		for pos := 20 * mib; pos > 0; pos -= mib {
 			src.scan(s, pos, pos+size, size)
 		}
-		require.False(t, slices.ContainsFunc(src.requests, func(rg Range) bool { return rg.Scan }), "samples")
+		require.False(t, slices.ContainsFunc(src.requests, func(rg Range) bool { return rg.access == accessScan }), "samples")
 	})
 }
 
@@ -242,7 +304,7 @@ func TestColdReadsCoverLatency(t *testing.T) {
 	}
 	for name, read := range reads {
 		withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
-			src.cold = true
+			src.source = fromOrigin
 			src.manifest.InOrigin = true
 			src.delay = latency
 			src.parallelism = 2
@@ -275,9 +337,9 @@ func TestWindowSpansSeveralOwners(t *testing.T) {
 }
 
 func TestLargeReadsBypassWindowIfResident(t *testing.T) {
-	for _, resident := range []bool{false, true} {
+	for from, resident := range map[source]bool{fromNode: false, fromNodeMemory: true} {
 		withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
-			src.oneSided = resident
+			src.source = from
 			src.scan(src.open(), 0, 3*largeRead, largeRead)
 			require.Equal(t, resident, src.fetched() == 3*largeRead)
 			require.Equal(t, resident, len(src.requests) == 3)
@@ -365,7 +427,7 @@ func TestWriteRange(t *testing.T) {
 func TestWriteRangeReadsAheadOnceDataIsRemote(t *testing.T) {
 	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		const first, localEnd = 4096, 3 * layout.ChunkSize
-		src.local = true
+		src.source = fromSharedMemory
 		s := src.open()
 		src.scan(s, 0, first, first)
 		var out bytes.Buffer
@@ -373,7 +435,9 @@ func TestWriteRangeReadsAheadOnceDataIsRemote(t *testing.T) {
 			switch pos := first + out.Len() + len(p); {
 			case pos <= localEnd:
 				require.Equal(t, pos, src.fetched())
-				src.set(func() { src.local = pos < localEnd })
+				if pos == localEnd {
+					src.set(func() { src.source = fromNode })
+				}
 			case pos == localEnd+2*layout.ChunkSize:
 				require.Greater(t, src.fetched(), pos)
 			}
@@ -432,6 +496,8 @@ func TestStreamSurvivesFailures(t *testing.T) {
 func TestConcurrentStreams(t *testing.T) {
 	seed := testutil.Seed(t)
 	withSource(t, mib, func(t *testing.T, src *fakeReader) {
+		src.defers = mostChunks
+		src.source = fromNodeMemory
 		streams := []*Stream{src.open(), src.open(), src.open()}
 		var wg sync.WaitGroup
 		for worker := range uint64(6) {

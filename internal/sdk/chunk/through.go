@@ -3,7 +3,6 @@ package chunk
 import (
 	"context"
 	"errors"
-	"math"
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -17,13 +16,10 @@ import (
 // The ranks of a job load the same large files. A client therefore reads those through the node on its
 // own host, which gets each chunk from its owner once for all of them.
 
-// shareable reports whether a range is worth reading through the host's node. That node transfers whole
+// shareable reports whether a part is worth reading through the host's node. That node transfers whole
 // chunks, so the ranges of samples, which a host reads only once, are not.
-func (rg *Range) shareable() bool {
-	if !hasOwners(rg.Manifest) || rg.Manifest.Size <= layout.ChunkSize {
-		return false
-	}
-	return rg.Scan || len(rg.Dst) >= layout.ChunkSize
+func (p *part) shareable() bool {
+	return p.access == accessScan && hasOwners(p.manifest) && p.manifest.Size > layout.ChunkSize
 }
 
 // readsThrough reports whether the next attempt at a part goes through the host's node.
@@ -44,32 +40,27 @@ func (p *part) givesUpOnThrough() bool {
 }
 
 // chooseThrough sets the node through which each shareable part is read, if its owner is on another host
-// and would be read over TCP. Over RDMA, each rank has a NIC of its own. It returns one such node, or nil.
-func (r *Reader) chooseThrough(ctx context.Context, parts []*part) (through *session.Node) {
-	if !slices.ContainsFunc(parts, func(p *part) bool { return p.shareable }) {
-		return nil
+// and would be read over TCP. Over RDMA, each rank has a NIC of its own.
+func (r *Reader) chooseThrough(ctx context.Context, parts []*part) {
+	if !slices.ContainsFunc(parts, (*part).shareable) {
+		return
 	}
 	nodes := r.cluster.Members.All()
 	local := r.cluster.Members.Local(ctx)
 	if len(local) == 0 {
-		return nil
+		return
 	}
 	for _, p := range parts {
-		if !p.shareable {
+		if !p.shareable() {
 			continue
 		}
-		p.shared = len(local) < len(nodes)
 		score := func(n *session.Node) float64 { return owner.Score(n, p.placement) }
 		best := failover.Best(nodes, score)
 		if best == nil || slices.Contains(local, best) || !r.cluster.Members.OverSocket(ctx, best, local) {
 			continue
 		}
 		p.through = failover.Best(local, score)
-		if p.through != nil && (through == nil || p.through.ID < through.ID) {
-			through = p.through
-		}
 	}
-	return through
 }
 
 // noteThrough records where the host's node has found a chunk.
@@ -77,11 +68,4 @@ func (r *Reader) noteThrough(tier kvdv1.Tier) {
 	if tier == kvdv1.Tier_TIER_ORIGIN || tier == kvdv1.Tier_TIER_PEER {
 		r.coldThrough.Store(tier == kvdv1.Tier_TIER_ORIGIN)
 	}
-}
-
-// startOf returns the position, in [0, 1), at which the clients of a node's host begin a long read. They
-// then need the same chunks at about the same time, and other hosts need others.
-func startOf(through *session.Node) float64 {
-	_, fraction := math.Modf(float64(through.ID) * math.Phi)
-	return fraction
 }

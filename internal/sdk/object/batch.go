@@ -125,11 +125,10 @@ func (ns *Namespace) readChunks(ctx context.Context, keys [][]byte, results []re
 	if len(ranges) == 0 {
 		return
 	}
-	ns.chunks.Read(ctx, ranges)
-	for i, r := range owners {
-		if err := ranges[i].Err; err != nil {
-			pack.Cancel(r)
-			r.Err = err
+	for i, result := range ns.chunks.Read(ctx, ranges) {
+		if result.Err != nil {
+			pack.Cancel(owners[i])
+			owners[i].Err = result.Err
 		}
 	}
 }

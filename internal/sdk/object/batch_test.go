@@ -59,15 +59,17 @@ func (s *store) invalidate(_ context.Context, o *Object) {
 
 func (*store) lost(*Object) error { return conn.ErrCorrupt }
 
-func (s *store) Read(_ context.Context, ranges []chunk.Range) {
+func (s *store) Read(_ context.Context, ranges []chunk.Range) []chunk.Result {
+	results := make([]chunk.Result, len(ranges))
 	for i := range ranges {
 		r := &ranges[i]
 		if r.Manifest.OriginVersion == s.current[string(r.Key)] {
 			copy(r.Dst, r.Manifest.OriginVersion)
 		} else {
-			r.Err = conn.ErrChanged
+			results[i].Err = conn.ErrChanged
 		}
 	}
+	return results
 }
 
 // A listed item is read at its version or fails, while a key follows the object to its new version.

@@ -204,8 +204,8 @@ func (f *directFinder) writeTime(ctx context.Context, key []byte) (time.Time, er
 func (ns *Namespace) retain(ctx context.Context, o *Object) (*Object, error) {
 	for o.Size() > 0 && o.Size() <= layout.ChunkSize && o.Manifest.Digest == [16]byte{} {
 		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: make([]byte, 1)}}
-		ns.chunks.Read(ctx, ranges)
-		if !errors.Is(ranges[0].Err, conn.ErrChanged) {
+		result := ns.chunks.Read(ctx, ranges)[0]
+		if !errors.Is(result.Err, conn.ErrChanged) {
 			break // the caller may only be about to replace the object, so other errors are left to a read
 		}
 		var err error
@@ -233,31 +233,29 @@ func (r *cacheReader) Parallelism() int {
 // Read asks the origin itself if the cache cannot start, and for the ranges that the cache fails to get
 // from there. The cache takes an origin whose last object has been deleted for one that is misspelled
 // or not mounted.
-func (r *cacheReader) Read(ctx context.Context, ranges []chunk.Range) {
-	r.readCached(owner.FailFast(ctx), ranges)
+func (r *cacheReader) Read(ctx context.Context, ranges []chunk.Range) []chunk.Result {
+	results := r.readCached(owner.FailFast(ctx), ranges)
 	var reads errgroup.Group
 	reads.SetLimit(maxDirectRequests)
 	for i := range ranges {
 		rg := &ranges[i]
-		if !errors.Is(rg.Err, conn.ErrOrigin) && !errors.Is(rg.Err, ErrNoCache) {
+		if err := results[i].Err; !errors.Is(err, conn.ErrOrigin) && !errors.Is(err, ErrNoCache) {
 			continue
 		}
 		reads.Go(func() error {
 			contents := r.origin.Open(originObject(rg.Key, rg.Manifest))
-			rg.Err = fromOrigin(contents.ReadAt(ctx, rg.Dst, rg.Offset))
+			results[i] = chunk.Result{Err: fromOrigin(contents.ReadAt(ctx, rg.Dst, rg.Offset))}
 			return nil
 		})
 	}
 	_ = reads.Wait() // errors are reported per range
+	return results
 }
 
-func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) {
+func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) []chunk.Result {
 	cache, err := r.connect(ctx)
 	if err != nil {
-		for i := range ranges {
-			ranges[i].Err = err
-		}
-		return
+		return slices.Repeat([]chunk.Result{{Err: err}}, len(ranges))
 	}
 	r.cache.Store(cache)
 	scoped := slices.Clone(ranges)
@@ -266,12 +264,7 @@ func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) {
 		rg.Key = append([]byte(cache.Info().Prefix), rg.Key...)
 		rg.Manifest = new(cache.layers.Chunks.Scope().Manifest(rg.Key, rg.Manifest.OriginVersion, rg.Manifest.Size))
 	}
-	cache.chunks.Read(ctx, scoped)
-	for i, rg := range scoped {
-		rg.Key = ranges[i].Key
-		rg.Manifest = ranges[i].Manifest
-		ranges[i] = rg
-	}
+	return cache.chunks.Read(ctx, scoped)
 }
 
 // originClasses pairs the errors of package origin with those of the SDK.

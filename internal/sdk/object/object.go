@@ -1,13 +1,3 @@
-// Package object defines what a key is in each kind of namespace, and reads and writes values.
-//
-// In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
-// of the origin, as a revision lists it (fixed.go) or as the origin has it now (live.go, freshness.go).
-// In written directories, records lie over the latter. A direct namespace asks the origin itself. In
-// each case a lookup yields an [Object], which holds a small value itself and the manifest of a
-// large one.
-//
-// An object's bytes can go away while it is being used. Only [Namespace.successor] decides whether that
-// means that the value was replaced or that it is lost.
 package object
 
 import (
@@ -166,12 +156,12 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 			return read.Record{}, err
 		}
 		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: dst}}
-		ns.chunks.Read(ctx, ranges)
-		if ranges[0].Err == nil {
+		result := ns.chunks.Read(ctx, ranges)[0]
+		if result.Err == nil {
 			o.Data = dst
 			return o.Record, nil
 		}
-		o, err = ns.readInstead(ctx, o, dst, ranges[0].Err)
+		o, err = ns.readInstead(ctx, o, dst, result.Err)
 		if err != nil {
 			return read.Record{}, err
 		}

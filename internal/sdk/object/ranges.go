@@ -103,11 +103,11 @@ func (ns *Namespace) readRanges(
 		positions = append(positions, i)
 	}
 	*pooled = reads
-	if len(reads) > 0 {
-		ns.chunks.Read(ctx, reads)
+	if len(reads) == 0 {
+		return results
 	}
-	for j, i := range positions {
-		results[i].Err = reads[j].Err
+	for j, result := range ns.chunks.Read(ctx, reads) {
+		results[positions[j]].Err = result.Err
 	}
 	return results
 }

@@ -32,8 +32,7 @@ func (f *indexFile) Read(ctx context.Context, reads []index.Read) error {
 	for i, r := range reads {
 		ranges[i] = chunk.Range{Key: f.key, Manifest: &f.manifest, Offset: r.Offset, Dst: r.Dst, Checksum: r.Checksum}
 	}
-	f.chunks.Read(ctx, ranges)
-	for _, r := range ranges {
+	for _, r := range f.chunks.Read(ctx, ranges) {
 		if errors.Is(r.Err, conn.ErrDamagedIndex) {
 			return fmt.Errorf("%w: %v", index.ErrDamaged, r.Err)
 		}

@@ -1,0 +1,101 @@
+package chunk
+
+import (
+	"context"
+	"math/bits"
+	"slices"
+	"sync/atomic"
+
+	"github.com/kvd-io/kvd/internal/base/protoalias"
+)
+
+// A prefetch reads a range within one chunk, or one run of chunks, into a buffer of its own. A stream's
+// window and any number of reads can refer to it. It is safe for concurrent use.
+type prefetch struct {
+	ctx        context.Context
+	cancel     context.CancelFunc
+	start, end int64
+	buf        *[]byte
+	budget     *Budget // is charged for buf; may be nil
+	ranges     []Range // one for each chunk, because only some may be deferred
+
+	done    chan struct{} // closed once results and result are set
+	results []Result
+	result  Result // of all ranges together
+
+	refs     atomic.Int32
+	unshared atomic.Bool // either run or the last reference has finished with buf
+	observed atomic.Bool // the stream has adapted to the result
+	evicted  atomic.Bool // a deferred chunk has left memory, so each unbuffered read might load it again
+}
+
+// bufferSize returns the memory that protoalias.Buffers uses for n bytes.
+func bufferSize(n int) int { return 1 << bits.Len(uint(n-1)) }
+
+// newPrefetch prepares a read like rg, into a new buffer of the given size instead of rg.Dst. The caller
+// must run it and release it.
+func newPrefetch(ctx context.Context, rg Range, size int) *prefetch {
+	f := &prefetch{
+		start: rg.Offset,
+		end:   rg.Offset + int64(size),
+		buf:   protoalias.Buffers.Get(size),
+		done:  make(chan struct{}),
+	}
+	f.ctx, f.cancel = context.WithCancel(ctx)
+	for span := range rg.Manifest.Spans(f.start, int64(size)) {
+		rg.Dst = (*f.buf)[rg.Offset-f.start:][:span.Length]
+		f.ranges = append(f.ranges, rg)
+		rg.Offset = rg.end()
+	}
+	f.retain()
+	return f
+}
+
+func (f *prefetch) run(reader RangeReader) {
+	f.results = reader.Read(f.ctx, f.ranges)
+	for _, result := range f.results {
+		f.result = f.result.merge(result)
+	}
+	f.releaseBuffer()
+	close(f.done)
+}
+
+func (f *prefetch) ready() bool {
+	select {
+	case <-f.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// rangeAt returns what a finished prefetch has from pos to the end of that chunk. If the copy is deferred,
+// only the length of rg.Dst is valid.
+func (f *prefetch) rangeAt(pos int64) (rg Range, deferred bool) {
+	i := slices.IndexFunc(f.ranges, func(rg Range) bool { return pos < rg.end() })
+	rg = f.ranges[i]
+	rg.Dst = rg.Dst[pos-rg.Offset:]
+	rg.Offset = pos
+	return rg, f.results[i].deferred
+}
+
+func (f *prefetch) retain() { f.refs.Add(1) }
+
+// release drops a reference. Dropping the last one cancels the read.
+func (f *prefetch) release() {
+	if f.refs.Add(-1) == 0 {
+		f.cancel()
+		f.releaseBuffer()
+	}
+}
+
+// releaseBuffer is called after the read and after the last reference. The later call frees the memory.
+func (f *prefetch) releaseBuffer() {
+	if !f.unshared.Swap(true) {
+		return
+	}
+	protoalias.Buffers.Put(f.buf)
+	if f.budget != nil {
+		f.budget.release(bufferSize(int(f.end - f.start)))
+	}
+}
