@@ -52,31 +52,42 @@ func (b *benchmark) cached(ctx context.Context, r *harness.Run) error {
 	if err := b.large.Create(root); err != nil {
 		return err
 	}
-	dirs, err := mountAll(ctx, r, root)
+	mounts, err := mountAll(ctx, r, root)
 	if err != nil {
 		return err
 	}
-	systems := slices.Sorted(maps.Keys(dirs))
+	systems := slices.Sorted(maps.Keys(mounts))
 	readers := map[string]harness.Workers{}
-	for system, dir := range dirs {
-		connect := dataset.Connect{Source: dataset.PythonFiles, Addresses: []string{dir}, Batch: 1}
+	for system, mounted := range mounts {
+		connect := dataset.Connect{Source: dataset.PythonFiles, Addresses: []string{mounted.dir}, Batch: 1}
 		if readers[system], err = r.StartWorkers(ctx, readerProcesses, connect); err != nil {
 			return err
 		}
 	}
 	compare := func(task string, size int64, read func(harness.Workers) error) error {
+		cpuTimes := map[string][]float64{}
 		// An extra round fills each system's cache, and the kernel's with names.
 		rates, err := harness.Alternate(1+b.rounds, systems, func(system string) (float64, error) {
-			if err := dropPages(dirs[system]); err != nil {
+			if err := dropPages(mounts[system].dir); err != nil {
 				return 0, err
 			}
-			return harness.Throughput(size, func() error { return read(readers[system]) })
+			before, _ := harness.CPUTime(mounts[system].pids)
+			rate, err := harness.Throughput(size, func() error { return read(readers[system]) })
+			if after, ok := harness.CPUTime(mounts[system].pids); ok {
+				cpuTimes[system] = append(cpuTimes[system], (after-before).Seconds()*harness.GiB/float64(size))
+			}
+			return rate, err
 		})
 		if err != nil {
 			return err
 		}
 		for _, system := range systems {
 			r.Add(task, system, "MiB/s", rates[system][1:]...)
+		}
+		for _, system := range systems {
+			if times := cpuTimes[system]; len(times) > 1 {
+				r.Add(task+", CPU time of the mount", system, "s per GiB", times[1:]...)
+			}
 		}
 		return nil
 	}
@@ -131,11 +142,11 @@ func (b *benchmark) cold(ctx context.Context, r *harness.Run) error {
 			return harness.Throughput(b.large.Size, cat.Run)
 		}
 		err = r.Sub(func(r *harness.Run) error {
-			dir, err := mountWithoutCluster(ctx, r, bucket)
+			mounted, err := mountWithoutCluster(ctx, r, bucket)
 			if err != nil {
 				return err
 			}
-			rate, err = b.readWithDD(ctx, filepath.Join(dir, b.large.Key))
+			rate, err = b.readWithDD(ctx, filepath.Join(mounted.dir, b.large.Key))
 			return err
 		})
 		return rate, err

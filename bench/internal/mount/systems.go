@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -14,15 +15,21 @@ import (
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
+// A fileSystem is a directory that shows the bucket's files.
+type fileSystem struct {
+	dir  string
+	pids []int // of the processes that serve the mount; empty for the local disk
+}
+
 // mount runs a command that serves a file system on dir, until the run ends.
-func mount(ctx context.Context, r *harness.Run, dir string, command ...string) error {
+func mount(ctx context.Context, r *harness.Run, dir string, command ...string) (fileSystem, error) {
 	if err := os.Mkdir(dir, 0o700); err != nil {
-		return err
+		return fileSystem{}, err
 	}
 	name := filepath.Base(dir)
 	p, err := r.Start(name, command[0], command[1:]...)
 	if err != nil {
-		return err
+		return fileSystem{}, err
 	}
 	r.Cleanup(func() {
 		if unix.Unmount(dir, unix.MNT_DETACH) != nil {
@@ -30,51 +37,73 @@ func mount(ctx context.Context, r *harness.Run, dir string, command ...string) e
 		}
 	})
 	mounted := func(context.Context) error { return harness.CheckMounted(dir) }
-	return harness.WaitReady(ctx, name, []*harness.Process{p}, mounted)
+	if err := harness.WaitReady(ctx, name, []*harness.Process{p}, mounted); err != nil {
+		return fileSystem{}, err
+	}
+	// kvd and JuiceFS serve a mount in a child of the command.
+	children, err := childrenOf(p.PID())
+	return fileSystem{dir: dir, pids: append(children, p.PID())}, err
+}
+
+func childrenOf(parent int) ([]int, error) {
+	entries, err := os.ReadDir("/proc")
+	var children []int
+	for _, entry := range entries {
+		pid, err := strconv.Atoi(entry.Name())
+		if err != nil {
+			continue
+		}
+		ppid, err := harness.ProcField(filepath.Join("/proc", entry.Name(), "status"), "PPid")
+		if err == nil && int(ppid) == parent {
+			children = append(children, pid)
+		}
+	}
+	return children, err
 }
 
 // mountAll returns, for each system, a directory that shows the files under root.
-func mountAll(ctx context.Context, r *harness.Run, root string) (dirs map[string]string, err error) {
+func mountAll(ctx context.Context, r *harness.Run, root string) (mounts map[string]fileSystem, err error) {
 	bucket := r.StartBucket(s3test.Dir(root))
 	bucket.SetFaults(s3test.Faults{}) // it only fills the caches, which is not measured
-	dirs = map[string]string{"the local disk": root}
-	if dirs[harness.KVD], err = mountWithCluster(ctx, r, bucket); err != nil {
+	mounts = map[string]fileSystem{"the local disk": {dir: root}}
+	if mounts[harness.KVD], err = mountWithCluster(ctx, r, bucket); err != nil {
 		return nil, err
 	}
-	if dirs["rclone"], err = mountRclone(ctx, r, bucket); err != nil {
+	if mounts["rclone"], err = mountRclone(ctx, r, bucket); err != nil {
 		return nil, err
 	}
 	juicefs, err := exec.LookPath("juicefs")
 	if err != nil {
 		r.Logf("juicefs is not on PATH, so it is not measured")
 		r.Describe("JuiceFS", "not installed")
-		return dirs, nil
+		return mounts, nil
 	}
-	dirs["JuiceFS"], err = mountJuiceFS(ctx, r, juicefs, root)
-	return dirs, err
+	mounts["JuiceFS"], err = mountJuiceFS(ctx, r, juicefs, root)
+	return mounts, err
 }
 
-func mountWithCluster(ctx context.Context, r *harness.Run, bucket *s3test.Server) (string, error) {
+func mountWithCluster(ctx context.Context, r *harness.Run, bucket *s3test.Server) (fileSystem, error) {
 	nodes, err := r.StartKVD(ctx, "--store="+bucket.BucketURL(harness.Bucket))
 	if err != nil {
-		return "", err
+		return fileSystem{}, err
 	}
 	revision, err := harness.Warm(ctx, nodes.Addresses, harness.BucketURL)
 	if err != nil {
-		return "", err
+		return fileSystem{}, err
 	}
 	dir := filepath.Join(r.Dir, "kvd")
-	return dir, mount(ctx, r, dir, r.Program("kvd"), "mount", harness.BucketURL, dir,
+	return mount(ctx, r, dir, r.Program("kvd"), "mount", harness.BucketURL, dir,
 		"--revision="+revision, "--endpoints="+strings.Join(nodes.Addresses, ","))
 }
 
 // mountWithoutCluster mounts the bucket with an empty local cache.
-func mountWithoutCluster(ctx context.Context, r *harness.Run, bucket *s3test.Server) (string, error) {
+func mountWithoutCluster(ctx context.Context, r *harness.Run, bucket *s3test.Server) (fileSystem, error) {
 	dir := filepath.Join(r.Dir, "kvd")
 	cacheDir := "KVD_CACHE_DIR=" + filepath.Join(r.Dir, "cache")
 	kvd := r.Program("kvd")
-	if err := mount(ctx, r, dir, "env", cacheDir, kvd, "mount", bucket.BucketURL(harness.Bucket), dir); err != nil {
-		return "", err
+	mounted, err := mount(ctx, r, dir, "env", cacheDir, kvd, "mount", bucket.BucketURL(harness.Bucket), dir)
+	if err != nil {
+		return fileSystem{}, err
 	}
 	// The local cache is a process of its own, which would outlive the mount.
 	r.Cleanup(func() {
@@ -85,24 +114,24 @@ func mountWithoutCluster(ctx context.Context, r *harness.Run, bucket *s3test.Ser
 			r.Logf("stop the local cache: %v", err)
 		}
 	})
-	return dir, nil
+	return mounted, nil
 }
 
-func mountRclone(ctx context.Context, r *harness.Run, bucket *s3test.Server) (string, error) {
+func mountRclone(ctx context.Context, r *harness.Run, bucket *s3test.Server) (fileSystem, error) {
 	dir := filepath.Join(r.Dir, "rclone")
 	command, err := r.RcloneCommand(ctx, bucket, dir, dir+"-cache")
 	if err != nil {
-		return "", err
+		return fileSystem{}, err
 	}
-	return dir, mount(ctx, r, dir, command...)
+	return mount(ctx, r, dir, command...)
 }
 
 // mountJuiceFS copies the files into a new volume, because JuiceFS has its own format.
-func mountJuiceFS(ctx context.Context, r *harness.Run, program, root string) (string, error) {
+func mountJuiceFS(ctx context.Context, r *harness.Run, program, root string) (fileSystem, error) {
 	r.Describe("JuiceFS", harness.VersionOf(program, "--version"))
 	minio, err := r.StartMinIO(ctx)
 	if err != nil {
-		return "", err
+		return fileSystem{}, err
 	}
 	dir := filepath.Join(r.Dir, "juicefs")
 	metadata := "sqlite3://" + dir + ".db"
@@ -112,13 +141,13 @@ func mountJuiceFS(ctx context.Context, r *harness.Run, program, root string) (st
 			"--access-key="+harness.MinIOKey, "--secret-key="+harness.MinIOKey, metadata, "volume")
 	})
 	if err != nil {
-		return "", err
+		return fileSystem{}, err
 	}
-	err = mount(ctx, r, dir, program, "mount", "--no-usage-report", "--cache-dir", dir+"-cache",
+	mounted, err := mount(ctx, r, dir, program, "mount", "--no-usage-report", "--cache-dir", dir+"-cache",
 		"--attr-cache=3600", "--entry-cache=3600", "--dir-entry-cache=3600", "--open-cache=3600", metadata, dir)
 	if err != nil {
-		return "", err
+		return fileSystem{}, err
 	}
-	files := filepath.Join(dir, "files") // the top directory has JuiceFS's control files
-	return files, harness.RunQuietly(ctx, "cp", "-r", root, files)
+	mounted.dir = filepath.Join(dir, "files") // the top directory has JuiceFS's control files
+	return mounted, harness.RunQuietly(ctx, "cp", "-r", root, mounted.dir)
 }
