@@ -105,6 +105,10 @@ class Fetcher:
             self._pool.release(connection)
         return self.resolve(keys, values, failures) if failures else values
 
+    def shrink(self) -> None:
+        """Free the memory of one request, for a caller that will keep one fewer in flight."""
+        self._pool.shrink()
+
     def _exchange(self, connection: Connection, keys: list[Any]) -> tuple[list[Any], Any]:
         return self._receive(connection, keys, *self._request(connection, keys))
 

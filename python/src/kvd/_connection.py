@@ -374,6 +374,11 @@ class Pool:
         """Use no earlier answer of the origin from now on, as if the client were new."""
         self.run(Connection.call, Op.REOPEN)
 
+    def shrink(self) -> None:
+        """Close one idle connection, if there is any, to free its buffers."""
+        if connection := self._pop():
+            connection.close()
+
     def release(self, connection: Connection) -> None:
         if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:
             self._idle.append(connection)

@@ -20,6 +20,9 @@ _MIN_REQUEST = 64  # samples, unless they are too large
 # than cached samples take, and shorter than a request to an object store.
 _STALL_SECONDS = 0.01
 _MAX_DEPTH = 16
+# This many responses in a row without such a wait remove one request. They include all that were in
+# flight, so the effect of the last change has been seen.
+_SHRINK_AFTER = _MAX_DEPTH + 1
 _MAX_TOTAL_DEPTH = 64  # of all sources, because each request takes a connection
 # Finding samples inside files has a high cost for each call, so this many are found at a time.
 _SELECT_SIZE = 512
@@ -38,6 +41,7 @@ class ReadAhead:
         self._max_bytes = max_bytes
         self._sample_size = 0  # the mean of the latest response, if there has been one
         self._depth = 1
+        self._timely = 0  # responses since the last stall or change of depth
         self._offset = 0
         self._requests: deque[Request] = deque()
         self.expect(np.empty(0, np.int64), share=1)
@@ -87,10 +91,20 @@ class ReadAhead:
             self._request(needed)
         start = time.monotonic()
         samples = self._source.fetcher.collect(self._requests.popleft())
-        if time.monotonic() - start >= _STALL_SECONDS:
-            self._depth = min(2 * self._depth, _MAX_DEPTH)
+        self._adapt(time.monotonic() - start)
         self._sample_size = 1 + sum(len(value) for _, value in samples) // len(samples)
         self._ready += samples
+
+    def _adapt(self, waited: float) -> None:
+        """Adjust the depth to the seconds for which a response was awaited."""
+        self._timely += 1
+        if waited >= _STALL_SECONDS:
+            self._depth = min(2 * self._depth, _MAX_DEPTH)
+            self._timely = 0
+        elif self._timely >= _SHRINK_AFTER and self._ahead() > 1:
+            self._depth = self._ahead() - 1
+            self._timely = 0
+            self._source.fetcher.shrink()
 
     def _affordable(self) -> int:
         """Return how many samples may be read ahead. That is none until their size is known."""

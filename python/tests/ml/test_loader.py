@@ -313,6 +313,29 @@ def test_read_ahead_grows_while_it_waits(dataset, requests, monkeypatch, stall, 
     assert sum(requests) == 20 + 2 * depth
 
 
+def test_read_ahead_shrinks_once_it_stops_waiting(dataset, requests, monkeypatch):
+    monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 2)
+    monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 8)
+    monkeypatch.setattr("kvd._readahead._SHRINK_AFTER", 3)
+    monkeypatch.setattr("kvd._readahead._STALL_SECONDS", 0)
+    batches = iter(DataLoader(dataset, 2))
+    assert flatten(islice(batches, 10)) == list(range(20))
+
+    used, send = set(), Connection.send
+
+    def record(connection, *args, **options):
+        used.add(connection)
+        send(connection, *args, **options)
+
+    monkeypatch.setattr(Connection, "send", record)
+    assert flatten(islice(batches, 10)) == list(range(20, 40))
+    assert sum(not connection.closed for connection in used) == 9
+    monkeypatch.setattr("kvd._readahead._STALL_SECONDS", 600)
+    assert flatten(islice(batches, 25)) == list(range(40, 90))
+    assert sum(requests) == 90 + 2
+    assert sum(not connection.closed for connection in used) == 2
+
+
 class Negated(Dataset):
     def __getitem__(self, index):
         try:
