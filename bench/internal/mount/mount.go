@@ -99,6 +99,13 @@ func (b *benchmark) cached(ctx context.Context, r *harness.Run) error {
 	if err != nil {
 		return err
 	}
+	err = compare("Cached large file, one reader", b.large.Size, func(ws harness.Workers) error {
+		_, err := ws[0].Call(dataset.ReadFile{File: b.large, Length: b.large.Size})
+		return err
+	})
+	if err != nil {
+		return err
+	}
 	share := b.large.Size / readerProcesses
 	return compare("Cached large file", share*readerProcesses, func(ws harness.Workers) error {
 		return ws.DoEach(func(i int) harness.Request {
