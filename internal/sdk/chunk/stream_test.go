@@ -266,7 +266,8 @@ func TestScanSurvivesDisorder(t *testing.T) {
 		for pos := 20 * mib; pos > 0; pos -= mib {
 			src.scan(s, pos, pos+size, size)
 		}
-		require.False(t, slices.ContainsFunc(src.requests, func(rg Range) bool { return rg.access == accessScan }), "samples")
+		isScan := func(rg Range) bool { return rg.access == accessScan }
+		require.False(t, slices.ContainsFunc(src.requests, isScan), "samples")
 	})
 }
 
