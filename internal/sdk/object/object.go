@@ -1,13 +1,3 @@
-// Package object defines what a key is in each kind of namespace, and reads and writes values.
-//
-// In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
-// of the origin, as a revision lists it (fixed.go) or as the origin has it now (live.go, freshness.go).
-// In written directories, records lie over the latter. A direct namespace asks the origin itself. In
-// each case a lookup yields an [Object], which holds a small value itself and the manifest of a
-// large one.
-//
-// An object's bytes can go away while it is being used. Only [Namespace.successor] decides whether that
-// means that the value was replaced or that it is lost.
 package object
 
 import (
@@ -170,12 +160,12 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 			return read.Record{}, err
 		}
 		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: dst}}
-		ns.chunks.Read(ctx, ranges)
-		if ranges[0].Err == nil {
+		result := ns.chunks.Read(ctx, ranges)[0]
+		if result.Err == nil {
 			o.Data = dst
 			return o.Record, nil
 		}
-		o, err = ns.readInstead(ctx, o, dst, ranges[0].Err)
+		o, err = ns.readInstead(ctx, o, dst, result.Err)
 		if err != nil {
 			return read.Record{}, err
 		}
@@ -188,7 +178,7 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 func (ns *Namespace) readInstead(ctx context.Context, o *Object, dst []byte, cause error) (*Object, error) {
 	switch {
 	case errors.Is(cause, kvd.ErrValueLost):
-		current, err := ns.successor(ctx, o, dst) // such as the stub of a value that the origin has
+		current, err := ns.newerVersion(ctx, o, dst) // such as the stub of a value that the origin has
 		if errors.Is(err, kvd.ErrCorrupt) {
 			return nil, fmt.Errorf("get %q: %w", o.Key, cause)
 		}
@@ -198,12 +188,12 @@ func (ns *Namespace) readInstead(ctx context.Context, o *Object, dst []byte, cau
 	case ns.fixed != nil: // a revision has no other version
 		return nil, cause
 	}
-	return ns.successor(ctx, o, dst)
+	return ns.newerVersion(ctx, o, dst)
 }
 
-// successor returns the version that replaced one whose chunks are gone. It makes no stale read,
+// newerVersion returns the version that replaced one whose chunks are gone. It makes no stale read,
 // because a replica could keep returning the old manifest.
-func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*Object, error) {
+func (ns *Namespace) newerVersion(ctx context.Context, old *Object, dst []byte) (*Object, error) {
 	if old.Manifest != nil {
 		ns.finder.invalidate(ctx, old)
 	}
@@ -224,7 +214,7 @@ func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*O
 // checkReplaced returns nil if an object whose bytes are gone has been replaced or deleted, so that the
 // caller can start over.
 func (ns *Namespace) checkReplaced(ctx context.Context, old *Object) error {
-	_, err := ns.successor(ctx, old, nil)
+	_, err := ns.newerVersion(ctx, old, nil)
 	if errors.Is(err, kvd.ErrNotFound) {
 		return nil
 	}
