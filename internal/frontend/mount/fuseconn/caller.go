@@ -5,10 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // inspectTimeout bounds the wait for reading one descriptor from /proc. A process that
@@ -149,67 +153,112 @@ const (
 var outputDescriptors = []string{"1", "2"}
 
 // UseOf reports how the thread's process has f open. Its only error is [ErrInspectTimeout].
+//
+// Linux does not tell how many descriptors share an open file, and a duplicate can have any number. UseOf
+// therefore costs one system call for each descriptor of the process.
 func (t Thread) UseOf(f File) (Use, error) {
-	if isOutput, err := t.HasOutput(f); isOutput || err != nil {
-		return Output, err
-	}
-	descriptors, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", t)) // an exiting process has none
-	for _, fd := range descriptors {
-		if flags, err := t.inspect(f, fd.Name()); isWritable(flags) || err != nil {
-			return Writes, err
+	return inspect(t, func(table *descriptorTable) Use {
+		switch {
+		case table.hasOutput(f):
+			return Output
+		case table.hasWritable(f):
+			return Writes
 		}
-	}
-	return Unused, nil
+		return Unused
+	})
 }
 
 // HasOutput reports whether f is the thread's standard output or error. Its only error is
 // [ErrInspectTimeout].
 func (t Thread) HasOutput(f File) (bool, error) {
-	for _, fd := range outputDescriptors {
-		flags, err := t.inspect(f, fd)
-		if err != nil {
-			return false, err
-		}
-		// A process that has closed its output gets that number for the next file that it opens. Python
-		// and Go mark such a descriptor as close-on-exec, which a redirection never is.
-		if isWritable(flags) && flags&syscall.O_CLOEXEC == 0 {
-			return true, nil
-		}
-	}
-	return false, nil
+	return inspect(t, func(table *descriptorTable) bool { return table.hasOutput(f) })
 }
 
-// inspect is like flagsOf, but gives up after inspectTimeout.
-func (t Thread) inspect(f File, fd string) (uint64, error) {
-	done := make(chan uint64, 1)
-	go func() { done <- t.flagsOf(f, fd) }()
+// A descriptorTable reads the descriptors of a thread from /proc. Its methods can block; see inspectTimeout.
+type descriptorTable struct {
+	thread     Thread
+	dir        *os.File           // /proc/PID/fd
+	target     [unix.PathMax]byte // a buffer for reading a link
+	progressed atomic.Bool        // set after each descriptor
+}
+
+// inspect returns the result of a query, or the zero value if /proc does not show the thread's
+// descriptors, as during its exit. It gives up once the query has made no progress for inspectTimeout.
+func inspect[T any](t Thread, query func(*descriptorTable) T) (T, error) {
+	var zero T
+	table := &descriptorTable{thread: t}
+	done := make(chan T, 1)
+	go func() {
+		path := fmt.Sprintf("/proc/%d/fd", t)
+		// os.Open would spend several system calls on trying to poll the directory.
+		fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+		if err != nil {
+			done <- zero
+			return
+		}
+		table.dir = os.NewFile(uintptr(fd), path)
+		defer func() { _ = table.dir.Close() }()
+		done <- query(table)
+	}()
 	// The wait has several steps, so that a pause of this process uses up only one of them.
 	const steps = 10
-	for range steps {
+	for idle := 0; idle < steps; {
 		select {
-		case flags := <-done:
-			return flags, nil
+		case result := <-done:
+			return result, nil
 		case <-time.After(inspectTimeout / steps):
+			idle++
+		}
+		if table.progressed.Swap(false) {
+			idle = 0
 		}
 	}
-	return 0, ErrInspectTimeout
+	return zero, ErrInspectTimeout
+}
+
+func (t *descriptorTable) hasOutput(f File) bool {
+	return slices.ContainsFunc(outputDescriptors, func(fd string) bool {
+		// A process that has closed its output gets that number for the next file that it opens. Python
+		// and Go mark such a descriptor as close-on-exec, which a redirection never is.
+		flags := t.flagsOf(f, fd)
+		return isWritable(flags) && flags&syscall.O_CLOEXEC == 0
+	})
+}
+
+func (t *descriptorTable) hasWritable(f File) bool {
+	// Listing a million descriptors at once would look like a lack of progress.
+	const batchSize = 1024
+	for {
+		batch, err := t.dir.Readdirnames(batchSize)
+		if slices.ContainsFunc(batch, func(fd string) bool { return isWritable(t.flagsOf(f, fd)) }) {
+			return true
+		}
+		if err != nil {
+			return false
+		}
+	}
 }
 
 func isWritable(flags uint64) bool { return flags&syscall.O_ACCMODE != syscall.O_RDONLY }
 
-// flagsOf returns the flags of the thread's descriptor with the number fd, or zero if that
-// descriptor does not refer to f.
-func (t Thread) flagsOf(f File, fd string) uint64 {
+// flagsOf returns the flags of the descriptor with the number fd, or zero if it does not refer to f.
+func (t *descriptorTable) flagsOf(f File, fd string) uint64 {
+	defer t.progressed.Store(true)
 	// Compare only the base name of the file that the descriptor refers to, because the process may
 	// see the mount at another path. Identifying the file with stat is not an option, because the
 	// descriptor may belong to an unrelated file system that hangs.
-	target, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/%s", t, fd))
-	// The kernel appends "(deleted)" to the path once the mount has invalidated the file's name,
-	// even if the file still exists.
-	if !strings.HasSuffix(target, "/"+f.Name) && !strings.HasSuffix(target, "/"+f.Name+" (deleted)") {
+	n, err := unix.Readlinkat(int(t.dir.Fd()), fd, t.target[:])
+	if err != nil {
 		return 0
 	}
-	info := readFields(fmt.Sprintf("/proc/%d/fdinfo/%s", t, fd))
+	target := t.target[:n]
+	name := target[bytes.LastIndexByte(target, '/')+1:]
+	// The kernel appends "(deleted)" to the path once the mount has invalidated the file's name,
+	// even if the file still exists.
+	if string(name) != f.Name && string(bytes.TrimSuffix(name, []byte(" (deleted)"))) != f.Name {
+		return 0
+	}
+	info := readFields(fmt.Sprintf("/proc/%d/fdinfo/%s", t.thread, fd))
 	ino := info.get("ino") // Linux reports the inode number only since 5.14.
 	if ino != "" && ino != strconv.FormatUint(f.Number, 10) {
 		return 0

@@ -5,6 +5,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -61,4 +63,23 @@ func TestUseOf(t *testing.T) {
 			require.Equal(t, test.want, got)
 		})
 	}
+}
+
+func TestInspectionTimesOutOnlyWithoutProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const descriptors = 5
+		inspectSlowly := func(delay time.Duration) error {
+			_, err := inspect(Thread(os.Getpid()), func(table *descriptorTable) bool {
+				for range descriptors {
+					time.Sleep(delay)
+					table.flagsOf(File{Name: "f"}, "0")
+				}
+				return true
+			})
+			time.Sleep(descriptors * delay) // lets an abandoned query end
+			return err
+		}
+		require.NoError(t, inspectSlowly(inspectTimeout/2))
+		require.ErrorIs(t, inspectSlowly(2*inspectTimeout), ErrInspectTimeout)
+	})
 }
