@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"testing"
 	"time"
+	"unsafe"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -138,6 +139,42 @@ func TestMappingOutlivesDescriptor(t *testing.T) {
 	copy(mapped, "two")
 	require.NoError(t, syscall.Munmap(mapped))
 	testutil.Eventually(t, "munmap commits", func() bool { return ns.stored("f") == "two" })
+}
+
+func TestWriteOnlyFileBypassesPageCache(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	writer, err := os.OpenFile(m.path("f"), os.O_WRONLY|os.O_CREATE, 0o644)
+	require.NoError(t, err)
+	want := []byte(random(os.Getpagesize()))
+	_, err = writer.Write(want)
+	require.NoError(t, err)
+
+	other, err := os.OpenFile(m.path("f"), os.O_RDWR, 0)
+	require.NoError(t, err)
+	mapped, err := syscall.Mmap(int(other.Fd()), 0, len(want), syscall.PROT_WRITE|syscall.PROT_READ, syscall.MAP_SHARED)
+	require.NoError(t, err)
+	var resident byte
+	_, _, errno := unix.Syscall(unix.SYS_MINCORE,
+		uintptr(unsafe.Pointer(&mapped[0])), uintptr(len(mapped)), uintptr(unsafe.Pointer(&resident)))
+	require.Zero(t, errno)
+	require.Zero(t, resident&1, "the written page is cached")
+
+	for i := 0; i < 10; i += 2 {
+		copy(want[i:], "mw")
+		mapped[i] = 'm'
+		_, err = writer.WriteAt([]byte("w"), int64(i+1))
+		require.NoError(t, err)
+		got := make([]byte, len(want))
+		_, err = other.ReadAt(got, 0)
+		require.NoError(t, err)
+		require.Equal(t, want, got)
+		require.Equal(t, want, mapped)
+	}
+	require.NoError(t, syscall.Munmap(mapped))
+	require.NoError(t, other.Close())
+	require.NoError(t, writer.Close())
+	requireSame(t, string(want), ns.stored("f"))
 }
 
 func TestDirectories(t *testing.T) {

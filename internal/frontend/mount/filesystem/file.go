@@ -32,6 +32,8 @@ type fileEnv struct {
 	// offset from on. The kernel first waits for pending reads of those pages, which need file.mu,
 	// so the caller must not hold that mutex.
 	dropCache func(n *inode, from int64)
+	// dropRange is like dropCache for the pages that hold a range of bytes.
+	dropRange func(n *inode, off, length int64)
 	// logError logs an error that cannot be returned to any program. It does nothing if err is nil.
 	logError func(op string, n *inode, err error)
 }
@@ -94,6 +96,8 @@ type file struct {
 	// writeBuf. At most one of the two is set.
 	writeBuf  *writeBuffer
 	appendBuf *appendBuffer
+	// directWrites holds the writes for which the page cache may still have stale pages, oldest first.
+	directWrites []*directWrite
 	// reservation keeps other hosts from creating the file with O_EXCL too. It is set from such an open
 	// until the file is committed, discarded or removed.
 	reservation *frontend.Reservation
@@ -271,6 +275,10 @@ func (f *file) create(flags uint32, reservation *frontend.Reservation) {
 func (f *file) write(p []byte, off int64, appending bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	return f.writeLocked(p, off, appending)
+}
+
+func (f *file) writeLocked(p []byte, off int64, appending bool) error {
 	return f.modifyLocked(appending, func(b *writeBuffer) error { return b.write(p, off) })
 }
 

@@ -99,10 +99,7 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	out.Fh = fs.handles.add(h)
 	// Keep the page cache across opens. The mount invalidates it explicitly when an inode changes.
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE
-	if h.log {
-		// Use direct I/O for a log. The page cache would split a write at page boundaries, letting
-		// another host's append land in the middle. It would also cache the bytes at this host's
-		// end of file, which is the wrong offset if another host appends first.
+	if h.directIO {
 		out.OpenFlags |= fuse.FOPEN_DIRECT_IO
 	}
 	if !h.writable {
@@ -190,22 +187,18 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 func (h *handle) write(in *fuse.WriteIn, data []byte) error {
 	h.beginChange()
 	f := h.file
-	if in.WriteFlags&fuse.WRITE_CACHE != 0 || !h.log {
-		return f.write(data, int64(in.Offset), h.appending)
+	off := int64(in.Offset)
+	switch {
+	case in.WriteFlags&fuse.WRITE_CACHE != 0:
+		return f.writePages(data, off, h.appending)
+	case !h.directIO:
+		return f.write(data, off, h.appending)
+	case h.log && in.Flags&syscall.O_APPEND != 0: // fcntl can clear O_APPEND after the open
+		oldSize, err := f.append(data)
+		f.dropCache(f.node, oldSize)
+		return err
 	}
-	from := int64(in.Offset)
-	var err error
-	// Check the flags of this write, because fcntl can clear O_APPEND after the open.
-	if in.Flags&syscall.O_APPEND != 0 {
-		from, err = f.append(data)
-	} else {
-		err = f.write(data, from, false)
-	}
-	// This write used direct I/O, which bypasses the page cache. Not all kernels drop the affected
-	// pages after such a write, so drop them explicitly, or other readers of the file could see the
-	// old bytes.
-	f.dropCache(f.node, from)
-	return err
+	return f.writeDirect(data, off)
 }
 
 // Fallocate extends a file. It reserves no space.

@@ -86,6 +86,7 @@ type handle struct {
 	writable  bool
 	appending bool
 	log       bool             // the handle appends to the file, and the appends are committed periodically
+	directIO  bool             // the handle bypasses the page cache; see directio.go
 	opener    fuseconn.Process // the process that called open; set only if the handle is writable
 	created   bool             // the open created the file
 	restored  bool             // the handle is a log or an output that predates a restart of the mount
@@ -112,6 +113,7 @@ func newHandle(f *file, flags uint32, caller fuseconn.Thread) *handle {
 		writable:  wantsWrite(flags),
 		appending: flags&syscall.O_APPEND != 0,
 		log:       f.isLog(flags),
+		directIO:  f.usesDirectIO(flags),
 		created:   flags&syscall.O_CREAT != 0,
 	}
 	if !h.writable {
