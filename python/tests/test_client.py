@@ -1,4 +1,5 @@
 import array
+import contextlib
 import io
 import os
 from datetime import datetime, timedelta, timezone
@@ -159,6 +160,35 @@ def test_files(client, key, size):
         assert reader.read(100) == value[start : start + 100]
         reader.seek(size + 1)
         assert reader.read() == b""
+
+
+def test_read_of_many_blocks(client, key, monkeypatch):
+    monkeypatch.setattr("kvd._files._READ_BLOCK", 100_000)
+    value = os.urandom(1_234_567)
+    client.put(key, value)
+    with client.open(key) as reader:
+        reader.seek(7)
+        assert reader.read() == value[7:]
+
+
+@pytest.mark.parametrize("size", [1, 1 << 20, 3 << 20])
+def test_failed_block_fails_the_close(client, key, size, monkeypatch):
+    client.put(key, b"old")
+    send = Connection.send
+
+    def spoil_first_block(self, op, fields=(), args=None, *rest, **options):
+        if op == Op.WRITE:
+            monkeypatch.undo()
+            args = {"size": -1}
+        send(self, op, fields, args, *rest, **options)
+
+    monkeypatch.setattr(Connection, "send", spoil_first_block)
+    file = client.open(key, "wb")
+    with contextlib.suppress(kvd.InvalidError):
+        file.write(bytes(size))
+    with pytest.raises(kvd.InvalidError):
+        file.close()
+    assert client.get(key) == b"old"
 
 
 def test_random_reads_request_only_what_they_need(client, key, monkeypatch):

@@ -138,7 +138,7 @@ func (p *pythonConn) get(keys ...string) (values []string) {
 
 func (p *pythonConn) startWriting(key, data string) {
 	p.mustCall(opCreate, "{}", key)
-	p.mustCall(opWrite, strconv.Itoa(copy(p.shared, data)))
+	p.mustCall(opWrite, fmt.Sprintf(`{"start":1,"size":%d}`, copy(p.shared[1:], data)))
 }
 
 func TestKeysOfABatchFailOneByOne(t *testing.T) {
@@ -210,7 +210,7 @@ func TestBadRequestsAffectOnlyTheirConnection(t *testing.T) {
 	p = a.connect(t, "client")
 	require.Equal(t, "InvalidError", p.call(opCommit, "").Error.Class, "the connection has no writer")
 	p.startWriting("other", "data")
-	require.Equal(t, "InvalidError", p.call(opWrite, strconv.Itoa(bufferSize+1)).Error.Class)
+	require.Equal(t, "InvalidError", p.call(opWrite, fmt.Sprintf(`{"start":1,"size":%d}`, bufferSize)).Error.Class)
 
 	bystander.mustCall(opCommit, "")
 	require.Equal(t, []string{"data"}, p.get("checkpoint"))

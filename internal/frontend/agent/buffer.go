@@ -19,6 +19,17 @@ type buffer struct {
 	deregister func() error // undoes the RDMA registration; nil if registration failed
 }
 
+// A block is the range of a buffer that a request reads a file into, or writes to a file.
+type block struct{ Start, Size int }
+
+// bytes returns the memory of a block, or false if that is not within the buffer.
+func (b *buffer) bytes(r block) ([]byte, bool) {
+	if r.Start < 0 || r.Size < 0 || r.Size > len(b.mem)-r.Start {
+		return nil, false
+	}
+	return b.mem[r.Start:][:r.Size], true
+}
+
 // alloc replaces the buffer's memory and returns a file descriptor for it, which the caller must
 // close. The memory is a memfd, so it does not count against /dev/shm and cannot outlive its users.
 func (b *buffer) alloc(size int, owner *backend) (fd int, err error) {

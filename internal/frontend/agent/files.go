@@ -30,15 +30,15 @@ func (c *conn) create(ctx context.Context) error {
 	return err
 }
 
-// write appends the start of a shared buffer to the value being written.
+// write appends a block of a shared buffer to the value being written.
 func (c *conn) write(context.Context) error {
-	var size int
-	err := c.req.decodeArgs(&size)
-	mem := c.buffers[c.req.slot].mem
-	if err != nil || c.writer == nil || size < 0 || size > len(mem) {
+	var args block
+	err := c.req.decodeArgs(&args)
+	mem, ok := c.buffers[c.req.slot].bytes(args)
+	if err != nil || c.writer == nil || !ok {
 		return errMalformed
 	}
-	_, err = c.writer.Write(mem[:size])
+	_, err = c.writer.Write(mem)
 	return err
 }
 

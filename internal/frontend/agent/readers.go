@@ -115,16 +115,17 @@ func (c *conn) open(ctx context.Context) error {
 	return nil
 }
 
-// read reads a byte range of an open value to the start of a shared buffer. If the handle is
+// read reads a byte range of an open value into a block of a shared buffer. If the handle is
 // unknown, because the file was opened by another agent or before a fork, the result is "reopen".
 func (c *conn) read(ctx context.Context) error {
 	var args struct {
-		Handle       uint64
-		Offset, Size int64
+		block
+		Handle uint64
+		Offset int64
 	}
 	err := c.req.decodeArgs(&args)
-	mem := c.buffers[c.req.slot].mem
-	if err != nil || args.Size < 0 || args.Size > int64(len(mem)) {
+	mem, ok := c.buffers[c.req.slot].bytes(args.block)
+	if err != nil || !ok {
 		return errMalformed
 	}
 	r := c.readers.get(args.Handle)
@@ -132,7 +133,7 @@ func (c *conn) read(ctx context.Context) error {
 		c.resp.Result = "reopen"
 		return nil
 	}
-	_, err = r.ReadAtContext(ctx, mem[:args.Size], args.Offset)
+	_, err = r.ReadAtContext(ctx, mem, args.Offset)
 	if errors.Is(err, client.ErrChanged) {
 		return fmt.Errorf("%w; open the key again", err)
 	}

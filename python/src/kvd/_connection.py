@@ -124,7 +124,7 @@ class Connection:
     def __del__(self) -> None:
         # The finalizer of a file in the same reference cycle may return this connection to its
         # pool, although the collector has already closed the socket.
-        self.ready = False
+        self.ready, self.closed = False, True
 
     def close(self) -> None:
         self.ready, self.closed = False, True

@@ -1,4 +1,8 @@
-"""File objects that stream values of any size."""
+"""File objects that stream values of any size.
+
+Data passes to and from the agent in blocks. A shared buffer has room for two, so that this process
+can copy one while the agent transfers the other.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,7 @@ class _RawReader(io.RawIOBase):
     def readinto(self, buffer: Buffer) -> int:
         # After a seek, return little more than the caller needs, so that random reads stay small.
         wanted = max(self.needed - self._position, self._sequential, _MIN_READ)
-        size = max(0, min(self.info.size - self._position, wanted, _READ_BLOCK))
+        size = max(0, min(self.info.size - self._position, wanted))
         target = memoryview(buffer).cast("B")[:size]
         if target:
             self._pool.run(self._read, target)
@@ -85,15 +89,28 @@ class _RawReader(io.RawIOBase):
         return len(target)
 
     def _read(self, connection: Connection, target: memoryview) -> None:
-        size = len(target)
-        slot, buffer = connection.buffer(size)
-        while True:
-            args = {"handle": self._handle, "offset": self._position, "size": size}
-            _, trailer = connection.call(Op.READ, args=args, slot=slot)
-            if trailer.get("result") != "reopen":
-                break
-            self._reopen(connection)
-        target[:] = memoryview(buffer.memory)[:size]
+        slot, buffer = connection.buffer(min(len(target), 2 * _READ_BLOCK))
+        memory = memoryview(buffer.memory)
+
+        def request(done: int) -> memoryview:
+            """Ask for the block after `done` bytes, and return the memory that will hold it."""
+            start = done % (2 * _READ_BLOCK)
+            size = min(len(target) - done, _READ_BLOCK)
+            offset = self._position + done
+            args = {"handle": self._handle, "offset": offset, "start": start, "size": size}
+            connection.send(Op.READ, args=args, slot=slot)
+            return memory[start : start + size]
+
+        requested = request(0)
+        for done in range(0, len(target), _READ_BLOCK):
+            while connection.receive()[1].get("result") == "reopen":
+                self._reopen(connection)
+                request(done)
+            block = requested
+            end = done + len(block)
+            if end < len(target):
+                requested = request(end)
+            target[done:end] = block
 
     def _reopen(self, connection: Connection) -> None:
         """Open the value again after a fork or an agent exit."""
@@ -148,7 +165,7 @@ class Writer(io.BufferedIOBase):
     """A binary file that replaces a value atomically when it is closed. See `Client.open`.
 
     The key is left unchanged if a write fails, the `with` block raises an exception or the file is
-    never closed.
+    never closed. Writes are buffered, so a failure may be raised by a later write or by `close`.
     """
 
     version = 0
@@ -163,7 +180,8 @@ class Writer(io.BufferedIOBase):
     ) -> None:
         self.name = decode_key(key)
         self._pool = pool
-        self._pending = 0  # bytes in the shared buffer that the agent has not taken yet
+        self._start = 0  # of the block that is being filled, in the shared buffer
+        self._pending = 0  # bytes in that block
         self._error: BaseException | None = None
         self.mode = "ab" if append else "wb"
         op = Op.APPEND if append else Op.CREATE
@@ -182,9 +200,10 @@ class Writer(io.BufferedIOBase):
             rest = view
             while rest:
                 if not self._buffer:
-                    self._slot, self._buffer = connection.buffer(_WRITE_BLOCK)
+                    self._slot, self._buffer = connection.buffer(2 * _WRITE_BLOCK)
                 size = min(len(rest), _WRITE_BLOCK - self._pending)
-                self._buffer.memory[self._pending : self._pending + size] = rest[:size]
+                start = self._start + self._pending
+                self._buffer.memory[start : start + size] = rest[:size]
                 self._pending += size
                 rest = rest[size:]
                 if self._pending == _WRITE_BLOCK:
@@ -213,19 +232,30 @@ class Writer(io.BufferedIOBase):
 
     def __del__(self) -> None:
         # Do not close the file as the base class would: closing blocks and commits incomplete data.
-        if self._connection and self._connection.ready:
+        if self._connection and not self._connection.closed:
             log.warning("discarding %r: the file was not closed", self.name)
         self.abort()
 
     def _send_pending(self, connection: Connection) -> None:
+        """Pass the current block to the agent, and switch to the other one."""
         if self._pending:
-            connection.call(Op.WRITE, args=self._pending, slot=self._slot)
+            self._await_block(connection)
+            args = {"start": self._start, "size": self._pending}
+            connection.send(Op.WRITE, args=args, slot=self._slot)
+            self._start = _WRITE_BLOCK - self._start
             self._pending = 0
+
+    @staticmethod
+    def _await_block(connection: Connection) -> None:
+        """Wait until the agent has taken the block that was sent last, and raise its error."""
+        if not connection.ready:
+            connection.receive()
 
     def _commit(self) -> None:
         try:
             with self._use_connection() as connection:
                 self._send_pending(connection)
+                self._await_block(connection)
                 _, trailer = connection.mutate(Op.COMMIT)
             self.version, self._connection = trailer["result"], None
             self._pool.release(connection)
@@ -237,7 +267,7 @@ class Writer(io.BufferedIOBase):
         """Use the connection and abort on any error, so a partial value cannot be committed."""
         if self._error:
             raise self._error
-        if not self._connection or not self._connection.ready:
+        if not self._connection or self._connection.closed:
             raise InvalidError(f"file {self.name!r} is closed or was opened in the parent process")
         try:
             yield self._connection
