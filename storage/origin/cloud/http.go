@@ -52,7 +52,7 @@ func newHTTPClient(t *http.Transport) httpClient {
 		t.TLSClientConfig.NextProtos = nil
 	}
 	c := httpClient{transport: t, conns: &connPool{transport: t}}
-	t.DialContext = countingDialer(dialerOf(t), c)
+	t.DialContext = batchingDialer(countingDialer(dialerOf(t), c))
 	return c
 }
 
@@ -125,7 +125,7 @@ func (t writeTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 		GotConn:      func(httptrace.GotConnInfo) { mayBeSent.Store(true) },
 		WroteRequest: func(info httptrace.WroteRequestInfo) { mayBeSent.Store(info.Err == nil) },
 	})
-	resp, err := t.transport.RoundTrip(req.WithContext(ctx))
+	resp, err := t.transport.RoundTrip(withBatchedBody(req.WithContext(ctx)))
 	// Cancellation can make a body fail after its last byte.
 	if err != nil && !mayBeSent.Load() && ctx.Err() == nil {
 		return nil, unsentError{err}
