@@ -23,6 +23,8 @@ type Payload struct {
 	size     int64
 	load     Loader // nil if all bytes are in memory
 	progress func()
+	crc      func(context.Context) (uint32, error) // see PartSource.CRC32
+	reserved bool                                  // memory is reserved for all bytes
 
 	mu      sync.Mutex
 	loaded  loadedRange
@@ -33,6 +35,24 @@ type Payload struct {
 // A Loader returns the n bytes at an offset as consecutive segments, which stay valid until free is
 // called. It must return the same bytes each time, and must return soon after ctx is done.
 type Loader func(ctx context.Context, off, n int64) (segments [][]byte, free func(), err error)
+
+// A PartSource provides the bytes of a part.
+type PartSource struct {
+	Size int64
+	Load Loader
+	// CRC32, if not nil, returns the CRC-32 (IEEE) of the bytes without loading most of them. Load may
+	// then return fewer bytes than it is asked for, but at least one.
+	CRC32 func(context.Context) (uint32, error)
+}
+
+func (s PartSource) fitsInMemory() bool { return s.Size <= maxBufferedPart }
+
+func (s PartSource) payload(ctx context.Context) *Payload {
+	p := newStreamedPayload(ctx, s.Size, s.Load)
+	p.crc = s.CRC32
+	p.reserved = s.fitsInMemory()
+	return p
+}
 
 // A content makes the Payload for each attempt at a request.
 type content func(context.Context) *Payload
@@ -67,7 +87,7 @@ func (c content) lend(ctx context.Context, send func(context.Context, *Payload) 
 type loadedRange struct {
 	offset   int64
 	segments [][]byte
-	free     func() // may be nil
+	frees    []func()
 }
 
 // from returns the bytes from an offset in the Payload to the end of their segment, or nil if the range
@@ -87,8 +107,8 @@ func (r *loadedRange) from(off int64) []byte {
 }
 
 func (r *loadedRange) release() {
-	if r.free != nil {
-		r.free()
+	for _, free := range r.frees {
+		free()
 	}
 	*r = loadedRange{}
 }
@@ -125,22 +145,35 @@ func (p *Payload) loadError() error {
 	return p.loadErr
 }
 
-// fromLocked returns at least one of the bytes from an offset on. They are valid until the next call.
-func (p *Payload) fromLocked(off int64) ([]byte, error) {
+// fromLocked returns at least one of the bytes from an offset on. They are valid until the next call. If
+// keep is set, the loaded bytes stay in memory, and off must not be before them or beyond their end.
+func (p *Payload) fromLocked(off int64, keep bool) ([]byte, error) {
 	if data := p.loaded.from(off); data != nil {
 		return data, nil
 	}
-	p.loaded.release()
+	if !keep {
+		p.loaded.release()
+		p.loaded.offset = off
+	}
 	segments, free, err := p.load(p.ctx, off, min(streamBytes, p.size-off))
+	p.endLoadLocked(err)
 	if err != nil {
-		if p.ctx.Err() == nil {
-			p.loadErr = err
-		}
 		return nil, err
 	}
-	p.progress()
-	p.loaded = loadedRange{offset: off, segments: segments, free: free}
+	p.loaded.segments = append(p.loaded.segments, segments...)
+	if free != nil {
+		p.loaded.frees = append(p.loaded.frees, free)
+	}
 	return p.loaded.from(off), nil
+}
+
+// endLoadLocked records the outcome of a call to the source of the bytes.
+func (p *Payload) endLoadLocked(err error) {
+	if err == nil {
+		p.progress()
+	} else if p.ctx.Err() == nil {
+		p.loadErr = err
+	}
 }
 
 // Size returns the number of bytes.
@@ -150,8 +183,14 @@ func (p *Payload) Size() int64 { return p.size }
 func (p *Payload) Checksum(table *crc32.Table) (sum uint32, _ error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.crc != nil && table == crc32.IEEETable {
+		crc, err := p.crc(p.ctx)
+		p.endLoadLocked(err)
+		return crc, err
+	}
 	for off := int64(0); off < p.size; {
-		data, err := p.fromLocked(off)
+		// The bytes are kept if possible, so that sending them does not load them again.
+		data, err := p.fromLocked(off, p.reserved && off > 0)
 		if err != nil {
 			return 0, err
 		}
@@ -180,7 +219,7 @@ func (p *Payload) ReadAt(b []byte, off int64) (int, error) {
 		if off >= p.size {
 			return n, io.EOF
 		}
-		data, err := p.fromLocked(off)
+		data, err := p.fromLocked(off, false)
 		if err != nil {
 			return n, err
 		}

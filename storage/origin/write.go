@@ -527,33 +527,31 @@ func (o *Origin) putPart(ctx context.Context, u Upload, p Part, data content) (P
 	return p, o.wrap("upload", u.Key, err)
 }
 
-// PutPartFrom is like PutPart for a part of the given size that is not in memory yet. It reserves the
-// memory that it needs, and returns the errors of load unchanged. A large part is streamed. Stores need
-// its checksum before its bytes, so each attempt may then load it twice.
-func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, size int64, load Loader) (Part, error) {
-	if size > maxBufferedPart {
-		return o.streamPart(ctx, u, p, size, load)
+// PutPartFrom is like PutPart for a part that is not in memory yet. It reserves the memory that it may
+// need, and returns the errors of the source unchanged.
+//
+// Stores need a part's checksum before its bytes. A part is streamed if the source has that checksum,
+// because new memory for whole parts costs more CPU time than sending them. A large part is always
+// streamed, so each attempt may load it twice.
+func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, source PartSource) (Part, error) {
+	memory := source.Size
+	if !source.fitsInMemory() {
+		memory = streamBytes
 	}
-	release, err := o.Reserve(ctx, u.Key, int(size))
+	release, err := o.Reserve(ctx, u.Key, int(memory))
 	if err != nil {
 		return p, err
 	}
 	defer release()
-	segments, free, err := load(ctx, 0, size)
+	if source.CRC32 != nil || !source.fitsInMemory() {
+		return o.putPart(ctx, u, p, source.payload)
+	}
+	segments, free, err := source.Load(ctx, 0, source.Size)
 	if err != nil {
 		return p, err
 	}
 	defer free()
 	return o.PutPart(ctx, u, p, segments...)
-}
-
-func (o *Origin) streamPart(ctx context.Context, u Upload, p Part, size int64, load Loader) (Part, error) {
-	release, err := o.Reserve(ctx, u.Key, streamBytes)
-	if err != nil {
-		return p, err
-	}
-	defer release()
-	return o.putPart(ctx, u, p, loadedBy(size, load))
 }
 
 // Abort discards the parts of an upload. It succeeds if the upload has already ended.

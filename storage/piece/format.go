@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io/fs"
 	"path/filepath"
 	"slices"
@@ -205,7 +206,9 @@ type Batch struct {
 	// Buf has a length of BufferSize. For direct I/O, it must be aligned to fsutil.Alignment.
 	Buf []byte
 
-	checksums []uint64 // set by Verify
+	// Verify sets these for each chunk.
+	checksums []uint64
+	crcs      []uint32 // see Store.CRC32
 }
 
 func (b *Batch) contents() Contents { return Contents{ChunkSize: b.ChunkSize, Size: int64(b.Size)} }
@@ -239,9 +242,11 @@ func (b *Batch) Verify(checksums []uint64) bool {
 // encode fills in the headers and padding of the chunks in Buf, and returns the chunks' checksums.
 func (b *Batch) encode() []uint64 {
 	checksums := make([]uint64, b.Chunks())
+	b.crcs = make([]uint32, b.Chunks())
 	for i := range checksums {
 		c := Chunk{Upload: b.Upload, Index: b.First + int64(i), Size: len(b.Data(i))}
 		checksums[i] = c.encode(b.Buf[b.Offset(i)-headerSize:][:recordSize(c.Size)])
+		b.crcs[i] = crc32.ChecksumIEEE(b.Data(i)) // while the chunk is in the CPU's cache
 	}
 	return checksums
 }

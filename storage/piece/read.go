@@ -75,6 +75,20 @@ func (s *Store) holding(c Chunk) (found []*entry) {
 // Has reports whether a sealed copy has a chunk. It does no I/O.
 func (s *Store) Has(c Chunk) bool { return len(s.holding(c)) > 0 }
 
+// CRC32 returns the CRC-32 (IEEE) of a chunk, which S3 wants before the bytes of an upload. It does no
+// I/O, and returns false unless this process has written a sealed copy of the chunk.
+func (s *Store) CRC32(c Chunk) (uint32, bool) {
+	copies := s.holding(c)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, e := range copies {
+		if e.crcs != nil {
+			return e.crcs[c.Index-e.id.First], true
+		}
+	}
+	return 0, false
+}
+
 // This fails to compile unless entry.read has a bit for each chunk of a piece.
 const _ = uint64(1) << (layout.PieceChunks - 1)
 

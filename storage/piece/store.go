@@ -104,6 +104,7 @@ type entry struct {
 	contents Contents // zero until the copy is sealed
 	writer   *writer  // nil unless this process has created the copy and has not sealed it yet
 	failure  error    // why the copy can never be confirmed
+	crcs     []uint32 // of each chunk; nil unless this process has created the copy
 }
 
 // Open returns a Store with the copies in the directories. A drive that does not work is reported

@@ -202,6 +202,7 @@ func (s *Store) reserve(d *drive, id ID, w *writer) (*entry, error) {
 	d.reserved.Add(w.reserved)
 	e := s.addLocked(id, d)
 	e.writer = w
+	e.crcs = make([]uint32, len(w.lengths))
 	e.busy <- struct{}{}
 	return e, nil
 }
@@ -281,6 +282,7 @@ func (s *Store) accept(id ID, b *Batch) (*entry, *writer, error) {
 		lengths[i] = len(b.Data(i))
 		checksums[i] = sum
 	}
+	copy(e.crcs[first:], b.crcs)
 	w.writes.Add(1)
 	return e, w, nil
 }

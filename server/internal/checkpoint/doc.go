@@ -60,7 +60,7 @@
 //  1. On the leader, uploader.dispatch finds the change and starts task.run for it.
 //  2. task.uploadParts creates a multipart upload in the origin. For each part, leader.SendPart
 //     chooses a holder, whose Service.sendPart reads the bytes from its own drive
-//     (holder.Reader.Load) and uploads them (origin.Origin.PutPart).
+//     (holder.Reader.Load) and uploads them (origin.Origin.PutPartFrom).
 //  3. turn.awaitEarlier waits until the origin has the changes that were committed before this one
 //     arrived. A checkpoint's completion marker therefore never appears before its files.
 //  4. task.publish checks for a conflict, announces its request in the Raft log (task.attempt), and

@@ -6,6 +6,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -15,7 +16,7 @@ const parallelReads = 4
 // A segment is a run of consecutive bytes of a value.
 type segment struct {
 	data []byte
-	// free returns data's buffer to its pool. It is nil if data is not in a pooled buffer.
+	// free returns data's buffer to its pool. It is nil if the read has failed.
 	free func()
 }
 
@@ -54,12 +55,14 @@ func (r *Reader) Load(
 	return data, free, nil
 }
 
-// compact moves a short segment to a buffer of its own size, because its pooled buffer may be as
+// compact moves a short segment to a buffer of less than twice its size, because its own may be as
 // large as a whole chunk.
 func (s segment) compact() segment {
 	if s.free == nil || len(s.data) > layout.ChunkSize/2 {
 		return s
 	}
 	defer s.free()
-	return segment{data: slices.Clone(s.data)}
+	short := protoalias.Buffers.Get(len(s.data))
+	copy(*short, s.data)
+	return segment{data: *short, free: func() { protoalias.Buffers.Put(short) }}
 }

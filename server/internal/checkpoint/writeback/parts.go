@@ -105,7 +105,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	}
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
 	part := origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}
-	part, err = o.PutPartFrom(ctx, upload, part, m.Size, source.load)
+	part, err = o.PutPartFrom(ctx, upload, part, source.partSource())
 	return part.Tag, err
 }
 

@@ -66,6 +66,26 @@ type valueRange struct {
 	uploaded  *kvdv1.UploadedPrefix // of the value; nil if the holders have everything
 }
 
+// partSource returns the range as a part. It is streamed if that does not mean reading it twice.
+func (r valueRange) partSource() origin.PartSource {
+	if r.uploaded != nil || !r.reader.HasCRC32(r.namespace, r.manifest) {
+		return origin.PartSource{Size: r.manifest.Size, Load: r.load}
+	}
+	crc := func(ctx context.Context) (uint32, error) { return r.reader.CRC32(ctx, r.namespace, r.manifest) }
+	return origin.PartSource{Size: r.manifest.Size, Load: r.loadChunk, CRC32: crc}
+}
+
+// loadChunk is like load, but stops at the end of a chunk. It takes several if they are short, as those of
+// a log are.
+func (r valueRange) loadChunk(ctx context.Context, off, n int64) (segments [][]byte, free func(), err error) {
+	const minBytes = layout.BlockSize
+	if n > minBytes {
+		last := r.manifest.SpanAt(off + minBytes)
+		n = min(n, minBytes+int64(last.Length))
+	}
+	return r.load(ctx, off, n)
+}
+
 // load implements origin.Loader. off is relative to the range.
 func (r valueRange) load(ctx context.Context, off, n int64) (segments [][]byte, free func(), err error) {
 	downloaded := min(max(r.uploaded.GetBytes()-r.offset-off, 0), n)

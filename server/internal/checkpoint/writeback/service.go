@@ -100,6 +100,10 @@ type Reader interface {
 	// Load returns the bytes of a value as consecutive segments, which are valid until free
 	// is called.
 	Load(ctx context.Context, namespace uint32, m layout.Manifest) (segments [][]byte, free func(), err error)
+	// CRC32 returns the CRC-32 (IEEE) of a value.
+	CRC32(ctx context.Context, namespace uint32, m layout.Manifest) (uint32, error)
+	// HasCRC32 reports whether a value is on this node's drives, and CRC32 would read little of it.
+	HasCRC32(namespace uint32, m layout.Manifest) bool
 }
 
 // Drives describes the space for write-back values on this node. holder.Drives implements it.
