@@ -23,7 +23,10 @@ import (
 //go:embed transfer.py
 var transferScript string
 
-const boto3 = "boto3"
+const (
+	boto3     = "boto3"
+	connector = "s3torchconnector"
+)
 
 type benchmark struct {
 	size            int64
@@ -38,7 +41,7 @@ func Command() *cobra.Command {
 	harness.CountVar(cmd.Flags(), &b.rounds, "rounds", 3, "number of measurements of the large file")
 	harness.CountVar(cmd.Flags(), &b.backlog, "backlog", 2000, "number of files that another job writes beforehand")
 	return harness.Command(cmd,
-		harness.Scenario{Name: "large", Summary: "save and load one file from Python, against boto3", Run: b.large},
+		harness.Scenario{Name: "large", Summary: "save and load one file from Python, against S3 clients", Run: b.large},
 		harness.Scenario{Name: "jobs", Summary: "jobs and ranks that upload to the same bucket", Run: b.jobs})
 }
 
@@ -51,11 +54,12 @@ type transfers struct {
 
 	// These hold the seconds of each round.
 	upload, download                      []float64 // with boto3
+	connectorSave                         []float64
 	save, saveAndFlush, restore, coldLoad []float64
 	cpuPerGiB                             []float64
 }
 
-// boto3 uploads the file as a model, which kvd has therefore never seen. kvd saves it as a checkpoint.
+// boto3 uploads the file as a model, which kvd has therefore never seen. The others save it as a checkpoint.
 const (
 	modelDir      = "models/"
 	checkpointDir = "runs/"
@@ -75,6 +79,11 @@ func (b *benchmark) large(ctx context.Context, r *harness.Run) error {
 	// a virtual machine that can cost more than the upload itself.
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	for range b.rounds {
+		if err := t.withConnector(ctx, r); err != nil {
+			return err
+		}
+		t.contents.Delete(checkpointDir + t.file.Key)
+		runtime.GC()
 		if err := r.Sub(func(r *harness.Run) error { return t.withBoto3(ctx, r) }); err != nil {
 			return err
 		}
@@ -90,7 +99,9 @@ func (b *benchmark) large(ctx context.Context, r *harness.Run) error {
 		r.Add(task, boto3, "s", baseline...)
 	}
 	compare("Save", t.save, t.upload)
+	r.Add("Save", connector, "s", t.connectorSave...)
 	compare("Save and flush", t.saveAndFlush, t.upload)
+	r.Add("Save and flush", connector, "s", t.connectorSave...)
 	compare("Restore in a new process", t.restore, t.download)
 	compare("Load a file that only the bucket has", t.coldLoad, t.download)
 	r.Add("CPU time of the nodes to save and flush", harness.KVD, "s per GiB", t.cpuPerGiB...)
@@ -109,6 +120,16 @@ func (t *transfers) withBoto3(ctx context.Context, r *harness.Run) error {
 	}
 	t.upload = append(t.upload, upload[0])
 	t.download = append(t.download, download[0])
+	return t.file.VerifyObject(t.contents, key)
+}
+
+func (t *transfers) withConnector(ctx context.Context, r *harness.Run) error {
+	key := checkpointDir + t.file.Key
+	save, err := runScript(ctx, r, "save_with_connector", t.bucket.URL, harness.BucketURL+"/"+key, t.path)
+	if err != nil {
+		return err
+	}
+	t.connectorSave = append(t.connectorSave, save[0])
 	return t.file.VerifyObject(t.contents, key)
 }
 

@@ -36,6 +36,20 @@ def download(endpoint, bucket, key, path):
     yield
 
 
+def save_with_connector(endpoint, url, path):
+    # This imports PyTorch, for which the other functions need not wait.
+    from s3torchconnector import S3Checkpoint, S3ClientConfig
+
+    config = S3ClientConfig(unsigned=True, force_path_style=True)
+    checkpoint = S3Checkpoint("us-east-1", endpoint=endpoint, s3client_config=config)
+    with checkpoint.writer(url):  # connects
+        pass
+    yield
+    with open(path, "rb") as source, checkpoint.writer(url) as target:
+        shutil.copyfileobj(source, target, MIB)
+    yield
+
+
 def save(endpoints, url, key, path):
     with kvd.Client(url, endpoints=endpoints.split(","), writable=True) as client:
         client.stats()  # connects

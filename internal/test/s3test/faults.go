@@ -4,11 +4,14 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
 	"net/http"
+	"net/http/httputil"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -143,8 +146,8 @@ func (in *injector) end() {
 // receive returns the body of a request, no sooner than the rate allows.
 func (in *injector) receive(r *http.Request) []byte {
 	start := time.Now()
-	body := make([]byte, max(r.ContentLength, 0))
-	if _, err := io.ReadFull(r.Body, body); err != nil || r.ContentLength < 0 {
+	body, err := readBody(r)
+	if err != nil {
 		panic(http.ErrAbortHandler)
 	}
 	if in.BytesPerSecond > 0 {
@@ -152,6 +155,26 @@ func (in *injector) receive(r *http.Request) []byte {
 		in.wait(r.Context(), duration-time.Since(start))
 	}
 	return body
+}
+
+// readBody reads and decodes the body of a request. It ignores the signatures and the trailing checksum
+// of the aws-chunked encoding, in which the AWS Common Runtime uploads.
+func readBody(r *http.Request) ([]byte, error) {
+	var source io.Reader = r.Body
+	size := r.ContentLength
+	if decoded, err := strconv.ParseInt(r.Header.Get("X-Amz-Decoded-Content-Length"), 10, 64); err == nil {
+		source = httputil.NewChunkedReader(r.Body)
+		size = decoded
+	}
+	if size < 0 {
+		return nil, errors.New("the request has no length")
+	}
+	body := make([]byte, size)
+	if _, err := io.ReadFull(source, body); err != nil {
+		return nil, err
+	}
+	_, err := io.Copy(io.Discard, r.Body)
+	return body, err
 }
 
 func newInjector(f Faults) *injector {
