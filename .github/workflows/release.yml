@@ -28,18 +28,18 @@ jobs:
     runs-on: ubuntu-22.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: { fetch-depth: 0 }
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
         # go.mod names the oldest release, which lacks the fixes that govulncheck has seen.
         with: { go-version: "1.26", check-latest: true }
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with: { init-shell: none }
       - run: |
           sudo apt-get update
           sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross libibverbs-dev librdmacm-dev python3-venv
       - run: make release ${MAKE_VERSION:+"$MAKE_VERSION"}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with: { name: files, path: artifacts/release }
 
   image:
@@ -51,11 +51,11 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: { fetch-depth: 0 }
       - run: make image IMAGE=kvd:${{ matrix.arch }} ${MAKE_VERSION:+"$MAKE_VERSION"}
       - run: docker save --output image-${{ matrix.arch }}.tar kvd:${{ matrix.arch }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with: { name: "image-${{ matrix.arch }}", path: "image-${{ matrix.arch }}.tar" }
 
   publish:
@@ -70,8 +70,8 @@ jobs:
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/download-artifact@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
       - name: Push the image and the chart
         run: |
           version=${GITHUB_REF_NAME#v}
@@ -84,7 +84,7 @@ jobs:
           docker buildx imagetools create --tag "$IMAGE:$version" "$IMAGE:$version-amd64" "$IMAGE:$version-arm64"
           helm push "files/kvd-$version.tgz" "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
       - run: mkdir dist && cp files/*.whl dist
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33 # v1.14.2
         with: { skip-existing: true } # so that the job can be repeated if its last step fails
       - run: gh release create "$GITHUB_REF_NAME" --prerelease="$PRERELEASE" --notes-file CHANGELOG.md files/*
         env:
