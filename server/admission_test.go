@@ -13,6 +13,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
@@ -108,6 +109,7 @@ func TestSlowClientIsolation(t *testing.T) {
 	}
 	// The slow client uses minimal flow control windows and never reads.
 	slow, err := grpc.NewClient("passthrough:///"+n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		grpc.WithStaticStreamWindowSize(1<<16), grpc.WithStaticConnWindowSize(1<<16))
 	require.NoError(t, err)
 	defer func() { require.NoError(t, slow.Close()) }()

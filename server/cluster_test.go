@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
@@ -171,6 +172,7 @@ func (c *testCluster) start(i int) error {
 		return err
 	}
 	conn, err := grpc.NewClient("passthrough:///"+n.Address(),
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		grpc.WithContextDialer(testDial), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	c.mu.Lock()
 	c.nodes[i], c.conns[i] = n, conn

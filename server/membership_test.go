@@ -14,12 +14,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -405,7 +405,7 @@ func TestMembersReportLastSeen(t *testing.T) {
 			require.True(t, m.GetLive())
 			require.NotNil(t, m.LastSeenAgoMs)
 			require.LessOrEqual(t, m.GetLastSeenAgoMs(), uint64(400))
-			require.EqualValues(t, membership.Protocol, m.GetProtocol())
+			require.EqualValues(t, compat.Protocol.Max, m.GetProtocol())
 		}
 		self := c.nodes[0].cluster.Members.Self()
 		c.stopNode(0)

@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -109,6 +110,11 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 // all file formats. No device is opened and no stored data is modified before it succeeds.
 func (n *Node) load(ctx context.Context) (err error) {
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
+		return err
+	}
+	// The next steps move and delete files, which another format may use differently. Members.Load
+	// reports any other error.
+	if _, err := n.dir.LoadIdentity(); errors.Is(err, compat.ErrVersion) {
 		return err
 	}
 	if err := n.drives.Lock(); err != nil {

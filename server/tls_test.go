@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -43,6 +44,7 @@ func tlsFiles(t testing.TB, a *testutil.CA, dir string, hosts ...string) TLSConf
 
 func dialTLS(t testing.TB, addr string, cfg *tls.Config) *grpc.ClientConn {
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithContextDialer(testDial),
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		grpc.WithTransportCredentials(credentials.NewTLS(cfg)))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })

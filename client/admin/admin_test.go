@@ -17,6 +17,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -166,6 +167,7 @@ func serve(t *testing.T, clusterID string, nodes ...*fakeNode) *fakeNode {
 			n.status = &kvdv1.StatusResponse{ClusterId: clusterID, NodeId: uint64(i + 1)}
 		}
 		n.status.Members = members
+		n.status.Protocol = compat.Protocol.Max
 		l, err := network.Listen("tcp", n.addr)
 		require.NoError(t, err)
 		g := grpc.NewServer(grpc.UnaryInterceptor(n.checkCluster))

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/tuning"
 )
 
@@ -116,6 +117,8 @@ func exitCode(err error) int {
 		return exitDenied
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		return exitUnknown
+	case errors.Is(err, compat.ErrVersion): // scripts retry after exitUnavailable
+		return exitFailed
 	case errors.Is(err, client.ErrAwaitingLease):
 		return exitUnavailable
 	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded),

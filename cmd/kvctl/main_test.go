@@ -25,6 +25,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -136,7 +137,12 @@ func (n *fakeNode) runFrom(ctx context.Context, stdin io.Reader, args ...string)
 }
 
 func (n *fakeNode) Status(context.Context, *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
-	return &kvdv1.StatusResponse{NodeId: cmp.Or(n.id, 1), ClusterId: cmp.Or(n.cluster, "fake"), Address: n.addr}, nil
+	return &kvdv1.StatusResponse{
+		NodeId:    cmp.Or(n.id, 1),
+		ClusterId: cmp.Or(n.cluster, "fake"),
+		Address:   n.addr,
+		Protocol:  compat.Protocol.Max,
+	}, nil
 }
 
 func (n *fakeNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {

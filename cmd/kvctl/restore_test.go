@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -76,7 +77,7 @@ func TestRestoreInvalidPreamble(t *testing.T) {
 		root.SetErr(io.Discard)
 		root.SetArgs([]string{"--endpoints", "127.0.0.1:1", "restore", "-"})
 		err := root.ExecuteContext(t.Context())
-		want := map[string]error{"short": backup.ErrTruncated, "newer": backup.ErrNewer}[name]
+		want := map[string]error{"short": backup.ErrTruncated, "newer": compat.ErrVersion}[name]
 		require.ErrorIs(t, err, cmp.Or(want, backup.ErrNotBackup), name)
 		require.ErrorContains(t, err, "; nothing was changed", name)
 	}

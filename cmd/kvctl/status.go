@@ -4,6 +4,8 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -45,12 +47,32 @@ not match --cluster-id.`,
 					return printStatusJSON(cmd, nodes, report)
 				}
 				printNodes(cmd, nodes)
+				printMixedVersions(cmd, nodes)
 				printPairs(cmd, health.Pairs(report))
 				printUploads(cmd, health.Uploads(health.Backlogs(report)...))
 				return nil
 			})
 		},
 	}
+}
+
+// printMixedVersions shows how far a rolling upgrade has come. It prints nothing if the nodes agree.
+func printMixedVersions(cmd *cobra.Command, nodes []admin.NodeStatus) {
+	counts := map[string]uint64{}
+	for _, n := range nodes {
+		if n.Err == nil {
+			version := fmt.Sprintf("%s (protocol %d)", n.Status.GetVersion(), n.Status.GetProtocol())
+			counts[version]++
+		}
+	}
+	if len(counts) < 2 {
+		return
+	}
+	var groups []string
+	for _, version := range slices.Sorted(maps.Keys(counts)) {
+		groups = append(groups, version+" on "+plural(counts[version], "node"))
+	}
+	fmt.Fprintf(cmd.OutOrStdout(), "mixed versions: %s\n", strings.Join(groups, ", "))
 }
 
 // printPairs says how exposed the writes that await upload are to the loss of a zone.

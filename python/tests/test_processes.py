@@ -16,6 +16,7 @@ import pytest
 
 import kvd
 from cluster import BIN, eventually, running, unused_host
+from kvd._compat import AGENT_PROTOCOL
 from kvd._connection import Connection, Op, Scope
 
 FORK = multiprocessing.get_context("fork")
@@ -202,7 +203,9 @@ def test_running_agent_may_exceed_the_timeout():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         settings = {"endpoints": f"127.0.0.1:{silent.getsockname()[1]}", "timeout": 3 * 10**9}
         with pytest.raises(kvd.UnavailableError) as error:
-            Connection(10**9).call(Op.HELLO, args={"settings": settings})
+            Connection(10**9).call(
+                Op.HELLO, args={"protocol": AGENT_PROTOCOL, "settings": settings}
+            )
     assert not isinstance(error.value, kvd.AgentError)
 
 

@@ -13,29 +13,27 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/atomicfs"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 )
 
 const (
-	formatFile    = "FORMAT"
-	formatVersion = 4
-	// minFormatVersion is the oldest format that this version can read.
-	minFormatVersion = 4
-	logDir           = "log"
-	walDir           = "wal" // a subdirectory of logDir
-	stateDir         = "state"
-	valuesDir        = "values"
-	incomingDir      = "incoming"
-	formatMarker     = "format-version" // Pebble's name for the marker file that holds a store's format
+	formatFile   = "FORMAT"
+	logDir       = "log"
+	walDir       = "wal" // a subdirectory of logDir
+	stateDir     = "state"
+	valuesDir    = "values"
+	incomingDir  = "incoming"
+	formatMarker = "format-version" // Pebble's name for the marker file that holds a store's format
 
 	// storeFormat fixes Pebble's format version. Pebble upgrades a store irreversibly on open, so a
-	// dependency update must not change this value. Raise formatVersion along with it.
+	// dependency update must not change this value. Raise compat.DataDir along with it.
 	storeFormat = pebble.FormatValueSeparation
 )
 
 // formatText is the content of the format file. The version appears twice, so that a flipped bit is
 // detected instead of being read as another version.
-var formatText = strings.Repeat(fmt.Sprintf("kvd-engine %d\n", formatVersion), 2)
+var formatText = strings.Repeat(fmt.Sprintf("kvd-engine %d\n", compat.DataDir.Max), 2)
 
 // checkStoreFormat rejects a Pebble database with a newer format, which Pebble would report as
 // corrupt.
@@ -96,21 +94,14 @@ func CheckFormat(f vfs.FS, dir string) error {
 	if err = errors.Join(err, file.Close()); err != nil {
 		return pathError(path, err)
 	}
-	var version int
+	var version uint32
 	first, rest, complete := strings.Cut(string(b), "\n")
 	n, _ := fmt.Sscanf(string(b), "kvd-engine %d\n", &version)
 	if n != 1 || !complete || (rest != "" && rest != first+"\n") {
 		return fmt.Errorf("%w: %s holds %q, want %q", ErrCorrupt, path, b, formatText)
 	}
-	if version > formatVersion {
-		return fmt.Errorf("%w %s was written with format %d, but this kvd binary supports up to %d: "+
-			"run the newer kvd, or restore from a backup",
-			ErrFormat, dir, version, formatVersion)
-	}
-	if version < minFormatVersion {
-		return fmt.Errorf("%w %s was written with format %d, but this kvd binary needs at least %d: "+
-			"take a backup with the older kvd and restore it into a new cluster",
-			ErrFormat, dir, version, minFormatVersion)
+	if err := compat.DataDir.Check(dir, version); err != nil {
+		return fmt.Errorf("%w: %w", ErrFormat, err)
 	}
 	return errors.Join(checkStoreFormat(f, f.PathJoin(dir, logDir)), checkStoreFormat(f, f.PathJoin(dir, stateDir)))
 }

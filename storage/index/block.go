@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -12,11 +11,11 @@ import (
 	"strings"
 
 	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 const (
-	format = 5
-
 	// A block ends with the record that takes it to blockSize.
 	blockSize    = 4 << 10
 	maxBlockSize = 64 << 10
@@ -74,7 +73,7 @@ func encodeFooter(f footer) []byte {
 	b = binary.LittleEndian.AppendUint64(b, uint64(f.root.offset))
 	b = binary.LittleEndian.AppendUint64(b, f.root.checksum)
 	b = binary.LittleEndian.AppendUint32(b, uint32(f.root.length))
-	b = binary.LittleEndian.AppendUint32(b, format)
+	b = binary.LittleEndian.AppendUint32(b, compat.Index.Max)
 	return binary.LittleEndian.AppendUint64(b, xxh3.Hash(b))
 }
 
@@ -84,8 +83,8 @@ func decodeFooter(b []byte, offset int64) (footer, error) {
 	if binary.LittleEndian.Uint64(b[end:]) != xxh3.Hash(b[:end]) {
 		return footer{}, fmt.Errorf("%w: wrong checksum in the footer", ErrDamaged)
 	}
-	if got := binary.LittleEndian.Uint32(b[28:]); got != format {
-		return footer{}, fmt.Errorf("read index: %w: format %d; upgrade kvd", errors.ErrUnsupported, got)
+	if err := compat.Index.Check("the index", binary.LittleEndian.Uint32(b[28:])); err != nil {
+		return footer{}, err
 	}
 	root := extent{
 		offset:   int64(binary.LittleEndian.Uint64(b[8:])),

@@ -14,13 +14,14 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // A revision file holds one revision. It is text, compressed with gzip, whose checksum covers all of
 // it. Fields are separated by tabs, and strings are quoted as in Go:
 //
-//	kvd revision 1	ID	"URL"
+//	kvd revision FORMAT	ID	"URL"
 //	"KEY"	SIZE	MODTIME	"VERSION"
 //	...
 //
@@ -30,7 +31,7 @@ import (
 // reader checks each entry and builds an index of its own.
 
 const (
-	fileMagic = "kvd revision 1"
+	fileMagic = "kvd revision"
 	// maxLineSize allows for a key and a version in which every byte is escaped.
 	maxLineSize = 4 * maxRecordSize
 )
@@ -42,7 +43,7 @@ var ErrInvalidFile = errors.New("not an intact revision file")
 func (r Revision) Save(ctx context.Context, w io.Writer) error {
 	buffered := bufio.NewWriter(w)
 	text := gzip.NewWriter(buffered)
-	if _, err := fmt.Fprintf(text, "%s\t%s\t%q\n", fileMagic, r.ID, r.URL()); err != nil {
+	if _, err := fmt.Fprintf(text, "%s %d\t%s\t%q\n", fileMagic, compat.RevisionFile.Max, r.ID, r.URL()); err != nil {
 		return err
 	}
 	dir, _ := path.Split(r.URL())
@@ -60,8 +61,8 @@ func (r Revision) Save(ctx context.Context, w io.Writer) error {
 	return buffered.Flush()
 }
 
-// A RevisionFile reads a revision file once. Its errors either wrap [ErrInvalidFile] or come from the
-// underlying reader.
+// A RevisionFile reads a revision file once. Its errors wrap [ErrInvalidFile] or
+// compat.ErrVersion, or come from the underlying reader.
 type RevisionFile struct {
 	URL string // of the revision
 
@@ -81,9 +82,21 @@ func OpenRevisionFile(r io.Reader) (*RevisionFile, error) {
 	if err := lines.Err(); err != nil {
 		return nil, fileError(err)
 	}
+	header, rest, _ := strings.Cut(lines.Text(), "\t")
+	var version uint32
+	if _, err := fmt.Sscanf(header, fileMagic+" %d", &version); err != nil {
+		return nil, fmt.Errorf("%w: it does not begin with %q and a format", ErrInvalidFile, fileMagic)
+	}
+	if unsupported := compat.RevisionFile.Check("the revision file", version); unsupported != nil {
+		// Only the checksum at the end tells another version from a damaged digit.
+		if _, err := io.Copy(io.Discard, text); err != nil {
+			return nil, fileError(err)
+		}
+		return nil, unsupported
+	}
 	f := &RevisionFile{lines: lines}
-	if _, err := fmt.Sscanf(lines.Text(), fileMagic+"\t%s\t%q", &f.id, &f.URL); err != nil {
-		return nil, fmt.Errorf("%w: it does not begin with %q, an ID and a URL", ErrInvalidFile, fileMagic)
+	if _, err := fmt.Sscanf(rest, "%s\t%q", &f.id, &f.URL); err != nil {
+		return nil, fmt.Errorf("%w: its first line lacks an ID or a URL", ErrInvalidFile)
 	}
 	return f, nil
 }

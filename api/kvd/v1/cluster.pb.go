@@ -1052,6 +1052,7 @@ type StatusResponse struct {
 	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`                                                             // Unset if the cluster keeps no state.
 	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // That of a namespace which has not been rolled back.
 	Pairs                    *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
+	Protocol                 uint32       `protobuf:"varint,64,opt,name=protocol,proto3" json:"protocol,omitempty"` // The newest protocol version that the node supports.
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1343,6 +1344,13 @@ func (x *StatusResponse) GetPairs() *PairCounts {
 		return x.Pairs
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
 }
 
 // PairCounts describes the cluster's pairs of partners. Such a pair has the two copies of the large
@@ -3462,7 +3470,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xda\f\n" +
+	"\rStatusRequest\"\xf6\f\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3505,7 +3513,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x16root_token_fingerprint\x18? \x01(\tR\x14rootTokenFingerprint\x12)\n" +
 	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12(\n" +
-	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x1aA\n" +
+	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x12\x1a\n" +
+	"\bprotocol\x18@ \x01(\rR\bprotocol\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\\\n" +

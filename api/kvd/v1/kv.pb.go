@@ -174,7 +174,7 @@ const (
 	ErrorDetail_REASON_DUPLICATE_NODE       ErrorDetail_Reason = 17 // Another process is using the caller's node identity.
 	ErrorDetail_REASON_UNAUTHENTICATED      ErrorDetail_Reason = 18 // The token is missing, unknown, revoked or expired.
 	ErrorDetail_REASON_UNKNOWN_TOKEN        ErrorDetail_Reason = 19 // No token has the requested ID.
-	ErrorDetail_REASON_PROTOCOL             ErrorDetail_Reason = 20 // The two nodes' protocol versions are incompatible.
+	ErrorDetail_REASON_PROTOCOL             ErrorDetail_Reason = 20 // The caller and the node have no protocol version in common.
 	ErrorDetail_REASON_ORIGIN_UNAVAILABLE   ErrorDetail_Reason = 50
 	ErrorDetail_REASON_ORIGIN_DENIED        ErrorDetail_Reason = 51 // The origin rejected the node's credentials.
 	ErrorDetail_REASON_ORIGIN_MISCONFIGURED ErrorDetail_Reason = 52

@@ -17,6 +17,9 @@
 // it within their TTL, like that of any other program.
 //
 // The file needs no sync, because its numbers mean nothing once the clients have ended.
+//
+// The layout and the hash never change, because a writer updates the tables of all caches, whichever
+// versions of kvd they belong to. A better table would have to be a second file.
 package invalidation
 
 import (

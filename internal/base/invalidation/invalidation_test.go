@@ -2,6 +2,7 @@ package invalidation
 
 import (
 	"fmt"
+	"hash/crc32"
 	"os"
 	"path/filepath"
 	"sync"
@@ -52,4 +53,13 @@ func TestTableThatACrashLeftEmpty(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, Invalidate(path, "s3://b/k"))
 	require.True(t, table.InvalidatedSince("k", 0))
+}
+
+func TestLayoutNeverChanges(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "table")
+	require.NoError(t, create(path))
+	require.NoError(t, Invalidate(path, "s3://b/model"))
+	data, err := os.ReadFile(path)
+	require.NoError(t, err)
+	require.Equal(t, uint32(0xb17a2ade), crc32.ChecksumIEEE(data))
 }

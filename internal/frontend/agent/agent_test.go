@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -63,7 +64,7 @@ func (a *testAgent) dial(t *testing.T) *pythonConn {
 
 func (a *testAgent) helloArgs(t *testing.T, namespace, owner string) string {
 	s := settings{Endpoints: a.endpoint, Namespace: namespace, Timeout: testutil.WaitTimeout}
-	args, err := json.Marshal(map[string]any{"settings": s, "owner": owner})
+	args, err := json.Marshal(map[string]any{"protocol": compat.Agent.Max, "settings": s, "owner": owner})
 	require.NoError(t, err)
 	return string(args)
 }
@@ -202,6 +203,7 @@ func TestBadRequestsAffectOnlyTheirConnection(t *testing.T) {
 	bystander.startWriting("checkpoint", "data")
 
 	p := a.dial(t)
+	require.Equal(t, "IncompatibleError", p.call(opHello, `{"protocol": 99, "settings": []}`).Error.Class)
 	require.Equal(t, "UnknownNamespaceError", p.call(opHello, a.helloArgs(t, "misspelled", "client")).Error.Class)
 	p.send(opGet, "", "key")
 	_, err := p.Read(make([]byte, 1))

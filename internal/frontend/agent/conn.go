@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"sync"
 	"time"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
@@ -223,6 +225,9 @@ func (c *conn) close() {
 
 // hello connects to the cluster and responds with the backend's ID and facts about the namespace.
 func (c *conn) hello(ctx context.Context) (err error) {
+	if err := c.checkProtocol(); err != nil {
+		return err
+	}
 	var args struct {
 		Settings settings
 		Name     string
@@ -296,6 +301,19 @@ func (c *conn) stats(context.Context) error {
 			"peer":   s.Chunks.Peer,
 			"origin": s.Chunks.Origin,
 		},
+	}
+	return nil
+}
+
+// checkProtocol checks the version in an opHello request, whose other arguments depend on it.
+func (c *conn) checkProtocol() error {
+	var args struct{ Protocol uint32 }
+	if err := c.req.decodeArgs(&args); err != nil {
+		return err
+	}
+	imported := compat.Only(args.Protocol)
+	if err := compat.CheckProtocol("the imported package", imported, "kvd-agent", compat.Agent); err != nil {
+		return fmt.Errorf("%w, or restart the program if kvd was installed while it ran", err)
 	}
 	return nil
 }

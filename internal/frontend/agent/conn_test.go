@@ -20,6 +20,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -43,7 +44,7 @@ func FuzzRequests(f *testing.F) {
 		b, err := backends.acquire(f.Context(), s, "fuzz") // keeps the backend between connections
 		require.NoError(f, err)
 		f.Cleanup(func() { backends.release(b) })
-		args, err := json.Marshal(map[string]any{"settings": s})
+		args, err := json.Marshal(map[string]any{"protocol": compat.Agent.Max, "settings": s})
 		require.NoError(f, err)
 		hellos[isCache] = encodeRequest(opHello, "", string(args))
 		if isCache {

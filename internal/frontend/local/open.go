@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/base/tuning"
@@ -114,7 +115,7 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 		return nil, NewFailure(err)
 	}
 	lost, lose := context.WithCancelCause(context.Background())
-	request := Request{Store: &store, ID: rand.Text(), User: opts.User}
+	request := Request{Protocol: compat.Protocol, Store: &store, ID: rand.Text(), User: opts.User}
 	u := &cacheUser{request: request, credentials: credentials, lose: lose}
 	for path := range candidates(root, store) {
 		u.path = path
@@ -145,8 +146,8 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 // candidates yields the directories of the caches that may serve a store. The first does, unless the store needs a
 // [View] and that cache is in use with another. The order is the same for all clients of a View, and has no end.
 func candidates(root string, store Store) iter.Seq[string] {
-	// A process cannot serve the clients of two memory layouts.
-	prefix := CachePrefix + ShortName(store.Service, fmt.Sprint(layout.Version)) + "-"
+	// Builds share a cache only if each can serve the clients of the other.
+	prefix := CachePrefix + ShortName(store.Service, fmt.Sprint(layout.Version), fmt.Sprint(compat.Protocol.Min)) + "-"
 	return func(yield func(string) bool) {
 		for _, path := range Entries(root, prefix) {
 			record, _ := ReadRecord(path) // the cache decides
@@ -187,7 +188,7 @@ func (u *cacheUser) dial(ctx context.Context, _ string) (net.Conn, error) {
 	}
 	// A start can take longer than an attempt to connect, and a cache that its only user leaves would stop again.
 	err := u.register(context.WithoutCancel(ctx))
-	if errors.Is(err, errRefused) || errors.Is(err, errDeleted) {
+	if errors.Is(err, errRefused) || errors.Is(err, errDeleted) || errors.Is(err, compat.ErrVersion) {
 		u.lose(err)
 	}
 	if err != nil {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
@@ -29,6 +30,8 @@ const (
 // A Request is the first message that a client sends on a cache's control socket. Without a Store, it asks only for
 // the cache's status.
 type Request struct {
+	// Protocol is the client's. It is checked only along with a Store, so that any version can show and stop a cache.
+	Protocol compat.Range
 	// Store, if set, makes the client a user of the cache until it closes the connection.
 	Store *Store
 	// ID is unique to the user, and accompanies its requests to the node.
@@ -75,7 +78,7 @@ type Failure struct {
 
 var failureClasses = []error{
 	client.ErrOriginDenied, client.ErrOriginFull, client.ErrOriginUnavailable, client.ErrOrigin,
-	client.ErrInvalid, client.ErrUnavailable,
+	client.ErrInvalid, compat.ErrVersion, client.ErrUnavailable,
 }
 
 // NewFailure returns a Failure with the text of err, which matches the same error of package client.

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
@@ -18,10 +19,6 @@ import (
 // process can be killed between any two instructions, so it keeps the file valid at all times
 // instead of saving it on exit.
 const (
-	// stateFormat is the version of the state file. Raise it after changing the file's layout, the
-	// meaning of its contents, or the capabilities that are negotiated with the kernel.
-	stateFormat = 7
-
 	slotsOffset   = 64 << 10
 	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
 
@@ -32,7 +29,7 @@ const (
 )
 
 type stateHeader struct {
-	format     uint64
+	format     uint64 // see compat.MountState; zero in a new file
 	generation uint64 // the number of serving processes so far
 	slots      uint64 // the number of request buffers that have ever been used
 	// rootNumber is the random inode number of the root directory, from which all other inode
@@ -82,12 +79,12 @@ func openState(file *os.File) (*state, error) {
 		return nil, fmt.Errorf("map the mount's state: %w", err)
 	}
 	s := &state{stateHeader: fuseconn.View[stateHeader](mem), file: file, mem: mem}
-	if s.format != 0 && s.format != stateFormat {
-		return nil, fmt.Errorf("take over the mount: its state has format %d, and this kvd needs %d; "+
-			"unmount it to upgrade",
-			s.format, stateFormat)
+	if s.format != 0 {
+		if err := compat.MountState.Check("its state", uint32(s.format)); err != nil {
+			return nil, fmt.Errorf("take over the mount: %w", err)
+		}
 	}
-	s.format = stateFormat
+	s.format = uint64(compat.MountState.Max)
 	if s.generation == 0 {
 		s.rootNumber = rand.Uint64() >> 1
 	}

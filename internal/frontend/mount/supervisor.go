@@ -37,7 +37,7 @@ import (
 //  1. The serving process exits, crashes, or is killed after maxMissedHeartbeats. The kernel queues
 //     new requests, because the supervisor still has /dev/fuse open.
 //  2. The supervisor starts a new process with both files. If that process exits before it is
-//     ready, as when an upgrade has changed stateFormat, the supervisor runs the version that
+//     ready, as when an upgrade has changed the state's format, the supervisor runs the version that
 //     created the mount instead.
 //  3. InheritSession takes over the unanswered requests and reads new ones, but queues them all.
 //     From now on, killed callers can exit, however long the cluster takes to respond.

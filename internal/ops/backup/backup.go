@@ -25,8 +25,7 @@
 // Shards appear once each, in any order. A payload is at most 64 MiB, and a reader holds at most
 // two in memory.
 //
-// Increment Version for any change that an older reader could misinterpret, including new message
-// fields and record kinds.
+// The version is compat.Backup. New message fields and record kinds need a higher one.
 package backup
 
 import (
@@ -35,9 +34,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
-
-// Version is the format version that this package writes and reads.
-const Version = 4
 
 var magic = [8]byte{0x89, 'K', 'V', 'D', 'B', 'A', 'K', '\n'}
 
@@ -73,8 +69,6 @@ const (
 var (
 	// ErrNotBackup means that the file does not start with the magic number.
 	ErrNotBackup = errors.New("not a kvd backup")
-	// ErrNewer means that the file's format version is greater than Version.
-	ErrNewer = errors.New("unsupported backup format")
 	// ErrTruncated means that the file ends before its final record.
 	ErrTruncated = errors.New("backup is truncated")
 	// ErrCorrupt means that a checksum or structural check failed.

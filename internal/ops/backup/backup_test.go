@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -174,9 +175,9 @@ func TestTruncationAndCorruption(t *testing.T) {
 	_, err = Verify(strings.NewReader("PK\x03\x04 something else"), nil)
 	require.ErrorIs(t, err, ErrNotBackup)
 	newer := bytes.Clone(file)
-	binary.LittleEndian.PutUint16(newer[len(magic):], Version+1)
+	binary.LittleEndian.PutUint16(newer[len(magic):], uint16(compat.Backup.Max+1))
 	_, err = Verify(bytes.NewReader(newer), nil)
-	require.ErrorIs(t, err, ErrNewer)
+	require.ErrorIs(t, err, compat.ErrVersion)
 }
 
 // records splits a file into its preamble and records.
@@ -361,7 +362,7 @@ func FuzzReader(f *testing.F) {
 			r := bytes.NewReader(b)
 			s, err := Verify(r, nil)
 			if err != nil {
-				if !errors.Is(err, ErrNotBackup) && !errors.Is(err, ErrNewer) && !errors.Is(err, ErrTruncated) &&
+				if !errors.Is(err, ErrNotBackup) && !errors.Is(err, compat.ErrVersion) && !errors.Is(err, ErrTruncated) &&
 					!errors.Is(err, ErrCorrupt) {
 					t.Fatalf("unclassified error: %v", err)
 				}

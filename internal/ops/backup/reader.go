@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -64,7 +65,7 @@ func NewReader(r io.Reader) (*Reader, error) {
 }
 
 // CheckPreamble validates the first PreambleLen bytes of a file, or all of a shorter one. Errors
-// wrap ErrNotBackup, ErrNewer, ErrTruncated or ErrCorrupt.
+// wrap ErrNotBackup, compat.ErrVersion, ErrTruncated or ErrCorrupt.
 func CheckPreamble(b []byte) error {
 	if m := min(len(b), len(magic)); m == 0 || !bytes.Equal(b[:m], magic[:m]) {
 		return fmt.Errorf("%w: invalid magic number", ErrNotBackup)
@@ -72,13 +73,12 @@ func CheckPreamble(b []byte) error {
 	if len(b) < PreambleLen {
 		return wrapEOF(io.ErrUnexpectedEOF, 0)
 	}
-	switch v := binary.LittleEndian.Uint16(b[len(magic):]); {
-	case v > Version:
-		return fmt.Errorf("%w: version %d is newer than the supported version %d; use a newer kvctl", ErrNewer, v, Version)
-	case v == 0 || binary.LittleEndian.Uint16(b[len(magic)+2:]) != 0:
-		return corruptf("invalid preamble (version %d)", v)
-	case v < Version:
-		return fmt.Errorf("%w: version %d is no longer supported; restore it with the kvctl that wrote it", ErrNotBackup, v)
+	version := binary.LittleEndian.Uint16(b[len(magic):])
+	if err := compat.Backup.Check("the backup", uint32(version)); err != nil {
+		return err
+	}
+	if binary.LittleEndian.Uint16(b[len(magic)+2:]) != 0 {
+		return corruptf("invalid preamble")
 	}
 	return nil
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 // Writer writes a backup file. Call its methods in the order in which their records appear in the
@@ -47,7 +48,7 @@ func NewWriter(w io.Writer) (*Writer, error) {
 	x := &Writer{w: w, encoder: encoder}
 	x.state.hash = *xxh3.New()
 	b := append([]byte(nil), magic[:]...)
-	b = binary.LittleEndian.AppendUint16(b, Version)
+	b = binary.LittleEndian.AppendUint16(b, uint16(compat.Backup.Max))
 	b = binary.LittleEndian.AppendUint16(b, 0)
 	return x, x.write(b)
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -45,6 +46,7 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.ServerStre
 		OneSided:       !n.Cluster.twoSided,
 		Shards:         n.Cluster.Shards,
 		HashSeed:       n.Cluster.Seed,
+		Protocol:       compat.Protocol.Max,
 		LayoutVersion:  n.Cluster.layout,
 		MaxKeyBytes:    layout.MaxKeySize,
 		MaxInlineBytes: 1 << 20,
@@ -367,6 +369,7 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 		}
 	}
 	return &kvdv1.StatusResponse{
+		Protocol:  compat.Protocol.Max,
 		ClusterId: n.Cluster.ClusterID(),
 		NodeId:    n.ID,
 		BootId:    n.Boot,

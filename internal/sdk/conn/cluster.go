@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 // These constants bound how long Discover waits for the remaining endpoints after the first
@@ -109,8 +110,14 @@ func (p *Pool) Status(ctx context.Context, addr string) (*kvdv1.StatusResponse, 
 	ctx, cancel := context.WithTimeout(ctx, p.cfg.ConnectTimeout)
 	defer cancel()
 	resp, err := r.Cluster.Status(ctx, &kvdv1.StatusRequest{})
-	if err != nil || p.ClusterID() == "" {
-		return resp, FromRPC(addr, err)
+	if err != nil {
+		return nil, FromRPC(addr, err)
+	}
+	if err := CheckProtocol(addr, resp.GetProtocol()); err != nil {
+		return nil, err
+	}
+	if p.ClusterID() == "" {
+		return resp, nil
 	}
 	if resp.GetClusterId() == "" {
 		return nil, noCluster(addr)
@@ -119,6 +126,13 @@ func (p *Pool) Status(ctx context.Context, addr string) (*kvdv1.StatusResponse, 
 		return nil, fmt.Errorf("node at %s: %w", addr, err)
 	}
 	return resp, nil
+}
+
+// CheckProtocol returns ErrIncompatible if the newest protocol version of the node at addr is too old.
+// It applies to a node that has accepted a request, and so has not found the client too old.
+func CheckProtocol(addr string, newest uint32) error {
+	common := min(newest, compat.Protocol.Max)
+	return compat.CheckProtocol("the "+nodeName(addr), compat.Only(common), "this client", compat.Protocol)
 }
 
 func noCluster(addr string) error {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 // Error classes. Package client re-exports and documents them.
@@ -24,7 +25,7 @@ var (
 	ErrUnknownNamespace = errors.New("unknown namespace")
 	ErrAlreadyExists    = errors.New("already exists")
 	ErrWrongCluster     = errors.New("wrong cluster")
-	ErrIncompatible     = errors.New("incompatible")
+	ErrIncompatible     = compat.ErrIncompatible
 	ErrCorrupt          = errors.New("corrupt")
 	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
 	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
@@ -189,7 +190,8 @@ func NotSent(err error) error {
 func Join(errs []error) *Error {
 	joined := &Error{Class: ErrUnavailable}
 	for _, class := range []error{
-		ErrUnknownNamespace, ErrWrongCluster, ErrUnauthenticated, ErrDenied, ErrInvalid, ErrIncompatible, ErrNoLeader,
+		ErrUnknownNamespace, ErrWrongCluster, ErrUnauthenticated, ErrDenied, ErrInvalid,
+		compat.ErrVersion, ErrIncompatible, ErrNoLeader,
 		ErrOriginUnavailable, ErrOriginDenied, ErrOriginFull, ErrOrigin, // of the first use of a URL
 	} {
 		if errors.Is(errors.Join(errs...), class) {

@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
@@ -187,6 +188,7 @@ func (p *Pool) options() []grpc.DialOption {
 		grpc.WithTransportCredentials(creds),
 		grpc.WithContextDialer(p.dial),
 		grpc.WithUserAgent("kvd-go"),
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		// Only the caller knows which requests are safe to retry.
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),

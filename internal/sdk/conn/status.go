@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/tuning"
 )
 
@@ -58,7 +59,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_DUPLICATE_NODE:    ErrUnavailable,
 	kvdv1.ErrorDetail_REASON_UNAUTHENTICATED:   ErrUnauthenticated,
 	kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN:     ErrNotFound,
-	kvdv1.ErrorDetail_REASON_PROTOCOL:          ErrIncompatible,
+	kvdv1.ErrorDetail_REASON_PROTOCOL:          compat.ErrVersion,
 }
 
 // FromRPC classifies the error from an RPC to addr. It returns nil if err is nil.

@@ -160,6 +160,11 @@ func (c *connector) startStream(
 		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event",
 			conn.ErrIncompatible, r.Addr)
 	}
+	if err := conn.CheckProtocol(r.Addr, opened.GetProtocol()); err != nil {
+		unbind()
+		stop()
+		return nil, err
+	}
 	if !unbind() { // ctx has already canceled the stream
 		return fail(ctx.Err())
 	}

@@ -2,6 +2,7 @@ package session
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -68,6 +69,8 @@ func (c *connector) followSuccessor(ctx context.Context, r *conn.Remote, rejecti
 	case err == nil:
 		st.stop()
 		opened = st.opened
+	case errors.Is(err, conn.ErrIncompatible):
+		return err
 	case !conn.Permanent(err):
 		return err // it may still be loading the state
 	}

@@ -20,6 +20,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
@@ -96,6 +97,7 @@ func (c *cluster) awaitToken(ctx context.Context, addr, token string) error {
 // dialNode returns a gRPC connection to one node that bypasses the SDK.
 func dialNode(creds *testcreds.Set, addr, token string) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+addr,
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		grpc.WithTransportCredentials(credentials.NewTLS(creds.TLS())), grpc.WithPerRPCCredentials(bearer(token)))
 }
 

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from . import _agent
 from ._buffer import SharedBuffer
+from ._compat import AGENT_PROTOCOL
 from ._errors import (
     AgentError,
     ExhaustedError,
@@ -410,7 +411,7 @@ class Pool:
 
     def _connect(self) -> Connection:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
-        hello = {"settings": self._settings, "name": name}
+        hello = {"protocol": AGENT_PROTOCOL, "settings": self._settings, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"
         connection = Connection(self.timeout_ns, self._environment)
         try:

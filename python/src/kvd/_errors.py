@@ -108,7 +108,7 @@ class WrongClusterError(Error):
 
 
 class IncompatibleError(Error):
-    """The server is not kvd or runs an unsupported version."""
+    """The server is not kvd, or it or something stored has an unsupported version."""
 
 
 class CorruptError(Error):

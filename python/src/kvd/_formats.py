@@ -14,6 +14,9 @@ that does, and its index describes that copy. The index of a Parquet file ends w
     offsets/ID.rows                                a copy
     offsets/ID-SAMPLES-SIZE-SCHEMA_SIZE-SCHEMA_ID  the index of a copy that has SIZE bytes
 
+An ID is a hash, followed by `.v` and the version of the format. Jobs with different versions of kvd
+can therefore share a directory of indexes.
+
 The names determine the sizes of both objects, so a listing shows which files are complete,
 whatever the order in which the objects have reached the bucket.
 """
@@ -31,6 +34,7 @@ from typing import BinaryIO, NamedTuple
 
 from . import _tar
 from ._client import Client
+from ._compat import SAMPLE_INDEX
 from ._errors import FormatError, InvalidError
 from ._log import log
 from ._ranges import RUN_SIZE
@@ -44,7 +48,7 @@ _ZSTD_SUFFIXES = (".zst", ".zstd")
 # The names of files that describe a dataset of any format, in lowercase.
 _DESCRIPTION = re.compile(
     r"(^|/)(readme|license)[^/]*$|\.(md|yaml|yml|idx|index|md5|sha256)$"
-    rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}(-[-0-9a-f]+|\.rows)$"
+    rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}(\.v[0-9]+)?(-[-0-9a-f]+|\.rows)$"
 )
 _COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
 _COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
@@ -52,7 +56,7 @@ _COMPRESSED_DATA = re.compile(rb"BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22
 MAGIC_SIZE = 4096
 """The bytes at the start of a file by which compression and headers are recognized."""
 _INDEX_NAME = re.compile(
-    rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)(?:-([0-9]+)-([0-9]+)-([0-9a-f]+))?"
+    rf"{INDEX_PREFIX}([0-9a-f]{{32}}\.v[0-9]+)-([0-9]+)(?:-([0-9]+)-([0-9]+)-([0-9a-f]+))?"
 )
 
 
@@ -243,7 +247,15 @@ def index_id(data: Client, file: Info, columns: Sequence[str] | None) -> str:
     identity = [path, file.etag.encode()]
     if columns and format_of(file.key) is PARQUET:
         identity.append(json.dumps(sorted(columns)).encode())
-    return hashlib.sha256(b"\0".join(identity)).hexdigest()[:32]
+    digest = hashlib.sha256(b"\0".join(identity)).hexdigest()[:32]
+    return f"{digest}.v{SAMPLE_INDEX.newest}"
+
+
+def stored_versions(indexes: Client, file_id: str) -> set[int]:
+    """Return the versions of the format in which a file has an index or a copy."""
+    prefix = INDEX_PREFIX + file_id.partition(".")[0]
+    markers = (re.match(r"\.v([0-9]+)", item.key[len(prefix) :]) for item in indexes.list(prefix))
+    return {int(marker[1]) if marker else 0 for marker in markers}
 
 
 def schema_id(schema: bytes) -> str:

@@ -16,6 +16,7 @@ from numpy.typing import DTypeLike
 
 from . import _tokens, _unpack
 from ._client import Client
+from ._compat import SAMPLE_INDEX
 from ._errors import (
     Error,
     FormatError,
@@ -35,9 +36,11 @@ from ._formats import (
     check_uncompressed,
     copy_key,
     format_of,
+    index_id,
     list_files,
     list_indexes,
     needs_copy,
+    stored_versions,
 )
 from ._locality import Indices, Numbers, Owner
 from ._log import log
@@ -198,12 +201,16 @@ class IndexedSamples(FileSamples):
             _unpack.require_packages(kind)
         client, found = _find_indexes(client, source.client, files, selection.columns)
         if missing := [file for file in files if file.key not in found]:
+            remedy = f"run {_index_command(source, selection, client.namespace, has_copies)}"
+            file_id = index_id(source.client, missing[0], selection.columns)
+            for version in stored_versions(client, file_id):
+                SAMPLE_INDEX.check(f"the index of {missing[0].key!r}", version, remedy)
             what = "copy" if has_copies else "index"
             columns = " with these columns" if selection.columns else ""
             raise NotFoundError(
                 f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
                 f"complete {what} of their current version{columns}; pass an earlier revision=, "
-                f"or run {_index_command(source, selection, client.namespace, has_copies)}"
+                f"or {remedy}"
             )
         indexes = [found[file.key] for file in files]
         counts = [index.samples for index in indexes]

@@ -26,6 +26,7 @@ from numpy.typing import DTypeLike
 
 from . import _tar
 from ._client import Client, warn_of_skipped_names
+from ._compat import LOADER_STATE, check_state
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, TransformError
 from ._formats import JSON_LINES, PARQUET, TAR, Format
 from ._images import Images
@@ -224,10 +225,11 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what torchdata's `StatefulDataLoader` saves about the dataset."""
-        return {"revision": self.revision, "digest": self.digest}
+        return {"format": LOADER_STATE.newest, "revision": self.revision, "digest": self.digest}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Raise `InvalidError` unless the dataset has the samples that it had in `state`."""
+        check_state(state)
         if state["digest"] != self.digest:
             advice = advise_revisions([state["revision"]], [self.revision])
             raise InvalidError(f"cannot resume: the dataset's samples have changed{advice}")

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
@@ -30,6 +31,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		NodeId:    self.GetNodeId(),
 		Role:      self.GetRole(),
 		Version:   s.cfg.Version,
+		Protocol:  compat.Protocol.Max,
 		Address:   s.cfg.Members.Address(),
 	}
 	if ready {

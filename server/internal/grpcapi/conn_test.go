@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -58,6 +59,7 @@ func (c *stalledClient) start(method string, size uint32) (stream uint32) {
 	c.headers.Reset()
 	for _, h := range [][2]string{
 		{":method", "POST"}, {":path", method}, {":authority", "x"}, {"content-type", "application/grpc"},
+		{compat.HeaderKey, compat.Protocol.Encode()},
 	} {
 		_ = c.encoder.WriteField(hpack.HeaderField{Name: h[0], Value: h[1]})
 	}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -229,6 +230,9 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 	if err != nil {
 		return p, err
 	}
+	if err := checkProtocol(ctx, r); err != nil {
+		return p, err
+	}
 	if err := peer.CheckRecipient(ctx, s.cfg.Members.Self()); err != nil {
 		return p, err
 	}
@@ -240,6 +244,25 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 		return p, rpcerr.ErrStarting
 	}
 	return p, nil
+}
+
+// checkProtocol rejects a caller that has no protocol version in common with this node.
+func checkProtocol(ctx context.Context, r rule) error {
+	if r.anyProtocol {
+		return nil
+	}
+	var versions compat.Range
+	if values := metadata.ValueFromIncomingContext(ctx, compat.HeaderKey); len(values) > 0 {
+		versions = compat.ParseRange(values[0])
+	}
+	caller := "the client"
+	if r.audience == peers || r.audience == joiners {
+		caller = "the calling node"
+	}
+	if err := compat.CheckProtocol(caller, versions, "the cluster", compat.Protocol); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL, "%v", err)
+	}
+	return nil
 }
 
 func (s *Server) interceptUnary(

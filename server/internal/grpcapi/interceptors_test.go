@@ -21,10 +21,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/connlimit"
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/test/memnet"
@@ -80,6 +82,7 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 	f.unauthenticated = connlimit.NewSet(fixtureSlots)
 	f.Serve(l)
 	f.conn, err = grpc.NewClient("passthrough:///"+addr,
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		grpc.WithContextDialer(f.dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	t.Cleanup(func() {
@@ -109,6 +112,35 @@ func TestEveryMethodHasARule(t *testing.T) {
 	require.ElementsMatch(t, served, slices.Collect(maps.Keys(rules)))
 	_, err := f.authenticate(t.Context(), rule{})
 	require.Equal(t, kvdv1.ErrorDetail_REASON_DENIED, rpcerr.ReasonOf(err))
+}
+
+func TestEveryMethodChecksTheProtocol(t *testing.T) {
+	f := newFixture(t, auth.ModeOff)
+	conn, err := grpc.NewClient("passthrough:///node",
+		grpc.WithContextDialer(f.dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	require.NoError(t, err)
+	defer func() { require.NoError(t, conn.Close()) }()
+	call := func(ctx context.Context, method string) error {
+		return conn.Invoke(ctx, method, &kvdv1.StatusRequest{}, &kvdv1.StatusRequest{})
+	}
+	with := func(versions compat.Range) context.Context {
+		return metadata.AppendToOutgoingContext(t.Context(), compat.HeaderKey, versions.Encode())
+	}
+	own := compat.Protocol
+	for method, r := range rules {
+		exempt := strings.HasPrefix(method, "/grpc.") || method == kvdv1.Peer_Hello_FullMethodName
+		require.Equal(t, exempt, r.anyProtocol, method)
+	}
+	for _, method := range []string{
+		kvdv1.KV_Put_FullMethodName, kvdv1.Access_OpenSession_FullMethodName,
+		kvdv1.Peer_Join_FullMethodName, kvdv1.Peer_Raft_FullMethodName,
+	} {
+		for _, ctx := range []context.Context{t.Context(), with(compat.Only(own.Min - 1)), with(compat.Only(own.Max + 1))} {
+			require.Equal(t, kvdv1.ErrorDetail_REASON_PROTOCOL, rpcerr.ReasonOf(call(ctx, method)), method)
+		}
+	}
+	require.NoError(t, call(with(compat.Range{Min: own.Max, Max: own.Max + 1}), kvdv1.Cluster_Status_FullMethodName))
+	require.NoError(t, call(t.Context(), healthpb.Health_Check_FullMethodName))
 }
 
 func TestRequestsDuringStartup(t *testing.T) {

@@ -33,6 +33,9 @@ type rule struct {
 	forwarded bool
 	// duringStartup means that the method is served even before the node is ready.
 	duringStartup bool
+	// anyProtocol means that the caller's protocol version is not checked. It marks gRPC's standard
+	// services, and Hello, from which a starting node learns that it is incompatible.
+	anyProtocol bool
 	// selfAdmitting means that the RPC handler, rather than the interceptor, applies admission
 	// control, because only the handler knows the request's cost.
 	selfAdmitting bool
@@ -166,7 +169,7 @@ var rules = map[string]rule{
 	kvdv1.Gossip_Contact_FullMethodName:  {audience: peers, duringStartup: true},
 	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, duringStartup: true},
 
-	kvdv1.Peer_Hello_FullMethodName:            {audience: peers, duringStartup: true},
+	kvdv1.Peer_Hello_FullMethodName:            {audience: peers, duringStartup: true, anyProtocol: true},
 	kvdv1.Peer_Raft_FullMethodName:             {audience: peers, duringStartup: true},
 	kvdv1.Peer_Snapshot_FullMethodName:         {audience: peers, duringStartup: true},
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {audience: peers, duringStartup: true},
@@ -183,10 +186,12 @@ var rules = map[string]rule{
 	kvdv1.Monitor_Activity_FullMethodName: {audience: operators},
 	kvdv1.Relay_Tunnel_FullMethodName:     {audience: clients},
 
-	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true},
-	healthpb.Health_Watch_FullMethodName: {audience: anyone, duringStartup: true},
-	healthpb.Health_List_FullMethodName:  {audience: anyone, duringStartup: true},
+	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true, anyProtocol: true},
+	healthpb.Health_Watch_FullMethodName: {audience: anyone, duringStartup: true, anyProtocol: true},
+	healthpb.Health_List_FullMethodName:  {audience: anyone, duringStartup: true, anyProtocol: true},
 
-	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      {audience: clients, duringStartup: true},
-	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": {audience: clients, duringStartup: true},
+	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      reflectionRule,
+	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": reflectionRule,
 }
+
+var reflectionRule = rule{audience: clients, duringStartup: true, anyProtocol: true}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -24,9 +25,9 @@ const (
 	blobDir = "blobs/"
 	hintDir = "hints/"
 
-	// A stored record consists of recordMagic, the SHA-256 hash of the encoded StateRecord, and
-	// that encoding.
-	recordMagic    = "kvd state 1\n"
+	// A stored record consists of recordHeader with the version of its format, the SHA-256 hash of the
+	// encoded StateRecord, and that encoding.
+	recordHeader   = "kvd state %d\n"
 	maxRecordBytes = 1 << 20
 	// keptRecords is how many old lease records are kept in the bucket. Readers find the newest
 	// record by listing, which is not atomic. If a record were deleted as soon as the next one
@@ -189,9 +190,14 @@ func (s *store) newest(ctx context.Context) (*kvdv1.StateRecord, error) {
 	if err != nil {
 		return nil, err
 	}
-	rest, ok := bytes.CutPrefix(data, []byte(recordMagic))
+	var version uint32
+	_, _ = fmt.Sscanf(string(data), recordHeader, &version) // the next line detects a failure
+	rest, ok := bytes.CutPrefix(data, fmt.Appendf(nil, recordHeader, version))
 	if !ok || len(rest) < sha256.Size {
-		return nil, s.damaged(key, "is not a record in a format that this version of kvd knows")
+		return nil, s.damaged(key, "is not a record")
+	}
+	if err := compat.State.Check("it", version); err != nil {
+		return nil, fmt.Errorf("state %s %w: %w", s.name, ErrInvalid, err)
 	}
 	encoded := rest[sha256.Size:]
 	r := &kvdv1.StateRecord{}
@@ -219,7 +225,7 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 		return err
 	}
 	sum := sha256.Sum256(encoded)
-	data := bytes.Join([][]byte{[]byte(recordMagic), sum[:], encoded}, nil)
+	data := slices.Concat(fmt.Appendf(nil, recordHeader, compat.State.Max), sum[:], encoded)
 	err = s.objects.Create(ctx, recordKey(r.GetNumber()), data)
 	if errors.Is(err, origin.ErrConflict) {
 		return errSuperseded

@@ -19,6 +19,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
@@ -138,6 +139,10 @@ type Message struct {
 	Spec  Spec   `json:"spec,omitzero"`   // for Hold and Start
 	Error string `json:"error,omitempty"` // for Ended
 	Files Files  `json:"-"`               // for Hold; the receiver must close them
+
+	// Protocol is the sender's, and is set by Send. The mounter refuses Start from an incompatible plugin, whose
+	// Spec it might misread. The other kinds must work between all versions, since running mounts depend on them.
+	Protocol compat.Range `json:"protocol"`
 }
 
 // A Conn carries messages. Descriptors that were sent stay open even if the sender exits before they are
@@ -177,6 +182,7 @@ func Dial(d Dir) (*Conn, error) {
 
 // Send sends a message. If that fails, it ends the connection, and the next one repeats whatever matters.
 func (c *Conn) Send(m Message) bool {
+	m.Protocol = compat.Protocol
 	text, _ := json.Marshal(m) // cannot fail
 	var rights []byte
 	if m.Kind == Hold {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
@@ -154,12 +155,9 @@ func (m *mounter) handleLocked(message ipc.Message) {
 	case message.Kind == ipc.Hold:
 		message.Files.Close()
 	case message.Kind == ipc.Start && e == nil:
-		var err error
-		if message.Files, err = m.newFiles(); err != nil {
+		if err := m.startLocked(message); err != nil {
 			m.sendLocked(ipc.Message{Kind: ipc.Ended, ID: message.ID, Error: err.Error()})
-			return
 		}
-		m.addLocked(message)
 	case message.Kind == ipc.Stop && e != nil:
 		e.stop()
 		if e.paused {
@@ -169,6 +167,19 @@ func (m *mounter) handleLocked(message ipc.Message) {
 		m.pluginLeaves = true
 		m.sendLocked(message)
 	}
+}
+
+func (m *mounter) startLocked(message ipc.Message) error {
+	if err := compat.CheckProtocol("the CSI plugin", message.Protocol, "the mounter", compat.Protocol); err != nil {
+		return err
+	}
+	files, err := m.newFiles()
+	if err != nil {
+		return err
+	}
+	message.Files = files
+	m.addLocked(message)
+	return nil
 }
 
 func (m *mounter) newFiles() (ipc.Files, error) {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/server"
@@ -142,6 +143,12 @@ func (c *cache) receive(conn net.Conn) {
 	received := &call{conn: conn, responded: make(chan struct{}), credentials: make(chan *cloud.Credentials, 1)}
 	in := json.NewDecoder(conn)
 	if in.Decode(&received.request) != nil {
+		return
+	}
+	// A client starts whichever kvd it finds, so this comes before the node opens the directory.
+	err := compat.CheckProtocol("this program", received.request.Protocol, "the local cache's kvd", compat.Protocol)
+	if err != nil && received.request.Store != nil {
+		received.respond(local.Response{Failure: local.NewFailure(err)})
 		return
 	}
 	c.calls <- received

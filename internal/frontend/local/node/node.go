@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/rdma"
@@ -82,8 +83,9 @@ func start(ctx context.Context, cfg server.Config) (*server.Node, error) {
 	return server.Start(ctx, cfg)
 }
 
-// startDisposable is like start, but starts afresh if the data in dir is damaged or in another format. Programs that
-// clean scratch space delete some files and leave others.
+// startDisposable is like start, but starts afresh if the data in dir is damaged or incomplete. Programs that
+// clean scratch space delete some files and leave others. Data in another format is kept, because the environment
+// that wrote it may need its tags.
 func startDisposable(ctx context.Context, dir *local.Dir, cfg server.Config) (*server.Node, error) {
 	n, err := start(ctx, cfg)
 	if !isUnusable(err, cfg.DataDir) {
@@ -99,7 +101,7 @@ func startDisposable(ctx context.Context, dir *local.Dir, cfg server.Config) (*s
 // isUnusable reports whether the error of a node's start is evidence against the data in dataDir. A node is refused if
 // it has quarantined its data, since it has no peer to rebuild that from.
 func isUnusable(err error, dataDir string) bool {
-	if isFull(err) || fsutil.IsShortage(err) {
+	if isFull(err) || fsutil.IsShortage(err) || errors.Is(err, compat.ErrVersion) {
 		return false
 	}
 	file, ok := errors.AsType[*os.PathError](err)

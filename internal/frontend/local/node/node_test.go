@@ -1,14 +1,19 @@
 package node
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -21,6 +26,7 @@ func TestOnlyEvidenceDiscardsTheCache(t *testing.T) {
 		require.False(t, isUnusable(failedOpen("/data/LOCK", cause), "/data"), cause)
 	}
 	require.False(t, isUnusable(failedOpen("/elsewhere", syscall.ENOENT), "/data"))
+	require.False(t, isUnusable(errors.Join(engine.ErrFormat, compat.ErrVersion), "/data"))
 	for _, err := range []error{failedOpen("/data/log/MANIFEST", syscall.ENOENT), engine.ErrCorrupt, engine.ErrFormat} {
 		require.True(t, isUnusable(err, "/data"), err)
 	}
@@ -33,4 +39,16 @@ func TestStartErrorSuggestsCleaningOnlyIfItMayHelp(t *testing.T) {
 		require.NotContains(t, err.Error(), "kvd clean")
 	}
 	require.ErrorContains(t, startError("/cache", server.ErrDataDir), "kvd clean")
+}
+
+func TestIncompatibleUserIsRefused(t *testing.T) {
+	user, conn := net.Pipe()
+	require.NoError(t, user.SetDeadline(time.Now().Add(time.Minute)))
+	go new(cache).receive(conn)
+	request := local.Request{Protocol: compat.Only(compat.Protocol.Max + 1), Store: &local.Store{}}
+	go func() { _ = json.NewEncoder(user).Encode(request) }()
+	var resp local.Response
+	require.NoError(t, json.NewDecoder(user).Decode(&resp))
+	require.NoError(t, user.Close())
+	require.ErrorIs(t, resp.Failure, compat.ErrVersion)
 }

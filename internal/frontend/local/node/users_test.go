@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
@@ -21,7 +22,7 @@ func TestCredentialsComeFromTheUser(t *testing.T) {
 		go c.receive(server)
 		in := json.NewDecoder(client)
 		out := json.NewEncoder(client)
-		require.NoError(t, out.Encode(local.Request{ID: "id", Store: &local.Store{Scheme: "s3"}}))
+		require.NoError(t, out.Encode(local.Request{Protocol: compat.Protocol, ID: "id", Store: &local.Store{Scheme: "s3"}}))
 		received := <-c.calls
 		c.users.register(received)
 		go received.respond(local.Response{})

@@ -22,6 +22,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -248,6 +249,7 @@ func (l *link) pass() error {
 func (l *link) route(cfg client.Config) client.Config {
 	cfg.Connect = func(addr string) (grpc.ClientConnInterface, error) {
 		conn, err := grpc.NewClient("passthrough:"+addr,
+			grpc.WithPerRPCCredentials(compat.Header{}),
 			grpc.WithContextDialer(cfg.Dialer), grpc.WithTransportCredentials(insecure.NewCredentials()))
 		return linkConn{ClientConn: conn, link: l}, err
 	}

@@ -55,7 +55,7 @@ func (c *Conn) NewDispatcher(fs FileSystem, opts Options) *Dispatcher {
 
 // protocolOptions returns the capabilities to negotiate with the kernel. The negotiation happens
 // once for each mount and binds all later serving processes, so a change here must raise
-// stateFormat in package mount.
+// compat.MountState.
 func protocolOptions(opts Options) *fuse.MountOptions {
 	return &fuse.MountOptions{
 		Name:          Subtype,

@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 import torch.utils.data
 
+from .._compat import LOADER_STATE, check_state
 from .._errors import InvalidError, NotListedError, UnknownRevisionError
 from .._locality import OwnerMap
 from .._log import log
@@ -195,7 +196,11 @@ class DataLoader:
         It consists of values that JSON can hold, and is equal on all ranks, so any can save it. It
         does not include the state of random transforms.
         """
-        return {**self._pipeline.state(), "revisions": list(self._revisions)}
+        return {
+            "format": LOADER_STATE.newest,
+            **self._pipeline.state(),
+            "revisions": list(self._revisions),
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`, which may have been saved with other ranks and workers.
@@ -206,12 +211,15 @@ class DataLoader:
         Raises:
             InvalidError: The state has other samples, another order or another global batch size,
                 or the peers have different states.
+            IncompatibleError: This version of kvd does not support the format of the state.
             UnknownRevisionError: The cache does not have a revision of the state.
         """
         self._agree_on(lambda: self._restore(state))
 
     def _restore(self, state: Mapping[str, Any]) -> _Pipeline:
         current = self.state_dict()
+        if current.keys() & state.keys():  # otherwise it comes from another library
+            check_state(state)
         if missing := sorted(current.keys() - state.keys()):
             raise InvalidError(
                 f"cannot resume: this is not a loader's state, as it lacks {missing}"

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/rdma"
@@ -268,6 +269,7 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		OneSided:       ns.GetOneSided() && s.canRead,
 		Shards:         spec.GetShards(),
 		HashSeed:       spec.GetHashSeed(),
+		Protocol:       compat.Protocol.Max,
 		LayoutVersion:  layout.Version,
 		MaxKeyBytes:    layout.MaxKeySize,
 		MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),

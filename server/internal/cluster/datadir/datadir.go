@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 )
 
@@ -134,17 +135,19 @@ func (d *Dir) Remove(name string) error {
 }
 
 // CheckFormat returns ErrFormat if the JSON document b, read from path, declares a format version
-// other than the supported one. It decodes only the format field, because other versions may change
+// that is not supported. It decodes only the format field, because other versions may change
 // the rest. Detecting corruption, including a missing format field, is left to the caller.
-func CheckFormat(path string, b []byte, supported int) error {
+func CheckFormat(path string, b []byte, format compat.Format) error {
 	var header struct {
-		Format int `json:"format"`
+		Format uint32 `json:"format"`
 	}
-	if json.Unmarshal(b, &header) != nil || header.Format <= 0 || header.Format == supported {
+	if json.Unmarshal(b, &header) != nil || header.Format == 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: %s has format %d, but this kvd supports format %d; run the version that wrote it",
-		ErrFormat, path, header.Format, supported)
+	if err := format.Check(path, header.Format); err != nil {
+		return fmt.Errorf("%w: %w", ErrFormat, err)
+	}
+	return nil
 }
 
 // invalid wraps a non-nil error in ErrInvalid.

@@ -10,13 +10,13 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 )
 
 const (
 	// IdentityFile is the name of the file that stores the Identity.
-	IdentityFile   = "cluster.json"
-	identityFormat = 7
+	IdentityFile = "cluster.json"
 
 	// SpecFormat is the supported format of the cluster spec, the settings fixed when a cluster is
 	// created.
@@ -88,7 +88,7 @@ func (id *Identity) Validate() error {
 
 // identityJSON is the encoding of an Identity on disk.
 type identityJSON struct {
-	Format int `json:"format"`
+	Format uint32 `json:"format"`
 	Identity
 	RawSpec  json.RawMessage `json:"spec"`
 	Checksum string          `json:"checksum"`
@@ -114,7 +114,7 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 		return nil, d.checkEmpty()
 	}
 	path := filepath.Join(d.path, IdentityFile)
-	if err := CheckFormat(path, raw, identityFormat); err != nil && !onlyFormatChanged(raw) {
+	if err := CheckFormat(path, raw, compat.DataDir); err != nil && !onlyFormatChanged(raw) {
 		return nil, err
 	}
 	id, err := decodeIdentity(raw)
@@ -136,7 +136,7 @@ func ReadIdentity(path string) (*Identity, error) { return (&Dir{path: path}).Lo
 func onlyFormatChanged(b []byte) bool {
 	var j identityJSON
 	err := json.Unmarshal(b, &j)
-	j.Format = identityFormat
+	j.Format = compat.DataDir.Max
 	return err == nil && j.checksum() == j.Checksum
 }
 
@@ -183,7 +183,7 @@ func (d *Dir) SaveIdentity(id *Identity) error {
 	if err != nil {
 		return fmt.Errorf("encode cluster spec: %w", err)
 	}
-	j := identityJSON{Format: identityFormat, Identity: *id, RawSpec: spec}
+	j := identityJSON{Format: compat.DataDir.Max, Identity: *id, RawSpec: spec}
 	j.Checksum = j.checksum()
 	return d.WriteJSON(IdentityFile, j)
 }

@@ -58,9 +58,9 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		"truncated":      {content: string(good[:len(good)/2]), mentions: path, damaged: true},
 		"edited spec":    {content: edit(`"shards": 2`, `"shards": 3`), mentions: path, damaged: true},
 		"edited flag":    {content: edit(`"opened": false`, `"opened": true`), mentions: path, damaged: true},
-		"damaged format": {content: edit(`"format": 7`, `"format": 8`), mentions: path, damaged: true},
+		"damaged format": {content: edit(`"format": `, `"format": 1`), mentions: path, damaged: true},
 		"older format":   {content: `{"format": 2}`, mentions: "format 2", damaged: false},
-		"newer format":   {content: `{"format": 8, "node_id": "one", "spec": []}`, mentions: "format 8", damaged: false},
+		"newer format":   {content: `{"format": 99, "node_id": "one", "spec": []}`, mentions: "format 99", damaged: false},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
 		_, err := d.LoadIdentity()

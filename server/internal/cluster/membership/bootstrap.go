@@ -20,8 +20,8 @@ import (
 // nominate makes this node a candidate for founding a new cluster, and records which node it wants
 // to create that cluster (the coordinator).
 func (m *Manager) nominate(self *kvdv1.NodeRecord, coordinator uint64) {
-	settings := fmt.Sprintf("--bootstrap-expect %d --shards %d --replication %d (protocol %d)",
-		m.cfg.BootstrapExpect, m.cfg.Shards, m.cfg.Replication, minProtocol)
+	settings := fmt.Sprintf("--bootstrap-expect %d --shards %d --replication %d",
+		m.cfg.BootstrapExpect, m.cfg.Shards, m.cfg.Replication)
 	if m.cfg.State != "" {
 		settings = "--state " + m.cfg.State + " " + settings
 	}

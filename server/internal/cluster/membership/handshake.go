@@ -7,29 +7,18 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// Two nodes are compatible if each supports the other's minimum protocol version. See
-// CONTRIBUTING.md.
-const (
-	// Protocol is the newest version of peer messages and log entries that this build supports.
-	Protocol = 19
-	// minProtocol is the oldest version that this build accepts from a peer. Nodes never fall back
-	// to an older version, so minProtocol must be raised whenever Protocol is.
-	minProtocol = 19
-)
-
-// checkProtocol returns an error if either node's protocol version is older than the other node
-// supports.
+// checkProtocol returns a status error unless two nodes have a protocol version in common.
 func checkProtocol(a, b *kvdv1.Identity) error {
-	for range 2 {
-		if b.GetProtocol() < a.GetMinProtocol() {
-			return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL,
-				"node %d requires protocol %d, but node %d supports only %d; upgrade node %[3]d",
-				a.GetNodeId(), a.GetMinProtocol(), b.GetNodeId(), b.GetProtocol())
-		}
-		a, b = b, a
+	name := func(n *kvdv1.Identity) string { return fmt.Sprintf("node %d", n.GetNodeId()) }
+	versions := func(n *kvdv1.Identity) compat.Range {
+		return compat.Range{Min: n.GetMinProtocol(), Max: n.GetProtocol()}
+	}
+	if err := compat.CheckProtocol(name(a), versions(a), name(b), versions(b)); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL, "%v", err)
 	}
 	return nil
 }
@@ -126,7 +115,7 @@ func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, erro
 	case got != p.NodeID:
 		return resp, fmt.Errorf("expected node %d at %s, found node %d", p.NodeID, p.Address, got)
 	}
-	if m.IsMember(resp.GetSelf(), p.NodeID) {
+	if m.IsMember(resp.GetSelf(), p.NodeID) && checkProtocol(m.Self(), resp.GetSelf()) == nil {
 		m.Update(resp.GetNodesIndex(), resp.GetNodes())
 	}
 	return resp, nil

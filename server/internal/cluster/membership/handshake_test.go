@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 // fixedHello is a peer that implements only Hello.
@@ -21,14 +22,15 @@ func (f fixedHello) Hello(context.Context, *kvdv1.HelloRequest) (*kvdv1.HelloRes
 }
 
 func TestProtocolNegotiation(t *testing.T) {
+	own := compat.Protocol
 	for name, tc := range map[string]struct {
 		newest, oldest uint32
 		upgrade        string // upgrade advice expected in the error; empty if compatible
 	}{
-		"same version":     {newest: Protocol, oldest: minProtocol, upgrade: ""},
-		"compatible newer": {newest: Protocol + 7, oldest: Protocol, upgrade: ""},
-		"too new":          {newest: Protocol + 7, oldest: Protocol + 1, upgrade: "upgrade node 1"},
-		"too old":          {newest: minProtocol - 1, oldest: 0, upgrade: "upgrade node 2"},
+		"same version":     {newest: own.Max, oldest: own.Min, upgrade: ""},
+		"compatible newer": {newest: own.Max + 7, oldest: own.Max, upgrade: ""},
+		"too new":          {newest: own.Max + 7, oldest: own.Max + 1, upgrade: "upgrade node 1"},
+		"too old":          {newest: own.Min - 1, oldest: 0, upgrade: "upgrade node 2"},
 		"no version":       {newest: 0, oldest: 0, upgrade: "upgrade node 2"},
 	} {
 		run(t, name, func(t *testing.T, e *env) {

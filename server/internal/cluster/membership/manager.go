@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -192,8 +193,8 @@ func (m *Manager) Self() *kvdv1.Identity {
 	self := &kvdv1.Identity{
 		BootId:      m.cfg.BootID,
 		Boots:       m.boots.own.Load(),
-		Protocol:    Protocol,
-		MinProtocol: minProtocol,
+		Protocol:    compat.Protocol.Max,
+		MinProtocol: compat.Protocol.Min,
 		Role:        m.cfg.Role,
 	}
 	if id := m.Identity(); id != nil {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -40,6 +41,7 @@ var NoRetryBuffer = grpc.MaxRetryRPCBufferSize(0)
 // dialOptions returns the options for a connection between nodes, except for its credentials.
 func dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		// Hosts often set https_proxy for internet access. Cluster traffic must ignore it.
 		grpc.WithNoProxy(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),

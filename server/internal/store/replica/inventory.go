@@ -11,16 +11,14 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-const (
-	inventoryFile   = "replicas.json"
-	inventoryFormat = 1
-)
+const inventoryFile = "replicas.json"
 
 // state is the state of a replica in the inventory. A replica is added to the inventory before its
 // Raft log and applied state are created, and stays in it until they are durably deleted.
@@ -38,7 +36,7 @@ const (
 type inventory map[uint32]state
 
 type inventoryJSON struct {
-	Format   int       `json:"format"`
+	Format   uint32    `json:"format"`
 	Replicas inventory `json:"replicas"`
 	Sum      string    `json:"sum"`
 }
@@ -50,7 +48,7 @@ func (j inventoryJSON) checksum() string {
 }
 
 func (c inventory) encode() []byte {
-	j := inventoryJSON{Format: inventoryFormat, Replicas: c}
+	j := inventoryJSON{Format: compat.DataDir.Max, Replicas: c}
 	j.Sum = j.checksum()
 	b, _ := json.MarshalIndent(j, "", "  ") // cannot fail for this type
 	return append(b, '\n')
@@ -61,8 +59,8 @@ func decodeInventory(path string, b []byte) (inventory, error) {
 	err := json.Unmarshal(b, &j)
 	// If the checksum matches once the current format number is substituted, the stored number is
 	// corrupt. Do not report that as an unsupported format.
-	current := inventoryJSON{Format: inventoryFormat, Replicas: j.Replicas}
-	if err := datadir.CheckFormat(path, b, inventoryFormat); err != nil && j.Sum != current.checksum() {
+	current := inventoryJSON{Format: compat.DataDir.Max, Replicas: j.Replicas}
+	if err := datadir.CheckFormat(path, b, compat.DataDir); err != nil && j.Sum != current.checksum() {
 		return nil, err
 	}
 	switch {

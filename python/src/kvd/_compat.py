@@ -1,0 +1,36 @@
+"""The versions of what the package stores and sends. See docs/reference/compatibility.md."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from ._errors import IncompatibleError
+
+AGENT_PROTOCOL = 1  # compat.Agent in Go
+
+
+class Versions(NamedTuple):
+    """The versions of a format that the package reads. It writes the newest."""
+
+    oldest: int
+    newest: int
+
+    def check(self, name: str, version: int, remedy: str) -> None:
+        """Raise `IncompatibleError` unless `version` is supported. Zero stands for none."""
+        if not self.oldest <= version <= self.newest:
+            supported = " to ".join(map(str, sorted(set(self))))
+            raise IncompatibleError(
+                f"{name} has format {version}, but this kvd supports {supported}; {remedy}"
+            )
+
+
+SAMPLE_INDEX = Versions(1, 1)
+"""Covers the indexes of files, and the copies of those that are unpacked."""
+
+LOADER_STATE = Versions(1, 1)
+"""Covers the states of loaders and datasets, their digests, and the order behind a position."""
+
+
+def check_state(state: Mapping[str, Any]) -> None:
+    """Raise `IncompatibleError` unless the state of a loader or dataset has a supported format."""
+    remedy = "resume with the kvd that saved it, or load the model without this state"
+    LOADER_STATE.check("cannot resume: the state", state.get("format", 0), remedy)
