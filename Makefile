@@ -187,11 +187,19 @@ nocgo: ## build and test without cgo
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
 	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/store/fsm,./server/internal/cluster/meta,./storage/engine
 
-e2e: build ## test real processes: crashes, restarts, upgrades, bad input
+e2e: build ## test real processes: crashes, restarts, bad input
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(E2E_PKGS)
 
 e2e-smoke: build ## run the fast subset of e2e
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
+
+.PHONY: breaking test-upgrade
+breaking: ## compare the protobuf definitions, the Go API and the fixtures with those of .ci/baseline
+	@GO='$(GO)' internal/tools/baseline.sh internal/tools/breaking.sh
+
+test-upgrade: python-env-smoke ## upgrade a cluster from .ci/baseline while a job with that commit's wheel runs
+	@internal/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
+		./internal/test/e2e -python $(VENV)/python
 
 # fake-gcs-server is not a tool in go.mod for the same reason as golangci-lint.
 FAKE_GCS     = github.com/fsouza/fake-gcs-server@v1.56.1

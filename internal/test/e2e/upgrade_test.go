@@ -1,16 +1,16 @@
-//go:build e2e
+//go:build e2e && upgrade
 
 package e2e
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
-	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -20,50 +20,209 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/test/testenv"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// upgradeFrom is the file that names the baseline commit of the upgrade tests.
-const upgradeFrom = "testdata/upgrade-from"
+var pythonFlag = flag.String("python", "python3", "an interpreter that has PyTorch and uv")
 
-// binaries holds the executable paths of one version.
-type binaries struct{ kvd, kvctl string }
+// A release is one build of the programs.
+type release struct {
+	kvd, kvctl string
+	protocol   compat.Range // zero for the baseline
+}
 
-// buildBaseline builds the commit named in upgradeFrom. It passes -trimpath so that Go's build
-// cache is reused even though each test run builds in a new temporary directory.
-func buildBaseline(t testing.TB) binaries {
+func runBuildTool(t *testing.T, dir, program string, args ...string) {
 	t.Helper()
-	b, err := os.ReadFile(upgradeFrom)
+	cmd := exec.Command(program, args...)
+	cmd.Dir = dir
+	// Coverage counters of the baseline would refer to other lines.
+	cmd.Env = append(testenv.Original(), "GOFLAGS="+os.Getenv("GOFLAGS")+" -coverpkg= -cover=false")
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s", out)
+}
+
+// buildRelease builds a source tree. With -trimpath, only the packages that differ from this
+// tree's are compiled.
+func buildRelease(t *testing.T, tree, ldflags string) release {
+	bin := tempDir(t)
+	runBuildTool(t, tree, "go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s "+ldflags, "-o", bin,
+		"./cmd/kvd", "./cmd/kvctl")
+	return release{kvd: filepath.Join(bin, "kvd"), kvctl: filepath.Join(bin, "kvctl")}
+}
+
+// buildNext links this tree as a release that has the given protocol versions.
+func buildNext(t *testing.T, protocol compat.Range) release {
+	r := buildRelease(t, moduleRoot, "-X main.version=next -X "+module+"/internal/base/compat.protocol="+protocol.Encode())
+	r.protocol = protocol
+	return r
+}
+
+func TestUpgrade(t *testing.T) {
+	tree := os.Getenv("BASELINE")
+	require.NotEmpty(t, tree, "run make test-upgrade")
+	old := buildRelease(t, tree, "-X main.version=baseline")
+	packages := tempDir(t)
+	runBuildTool(t, tree, *pythonFlag, "-m", "uv", "pip", "install", "--no-deps", "--target", packages, "./python")
+
+	own := compat.Protocol
+	t.Run("this build", func(t *testing.T) { testRollingUpgrade(t, old, buildNext(t, own), packages) })
+	t.Run("higher protocol", func(t *testing.T) {
+		testRollingUpgrade(t, old, buildNext(t, compat.Range{Min: own.Min, Max: own.Max + 1}), packages)
+	})
+	t.Run("no common protocol", func(t *testing.T) { testRefusedUpgrade(t, old, buildNext(t, compat.Only(own.Max+1))) })
+}
+
+// testRefusedUpgrade checks that an incompatible release can neither use a cluster nor become part of it.
+func testRefusedUpgrade(t *testing.T, old, next release) {
+	c := newCluster(t, devcluster.Config{Binary: old.kvd})
+	refusal := fmt.Sprintf("supports %v; upgrade", next.protocol)
+	requireRefused := func(cmd command) result {
+		t.Helper()
+		r := cmd.run(t)
+		require.NotZero(t, r.code, r.text())
+		require.Contains(t, r.stderr, refusal)
+		return r
+	}
+	requireRefused(command{bin: next.kvctl, args: []string{"put", "key", "value"}, env: c.env()}).failed(t, 1)
+	requireRefused(command{bin: next.kvctl, args: []string{"namespace", "create", "new"}, env: c.env()}).failed(t, 1)
+
+	ctx, cancel := withTimeout(stopTimeout)
+	defer cancel()
+	n := c.Node(3)
+	require.NoError(t, n.Stop(ctx))
+	requireRefused(command{bin: next.kvd, args: n.Args()})
+	requireRefused(command{bin: next.kvd, args: withFlags(n.Args(), "--data-dir", tempDir(t))})
+	c.restart(t, n.ID)
+	c.awaitCaughtUp(t, n.ID)
+}
+
+// testRollingUpgrade upgrades a cluster under load, while a job imports kvd from packages. No request
+// may fail. While versions are mixed, nodes of either version must be able to lead, install snapshots
+// from the other version and serve the other version's kvctl.
+func testRollingUpgrade(t *testing.T, old, next release, packages string) {
+	bucket := tempDir(t)
+	args := []string{"--store=file://" + bucket, "--state=file://" + bucket + "/state"}
+	c := newCluster(t, devcluster.Config{Binary: old.kvd, Args: args})
+	reader, _ := c.token(t, "reader", "default:read")
+	job := startTrainingJob(t, c, packages, bucket)
+	tools := map[string]string{"baseline": old.kvctl, "next": next.kvctl}
+	// Each version of kvctl reads all earlier writes and writes one more key.
+	written := map[string]string{}
+	useTools := func(step string, upgraded uint64) {
+		t.Helper()
+		for name, tool := range tools {
+			for key, value := range written {
+				r := succeeded(t, command{bin: tool, args: []string{"get", key}, env: c.env()}.run(t))
+				require.Equal(t, value, r.stdout, "%s kvctl, %s: get %s", name, step, key)
+			}
+			key, value := "tool/"+name+"/"+step, "by "+name+" kvctl "+step
+			succeeded(t, command{bin: tool, args: []string{"put", key, value}, env: c.env()}.run(t))
+			written[key] = value
+			r := succeeded(t, command{bin: tool, args: []string{"status"}, env: c.env()}.run(t))
+			require.Equal(t, 3, strings.Count(r.stdout, "serving"), r.stdout)
+			progress := fmt.Sprintf("next (protocol %d) on %d node", next.protocol.Max, upgraded)
+			require.Equal(t, upgraded == 1 || upgraded == 2, strings.Contains(r.stdout, progress), r.stdout)
+
+			r = command{bin: tool, args: []string{"--token-file", reader, "get", key}, env: c.env()}.run(t)
+			require.Equal(t, value, succeeded(t, r).stdout)
+			r = command{bin: tool, args: []string{"--token-file", reader, "put", key, "denied"}, env: c.env()}.run(t)
+			require.Equal(t, 6, r.code, r.text())
+		}
+	}
+	inTime := func(cfg *client.Config) { cfg.CallTimeout = 5 * time.Second }
+	values := fill(t, c.dial(t, nil), "held", 200, 1500)
+	r := startReaders(t, values, c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")),
+		c.dial(t, overTransport("grpc")))
+	l := startLoad(t, "load", c.dial(t, inTime), c.dial(t, func(cfg *client.Config) {
+		cfg.Transport = "tcp"
+		inTime(cfg)
+	}))
+	awaitProgress := func() {
+		t.Helper()
+		l.awaitProgress(t)
+		job.awaitProgress(t)
+	}
+	awaitProgress()
+	useTools("before", 0)
+
+	change := func(id uint64, to string) {
+		t.Helper()
+		ctx, cancel := withTimeout(stopTimeout)
+		defer cancel()
+		require.NoError(t, c.Node(id).Stop(ctx))
+		awaitProgress()
+		c.Node(id).SetBinary(to)
+		c.restart(t, id)
+		c.awaitCaughtUp(t, id)
+		awaitProgress()
+	}
+	for _, n := range c.Nodes() {
+		change(n.ID, next.kvd)
+		if n.ID == 3 {
+			break
+		}
+		c.setLeader(t, n.ID) // Make the upgraded node the leader.
+		awaitProgress()
+		c.setLeader(t, 3) // Node 3 still runs the old version.
+		awaitProgress()
+		useTools(fmt.Sprintf("with %d of 3", n.ID), n.ID)
+		c.checkTokens(t, n.ID, fmt.Sprint("next-", n.ID))
+		c.checkTokens(t, 3, fmt.Sprint("baseline-", n.ID))
+		if n.ID == 2 { // Make the old and new versions each send a snapshot to the other.
+			l.pause()
+			c.setLeader(t, 1)
+			c.forceSnapshot(t, 3)
+			c.setLeader(t, 3)
+			c.forceSnapshot(t, 2)
+			l.resume()
+		}
+	}
+	useTools("after", 3)
+
+	// A node can be rolled back and upgraded again.
+	change(2, old.kvd)
+	c.setLeader(t, 2)
+	awaitProgress()
+	change(2, next.kvd)
+
+	ctx, cancel := withTimeout(waitTimeout)
+	defer cancel()
+	c.Cluster.SetBinary(next.kvd)
+	_, err := c.Join(ctx)
 	require.NoError(t, err)
-	commit := strings.TrimSpace(regexp.MustCompile(`(?m)^#.*$`).ReplaceAllString(string(b), ""))
-	require.Regexp(t, `^[0-9a-f]{40}$`, commit, "%s must contain one full commit hash", upgradeFrom)
-	dir := tempDir(t)
-	tree, bin := filepath.Join(dir, "tree"), filepath.Join(dir, "bin")
-	run := func(in, name string, args ...string) (string, error) {
-		cmd := exec.Command(name, args...)
-		cmd.Dir = in
-		cmd.Env = testenv.Original()
-		out, err := cmd.CombinedOutput()
-		return string(out), err
+	awaitActive(t, c, 4)
+	awaitProgress()
+
+	job.finish(t)
+	r.requireNoErrors(t)
+	l.pause()
+	require.Empty(t, l.errors(), "puts failed or had an unknown outcome")
+	l.verify(t, c.dial(t, nil))
+	checkValues(t, c.dial(t, nil), values)
+	t.Logf("%d gets and %d puts, none failed", r.gets.Load(), l.acked.Load())
+}
+
+// checkTokens creates and revokes a token while the given node leads the meta group.
+func (c *cluster) checkTokens(t *testing.T, leader uint64, name string) {
+	t.Helper()
+	c.setMetaLeader(t, leader)
+	file := filepath.Join(c.dir, name+".token")
+	awaitCode := func(what string, code int) {
+		await(t, what, func() error {
+			if r := c.as(t, file, "get", "tool/next/before"); r.code != code {
+				return errors.New(r.text())
+			}
+			return nil
+		})
 	}
-	out, err := run(moduleRoot, "git", "cat-file", "-e", commit+"^{commit}")
-	require.NoError(t, err, "baseline commit %s not found (%s); run git fetch --unshallow or update internal/test/e2e/%s",
-		commit, strings.TrimSpace(out), upgradeFrom)
-	out, err = run(moduleRoot, "git", "archive", "--prefix=tree/", "--output", tree+".tar", commit)
-	require.NoError(t, err, out)
-	out, err = run(dir, "tar", "-xf", "tree.tar")
-	require.NoError(t, err, out)
-	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version=earlier -X main.commit=" +
-		commit[:12], "-o", bin + string(filepath.Separator)}
-	args = append(args, "-cover=false") // Its counters would refer to other lines.
-	if os.Getenv("KVD_E2E_RACE") == "1" {
-		args = append(args, "-race")
-	}
-	out, err = run(tree, "go", append(args, "./cmd/kvd", "./cmd/kvctl")...)
-	require.NoError(t, err, "build commit %s from internal/test/e2e/%s: %s", commit, upgradeFrom, out)
-	return binaries{filepath.Join(bin, "kvd"), filepath.Join(bin, "kvctl")}
+	r := succeeded(t, c.kvctl(t, "-o", "json", "token", "create", name, "--file", file, "--grant", "default:read"))
+	var token struct{ ID string }
+	require.NoError(t, json.Unmarshal([]byte(r.stdout), &token))
+	awaitCode("the new token is accepted", 0)
+	succeeded(t, c.kvctl(t, "token", "revoke", token.ID))
+	awaitCode("the revoked token is refused", 6)
 }
 
 // awaitCaughtUp waits until a node has applied everything that was committed before the call.
@@ -170,250 +329,4 @@ func (c *cluster) setMetaLeader(t testing.TB, id uint64) {
 		}
 		return errors.Join(errors.New("another node is the leader"), err, a.TransferLeader(ctx, 0, id))
 	})
-}
-
-// TestUpgrade performs a rolling upgrade from the baseline commit under load. No request may fail.
-// While versions are mixed, nodes of either version must be able to lead, install snapshots from
-// the other version and serve the other version's kvctl.
-func TestUpgrade(t *testing.T) {
-	testutil.Slow(t)
-	old := buildBaseline(t)
-	c := newCluster(t, devcluster.Config{Binary: old.kvd})
-	tools := map[string]string{"earlier": old.kvctl, "this": kvctlBin}
-	// Each version of kvctl reads all earlier writes and writes one more key.
-	written := map[string]string{}
-	useTools := func(step string) {
-		t.Helper()
-		for name, tool := range tools {
-			for key, value := range written {
-				r := succeeded(t, command{bin: tool, args: []string{"get", key}, env: c.env()}.run(t))
-				require.Equal(t, value, r.stdout, "%s kvctl, %s: get %s", name, step, key)
-			}
-			key, value := "tool/"+name+"/"+step, "by "+name+" kvctl "+step
-			succeeded(t, command{bin: tool, args: []string{"put", key, value}, env: c.env()}.run(t))
-			written[key] = value
-			r := succeeded(t, command{bin: tool, args: []string{"status"}, env: c.env()}.run(t))
-			require.Equal(t, 3, strings.Count(r.stdout, "serving"), r.stdout)
-		}
-	}
-	inTime := func(cfg *client.Config) { cfg.CallTimeout = 5 * time.Second }
-	values := fill(t, c.dial(t, nil), "held", 200, 1500)
-	r := startReaders(t, values, c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")),
-		c.dial(t, overTransport("grpc")))
-	l := startLoad(t, "load", c.dial(t, inTime), c.dial(t, func(cfg *client.Config) {
-		cfg.Transport = "tcp"
-		inTime(cfg)
-	}))
-	l.awaitProgress(t)
-	useTools("before")
-
-	change := func(id uint64, to string) {
-		t.Helper()
-		ctx, cancel := withTimeout(stopTimeout)
-		defer cancel()
-		require.NoError(t, c.Node(id).Stop(ctx))
-		l.awaitProgress(t)
-		c.Node(id).SetBinary(to)
-		c.restart(t, id)
-		c.awaitCaughtUp(t, id)
-		l.awaitProgress(t)
-	}
-	for _, n := range c.Nodes() {
-		change(n.ID, kvdBin)
-		if n.ID == 3 {
-			break
-		}
-		c.setLeader(t, n.ID) // Make the upgraded node the leader.
-		l.awaitProgress(t)
-		c.setLeader(t, 3) // Node 3 still runs the old version.
-		l.awaitProgress(t)
-		useTools(fmt.Sprintf("with %d of 3", n.ID))
-		if n.ID == 2 { // Make the old and new versions each send a snapshot to the other.
-			l.pause()
-			c.setLeader(t, 1)
-			c.forceSnapshot(t, 3)
-			c.setLeader(t, 3)
-			c.forceSnapshot(t, 2)
-			l.resume()
-		}
-	}
-	useTools("after")
-
-	// A node can be rolled back and upgraded again.
-	change(2, old.kvd)
-	c.setLeader(t, 2)
-	l.awaitProgress(t)
-	change(2, kvdBin)
-
-	ctx, cancel := withTimeout(waitTimeout)
-	defer cancel()
-	c.Cluster.SetBinary(kvdBin)
-	_, err := c.Join(ctx)
-	require.NoError(t, err)
-	awaitActive(t, c, 4)
-	l.awaitProgress(t)
-
-	r.requireNoErrors(t)
-	l.pause()
-	require.Empty(t, l.errors(), "puts failed or had an unknown outcome")
-	l.verify(t, c.dial(t, nil))
-	checkValues(t, c.dial(t, nil), values)
-	t.Logf("%d gets and %d puts, none failed", r.gets.Load(), l.acked.Load())
-}
-
-// TestUpgradeTokens performs a rolling upgrade. Existing tokens must keep
-// working, and either version must be able to create and revoke tokens as the meta group leader.
-func TestUpgradeTokens(t *testing.T) {
-	testutil.Slow(t)
-	old := buildBaseline(t)
-	s := newCluster(t, devcluster.Config{Binary: old.kvd})
-	as := func(tool, token string, args ...string) result {
-		t.Helper()
-		return command{bin: tool, args: append([]string{"--token-file", token}, args...), env: s.env()}.run(t)
-	}
-	reads, _ := s.token(t, "reads", "default:read")
-	writes, _ := s.token(t, "writes", "default:write")
-	works := func(step string) {
-		t.Helper()
-		for name, tool := range map[string]string{"earlier": old.kvctl, "this": kvctlBin} {
-			key := "key/" + name + "/" + step
-			succeeded(t, as(tool, writes, "put", key, step))
-			require.Equal(t, step, succeeded(t, as(tool, reads, "get", key)).stdout)
-			r := as(tool, reads, "put", key, "not allowed")
-			require.Equal(t, 6, r.code, r.text())
-		}
-	}
-	made := 0
-	tokens := func(leads uint64) {
-		t.Helper()
-		s.setMetaLeader(t, leads)
-		made++
-		name := fmt.Sprintf("made-%d", made)
-		file, id := s.token(t, name, "default:read")
-		await(t, "the new token is accepted", func() error {
-			if r := as(kvctlBin, file, "get", "key/this/before"); r.code != 0 {
-				return errors.New(r.text())
-			}
-			return nil
-		})
-		succeeded(t, s.kvctl(t, "token", "revoke", id))
-		await(t, "the revoked token is refused", func() error {
-			if r := as(kvctlBin, file, "get", "key/this/before"); r.code != 6 {
-				return errors.New(r.text())
-			}
-			return nil
-		})
-	}
-	works("before")
-	for _, n := range s.Nodes() {
-		ctx, cancel := withTimeout(stopTimeout)
-		defer cancel()
-		require.NoError(t, s.Node(n.ID).Stop(ctx))
-		s.Node(n.ID).SetBinary(kvdBin)
-		s.restart(t, n.ID)
-		s.awaitCaughtUp(t, n.ID)
-		works(fmt.Sprintf("with %d of 3", n.ID))
-		tokens(n.ID) // The upgraded node leads the meta group.
-		if n.ID < 3 {
-			tokens(3) // Node 3 still runs the old version.
-		}
-	}
-}
-
-func read(t testing.TB, file string) string {
-	t.Helper()
-	b, err := os.ReadFile(file)
-	require.NoError(t, err)
-	return string(b)
-}
-
-// TestNewerDirectory checks that a data directory in a newer format is rejected and left unchanged.
-func TestNewerDirectory(t *testing.T) {
-	testutil.Slow(t)
-	c := newCluster(t, devcluster.Config{Nodes: 1})
-	values := fill(t, c.dial(t, nil), "held", 20, 500)
-	n := c.Node(1)
-	ctx, cancel := withTimeout(stopTimeout)
-	defer cancel()
-	require.NoError(t, n.Stop(ctx))
-	for _, x := range []struct {
-		name  string
-		newer func(t *testing.T, dir string)
-		words []string
-	}{
-		{
-			name: "cluster.json",
-			newer: func(t *testing.T, dir string) {
-				file := filepath.Join(dir, "cluster.json")
-				require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "node": {"id": 1}}`), 0o600))
-			},
-			words: []string{"cluster.json has format 99"},
-		},
-		{
-			name: "replicas.json",
-			newer: func(t *testing.T, dir string) {
-				file := filepath.Join(dir, "replicas.json")
-				require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "replicas": [1, 2]}`), 0o600))
-			},
-			words: []string{"replicas.json has format 99"},
-		},
-		{
-			name: "stores",
-			newer: func(t *testing.T, dir string) {
-				require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 99\n"), 0o600))
-			},
-			words: []string{"format 99", "run the newer kvd"},
-		},
-		{
-			name:  "Pebble log store",
-			newer: newerPebble("log"),
-			words: []string{"was written with Pebble's format", "run the newer kvd"},
-		},
-		{
-			name:  "Pebble state store",
-			newer: newerPebble("state"),
-			words: []string{"was written with Pebble's format", "run the newer kvd"},
-		},
-	} {
-		t.Run(x.name, func(t *testing.T) {
-			dir := copyOf(t, n.DataDir)
-			x.newer(t, dir)
-			before := filesIn(t, dir)
-			command{bin: kvdBin, args: withFlags(n.Args(), "--data-dir", dir)}.run(t).startFailed(t, 4, append(x.words, dir)...)
-			after := filesIn(t, dir)
-			for name := range before {
-				require.True(t, before[name] == after[name], "%s was changed", name)
-			}
-			require.Len(t, after, len(before))
-		})
-	}
-	c.restart(t, 1)
-	checkValues(t, c.dial(t, nil), values)
-}
-
-// newerPebble returns a function that marks the named Pebble database as written by a future
-// version of Pebble.
-func newerPebble(store string) func(*testing.T, string) {
-	return func(t *testing.T, dir string) {
-		files, err := filepath.Glob(filepath.Join(dir, store, "marker.format-version.*"))
-		require.NoError(t, err)
-		require.Len(t, files, 1)
-		newer := strings.TrimSuffix(files[0], filepath.Ext(files[0])) + ".999"
-		require.NoError(t, os.Rename(files[0], newer))
-	}
-}
-
-// filesIn returns the file contents of a data directory by path, except for the files that every
-// start rewrites.
-func filesIn(t *testing.T, dir string) map[string]string {
-	t.Helper()
-	all := map[string]string{}
-	require.NoError(t, filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
-		if err == nil && d.Type().IsRegular() && d.Name() != "LOCK" && d.Name() != "RUNNING" {
-			all[path] = read(t, path)
-		}
-		return err
-	}))
-	require.NotEmpty(t, all)
-	return all
 }

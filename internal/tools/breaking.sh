@@ -1,0 +1,23 @@
+#!/usr/bin/env bash
+# Reports incompatible changes to the protobuf definitions, the public Go packages and the fixtures.
+# Run it through baseline.sh.
+set -euo pipefail
+
+# Neither tool is in go.mod, which would add its modules to the graph of the SDK's users.
+buf=$(internal/tools/conda-bin.sh --always buf buf=1.66.0)
+apidiff=("${GO:-go}" run golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f)
+status=0
+
+"$buf" breaking api --against "$BASELINE/api" || status=1
+
+for package in client client/admin client/clientprom; do
+	env -C "$BASELINE" "${apidiff[@]}" -w exported "./$package"
+	changes=$("${apidiff[@]}" -incompatible "$BASELINE/exported" "./$package")
+	if [ -n "$changes" ]; then
+		printf 'incompatible changes in %s:\n%s\n' "$package" "$changes"
+		status=1
+	fi
+done
+
+env -C internal/test/fixtures sha256sum --check --quiet "$BASELINE/internal/test/fixtures/SHA256SUMS" || status=1
+exit $status

@@ -1,0 +1,149 @@
+"""What earlier versions have stored. Package fixtures, in Go, has the rules for these files."""
+
+import gzip
+import json
+import os
+import shlex
+import shutil
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import kvd
+import kvd.index
+from archives import tar_of
+from kvd._compat import LOADER_STATE, SAMPLE_INDEX
+from kvd.torch import (
+    DataLoader,
+    Dataset,
+    JsonLinesDataset,
+    Mixture,
+    ParquetDataset,
+    TarDataset,
+    TokenDataset,
+)
+from ranks import flatten
+
+FIXTURES = Path(__file__).parents[3] / "internal/test/fixtures/testdata"
+ADDING = bool(os.environ.get("KVD_TEST_ADD_FIXTURES"))
+# The names of indexes and the digests of datasets depend on the files' URLs and ETags.
+URL = "s3://writable/fixtures"
+ROWS = [{"id": n, "text": "é" * n, "list": [n / 2, None]} for n in range(20)]
+
+
+def fixtures(pattern, versions, write):
+    """Return the fixture of every version so far. The first release has version 1."""
+    paths = [FIXTURES / pattern.format(n) for n in range(1, versions.newest + 1)]
+    if ADDING and not paths[-1].exists():
+        write(paths[-1])
+    return paths
+
+
+@pytest.fixture(autouse=True)
+def bucket(no_cluster, writable_s3, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", writable_s3.endpoint)
+    for name in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+        monkeypatch.setenv(name, "test")
+
+
+def upload(directory):
+    with kvd.Client(URL, writable=True) as client:
+        for file in directory.iterdir():
+            client.put(file.name, file.read_bytes())
+
+
+def write_indexes(directory, path):
+    data = directory / "data"
+    data.mkdir(parents=True)
+    lines = "".join(f"{json.dumps(row)}\n" for row in ROWS).encode()
+    (data / "a.jsonl").write_bytes(lines)
+    (data / "b.jsonl.gz").write_bytes(gzip.compress(lines))
+    (data / "c.tar").write_bytes(tar_of([(f"{n}.bin", b"x" * n) for n in range(20)]))
+    (data / "d.bin").write_bytes(np.arange(400, dtype="<u2").tobytes())
+    pq.write_table(pa.Table.from_pylist(ROWS), data / "e.parquet")
+    upload(data)
+    kvd.index.main([URL, f"file://{directory}/index", "--jobs=1", "--unpack"])
+    shutil.make_archive(str(path).removesuffix(".zip"), "zip", directory)
+
+
+def install(path, directory):
+    """Put a fixture's files in the bucket, and return the URL of their indexes."""
+    shutil.unpack_archive(path, directory)
+    upload(directory / "data")
+    return f"file://{directory}/index"
+
+
+def test_sample_indexes(tmp_path):
+    def write(path):
+        write_indexes(tmp_path / "new", path)
+
+    for path in fixtures("sample-index-{}.zip", SAMPLE_INDEX, write):
+        index = install(path, tmp_path / path.name)
+        assert list(JsonLinesDataset(URL, "a", index=index)) == ROWS
+        assert list(JsonLinesDataset(URL, "b", index=index)) == ROWS
+        assert [s["bin"] for s in TarDataset(URL, "c", index=index)] == [
+            b"x" * n for n in range(20)
+        ]
+        assert list(ParquetDataset(URL, keys="e", index=index)) == ROWS
+
+
+@pytest.mark.parametrize(("marker", "version"), [("", 0), (".v99", 99)])
+def test_unsupported_sample_index(tmp_path, marker, version):
+    index = install(FIXTURES / "sample-index-1.zip", tmp_path)
+    for file in list((tmp_path / "index/offsets").iterdir()):
+        file.rename(file.with_name(file.name.replace(".v1", marker)))
+    with pytest.raises(kvd.IncompatibleError, match=f"format {version}, but") as error:
+        JsonLinesDataset(URL, "b", index=index)
+    kvd.index.main(shlex.split(str(error.value).partition("python -m kvd.index")[2]))
+    assert list(JsonLinesDataset(URL, "b", index=index)) == ROWS
+
+
+def loaders(index):
+    """Return a loader with each kind of order and digest. Its samples are numbers."""
+    objects = Dataset(URL, "", lambda key, _: ord(key[0]))
+    tokens = TokenDataset(URL, "d", lambda sample: int(sample[0]), length=8, dtype="uint16")
+    lines = JsonLinesDataset(URL, "a", lambda row: 1000 + row["id"], index=index)
+    rows = ParquetDataset(URL, None, lambda row: 2000 + row["id"], keys="e", index=index)
+    mixture = Mixture([tokens, lines, rows], [3, 2, 1], samples=60)
+    return {
+        "sequential": DataLoader(range(11), 2),
+        "objects": DataLoader(objects, 1, shuffle=True),
+        "concatenation": DataLoader(lines + rows, 4, shuffle=True, seed=1),
+        "windows": DataLoader(tokens, 4, shuffle=True, seed=2, window=200),
+        "mixture": DataLoader(mixture, 4, shuffle=True, seed=3),
+        "mixture in windows": DataLoader(mixture, 4, shuffle=True, seed=4, window=800),
+    }
+
+
+def test_loader_states(tmp_path):
+    """A state must lead to the same samples in every version, in its epoch and in the next."""
+    index = install(FIXTURES / "sample-index-1.zip", tmp_path)
+
+    def write(path):
+        with path.open("w") as file:
+            for name, loader in loaders(index).items():
+                batches = iter(loader)
+                list(islice(batches, 3))
+                state = loader.state_dict()
+                print(json.dumps([name, state, flatten(batches) + flatten(loader)]), file=file)
+
+    for path in fixtures("loader-state-{}.jsonl", LOADER_STATE, write):
+        by_name = loaders(index)
+        for name, state, samples in map(json.loads, path.read_text().splitlines()):
+            loader = by_name[name]
+            loader.load_state_dict(state)
+            assert flatten(loader) + flatten(loader) == samples, name
+
+
+def test_unsupported_states(tmp_path):
+    install(FIXTURES / "sample-index-1.zip", tmp_path)
+    for stateful in DataLoader(range(5)), Dataset(URL):
+        unversioned = stateful.state_dict()
+        del unversioned["format"]
+        for version, state in (0, unversioned), (99, {"format": 99}):
+            with pytest.raises(kvd.IncompatibleError, match=f"format {version}, but"):
+                stateful.load_state_dict(state)
