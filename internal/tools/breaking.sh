@@ -10,7 +10,9 @@ status=0
 
 "$buf" breaking api --against "$BASELINE/api" || status=1
 
-for package in client client/admin client/clientprom; do
+# A lint test makes each package's comment say whether it is public.
+packages=$(env -C "$BASELINE" grep -rl --include='*.go' 'This package is public' api client | xargs dirname)
+for package in $packages; do
 	env -C "$BASELINE" "${apidiff[@]}" -w exported "./$package"
 	changes=$("${apidiff[@]}" -incompatible "$BASELINE/exported" "./$package")
 	if [ -n "$changes" ]; then

@@ -4,7 +4,6 @@ package e2e
 
 import (
 	"crypto/sha256"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -86,12 +85,7 @@ func (j *trainingJob) ended() bool {
 func (j *trainingJob) awaitProgress(t *testing.T) {
 	t.Helper()
 	want := j.saves(t) + 2
-	await(t, "the job trains and saves", func() error {
-		if j.saves(t) < want && !j.ended() {
-			return errors.New("no new checkpoint")
-		}
-		return nil
-	})
+	require.Eventually(t, func() bool { return j.saves(t) >= want || j.ended() }, startTimeout, pollInterval)
 	require.False(t, j.ended(), "the job has ended")
 }
 
