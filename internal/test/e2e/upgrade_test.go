@@ -107,6 +107,7 @@ func testRollingUpgrade(t *testing.T, old, next release, packages string) {
 	c := newCluster(t, devcluster.Config{Binary: old.kvd, Args: args})
 	reader, _ := c.token(t, "reader", "default:read")
 	job := startTrainingJob(t, c, packages, bucket)
+	job.awaitProgress(t) // Beside the load, importing PyTorch can take a minute.
 	tools := map[string]string{"baseline": old.kvctl, "next": next.kvctl}
 	// Each version of kvctl reads all earlier writes and writes one more key.
 	written := map[string]string{}
