@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -69,7 +70,7 @@ func (c *connector) followSuccessor(ctx context.Context, r *conn.Remote, rejecti
 	case err == nil:
 		st.stop()
 		opened = st.opened
-	case errors.Is(err, conn.ErrIncompatible):
+	case errors.Is(err, kvd.ErrIncompatible):
 		return err
 	case !conn.Permanent(err):
 		return err // it may still be loading the state
@@ -88,7 +89,7 @@ func (c *connector) followSuccessor(ctx context.Context, r *conn.Remote, rejecti
 		c.routes.forget()
 		c.changed.Notify()
 	}
-	return fmt.Errorf("%w: node at %s belongs to the cluster's successor", conn.ErrUnavailable, r.Addr)
+	return fmt.Errorf("%w: node at %s belongs to the cluster's successor", kvd.ErrUnavailable, r.Addr)
 }
 
 // advance makes the cluster of o, which may be nil, the current one if it is a successor.

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -34,6 +35,7 @@ type pieceCluster struct {
 	failureRate float64
 	writeTime   time.Duration // for which each write occupies the link
 	link        chan struct{} // has an element while it is occupied
+	othersUntil time.Time     // until when other writers make progress on the link
 	loan        loan
 
 	mu     sync.Mutex
@@ -151,9 +153,13 @@ func (c *pieceCluster) write(
 		}
 	}
 	if luck < c.failureRate {
-		return nil, conn.ErrUnavailable
+		return nil, kvd.ErrUnavailable
 	}
 	return &kvdv1.WriteChunksResponse{}, nil
+}
+
+func (c *pieceCluster) stalled(context.Context, uint32, *kvdv1.PieceCopy) (time.Duration, error) {
+	return max(time.Since(c.othersUntil), 0), nil
 }
 
 func (*pieceCluster) local(context.Context) []uint64                  { return nil }
@@ -240,7 +246,7 @@ func TestUploadGivesUpOnHolders(t *testing.T) {
 	withPieces(t, 3, 2, func(c *pieceCluster, u *Upload) {
 		_, _ = u.Write(make([]byte, 100*testChunkSize)) // Finish returns the error too
 		_, err := u.Finish()
-		require.ErrorIs(c.t, err, conn.ErrUnavailable)
+		require.ErrorIs(c.t, err, kvd.ErrUnavailable)
 		require.ErrorContains(c.t, err, "node 2 failed last: its disk is full")
 	})
 }
@@ -277,5 +283,23 @@ func TestWriterStaysWhileItsBatchesQueue(t *testing.T) {
 		took := c.save(u, value)
 		require.Empty(c.t, u.up.slow.recent())
 		require.Equal(c.t, maxBatches*c.writeTime, took)
+	})
+}
+
+func TestWriterStaysWhileOthersMakeProgress(t *testing.T) {
+	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+		c.writeTime = 10 * slowAfter
+		c.othersUntil = time.Now().Add(c.writeTime)
+		require.Equal(c.t, c.writeTime, c.save(u, []byte("weights")))
+		require.Empty(c.t, u.up.slow.recent())
+	})
+}
+
+func TestWriterLeavesOnceOthersStallToo(t *testing.T) {
+	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+		const healthy = 7 * time.Second
+		c.writeTime = 10 * slowAfter
+		c.othersUntil = time.Now().Add(healthy)
+		require.Equal(c.t, healthy+maxSlowSets*slowAfter+c.writeTime, c.save(u, []byte("weights")))
 	})
 }
