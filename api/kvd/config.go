@@ -143,6 +143,7 @@ type Config struct {
 	Dialer func(ctx context.Context, addr string) (net.Conn, error)
 	// Connect, if set, replaces gRPC connections entirely, for programs that run nodes in-process.
 	// A returned connection that implements io.Closer is closed with the Client.
+	// One that leads to a node's gRPC port must add the header in docs/reference/compatibility.md.
 	Connect func(addr string) (grpc.ClientConnInterface, error)
 
 	// Logger gets the Client's records, each with the attribute sdk=kvd. If it is nil, they are discarded.

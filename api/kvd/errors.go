@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -128,8 +129,8 @@ var (
 	ErrAlreadyExists = errors.New("already exists")
 	// ErrWrongCluster means that a node belongs to a different cluster than the client is bound to.
 	ErrWrongCluster = errors.New("wrong cluster")
-	// ErrIncompatible means that the server is not kvd or runs an unsupported version.
-	ErrIncompatible = errors.New("incompatible")
+	// ErrIncompatible means that the server is not kvd, or that it or a file has an unsupported version.
+	ErrIncompatible = compat.ErrIncompatible
 	// ErrCorrupt means that a node detected data corruption.
 	ErrCorrupt = errors.New("corrupt")
 	// ErrReadOnly means that the shard's leader rejects writes because its disk is full or failing.

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -116,6 +117,8 @@ func exitCode(err error) int {
 		return exitDenied
 	case errors.Is(err, kvd.ErrOutcomeUnknown):
 		return exitUnknown
+	case errors.Is(err, compat.ErrVersion): // scripts retry after exitUnavailable
+		return exitFailed
 	case errors.Is(err, kvd.ErrAwaitingLease):
 		return exitUnavailable
 	case errors.Is(err, kvd.ErrExhausted), errors.Is(err, kvd.ErrReadOnly), errors.Is(err, kvd.ErrQuotaExceeded),

@@ -66,7 +66,8 @@ Needs root, ip, tc and FUSE.`,
 			"with two networks, each host has a separate link to the bucket, at a quarter of --rate")
 	harness.CountVar(flags, &b.hosts, "hosts", minHosts, "number of hosts")
 	harness.CountVar(flags, &b.ranks, "ranks", 4, "number of client processes per host")
-	harness.CountVar(flags, &b.rate, "rate", 64, "Mbit/s of a host's link to the others, each way; models get four times that")
+	harness.CountVar(flags, &b.rate, "rate", 64,
+		"Mbit/s of a host's link to the others, each way; models get four times that")
 	harness.CountVar(flags, &b.samples, "samples", minHosts*samplesPerStep, "number of samples, of 55-165 KiB each")
 	harness.SizeVar(flags, &b.model.Size, "model", 256*harness.MiB, "size of the model")
 	harness.SizeVar(flags, &b.checkpointSize, "checkpoint", 24*harness.MiB, "size of each host's part of the checkpoint")

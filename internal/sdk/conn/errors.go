@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 // ErrWriterLost means that a write was begun in a cluster that has since been replaced.
@@ -145,7 +146,7 @@ func Join(errs []error) *Error {
 	joined := &Error{Class: kvd.ErrUnavailable}
 	for _, class := range []error{
 		kvd.ErrUnknownNamespace, kvd.ErrWrongCluster, kvd.ErrUnauthenticated, kvd.ErrDenied, kvd.ErrInvalid,
-		kvd.ErrIncompatible, kvd.ErrNoLeader,
+		compat.ErrVersion, kvd.ErrIncompatible, kvd.ErrNoLeader,
 		kvd.ErrOriginUnavailable, kvd.ErrOriginDenied, kvd.ErrOriginFull, kvd.ErrOrigin, // of the first use of a URL
 	} {
 		if errors.Is(errors.Join(errs...), class) {

@@ -27,6 +27,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
@@ -196,6 +197,7 @@ func (p *Pool) options(addr string) []grpc.DialOption {
 		grpc.WithUnaryInterceptor(setup.interceptUnary),
 		grpc.WithStreamInterceptor(setup.interceptStream),
 		grpc.WithUserAgent("kvd-go"),
+		grpc.WithPerRPCCredentials(compat.Header{}),
 		// Only the caller knows which requests are safe to retry.
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 // classes maps the reason codes in a node's error responses to error classes.
@@ -56,7 +57,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_DUPLICATE_NODE:    kvd.ErrUnavailable,
 	kvdv1.ErrorDetail_REASON_UNAUTHENTICATED:   kvd.ErrUnauthenticated,
 	kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN:     kvd.ErrNotFound,
-	kvdv1.ErrorDetail_REASON_PROTOCOL:          kvd.ErrIncompatible,
+	kvdv1.ErrorDetail_REASON_PROTOCOL:          compat.ErrVersion,
 }
 
 // FromRPC classifies the error from an RPC to addr. It returns nil if err is nil.

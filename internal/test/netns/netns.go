@@ -88,7 +88,8 @@ func (n *Network) Attach(h *Host, addr string) (*Link, error) {
 	l.device = fmt.Sprint("eth", h.links)
 	l.port = fmt.Sprint("p", n.ports)
 	h.links++
-	if err := n.bridge.ip("link add %s up master br0 type veth peer name %s netns %d", l.port, l.device, h.id); err != nil {
+	err := n.bridge.ip("link add %s up master br0 type veth peer name %s netns %d", l.port, l.device, h.id)
+	if err != nil {
 		return nil, err
 	}
 	if err := h.ip("addr add %s/24 dev %s\nlink set %s up\nlink set lo up", addr, l.device, l.device); err != nil {
