@@ -67,7 +67,7 @@ SLOWEST_PKGS = ./server ./storage/origin/cloud ./storage/engine ./storage/arena
 PKGS        ?= $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
-RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session upload write) \
+RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session blob write) \
 	$(addprefix ./server/internal/,access/session cache/readthrough cache/revision grpcapi store/kv store/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
 	./storage/origin ./storage/piece ./storage/vlog \

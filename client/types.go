@@ -82,7 +82,7 @@ var (
 	ErrLocked            = kvd.ErrLocked
 	ErrNoLeader          = kvd.ErrNoLeader
 	ErrNoRDMA            = kvd.ErrNoRDMA
-	ErrNoSuchUpload      = kvd.ErrNoSuchUpload
+	ErrNoSuchMultipart   = kvd.ErrNoSuchMultipart
 	ErrNodeCertificate   = kvd.ErrNodeCertificate
 	ErrNotFound          = kvd.ErrNotFound
 	ErrNotListed         = kvd.ErrNotListed

@@ -150,29 +150,30 @@ func (w *Writer) Abort() { w.core.Abort() }
 // Multipart is a value that is written in parts, in any order and by any number of clients that may
 // write to the namespace. The key is unchanged until [Multipart.Complete].
 //
-// The cluster has all of the upload's state, so a Multipart is only a name and is safe for
-// concurrent use. Its methods return [ErrNoSuchUpload] once the upload has ended. An upload that
-// gets no new part for seven days is aborted. Until then its parts count against the storage quota.
+// The cluster stores it as a multipart blob and has all of its state, so a Multipart is only a name
+// and is safe for concurrent use. Its methods return [ErrNoSuchMultipart] once the blob has ended.
+// A blob that gets no new part for seven days is aborted. Until then its parts count against the
+// storage quota.
 type Multipart struct{ core *core.Multipart }
 
-// CreateMultipart starts a multipart upload for key. It accepts the options [ContentType] and
+// CreateMultipart starts a multipart blob for key. It accepts the options [ContentType] and
 // [Metadata]; pass any others to [Multipart.Complete].
 func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteOption) (*Multipart, error) {
 	return wrap[Multipart](c.core.CreateMultipart(ctx, key, unwrap(opts)...))
 }
 
-// Multipart returns the upload for key that has the given [Multipart.ID]. It sends no request.
+// Multipart returns the blob for key that has the given [Multipart.ID]. It sends no request.
 func (c *Client) Multipart(key []byte, id string) *Multipart {
 	return &Multipart{c.core.Multipart(key, id)}
 }
 
-// ListMultiparts returns the open multipart uploads whose keys start with prefix, in order of key
+// ListMultiparts returns the open multipart blobs whose keys start with prefix, in order of key
 // and then age. It asks every shard.
 func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
 	return c.core.ListMultiparts(ctx, prefix)
 }
 
-// ID returns the string by which other clients can name the upload. See [Client.Multipart].
+// ID returns the string by which other clients can name the blob. See [Client.Multipart].
 func (m *Multipart) ID() string { return m.core.ID() }
 
 // CreatePart returns a Writer for the part with the given number. Close commits the part and
@@ -196,12 +197,12 @@ func (m *Multipart) Parts(ctx context.Context) ([]Part, error) { return m.core.P
 //
 // Each part needs a Number; its ETag and Size are checked unless they are zero. A part that is
 // missing, listed twice or different gives [ErrInvalidPart]. After that error or [ErrConflict], the
-// upload is still open and has all its parts.
+// blob is still open and has all its parts.
 func (m *Multipart) Complete(ctx context.Context, parts []Part, opts ...WriteOption) (Info, error) {
 	return m.core.Complete(ctx, parts, unwrap(opts)...)
 }
 
-// Abort discards the upload and its parts. It does not undo a Complete that runs at the same time.
+// Abort discards the blob and its parts. It does not undo a Complete that runs at the same time.
 func (m *Multipart) Abort(ctx context.Context) error { return m.core.Abort(ctx) }
 
 // WritesBack reports whether the Client is writable and has an origin.

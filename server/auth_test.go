@@ -164,23 +164,23 @@ var (
 // allowedCallers lists the callers that each method must accept. Nodes may call all methods,
 // but cannot use the session of a client.
 var allowedCallers = map[string][]string{
-	kvdv1.KV_Get_FullMethodName:           readers,
-	kvdv1.KV_List_FullMethodName:          readers,
-	kvdv1.KV_Put_FullMethodName:           writers,
-	kvdv1.Uploads_Abort_FullMethodName:    writers,
-	kvdv1.Uploads_Renew_FullMethodName:    writers,
-	kvdv1.Uploads_PutChunk_FullMethodName: writers,
-	kvdv1.Uploads_Begin_FullMethodName:    writers,
-	kvdv1.KV_Delete_FullMethodName:        writers,
-	kvdv1.KV_Write_FullMethodName:         writers,
-	kvdv1.KV_Lock_FullMethodName:          writers,
-	kvdv1.KV_OpenWriter_FullMethodName:    append([]string{whoOtherNamespace}, writers...),
+	kvdv1.KV_Get_FullMethodName:         readers,
+	kvdv1.KV_List_FullMethodName:        readers,
+	kvdv1.KV_Put_FullMethodName:         writers,
+	kvdv1.Blobs_Abort_FullMethodName:    writers,
+	kvdv1.Blobs_Renew_FullMethodName:    writers,
+	kvdv1.Blobs_PutChunk_FullMethodName: writers,
+	kvdv1.Blobs_Begin_FullMethodName:    writers,
+	kvdv1.KV_Delete_FullMethodName:      writers,
+	kvdv1.KV_Write_FullMethodName:       writers,
+	kvdv1.KV_Lock_FullMethodName:        writers,
+	kvdv1.KV_OpenWriter_FullMethodName:  append([]string{whoOtherNamespace}, writers...),
 
-	kvdv1.Uploads_CommitPart_FullMethodName:     writers,
-	kvdv1.Uploads_ListParts_FullMethodName:      writers,
-	kvdv1.Uploads_ListMultiparts_FullMethodName: readers,
-	kvdv1.Uploads_HoldValue_FullMethodName:      readers,
-	kvdv1.Uploads_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
+	kvdv1.Blobs_CommitPart_FullMethodName:     writers,
+	kvdv1.Blobs_ListParts_FullMethodName:      writers,
+	kvdv1.Blobs_ListMultiparts_FullMethodName: readers,
+	kvdv1.Blobs_HoldValue_FullMethodName:      readers,
+	kvdv1.Blobs_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
 
 	kvdv1.Pieces_Open_FullMethodName:      writers,
 	kvdv1.Pieces_Seal_FullMethodName:      writers,
@@ -266,7 +266,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Cluster_RotateKeys_FullMethodName:      {whoAdmin, whoOperates, whoRoot},
 
 	kvdv1.Backup_OpenExport_FullMethodName:    operators,
-	kvdv1.Uploads_Hold_FullMethodName:         operators,
+	kvdv1.Blobs_Hold_FullMethodName:           operators,
 	kvdv1.Backup_ReadExport_FullMethodName:    operators,
 	kvdv1.Backup_CloseExport_FullMethodName:   operators,
 	kvdv1.Backup_Import_FullMethodName:        operators,
@@ -298,7 +298,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Peer_WriteRecord_FullMethodName:      {whoNode},
 	kvdv1.Peer_ExchangeUsage_FullMethodName:    {whoNode},
 	kvdv1.Peer_Configuration_FullMethodName:    {whoNode},
-	kvdv1.Uploads_FindReleased_FullMethodName:  {whoNode},
+	kvdv1.Blobs_FindReleased_FullMethodName:    {whoNode},
 	kvdv1.Peer_Join_FullMethodName:             {whoNode},
 
 	healthpb.Health_Check_FullMethodName: everyone,
@@ -437,27 +437,27 @@ func callMethod(
 		healthpb.NewHealthClient(conn)
 	nodes := kvdv1.NewPeerClient(conn)
 	k, id := []byte(key), s.opened.GetSessionId()
-	uploads, upload := kvdv1.NewUploadsClient(conn), []byte{3: 1, 15: 0}
+	blobs, blob := kvdv1.NewBlobsClient(conn), []byte{3: 1, 15: 0}
 	var err error
 	switch method {
-	case kvdv1.Uploads_Begin_FullMethodName:
-		_, err = uploads.Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: namespace, Key: k})
-	case kvdv1.Uploads_PutChunk_FullMethodName:
-		_, err = uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: namespace, Id: upload})
-	case kvdv1.Uploads_Share_FullMethodName:
-		_, err = uploads.Share(ctx, &kvdv1.ShareRequest{NamespaceId: namespace, Referrer: upload, Ids: [][]byte{upload}})
-	case kvdv1.Uploads_ListParts_FullMethodName:
-		_, err = uploads.ListParts(ctx, &kvdv1.ListPartsRequest{NamespaceId: namespace, Key: k, Id: upload})
-	case kvdv1.Uploads_ListMultiparts_FullMethodName:
-		_, err = uploads.ListMultiparts(ctx, &kvdv1.ListMultipartsRequest{NamespaceId: namespace, Shard: 1})
-	case kvdv1.Uploads_Renew_FullMethodName, kvdv1.Uploads_Abort_FullMethodName,
-		kvdv1.Uploads_HoldValue_FullMethodName, kvdv1.Uploads_CommitPart_FullMethodName:
-		err = conn.Invoke(ctx, method, &kvdv1.UploadRequest{NamespaceId: namespace, Key: k, Id: upload},
-			&kvdv1.UploadResponse{})
-	case kvdv1.Uploads_Hold_FullMethodName:
-		_, err = uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: 1})
-	case kvdv1.Uploads_FindReleased_FullMethodName:
-		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
+	case kvdv1.Blobs_Begin_FullMethodName:
+		_, err = blobs.Begin(ctx, &kvdv1.BeginBlobRequest{NamespaceId: namespace, Key: k})
+	case kvdv1.Blobs_PutChunk_FullMethodName:
+		_, err = blobs.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: namespace, Id: blob})
+	case kvdv1.Blobs_Share_FullMethodName:
+		_, err = blobs.Share(ctx, &kvdv1.ShareRequest{NamespaceId: namespace, Referrer: blob, Ids: [][]byte{blob}})
+	case kvdv1.Blobs_ListParts_FullMethodName:
+		_, err = blobs.ListParts(ctx, &kvdv1.ListPartsRequest{NamespaceId: namespace, Key: k, Id: blob})
+	case kvdv1.Blobs_ListMultiparts_FullMethodName:
+		_, err = blobs.ListMultiparts(ctx, &kvdv1.ListMultipartsRequest{NamespaceId: namespace, Shard: 1})
+	case kvdv1.Blobs_Renew_FullMethodName, kvdv1.Blobs_Abort_FullMethodName,
+		kvdv1.Blobs_HoldValue_FullMethodName, kvdv1.Blobs_CommitPart_FullMethodName:
+		err = conn.Invoke(ctx, method, &kvdv1.BlobRequest{NamespaceId: namespace, Key: k, Id: blob},
+			&kvdv1.BlobResponse{})
+	case kvdv1.Blobs_Hold_FullMethodName:
+		_, err = blobs.Hold(ctx, &kvdv1.HoldBlobsRequest{Shard: 1})
+	case kvdv1.Blobs_FindReleased_FullMethodName:
+		_, err = blobs.FindReleased(ctx, &kvdv1.BlobSet{Shard: 1})
 	case kvdv1.Cache_Describe_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Browse_FullMethodName,
 		kvdv1.Cache_GetVersioning_FullMethodName, kvdv1.Revisions_GetCatalog_FullMethodName,
 		kvdv1.Revisions_ExchangeCatalogs_FullMethodName, kvdv1.Revisions_ListTags_FullMethodName,

@@ -320,13 +320,13 @@ func TestDirtyLimitFollowsTheDrives(t *testing.T) {
 
 		id := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		root := as(w.ctx, writableRoot)
-		uploads := kvdv1.NewUploadsClient(w.conns[w.leaderOf(w.runs.ShardOf([]byte("0")))])
+		blobs := kvdv1.NewBlobsClient(w.conns[w.leaderOf(w.runs.ShardOf([]byte("0")))])
 		reserve := func(rank int) error {
 			key := layout.WriteBackKey(id, fmt.Append(nil, rank))
-			begun, err := uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: key})
+			begun, err := blobs.Begin(root, &kvdv1.BeginBlobRequest{NamespaceId: id, Key: key})
 			require.NoError(t, err)
-			renew := &kvdv1.UploadRequest{NamespaceId: id, Key: key, Id: begun.GetId(), ReserveBytes: checkpoint / ranks}
-			_, err = uploads.Renew(root, renew)
+			renew := &kvdv1.BlobRequest{NamespaceId: id, Key: key, Id: begun.GetId(), ReserveBytes: checkpoint / ranks}
+			_, err = blobs.Renew(root, renew)
 			return err
 		}
 		for rank := range ranks {

@@ -58,7 +58,7 @@ func TestWrongClockDestroysNothing(t *testing.T) {
 
 			wrong.offset.Store(int64(c.offset))
 			<-time.After(10 * time.Second)
-			require.NoError(t, w.Close(), "the upload must not expire")
+			require.NoError(t, w.Close(), "the blob must not expire")
 			got, err := f.sdk.Get(ctx, during)
 			require.NoError(t, err)
 			require.Equal(t, large, got.Data)

@@ -62,7 +62,7 @@ func (c *largeFixture) defaultUsage() (sum fsm.Usage) {
 	return sum
 }
 
-// bookkeeping returns the numbers of upload records and references on the first node.
+// bookkeeping returns the numbers of blob records and references on the first node.
 func (c *largeFixture) bookkeeping() (records, references int) {
 	for _, r := range c.nodes[0].store.Replicas.All() {
 		require.NoError(c.t, r.Store.ScanAux('u', nil, nil, func(_, _ []byte) (bool, error) {
@@ -454,7 +454,7 @@ func TestBackupOfComposedAndDamagedValues(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, appended.ETag, restored.ETag)
 
-		begun, err := kvdv1.NewUploadsClient(c.conns[0]).Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: c.key})
+		begun, err := kvdv1.NewBlobsClient(c.conns[0]).Begin(ctx, &kvdv1.BeginBlobRequest{NamespaceId: 1, Key: c.key})
 		require.NoError(t, err)
 		m = layout.Manifest{ID: layout.ValueID(begun.GetId()), Size: 10, ChunkSize: 5}
 		_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: m.Encode(), Manifest: true})

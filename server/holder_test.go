@@ -159,7 +159,7 @@ func TestDeadWriterLeavesNothing(t *testing.T) {
 		require.NotEmpty(t, w.copyFiles(0))
 		require.NotZero(t, w.nodes[0].drives.Store().Reserved())
 		require.NoError(t, cl.Close())
-		within(t, time.Minute, "the upload to expire", func() bool { return len(w.records()) == 0 })
+		within(t, time.Minute, "the blob to expire", func() bool { return len(w.records()) == 0 })
 		w.awaitNoGarbage()
 		require.ErrorIs(t, writer.Close(), kvd.ErrClosed)
 	}, longPieces)

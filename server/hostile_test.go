@@ -23,7 +23,7 @@ import (
 type hostileClient struct {
 	*rand.Rand
 	namespace uint32
-	ids       [][]byte // of uploads
+	ids       [][]byte // of blobs
 	prefix    []byte   // of its keys
 }
 
@@ -42,10 +42,10 @@ func (c *hostileClient) manifest() []byte {
 		m.Size, m.ChunkSize = 0, 0
 		for range 1 + c.IntN(3) {
 			e := layout.Extent{
-				ID:         layout.ValueID(c.id()),
-				Length:     int64(c.number()),
-				ChunkSize:  1000,
-				UploadSize: int64(c.number()),
+				ID:        layout.ValueID(c.id()),
+				Length:    int64(c.number()),
+				ChunkSize: 1000,
+				BlobSize:  int64(c.number()),
 			}
 			m.Extents = append(m.Extents, e)
 			m.Size += e.Length
@@ -60,7 +60,7 @@ func (c *hostileClient) bytes(field protoreflect.Name) []byte {
 			layout.IndexKey(2, 0), make([]byte, layout.MaxKeySize), make([]byte, layout.MaxKeySize+1))
 	}
 	switch field {
-	case "id", "ids", "upload_id", "referrer", "part_of":
+	case "id", "ids", "blob_id", "referrer", "part_of":
 		return c.id()
 	case "value", "manifest":
 		return c.manifest()
@@ -157,7 +157,7 @@ func TestHostileWriterOfPieces(t *testing.T) {
 		}
 		pieces := kvdv1.File_kvd_v1_piece_proto
 		c.attack(as(t.Context(), writableRoot), w.testCluster, 3000,
-			kvdv1.File_kvd_v1_upload_proto, kvdv1.File_kvd_v1_holder_proto, pieces, pieces, pieces)
+			kvdv1.File_kvd_v1_blob_proto, kvdv1.File_kvd_v1_holder_proto, pieces, pieces, pieces)
 		require.NotEmpty(t, w.copyFiles(0), "too few requests were valid")
 		for _, p := range w.records() {
 			require.Empty(t, holdersOf(p))
@@ -187,7 +187,7 @@ func TestHostileRequests(t *testing.T) {
 		ctx := as(t.Context(), g.token(0, "mine:read,write"))
 
 		c.attack(ctx, g.testCluster, 5000,
-			kvdv1.File_kvd_v1_kv_proto, kvdv1.File_kvd_v1_upload_proto, kvdv1.File_kvd_v1_operator_proto)
+			kvdv1.File_kvd_v1_kv_proto, kvdv1.File_kvd_v1_blob_proto, kvdv1.File_kvd_v1_operator_proto)
 		require.Greater(t, shard.AppliedIndex(), uint64(500), "too few requests were valid")
 		<-time.After(10 * time.Second) // for the sweeper
 		require.NoError(t, g.nodes[0].life.Damage())

@@ -153,7 +153,7 @@ func TestLargeValueCollection(t *testing.T) {
 		require.NoError(t, err)
 
 		slow := c.write(9000, core.TTL(4*testGrace))
-		c.requireStored(21 + 9) // the client renews the unfinished upload, so its chunks are kept
+		c.requireStored(21 + 9) // the client renews the open blob, so its chunks are kept
 		c.requireValue(20000)
 		require.NoError(t, slow.Close())
 		old, err := io.ReadAll(r)
@@ -184,7 +184,7 @@ func TestLargeValueFailedWrites(t *testing.T) {
 
 		c.write(3000)
 		c.requireStored(5 + 3)
-		require.NoError(t, c.sdk.Close()) // simulate a client that dies during its upload
+		require.NoError(t, c.sdk.Close()) // simulate a client that dies during its write
 		c.sdk = c.dial()
 
 		full := c.write(3500)
@@ -196,19 +196,19 @@ func TestLargeValueFailedWrites(t *testing.T) {
 	}, func(cfg *Config) { setFree = withFakeDisk(cfg, 1<<40).free.Store })
 }
 
-func TestUploadProtocolMisuse(t *testing.T) {
+func TestBlobProtocolMisuse(t *testing.T) {
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
-		uploads := kvdv1.NewUploadsClient(c.conns[0])
+		blobs := kvdv1.NewBlobsClient(c.conns[0])
 		begin := func() []byte {
-			resp, err := uploads.Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: c.key})
+			resp, err := blobs.Begin(ctx, &kvdv1.BeginBlobRequest{NamespaceId: 1, Key: c.key})
 			require.NoError(t, err)
 			return resp.GetId()
 		}
 		id := begin()
-		_, err := uploads.Abort(ctx, &kvdv1.UploadRequest{NamespaceId: 1, Key: c.key, Id: id})
+		_, err := blobs.Abort(ctx, &kvdv1.BlobRequest{NamespaceId: 1, Key: c.key, Id: id})
 		require.NoError(t, err)
 		for _, data := range []string{"first", "second", "first"} {
-			resp, err := uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: 1, Id: id, Data: []byte(data)})
+			resp, err := blobs.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: 1, Id: id, Data: []byte(data)})
 			require.NoError(t, err)
 			require.Equal(t, data == "second", resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT)
 		}
@@ -217,7 +217,7 @@ func TestUploadProtocolMisuse(t *testing.T) {
 		c.requireStored(0) // the chunk that arrived after the abort is collected
 
 		for _, bad := range [][]byte{{1}, make([]byte, 16)} {
-			_, err = uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: 1, Id: bad})
+			_, err = blobs.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: 1, Id: bad})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 			_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: bad, Manifest: true})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
@@ -284,7 +284,7 @@ func TestLargeValueExportHold(t *testing.T) {
 func TestExportReportsManifestWithoutChunks(t *testing.T) {
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		commit := func() layout.Manifest {
-			begun, err := kvdv1.NewUploadsClient(c.conns[0]).Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: c.key})
+			begun, err := kvdv1.NewBlobsClient(c.conns[0]).Begin(ctx, &kvdv1.BeginBlobRequest{NamespaceId: 1, Key: c.key})
 			require.NoError(t, err)
 			m := layout.Manifest{Size: 5000, ChunkSize: testChunkSize, ID: layout.ValueID(begun.GetId())}
 			_, err = c.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: c.key, Value: m.Encode(), Manifest: true})

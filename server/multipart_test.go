@@ -32,7 +32,7 @@ func TestMultipart(t *testing.T) {
 		c.putPart(created, 1, randomValue(4000)) // replaced below
 		c.putPart(created, 7, randomValue(10))   // not selected
 		require.NoError(t, c.sdk.Close())
-		time.Sleep(5 * testGrace) // nobody has to renew the upload
+		time.Sleep(5 * testGrace) // nobody has to renew the blob
 
 		c.sdk = c.dial()
 		open, err := c.sdk.ListMultiparts(ctx, []byte("k"))
@@ -77,7 +77,7 @@ func TestMultipart(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, info.Version, again.Version)
 		require.Equal(t, "a/b", again.ContentType)
-		require.ErrorIs(t, m.Abort(ctx), kvd.ErrNoSuchUpload)
+		require.ErrorIs(t, m.Abort(ctx), kvd.ErrNoSuchMultipart)
 		open, err = c.sdk.ListMultiparts(ctx, nil)
 		require.NoError(t, err)
 		require.Empty(t, open)
@@ -130,17 +130,17 @@ func TestMultipartAbort(t *testing.T) {
 		}
 		for _, other := range []*core.Multipart{c.sdk.Multipart([]byte("other"), m.ID()), c.sdk.Multipart(c.key, "xyz")} {
 			_, err = other.PutPart(ctx, 1, nil)
-			require.ErrorIs(t, err, kvd.ErrNoSuchUpload)
-			require.ErrorIs(t, other.Abort(ctx), kvd.ErrNoSuchUpload)
+			require.ErrorIs(t, err, kvd.ErrNoSuchMultipart)
+			require.ErrorIs(t, other.Abort(ctx), kvd.ErrNoSuchMultipart)
 		}
 		late, err := m.CreatePart(ctx, 2)
 		require.NoError(t, err)
 		_, _ = late.Write(randomValue(1500))
 
 		require.NoError(t, m.Abort(ctx))
-		require.ErrorIs(t, late.Close(), kvd.ErrNoSuchUpload)
+		require.ErrorIs(t, late.Close(), kvd.ErrNoSuchMultipart)
 		_, err = m.Complete(ctx, []kvd.Part{part})
-		require.ErrorIs(t, err, kvd.ErrNoSuchUpload)
+		require.ErrorIs(t, err, kvd.ErrNoSuchMultipart)
 		c.requireNothingLeft()
 	})
 }

@@ -78,7 +78,7 @@ func TestStorageQuotaRejectsWrites(t *testing.T) {
 		u := usageOf(t, a, id)
 		manifest := uint64(len(layout.Manifest{}.Encode()))
 		require.Equal(t, []uint64{11, 11*4 + 20*twentieth + manifest}, []uint64{u.Keys, u.StoredBytes})
-		// The bound is loose because the chunks of the rejected upload are still in memory.
+		// The bound is loose because the chunks of the rejected blob are still in memory.
 		require.Less(t, u.MemoryBytes, 3*u.StoredBytes, "followers must not keep copies")
 		for i := range 10 {
 			require.ErrorIs(t, c.putNumbered(20+i, twentieth), kvd.ErrQuotaExceeded)

@@ -170,20 +170,20 @@ func TestValueCannotShareMissingChunks(t *testing.T) {
 		namespace := shared.GetNamespaceId()
 		key := layout.WriteBackKey(namespace, []byte("b"))
 		ctx := as(w.ctx, writableRoot)
-		uploads := kvdv1.NewUploadsClient(w.conns[0])
-		upload, err := uploads.Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: namespace, Key: key})
+		blobs := kvdv1.NewBlobsClient(w.conns[0])
+		blob, err := blobs.Begin(ctx, &kvdv1.BeginBlobRequest{NamespaceId: namespace, Key: key})
 		require.NoError(t, err)
-		_, err = uploads.Share(ctx, &kvdv1.ShareRequest{
-			NamespaceId: namespace, Referrer: upload.GetId(), Ids: [][]byte{shared.GetUploadId()},
+		_, err = blobs.Share(ctx, &kvdv1.ShareRequest{
+			NamespaceId: namespace, Referrer: blob.GetId(), Ids: [][]byte{shared.GetBlobId()},
 		})
 		require.NoError(t, err)
 		tooLong := layout.Extent{
-			ID:         layout.ValueID(shared.GetUploadId()),
-			UploadSize: 2 * smallPiece,
-			ChunkSize:  smallChunk,
-			Length:     2 * smallPiece,
+			ID:        layout.ValueID(shared.GetBlobId()),
+			BlobSize:  2 * smallPiece,
+			ChunkSize: smallChunk,
+			Length:    2 * smallPiece,
 		}
-		m := layout.Compose(layout.ValueID(upload.GetId()), []layout.Extent{tooLong})
+		m := layout.Compose(layout.ValueID(blob.GetId()), []layout.Extent{tooLong})
 		_, err = w.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_VALUE_LOST)
 	})

@@ -105,7 +105,7 @@ func TestSaveOutlastsItsToken(t *testing.T) {
 
 			require.NoError(t, saveDuring(func() {
 				replace("read,write")
-				time.Sleep(5 * time.Second) // The client renews its upload meanwhile.
+				time.Sleep(5 * time.Second) // The client renews its blob meanwhile.
 			}))
 			require.NoError(t, saveDuring(func() { tokens.revoke(replace("read,write")) }))
 			require.NoError(t, saveDuring(func() { tokens.revoke(replace("read,write")) }))
@@ -115,20 +115,20 @@ func TestSaveOutlastsItsToken(t *testing.T) {
 	})
 }
 
-func TestUploadBelongsToItsClient(t *testing.T) {
+func TestBlobBelongsToItsClient(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		g := startAuthCluster(t, 1, 1, func(c *Config) { c.Auth.AllowPlaintext = true })
-		uploads := kvdv1.NewUploadsClient(g.conns[0])
+		blobs := kvdv1.NewBlobsClient(g.conns[0])
 		mine := metadata.AppendToOutgoingContext(t.Context(), kvdv1.ClientSecretHeader, "mine")
 		other := metadata.AppendToOutgoingContext(t.Context(), kvdv1.ClientSecretHeader, "other")
-		begun, err := uploads.Begin(as(mine, g.root), &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: []byte("k")})
+		begun, err := blobs.Begin(as(mine, g.root), &kvdv1.BeginBlobRequest{NamespaceId: 1, Key: []byte("k")})
 		require.NoError(t, err)
 
-		upload := &kvdv1.UploadRequest{NamespaceId: 1, Key: []byte("k"), Id: begun.GetId()}
-		resp, err := uploads.Abort(as(other, g.root), upload)
+		blob := &kvdv1.BlobRequest{NamespaceId: 1, Key: []byte("k"), Id: begun.GetId()}
+		resp, err := blobs.Abort(as(other, g.root), blob)
 		require.NoError(t, err)
-		require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, resp.GetOutcome())
-		resp, err = uploads.Abort(as(mine, g.token(0, "default:write")), upload)
+		require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED, resp.GetOutcome())
+		resp, err = blobs.Abort(as(mine, g.token(0, "default:write")), blob)
 		require.NoError(t, err)
 		require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, resp.GetOutcome())
 	})

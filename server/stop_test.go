@@ -152,14 +152,14 @@ func TestUploadedPiecesAreNotMoved(t *testing.T) {
 		w.refusal.Store(nil)
 		w.writeFrom(1, "uploaded", value)
 		w.flush()
-		uploaded := w.records()[0].GetUploadId()
+		uploaded := w.records()[0].GetBlobId()
 		partners := w.indexesOf(holdersOf(w.records()[0]))
 		w.refusal.Store(&origin.ErrUnavailable)
 		w.writeFrom(1, "dirty", value[:smallPiece])
 
 		require.Zero(t, w.signal(partners...)())
 		for _, p := range w.records() {
-			if slices.Equal(p.GetUploadId(), uploaded) {
+			if slices.Equal(p.GetBlobId(), uploaded) {
 				require.Empty(t, p.GetCopies())
 			} else {
 				require.Len(t, holdersOf(p), 2)

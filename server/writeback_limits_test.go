@@ -54,7 +54,7 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 		w := newWritableFixture(t, 1, 0, asBucket)
 		id := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		root := as(w.ctx, writableRoot)
-		uploads := kvdv1.NewUploadsClient(w.conns[0])
+		blobs := kvdv1.NewBlobsClient(w.conns[0])
 		longest := strings.Repeat(strings.Repeat("d", 99)+"/", 9) + strings.Repeat("f", 100)
 		for _, key := range []string{strings.Repeat("k", 256), longest + "f"} {
 			_, err := w.runs.Create(w.ctx, []byte(key))
@@ -63,7 +63,7 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 			stored := layout.WriteBackKey(id, []byte(key))
 			_, err = kvdv1.NewKVClient(w.conns[0]).Put(root, &kvdv1.PutRequest{NamespaceId: id, Key: stored})
 			require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_KEY, rpcerr.ReasonOf(err))
-			_, err = uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: stored})
+			_, err = blobs.Begin(root, &kvdv1.BeginBlobRequest{NamespaceId: id, Key: stored})
 			require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_KEY, rpcerr.ReasonOf(err))
 		}
 
@@ -74,7 +74,7 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 		require.ErrorIs(t, err, kvd.ErrInvalid)
 
 		key := layout.WriteBackKey(id, []byte("k"))
-		begun, err := uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: key})
+		begun, err := blobs.Begin(root, &kvdv1.BeginBlobRequest{NamespaceId: id, Key: key})
 		require.NoError(t, err)
 		huge := layout.Manifest{
 			ID:        layout.ValueID(begun.GetId()),
@@ -118,7 +118,7 @@ func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
 	})
 }
 
-func TestOpenUploadsAreBounded(t *testing.T) {
+func TestOpenBlobsAreBounded(t *testing.T) {
 	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
 		const quota = 16 << 20
 		_, err := w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{StorageQuota: new(uint64(quota))})
@@ -145,7 +145,7 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 		}
 		w.flush()
 
-		// Parts count until their upload ends.
+		// Parts count until their blob ends.
 		multipart, err := w.runs.CreateMultipart(w.ctx, []byte("parts"))
 		require.NoError(t, err)
 		for _, number := range []int{1, 2, 2} {
@@ -167,7 +167,7 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 				for errs[i] == nil && writer.Size() <= quota+buffered {
 					_, errs[i] = writer.Write(chunk)
 					if open := w.queueUsage().OpenBytes; open > quota {
-						t.Errorf("open uploads have %d bytes", open)
+						t.Errorf("open blobs have %d bytes", open)
 					}
 				}
 			})

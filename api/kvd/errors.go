@@ -55,10 +55,10 @@ var (
 	ErrTooManyExtents = fmt.Errorf(
 		"%w: the value would consist of more than %d extents; read it and write it again to join them",
 		ErrInvalid, layout.MaxExtents)
-	// ErrNoSuchUpload means that a multipart upload has ended or never existed.
-	ErrNoSuchUpload = errors.New(
-		"no such multipart upload: it was completed or aborted, has expired, or belongs to another key")
-	// ErrInvalidPart means that a part has an invalid number, or that a part to complete an upload
+	// ErrNoSuchMultipart means that a multipart blob has ended or never existed.
+	ErrNoSuchMultipart = errors.New(
+		"no such multipart blob: it was completed or aborted, has expired, or belongs to another key")
+	// ErrInvalidPart means that a part has an invalid number, or that a part to complete a blob
 	// with is missing, repeated or not as described. It wraps ErrInvalid.
 	ErrInvalidPart = fmt.Errorf("%w: invalid part", ErrInvalid)
 	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error also

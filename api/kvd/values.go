@@ -126,13 +126,13 @@ type WriteResult struct {
 	Err     error
 }
 
-// Limits on multipart uploads. They are the same as in S3, but there is no minimum size.
+// Limits on multipart blobs. They are the same as in S3, but there is no minimum size.
 const (
 	MaxParts    = layout.MaxParts    // parts are numbered from 1 to MaxParts
 	MaxPartSize = layout.MaxPartSize // in bytes
 )
 
-// Part describes one part of a multipart upload.
+// Part describes one part of a multipart blob.
 type Part struct {
 	Number  int
 	Size    int64     // in bytes
@@ -140,7 +140,7 @@ type Part struct {
 	ModTime time.Time // set only by Multipart.Parts
 }
 
-// MultipartInfo describes an open multipart upload.
+// MultipartInfo describes an open multipart blob.
 type MultipartInfo struct {
 	Key     []byte
 	ID      string

@@ -13,8 +13,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/internal/sdk/upload"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -52,7 +52,7 @@ func (e *Export) hold(ctx context.Context) bool {
 	_ = e.a.callLeader(ctx, "keep large values available for export", shard, rpcTimeout, func(
 		ctx context.Context, r *conn.Remote,
 	) error {
-		_, err := r.Uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: shard})
+		_, err := r.Blobs.Hold(ctx, &kvdv1.HoldBlobsRequest{Shard: shard})
 		return conn.FromRPC(r.Addr, err)
 	})
 	// The node discards idle exports, and the caller reads no pages while it copies a large value.
@@ -104,11 +104,11 @@ func (e *Export) Span(
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w: %w", op, client.ErrCorrupt, err)
 	}
-	var held *kvdv1.UploadResponse
+	var held *kvdv1.BlobResponse
 	err = e.a.callLeader(ctx, op, shardOf(c, it.GetKey()), rpcTimeout, func(
 		ctx context.Context, r *conn.Remote,
 	) (err error) {
-		held, err = r.Uploads.HoldValue(ctx, &kvdv1.UploadRequest{
+		held, err = r.Blobs.HoldValue(ctx, &kvdv1.BlobRequest{
 			NamespaceId: it.GetNamespaceId(), Key: it.GetKey(), Id: m.ID[:],
 		})
 		return conn.FromRPC(r.Addr, err)
@@ -128,20 +128,20 @@ func (m *Importer) ImportLarge(
 	ctx context.Context, it *kvdv1.BackupItem, contents func(io.Writer) error,
 ) (*kvdv1.ImportResponse, error) {
 	op := fmt.Sprintf("restore key %q", it.GetKey())
-	uploader := &upload.Uploader{
+	blobs := &blob.Client{
 		Namespace: it.GetNamespaceId(),
 		MaxInline: int(m.cluster.GetMaxInlineBytes()),
 		Window:    m.window,
 		ShardOf:   func(key []byte) uint32 { return shardOf(m.cluster, key) },
-		CallLeader: func(ctx context.Context, shard uint32, rpc upload.RPC) error {
+		CallLeader: func(ctx context.Context, shard uint32, rpc blob.RPC) error {
 			return m.a.callLeader(ctx, op, shard, pageTimeout, rpc)
 		},
 		CallTimeout: pageTimeout,
 	}
-	u, err := uploader.Begin(ctx, it.GetKey(), &kvdv1.Precondition{IfAbsent: true})
+	u, err := blobs.Begin(ctx, it.GetKey(), &kvdv1.Precondition{IfAbsent: true})
 	switch {
 	case errors.Is(err, client.ErrConflict):
-		// The key exists, so skip the upload. The call to Import below checks whether the existing
+		// The key exists, so write no blob. The call to Import below checks whether the existing
 		// value has the length and digest in the item's manifest.
 		if it, err = withDigest(it, contents); err != nil {
 			return nil, fmt.Errorf("%s: %w", op, err)

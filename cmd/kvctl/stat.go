@@ -23,7 +23,7 @@ func newStat(s *settings) *cobra.Command {
 		Short: "Show a value's size, version and attributes",
 		Long: `Describe a value without downloading it. The ETag changes whenever the contents do. The digest is
 XXH3-128, as printed by xxh128sum. It is unknown for an object in a bucket, and for a value that was
-appended to or uploaded in parts. In a writable cache namespace, "uploaded" tells whether the bucket
+appended to or written in parts. In a writable cache namespace, "uploaded" tells whether the bucket
 has the value.`,
 		Example: `  kvctl stat s3://bucket/runs/model.bin`,
 		Args:    exactArgs("KEY"),

@@ -200,7 +200,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"size above which a value is split into chunks; must be the same on all nodes")
 		fs.IntVar(&s.PieceChunks, "piece-chunks", 64, "largest number of chunks in each piece of a written value")
 		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
-			"how long to keep the chunks of a replaced value or an abandoned upload")
+			"how long to keep the chunks of a replaced value or an abandoned blob")
 		fs.DurationVar(&s.OriginRequestLifetime, "origin-request-lifetime", time.Minute,
 			"how long an origin may take to apply a write that got no answer; the key's next change waits that long")
 		fs.DurationVar(&s.StateLease, "state-lease", 15*time.Second,

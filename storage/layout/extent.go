@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// MaxParts and MaxPartSize limit the parts of a multipart upload, as in S3.
+	// MaxParts and MaxPartSize limit the parts of a multipart blob, as in S3.
 	MaxParts    = 10000
 	MaxPartSize = 5 << 30
 	// MaxExtents is the largest number of extents in a manifest. It keeps one under 450 KB.
@@ -18,13 +18,13 @@ const (
 	extentSize = len(ValueID{}) + 8 + 4 + 8 + 8
 )
 
-// Extent is a range of the bytes that one upload stored in its chunks.
+// Extent is a range of the bytes of a blob, the chunks that one write of a large value has stored.
 type Extent struct {
-	ID         ValueID // the upload that owns the chunks
-	UploadSize int64   // bytes in all chunks of the upload
-	ChunkSize  int     // length of every chunk of the upload but the last
-	Offset     int64   // within the upload
-	Length     int64
+	ID        ValueID // the blob that owns the chunks
+	BlobSize  int64   // bytes in all chunks of the blob
+	ChunkSize int     // length of every chunk of the blob but the last
+	Offset    int64   // within the blob
+	Length    int64
 
 	start int64 // offset within the value; set by Compose
 }
@@ -38,8 +38,8 @@ type Span struct {
 	Length   int
 }
 
-// Compose returns the manifest of the value that upload id forms by concatenating extents. It joins
-// adjacent ranges, and returns a plain manifest if the value is exactly the upload's own chunks.
+// Compose returns the manifest of the value that blob id forms by concatenating extents. It joins
+// adjacent ranges, and returns a plain manifest if the value is exactly the blob's own chunks.
 // The digest is left unknown. The caller must check the result against MaxExtents.
 func Compose(id ValueID, extents []Extent) Manifest {
 	m := Manifest{ID: id}
@@ -58,7 +58,7 @@ func Compose(id ValueID, extents []Extent) Manifest {
 	switch {
 	case len(m.Extents) == 0:
 		m.ChunkSize = ChunkSize
-	case len(m.Extents) == 1 && m.Extents[0].ID == id && m.Extents[0].UploadSize == m.Size:
+	case len(m.Extents) == 1 && m.Extents[0].ID == id && m.Extents[0].BlobSize == m.Size:
 		m.ChunkSize = m.Extents[0].ChunkSize
 		m.Extents = nil
 	}
@@ -72,7 +72,7 @@ func (e Extent) precedes(next Extent) bool {
 // extentAt returns the range from off to the end of the extent that contains it.
 func (m Manifest) extentAt(off int64) Extent {
 	if m.Extents == nil {
-		return Extent{ID: m.ID, UploadSize: m.Size, ChunkSize: m.ChunkSize, Offset: off, Length: m.Size - off}
+		return Extent{ID: m.ID, BlobSize: m.Size, ChunkSize: m.ChunkSize, Offset: off, Length: m.Size - off}
 	}
 	next := sort.Search(len(m.Extents), func(i int) bool { return m.Extents[i].start > off })
 	e := m.Extents[next-1]
@@ -104,7 +104,7 @@ func (m Manifest) SpanAt(off int64) Span {
 	return Span{
 		ID:       e.ID,
 		Index:    index,
-		ChunkLen: int(min(chunkSize, e.UploadSize-index*chunkSize)),
+		ChunkLen: int(min(chunkSize, e.BlobSize-index*chunkSize)),
 		Offset:   int(skip),
 		Length:   int(min(chunkSize-skip, e.Length)),
 	}
@@ -124,21 +124,21 @@ func (m Manifest) Spans(off, n int64) iter.Seq[Span] {
 	}
 }
 
-// OwnBytes returns the number of bytes that the value's own upload stored. The rest of the value
-// is shared with other uploads.
+// OwnBytes returns the number of bytes in the value's own blob. The rest of the value
+// is shared with other blobs.
 func (m Manifest) OwnBytes() int64 {
 	if m.Extents == nil {
 		return m.Size
 	}
 	for _, e := range m.Extents {
 		if e.ID == m.ID {
-			return e.UploadSize
+			return e.BlobSize
 		}
 	}
 	return 0
 }
 
-// Shared returns the other uploads whose chunks the value uses, each once.
+// Shared returns the other blobs whose chunks the value uses, each once.
 func (m Manifest) Shared() []ValueID {
 	var ids []ValueID
 	seen := map[ValueID]bool{m.ID: true}
@@ -153,7 +153,7 @@ func (m Manifest) Shared() []ValueID {
 
 func (e Extent) append(b []byte) []byte {
 	b = append(b, e.ID[:]...)
-	b = binary.LittleEndian.AppendUint64(b, uint64(e.UploadSize))
+	b = binary.LittleEndian.AppendUint64(b, uint64(e.BlobSize))
 	b = appendChunkSize(b, e.ChunkSize)
 	b = binary.LittleEndian.AppendUint64(b, uint64(e.Offset))
 	return binary.LittleEndian.AppendUint64(b, uint64(e.Length))
@@ -161,18 +161,18 @@ func (e Extent) append(b []byte) []byte {
 
 func decodeExtent(b []byte) (Extent, error) {
 	e := Extent{
-		ID:         ValueID(b),
-		UploadSize: int64(binary.LittleEndian.Uint64(b[16:])),
-		ChunkSize:  int(binary.LittleEndian.Uint32(b[24:])),
-		Offset:     int64(binary.LittleEndian.Uint64(b[28:])),
-		Length:     int64(binary.LittleEndian.Uint64(b[36:])),
+		ID:        ValueID(b),
+		BlobSize:  int64(binary.LittleEndian.Uint64(b[16:])),
+		ChunkSize: int(binary.LittleEndian.Uint32(b[24:])),
+		Offset:    int64(binary.LittleEndian.Uint64(b[28:])),
+		Length:    int64(binary.LittleEndian.Uint64(b[36:])),
 	}
-	if e.UploadSize <= 0 || e.UploadSize > maxValueSize || e.ChunkSize <= 0 || e.ChunkSize > MaxObjectSize {
-		return Extent{}, fmt.Errorf("extent has invalid upload size %d or chunk size %d", e.UploadSize, e.ChunkSize)
+	if e.BlobSize <= 0 || e.BlobSize > maxValueSize || e.ChunkSize <= 0 || e.ChunkSize > MaxObjectSize {
+		return Extent{}, fmt.Errorf("extent has invalid blob size %d or chunk size %d", e.BlobSize, e.ChunkSize)
 	}
-	if e.Offset < 0 || e.Length <= 0 || e.Length > e.UploadSize-e.Offset {
-		return Extent{}, fmt.Errorf("extent of %d bytes at %d is outside its upload of %d bytes",
-			e.Length, e.Offset, e.UploadSize)
+	if e.Offset < 0 || e.Length <= 0 || e.Length > e.BlobSize-e.Offset {
+		return Extent{}, fmt.Errorf("extent of %d bytes at %d is outside its blob of %d bytes",
+			e.Length, e.Offset, e.BlobSize)
 	}
 	return e, nil
 }

@@ -9,15 +9,15 @@ import (
 
 // Every range of a composed value reads the same through its spans as it does from a flat copy.
 func TestSpans(t *testing.T) {
-	uploads := map[ValueID]string{{1}: "abcdefghij", {2}: "KLMNOPQ"}
+	blobs := map[ValueID]string{{1}: "abcdefghij", {2}: "KLMNOPQ"}
 	chunkSizes := map[ValueID]int{{1}: 4, {2}: 3}
 	slice := func(n byte, off, length int64) []Extent {
 		id := ValueID{n}
-		return Manifest{ID: id, Size: int64(len(uploads[id])), ChunkSize: chunkSizes[id]}.Slice(off, length)
+		return Manifest{ID: id, Size: int64(len(blobs[id])), ChunkSize: chunkSizes[id]}.Slice(off, length)
 	}
 	read := func(m Manifest, off, n int64) (value string) {
 		for s := range m.Spans(off, n) {
-			chunk := uploads[s.ID][int(s.Index)*chunkSizes[s.ID]:]
+			chunk := blobs[s.ID][int(s.Index)*chunkSizes[s.ID]:]
 			chunk = chunk[:min(len(chunk), chunkSizes[s.ID])]
 			require.Len(t, chunk, s.ChunkLen)
 			value += chunk[s.Offset:][:s.Length]
@@ -41,11 +41,11 @@ func TestSpans(t *testing.T) {
 }
 
 func TestDecodeRejectsInvalidExtents(t *testing.T) {
-	valid := Extent{ID: ValueID{1}, UploadSize: 10, ChunkSize: 4, Length: 5}
+	valid := Extent{ID: ValueID{1}, BlobSize: 10, ChunkSize: 4, Length: 5}
 	for name, extents := range map[string][]Extent{
-		"past the end":    {{UploadSize: 10, ChunkSize: 4, Offset: 6, Length: 5}},
-		"negative offset": {{UploadSize: 10, ChunkSize: 4, Offset: -1, Length: 5}},
-		"no chunk size":   {{UploadSize: 10, Length: 5}},
+		"past the end":    {{BlobSize: 10, ChunkSize: 4, Offset: 6, Length: 5}},
+		"negative offset": {{BlobSize: 10, ChunkSize: 4, Offset: -1, Length: 5}},
+		"no chunk size":   {{BlobSize: 10, Length: 5}},
 		"too many":        slices.Repeat([]Extent{valid}, MaxExtents+1),
 	} {
 		_, err := DecodeManifest(Compose(ValueID{2}, extents).Encode())

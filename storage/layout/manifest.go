@@ -33,7 +33,7 @@ const (
 // ValueID identifies the chunks of one large value. It is never reused for different contents.
 type ValueID [16]byte
 
-// Shard returns the shard that tracks the value's upload.
+// Shard returns the shard that tracks the value's blob.
 func (id ValueID) Shard() uint32 { return binary.BigEndian.Uint32(id[:]) &^ piecesFlag }
 
 // Digest returns the 128-bit XXH3 hash of a value.
@@ -43,7 +43,7 @@ func Digest(value []byte) [16]byte { return xxh3.Hash128(value).Bytes() }
 // has FlagManifest.
 //
 // A plain value consists of the chunks of ID, in order. A composed value consists of Extents, which
-// may name the chunks of other uploads. SpanAt, Spans and Slice work for both.
+// may name the chunks of other blobs. SpanAt, Spans and Slice work for both.
 type Manifest struct {
 	Size      int64 // length of the value in bytes
 	ChunkSize int   // length of every chunk but the last; zero for a composed value

@@ -11,7 +11,7 @@ func FuzzManifest(f *testing.F) {
 	f.Add(Manifest{Size: -1, ChunkSize: 1}.Encode())
 	f.Add(Manifest{Size: 1}.Encode())
 	f.Add(append([]byte{manifestFormat + 1}, Manifest{ChunkSize: 1}.Encode()[1:]...))
-	f.Add(Compose(ValueID{1}, []Extent{{ID: ValueID{2}, UploadSize: 9, ChunkSize: 4, Offset: 3, Length: 5}}).Encode())
+	f.Add(Compose(ValueID{1}, []Extent{{ID: ValueID{2}, BlobSize: 9, ChunkSize: 4, Offset: 3, Length: 5}}).Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		m, err := DecodeManifest(b)
 		if err != nil {
@@ -36,26 +36,26 @@ func TestLargestValues(t *testing.T) {
 	parts := make([]Extent, MaxParts)
 	for i := range parts {
 		id := ValueID{1, byte(i), byte(i >> 8)}
-		parts[i] = Extent{ID: id, UploadSize: MaxPartSize, ChunkSize: ChunkSize, Length: MaxPartSize}
+		parts[i] = Extent{ID: id, BlobSize: MaxPartSize, ChunkSize: ChunkSize, Length: MaxPartSize}
 	}
 	for _, c := range []struct {
-		manifest   Manifest
-		lastID     ValueID
-		uploadSize int64
+		manifest Manifest
+		lastID   ValueID
+		blobSize int64
 	}{
 		{
-			manifest:   Manifest{ID: ValueID{2}, Size: MaxWriteBackSize, ChunkSize: ChunkSize},
-			lastID:     ValueID{2},
-			uploadSize: MaxWriteBackSize,
+			manifest: Manifest{ID: ValueID{2}, Size: MaxWriteBackSize, ChunkSize: ChunkSize},
+			lastID:   ValueID{2},
+			blobSize: MaxWriteBackSize,
 		},
-		{manifest: Compose(ValueID{3}, parts), lastID: parts[MaxParts-1].ID, uploadSize: MaxPartSize},
+		{manifest: Compose(ValueID{3}, parts), lastID: parts[MaxParts-1].ID, blobSize: MaxPartSize},
 	} {
 		m, err := DecodeManifest(c.manifest.Encode())
 		require.NoError(t, err)
 		require.Equal(t, c.manifest, m)
 		last := m.SpanAt(m.Size - 1)
 		require.Equal(t, c.lastID, last.ID)
-		require.Equal(t, c.uploadSize-1, last.Index*ChunkSize+int64(last.Offset))
+		require.Equal(t, c.blobSize-1, last.Index*ChunkSize+int64(last.Offset))
 		require.Equal(t, last.Offset+1, last.ChunkLen)
 	}
 }

@@ -6,16 +6,16 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// PieceChunks is the largest number of chunks in a piece: a run of consecutive chunks of one upload that
+// PieceChunks is the largest number of chunks in a piece: a run of consecutive chunks of one blob that
 // are stored together, outside the Raft log. No piece crosses a multiple of it, so the index of a chunk
 // tells where to look for its piece.
 const PieceChunks = 64
 
-// piecesFlag is set in the shard number of an upload's ID if its chunks are in pieces. As a part of the ID,
-// it reaches every manifest, extent and span that names the upload.
+// piecesFlag is set in the shard number of a blob's ID if its chunks are in pieces. As a part of the ID,
+// it reaches every manifest, extent and span that names the blob.
 const piecesFlag = 1 << 31
 
-// InPieces reports whether an upload's chunks are in pieces rather than replicated keys. It has no
+// InPieces reports whether a blob's chunks are in pieces rather than replicated keys. It has no
 // meaning for the ID of an origin object.
 func (id ValueID) InPieces() bool { return binary.BigEndian.Uint32(id[:])&piecesFlag != 0 }
 

@@ -20,8 +20,8 @@ import (
 // An ID names a copy of a piece.
 type ID struct {
 	Namespace uint32
-	Upload    layout.ValueID
-	First     int64 // the index of the piece's first chunk in the upload
+	Blob      layout.ValueID
+	First     int64 // the index of the piece's first chunk in the blob
 	Copy      uint64
 }
 
@@ -68,7 +68,7 @@ const (
 
 // Name returns the file's name within its directory.
 func (f File) Name() string {
-	name := fmt.Sprintf(idFormat, f.Namespace, f.Upload[:], f.First, f.Copy)
+	name := fmt.Sprintf(idFormat, f.Namespace, f.Blob[:], f.First, f.Copy)
 	if !f.Sealed() {
 		return name + ".open"
 	}
@@ -77,12 +77,12 @@ func (f File) Name() string {
 
 // ParseName is the inverse of File.Name.
 func ParseName(name string) (f File, ok bool) {
-	var upload []byte
+	var blob []byte
 	// Sscanf fails for the name of an unsealed file, which lacks the contents, so its error is
 	// ignored. Comparing the name with the formatted result detects every malformed name.
 	_, _ = fmt.Sscanf(name, idFormat+contentsFormat,
-		&f.Namespace, &upload, &f.First, &f.Copy, &f.ChunkSize, &f.Size, &f.Checksum)
-	copy(f.Upload[:], upload)
+		&f.Namespace, &blob, &f.First, &f.Copy, &f.ChunkSize, &f.Size, &f.Checksum)
+	copy(f.Blob[:], blob)
 	return f, f.Name() == name && f.First >= 0 && (!f.Sealed() || f.valid())
 }
 
@@ -112,7 +112,7 @@ func List(fsys vfs.FS, dir string) ([]File, error) {
 // header, the chunk and padding. The header has these fields, followed by zeros:
 //
 //	hash of the rest of the header  8 bytes
-//	upload ID                       16
+//	blob ID                       16
 //	chunk index                     8
 //	chunk length                    4
 //	layout.ValueSum                 8
@@ -129,16 +129,16 @@ func alignUp(n int) int { return (n + fsutil.Alignment - 1) / fsutil.Alignment *
 
 func recordSize(chunkLen int) int { return headerSize + alignUp(chunkLen) }
 
-// A Chunk names one chunk of an upload.
+// A Chunk names one chunk of a blob, which is what one write of a large value stores.
 type Chunk struct {
 	Namespace uint32
-	Upload    layout.ValueID
+	Blob      layout.ValueID
 	Index     int64
 	Size      int // in bytes
 }
 
 func (c Chunk) appendIdentity(b []byte) []byte {
-	b = append(b, c.Upload[:]...)
+	b = append(b, c.Blob[:]...)
 	b = binary.LittleEndian.AppendUint64(b, uint64(c.Index))
 	return binary.LittleEndian.AppendUint32(b, uint32(c.Size))
 }
@@ -199,7 +199,7 @@ func (c Chunk) decode(buf []byte, start, end int) (Blocks, error) {
 // A Batch is a run of consecutive chunks in memory. It has the same layout as a copy's file, so
 // that one write stores it.
 type Batch struct {
-	Upload    layout.ValueID
+	Blob      layout.ValueID
 	First     int64 // the index of the first chunk
 	ChunkSize int   // the length in bytes of every chunk but the last
 	Size      int   // the total length in bytes of all chunks
@@ -244,7 +244,7 @@ func (b *Batch) encode() []uint64 {
 	checksums := make([]uint64, b.Chunks())
 	b.crcs = make([]uint32, b.Chunks())
 	for i := range checksums {
-		c := Chunk{Upload: b.Upload, Index: b.First + int64(i), Size: len(b.Data(i))}
+		c := Chunk{Blob: b.Blob, Index: b.First + int64(i), Size: len(b.Data(i))}
 		checksums[i] = c.encode(b.Buf[b.Offset(i)-headerSize:][:recordSize(c.Size)])
 		b.crcs[i] = crc32.ChecksumIEEE(b.Data(i)) // while the chunk is in the CPU's cache
 	}

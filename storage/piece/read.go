@@ -60,7 +60,7 @@ func (s *Store) holding(c Chunk) (found []*entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var suspect []*entry
-	for _, e := range s.sealed[ID{Namespace: c.Namespace, Upload: c.Upload, First: c.Index}.span()] {
+	for _, e := range s.sealed[ID{Namespace: c.Namespace, Blob: c.Blob, First: c.Index}.span()] {
 		i := int(c.Index - e.id.First)
 		switch {
 		case i < 0 || i >= e.contents.Chunks() || e.contents.ChunkLen(i) != c.Size:
@@ -233,7 +233,7 @@ func (s *Store) verify(ctx context.Context, e *entry, contents Contents, pace fu
 	defer buf.Release()
 	checksums := make([]uint64, contents.Chunks())
 	for i := range checksums {
-		c := Chunk{Upload: e.id.Upload, Index: e.id.First + int64(i), Size: contents.ChunkLen(i)}
+		c := Chunk{Blob: e.id.Blob, Index: e.id.First + int64(i), Size: contents.ChunkLen(i)}
 		b, err := s.readFile(ctx, e, path, int64(i*stride), c, 0, c.Size, buf)
 		if err != nil {
 			return err

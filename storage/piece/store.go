@@ -30,7 +30,7 @@ var (
 	// ErrNoDrive means that all drives are full or have failed.
 	ErrNoDrive = errors.New("no drive can take more written data")
 	// ErrOccupied accompanies ErrNoDrive if a drive would have room without the copies of other
-	// uploads. Those are deleted some time after the origin has their values.
+	// blobs. Those are deleted some time after the origin has their values.
 	ErrOccupied = errors.New("earlier writes take the room")
 	// ErrInvalid means that a request has impossible sizes, or chunks that do not belong to the
 	// copy or differ from those already written.
@@ -80,15 +80,15 @@ type Store struct {
 	occupiedAt time.Time
 }
 
-// A span is an aligned run of layout.PieceChunks chunks of one upload. Every piece lies within one
+// A span is an aligned run of layout.PieceChunks chunks of one blob. Every piece lies within one
 // span.
 type span struct {
 	namespace uint32
-	upload    layout.ValueID
+	blob      layout.ValueID
 	number    int64
 }
 
-func (id ID) span() span { return span{id.Namespace, id.Upload, id.First / layout.PieceChunks} }
+func (id ID) span() span { return span{id.Namespace, id.Blob, id.First / layout.PieceChunks} }
 
 // An entry is the state of one copy.
 type entry struct {
@@ -213,7 +213,7 @@ func (s *Store) Files() []File {
 	}
 	s.mu.Unlock()
 	slices.SortFunc(files, func(a, b File) int {
-		return cmp.Or(slices.Compare(a.Upload[:], b.Upload[:]), cmp.Compare(a.First, b.First), cmp.Compare(a.Copy, b.Copy))
+		return cmp.Or(slices.Compare(a.Blob[:], b.Blob[:]), cmp.Compare(a.First, b.First), cmp.Compare(a.Copy, b.Copy))
 	})
 	return files
 }

@@ -34,7 +34,7 @@ func newSample(rng *rand.Rand, chunkSize, size int) sample {
 	p := sample{chunkSize: chunkSize, data: make([]byte, size)}
 	p.ID = ID{Namespace: 7, First: rng.Int64N(9)*layout.PieceChunks + rng.Int64N(8), Copy: rng.Uint64()}
 	random := rand.NewChaCha8([32]byte{byte(rng.Uint32()), byte(rng.Uint32()), byte(rng.Uint32()), byte(rng.Uint32())})
-	_, _ = random.Read(p.Upload[:])
+	_, _ = random.Read(p.Blob[:])
 	_, _ = random.Read(p.data)
 	return p
 }
@@ -50,7 +50,7 @@ func (p sample) contents() Contents {
 }
 
 func (p sample) chunk(i int) Chunk {
-	return Chunk{Namespace: p.Namespace, Upload: p.Upload, Index: p.First + int64(i), Size: len(p.chunks()[i])}
+	return Chunk{Namespace: p.Namespace, Blob: p.Blob, Index: p.First + int64(i), Size: len(p.chunks()[i])}
 }
 
 type fixture struct {
@@ -71,7 +71,7 @@ func (s *fixture) create(p sample) error {
 
 func (s *fixture) write(p sample, i int) error {
 	data := p.chunks()[i]
-	b := &Batch{Upload: p.Upload, First: p.First + int64(i), ChunkSize: p.chunkSize, Size: len(data)}
+	b := &Batch{Blob: p.Blob, First: p.First + int64(i), ChunkSize: p.chunkSize, Size: len(data)}
 	b.Buf = *protoalias.Buffers.Get(b.BufferSize())
 	copy(b.Data(0), data)
 	require.False(s.t, b.Verify([]uint64{layout.ValueSum(data) + 1}))

@@ -125,7 +125,7 @@ func (s *Store) checkRoomLocked(d *drive, id ID, size int64) error {
 	}
 	var others int64
 	for _, e := range s.copies {
-		if e.drive != d || e.id.Upload == id.Upload {
+		if e.drive != d || e.id.Blob == id.Blob {
 			continue
 		}
 		if e.writer != nil {
@@ -266,7 +266,7 @@ func (s *Store) accept(id ID, b *Batch) (*entry, *writer, error) {
 	}
 	w := e.writer
 	first := b.First - id.First
-	if b.checksums == nil || b.Upload != id.Upload || b.ChunkSize != w.chunkSize ||
+	if b.checksums == nil || b.Blob != id.Blob || b.ChunkSize != w.chunkSize ||
 		b.First < id.First || first > int64(len(w.lengths)-b.Chunks()) {
 		return nil, nil, fmt.Errorf("%w: chunk %d and the %d after it are not all in the piece",
 			ErrInvalid, b.First, b.Chunks()-1)

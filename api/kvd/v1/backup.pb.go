@@ -153,7 +153,7 @@ type StateSnapshot struct {
 	// Has only the tokens, the namespaces with an origin and last_namespace_id.
 	Cluster       *BackupCluster        `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	Catalogs      map[uint32]*Catalog   `protobuf:"bytes,2,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By namespace ID. They have no jobs.
-	Indexes       map[uint64]*StateBlob `protobuf:"bytes,3,rep,name=indexes,proto3" json:"indexes,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`  // Those that the catalogs name, by ID.
+	Indexes       map[uint64]*StateFile `protobuf:"bytes,3,rep,name=indexes,proto3" json:"indexes,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`  // Those that the catalogs name, by ID.
 	Losses        map[uint32]*Losses    `protobuf:"bytes,80,rep,name=losses,proto3" json:"losses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`    // By namespace ID.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -203,7 +203,7 @@ func (x *StateSnapshot) GetCatalogs() map[uint32]*Catalog {
 	return nil
 }
 
-func (x *StateSnapshot) GetIndexes() map[uint64]*StateBlob {
+func (x *StateSnapshot) GetIndexes() map[uint64]*StateFile {
 	if x != nil {
 		return x.Indexes
 	}
@@ -548,7 +548,7 @@ type OpenExportResponse struct {
 	ExportId      uint64                 `protobuf:"fixed64,1,opt,name=export_id,json=exportId,proto3" json:"export_id,omitempty"` // Zero for the meta group.
 	Shard         *BackupShard           `protobuf:"bytes,2,opt,name=shard,proto3" json:"shard,omitempty"`
 	Cluster       *BackupCluster         `protobuf:"bytes,3,opt,name=cluster,proto3" json:"cluster,omitempty"`                       // Set only for the meta group.
-	NeedsHold     bool                   `protobuf:"varint,4,opt,name=needs_hold,json=needsHold,proto3" json:"needs_hold,omitempty"` // The shard may have large values. See Uploads.Hold.
+	NeedsHold     bool                   `protobuf:"varint,4,opt,name=needs_hold,json=needsHold,proto3" json:"needs_hold,omitempty"` // The shard may have large values. See Blobs.Hold.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1044,7 +1044,7 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1aM\n" +
 	"\fIndexesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.StateBlobR\x05value:\x028\x01\x1aI\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.StateFileR\x05value:\x028\x01\x1aI\n" +
 	"\vLossesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12$\n" +
 	"\x05value\x18\x02 \x01(\v2\x0e.kvd.v1.LossesR\x05value:\x028\x01\"w\n" +
@@ -1151,7 +1151,7 @@ var file_kvd_v1_backup_proto_goTypes = []any{
 	(*NamespaceInfo)(nil),         // 19: kvd.v1.NamespaceInfo
 	(*TokenRecord)(nil),           // 20: kvd.v1.TokenRecord
 	(*Catalog)(nil),               // 21: kvd.v1.Catalog
-	(*StateBlob)(nil),             // 22: kvd.v1.StateBlob
+	(*StateFile)(nil),             // 22: kvd.v1.StateFile
 	(*Losses)(nil),                // 23: kvd.v1.Losses
 }
 var file_kvd_v1_backup_proto_depIdxs = []int32{
@@ -1170,7 +1170,7 @@ var file_kvd_v1_backup_proto_depIdxs = []int32{
 	20, // 12: kvd.v1.ImportClusterRequest.tokens:type_name -> kvd.v1.TokenRecord
 	19, // 13: kvd.v1.ImportClusterResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
 	21, // 14: kvd.v1.StateSnapshot.CatalogsEntry.value:type_name -> kvd.v1.Catalog
-	22, // 15: kvd.v1.StateSnapshot.IndexesEntry.value:type_name -> kvd.v1.StateBlob
+	22, // 15: kvd.v1.StateSnapshot.IndexesEntry.value:type_name -> kvd.v1.StateFile
 	23, // 16: kvd.v1.StateSnapshot.LossesEntry.value:type_name -> kvd.v1.Losses
 	6,  // 17: kvd.v1.Backup.OpenExport:input_type -> kvd.v1.OpenExportRequest
 	8,  // 18: kvd.v1.Backup.ReadExport:input_type -> kvd.v1.ReadExportRequest

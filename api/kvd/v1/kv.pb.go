@@ -80,12 +80,12 @@ const (
 	WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED WriteOutcome = 4  // The client must open a new writer.
 	WriteOutcome_WRITE_OUTCOME_NOT_INTEGER    WriteOutcome = 5  // The value to increment is not an integer.
 	WriteOutcome_WRITE_OUTCOME_OVERFLOW       WriteOutcome = 6  // The sum of an increment is out of range.
-	WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED  WriteOutcome = 30 // The caller has no such open upload for this key.
-	// The manifest uses chunks to which its upload has no reference, such as those of a replaced part.
+	WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED    WriteOutcome = 30 // The caller has no such open blob for this key.
+	// The manifest uses chunks to which its blob has no reference, such as those of a replaced part.
 	WriteOutcome_WRITE_OUTCOME_NOT_SHARED WriteOutcome = 40
 	// A lease has been revoked since locked_at. The response's version is the shard's fence.
 	WriteOutcome_WRITE_OUTCOME_FENCED WriteOutcome = 41
-	// The upload's sealed pieces do not cover its chunks, or lack copies.
+	// The blob's sealed pieces do not cover its chunks, or lack copies.
 	WriteOutcome_WRITE_OUTCOME_INCOMPLETE WriteOutcome = 42
 	// The namespace was rolled back after the client was opened. The client gets REASON_CLIENT_FENCED.
 	WriteOutcome_WRITE_OUTCOME_ROLLED_BACK WriteOutcome = 60
@@ -101,7 +101,7 @@ var (
 		4:  "WRITE_OUTCOME_WRITER_EXPIRED",
 		5:  "WRITE_OUTCOME_NOT_INTEGER",
 		6:  "WRITE_OUTCOME_OVERFLOW",
-		30: "WRITE_OUTCOME_UPLOAD_CLOSED",
+		30: "WRITE_OUTCOME_BLOB_CLOSED",
 		40: "WRITE_OUTCOME_NOT_SHARED",
 		41: "WRITE_OUTCOME_FENCED",
 		42: "WRITE_OUTCOME_INCOMPLETE",
@@ -115,7 +115,7 @@ var (
 		"WRITE_OUTCOME_WRITER_EXPIRED": 4,
 		"WRITE_OUTCOME_NOT_INTEGER":    5,
 		"WRITE_OUTCOME_OVERFLOW":       6,
-		"WRITE_OUTCOME_UPLOAD_CLOSED":  30,
+		"WRITE_OUTCOME_BLOB_CLOSED":    30,
 		"WRITE_OUTCOME_NOT_SHARED":     40,
 		"WRITE_OUTCOME_FENCED":         41,
 		"WRITE_OUTCOME_INCOMPLETE":     42,
@@ -922,7 +922,7 @@ type PutRequest struct {
 	// If set, the put has no value, and stores the sum. A key that exists keeps its expiry and attributes.
 	Increment     *Increment `protobuf:"bytes,18,opt,name=increment,proto3" json:"increment,omitempty"`
 	Log           bool       `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WriteBackKey was appended to. See Change.log.
-	Manifest      bool       `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open upload, which this commits.
+	Manifest      bool       `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open blob, which this commits.
 	ExpiresUnixMs int64      `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
 	// Set by a client that holds locks: the LockResponse.applied of its latest update. The write is
 	// rejected if this is below the shard's fence.
@@ -2374,7 +2374,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\xf4\x02\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\xf2\x02\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
@@ -2382,8 +2382,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x17WRITE_OUTCOME_NOT_FOUND\x10\x03\x12 \n" +
 	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_NOT_INTEGER\x10\x05\x12\x1a\n" +
-	"\x16WRITE_OUTCOME_OVERFLOW\x10\x06\x12\x1f\n" +
-	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e\x12\x1c\n" +
+	"\x16WRITE_OUTCOME_OVERFLOW\x10\x06\x12\x1d\n" +
+	"\x19WRITE_OUTCOME_BLOB_CLOSED\x10\x1e\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
 	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_INCOMPLETE\x10*\x12\x1d\n" +

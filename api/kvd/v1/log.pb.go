@@ -36,7 +36,7 @@ type Command struct {
 	//	*Command_Expire
 	//	*Command_PrepareHash
 	//	*Command_Catalog
-	//	*Command_Upload
+	//	*Command_Blob
 	//	*Command_Sweep
 	//	*Command_WriteBack
 	//	*Command_Lock
@@ -148,10 +148,10 @@ func (x *Command) GetCatalog() *CatalogOp {
 	return nil
 }
 
-func (x *Command) GetUpload() *UploadOp {
+func (x *Command) GetBlob() *BlobOp {
 	if x != nil {
-		if x, ok := x.Op.(*Command_Upload); ok {
-			return x.Upload
+		if x, ok := x.Op.(*Command_Blob); ok {
+			return x.Blob
 		}
 	}
 	return nil
@@ -271,8 +271,8 @@ type Command_Catalog struct {
 	Catalog *CatalogOp `protobuf:"bytes,28,opt,name=catalog,proto3,oneof"`
 }
 
-type Command_Upload struct {
-	Upload *UploadOp `protobuf:"bytes,30,opt,name=upload,proto3,oneof"`
+type Command_Blob struct {
+	Blob *BlobOp `protobuf:"bytes,30,opt,name=blob,proto3,oneof"`
 }
 
 type Command_Sweep struct {
@@ -325,7 +325,7 @@ func (*Command_PrepareHash) isCommand_Op() {}
 
 func (*Command_Catalog) isCommand_Op() {}
 
-func (*Command_Upload) isCommand_Op() {}
+func (*Command_Blob) isCommand_Op() {}
 
 func (*Command_Sweep) isCommand_Op() {}
 
@@ -1728,7 +1728,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cleanup.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xa2\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x11kvd/v1/blob.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cleanup.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\x9c\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1737,8 +1737,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x12*\n" +
 	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x12:\n" +
 	"\fprepare_hash\x18\x10 \x01(\v2\x15.kvd.v1.PrepareHashOpH\x00R\vprepareHash\x12-\n" +
-	"\acatalog\x18\x1c \x01(\v2\x11.kvd.v1.CatalogOpH\x00R\acatalog\x12*\n" +
-	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
+	"\acatalog\x18\x1c \x01(\v2\x11.kvd.v1.CatalogOpH\x00R\acatalog\x12$\n" +
+	"\x04blob\x18\x1e \x01(\v2\x0e.kvd.v1.BlobOpH\x00R\x04blob\x12'\n" +
 	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x124\n" +
 	"\n" +
 	"write_back\x18  \x01(\v2\x13.kvd.v1.WriteBackOpH\x00R\twriteBack\x12$\n" +
@@ -1908,7 +1908,7 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*ShardRecord)(nil),            // 16: kvd.v1.ShardRecord
 	(*ExpireOp_Key)(nil),           // 17: kvd.v1.ExpireOp.Key
 	(*CatalogOp)(nil),              // 18: kvd.v1.CatalogOp
-	(*UploadOp)(nil),               // 19: kvd.v1.UploadOp
+	(*BlobOp)(nil),                 // 19: kvd.v1.BlobOp
 	(*SweepOp)(nil),                // 20: kvd.v1.SweepOp
 	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
 	(*LockOp)(nil),                 // 22: kvd.v1.LockOp
@@ -1935,7 +1935,7 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	4,  // 2: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
 	3,  // 3: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
 	18, // 4: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
-	19, // 5: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
+	19, // 5: kvd.v1.Command.blob:type_name -> kvd.v1.BlobOp
 	20, // 6: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
 	21, // 7: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
 	22, // 8: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
@@ -1989,6 +1989,7 @@ func file_kvd_v1_log_proto_init() {
 		return
 	}
 	file_kvd_v1_access_proto_init()
+	file_kvd_v1_blob_proto_init()
 	file_kvd_v1_catalog_proto_init()
 	file_kvd_v1_cleanup_proto_init()
 	file_kvd_v1_cluster_proto_init()
@@ -1997,7 +1998,6 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_ownership_proto_init()
 	file_kvd_v1_piece_proto_init()
 	file_kvd_v1_state_proto_init()
-	file_kvd_v1_upload_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_Put)(nil),
@@ -2005,7 +2005,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Expire)(nil),
 		(*Command_PrepareHash)(nil),
 		(*Command_Catalog)(nil),
-		(*Command_Upload)(nil),
+		(*Command_Blob)(nil),
 		(*Command_Sweep)(nil),
 		(*Command_WriteBack)(nil),
 		(*Command_Lock)(nil),

@@ -21,13 +21,13 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Piece is the replicated record of a piece. It exists only while its upload's record does.
+// Piece is the replicated record of a piece. It exists only while its blob's record does.
 type Piece struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	UploadId    []byte                 `protobuf:"bytes,2,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	BlobId      []byte                 `protobuf:"bytes,2,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
 	FirstChunk  int64                  `protobuf:"varint,3,opt,name=first_chunk,json=firstChunk,proto3" json:"first_chunk,omitempty"`
-	ChunkSize   uint32                 `protobuf:"varint,4,opt,name=chunk_size,json=chunkSize,proto3" json:"chunk_size,omitempty"` // In bytes. Only the last chunk of an upload may be shorter.
+	ChunkSize   uint32                 `protobuf:"varint,4,opt,name=chunk_size,json=chunkSize,proto3" json:"chunk_size,omitempty"` // In bytes. Only the last chunk of a blob may be shorter.
 	MaxChunks   uint32                 `protobuf:"varint,5,opt,name=max_chunks,json=maxChunks,proto3" json:"max_chunks,omitempty"` // No piece crosses a multiple of layout.PieceChunks.
 	Attempt     uint64                 `protobuf:"varint,6,opt,name=attempt,proto3" json:"attempt,omitempty"`                      // See OpenPieceRequest.attempt.
 	// These are zero until the piece is sealed, and never change afterward.
@@ -36,7 +36,7 @@ type Piece struct {
 	// Until the piece is sealed, the first copy gets the chunks from the writer, and the second, if there
 	// is one, from the first.
 	Copies         []*PieceCopy `protobuf:"bytes,9,rep,name=copies,proto3" json:"copies,omitempty"`
-	RequiredCopies uint32       `protobuf:"varint,10,opt,name=required_copies,json=requiredCopies,proto3" json:"required_copies,omitempty"` // How many must be synced for the upload to commit.
+	RequiredCopies uint32       `protobuf:"varint,10,opt,name=required_copies,json=requiredCopies,proto3" json:"required_copies,omitempty"` // How many must be synced for the blob to commit.
 	OpenedUnixMs   int64        `protobuf:"varint,11,opt,name=opened_unix_ms,json=openedUnixMs,proto3" json:"opened_unix_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -79,9 +79,9 @@ func (x *Piece) GetNamespaceId() uint32 {
 	return 0
 }
 
-func (x *Piece) GetUploadId() []byte {
+func (x *Piece) GetBlobId() []byte {
 	if x != nil {
-		return x.UploadId
+		return x.BlobId
 	}
 	return nil
 }
@@ -222,11 +222,11 @@ type OpenPieceRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	UploadId    []byte                 `protobuf:"bytes,3,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	BlobId      []byte                 `protobuf:"bytes,3,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
 	FirstChunk  int64                  `protobuf:"varint,4,opt,name=first_chunk,json=firstChunk,proto3" json:"first_chunk,omitempty"`
 	ChunkSize   uint32                 `protobuf:"varint,5,opt,name=chunk_size,json=chunkSize,proto3" json:"chunk_size,omitempty"`
 	MaxChunks   uint32                 `protobuf:"varint,6,opt,name=max_chunks,json=maxChunks,proto3" json:"max_chunks,omitempty"` // The most that the writer will send, or zero if it does not know.
-	// Higher than in all earlier requests of the upload, including those that this one retries, so that a
+	// Higher than in all earlier requests of the blob, including those that this one retries, so that a
 	// delayed request cannot replace a piece that is in use.
 	Attempt     uint64   `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	LocalNodes  []uint64 `protobuf:"varint,8,rep,packed,name=local_nodes,json=localNodes,proto3" json:"local_nodes,omitempty"`    // The nodes on the writer's host.
@@ -281,9 +281,9 @@ func (x *OpenPieceRequest) GetKey() []byte {
 	return nil
 }
 
-func (x *OpenPieceRequest) GetUploadId() []byte {
+func (x *OpenPieceRequest) GetBlobId() []byte {
 	if x != nil {
-		return x.UploadId
+		return x.BlobId
 	}
 	return nil
 }
@@ -341,7 +341,7 @@ type SealPieceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	UploadId      []byte                 `protobuf:"bytes,3,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	BlobId        []byte                 `protobuf:"bytes,3,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
 	FirstChunk    int64                  `protobuf:"varint,4,opt,name=first_chunk,json=firstChunk,proto3" json:"first_chunk,omitempty"`
 	Attempt       uint64                 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Size          int64                  `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"` // In bytes. Zero discards the piece.
@@ -395,9 +395,9 @@ func (x *SealPieceRequest) GetKey() []byte {
 	return nil
 }
 
-func (x *SealPieceRequest) GetUploadId() []byte {
+func (x *SealPieceRequest) GetBlobId() []byte {
 	if x != nil {
-		return x.UploadId
+		return x.BlobId
 	}
 	return nil
 }
@@ -439,7 +439,7 @@ func (x *SealPieceRequest) GetFailedNodes() []uint64 {
 
 type PieceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// UPLOAD_CLOSED if the upload is not open. CONFLICT if the request contradicts a sealed piece or a
+	// BLOB_CLOSED if the blob is not open. CONFLICT if the request contradicts a sealed piece or a
 	// later attempt. INCOMPLETE if all holders of a piece that is being sealed report that they lack it.
 	Outcome       WriteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
 	Piece         *Piece       `protobuf:"bytes,2,opt,name=piece,proto3" json:"piece,omitempty"` // Set by Open. It may have room for fewer chunks than were requested.
@@ -494,7 +494,7 @@ func (x *PieceResponse) GetPiece() *Piece {
 type LocatePiecesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	UploadId      []byte                 `protobuf:"bytes,2,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	BlobId        []byte                 `protobuf:"bytes,2,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
 	FirstChunk    int64                  `protobuf:"varint,3,opt,name=first_chunk,json=firstChunk,proto3" json:"first_chunk,omitempty"`
 	Chunks        int64                  `protobuf:"varint,4,opt,name=chunks,proto3" json:"chunks,omitempty"`
 	Stale         bool                   `protobuf:"varint,5,opt,name=stale,proto3" json:"stale,omitempty"` // Any replica may answer. It may omit pieces, and name outdated copies.
@@ -539,9 +539,9 @@ func (x *LocatePiecesRequest) GetNamespaceId() uint32 {
 	return 0
 }
 
-func (x *LocatePiecesRequest) GetUploadId() []byte {
+func (x *LocatePiecesRequest) GetBlobId() []byte {
 	if x != nil {
-		return x.UploadId
+		return x.BlobId
 	}
 	return nil
 }
@@ -624,7 +624,7 @@ func (x *LocatePiecesResponse) GetLost() []int64 {
 type ReportCopiesRequest struct {
 	state         protoimpl.MessageState      `protogen:"open.v1"`
 	NodeId        uint64                      `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Shard         uint32                      `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"` // Of all the uploads.
+	Shard         uint32                      `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"` // Of all the blobs.
 	Copies        []*ReportCopiesRequest_Copy `protobuf:"bytes,3,rep,name=copies,proto3" json:"copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1114,7 +1114,7 @@ func (x *PieceOp) GetSteps() []*PieceOp_Step {
 
 type ReportCopiesRequest_Copy struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	UploadId      []byte                 `protobuf:"bytes,1,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	BlobId        []byte                 `protobuf:"bytes,1,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
 	FirstChunk    int64                  `protobuf:"varint,2,opt,name=first_chunk,json=firstChunk,proto3" json:"first_chunk,omitempty"`
 	Id            uint64                 `protobuf:"fixed64,3,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1151,9 +1151,9 @@ func (*ReportCopiesRequest_Copy) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{7, 0}
 }
 
-func (x *ReportCopiesRequest_Copy) GetUploadId() []byte {
+func (x *ReportCopiesRequest_Copy) GetBlobId() []byte {
 	if x != nil {
-		return x.UploadId
+		return x.BlobId
 	}
 	return nil
 }
@@ -1175,7 +1175,7 @@ func (x *ReportCopiesRequest_Copy) GetId() uint64 {
 // Update changes the copies of a sealed piece.
 type PieceOp_Update struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	UploadId       []byte                 `protobuf:"bytes,1,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	BlobId         []byte                 `protobuf:"bytes,1,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
 	FirstChunk     int64                  `protobuf:"varint,2,opt,name=first_chunk,json=firstChunk,proto3" json:"first_chunk,omitempty"`
 	Add            []*PieceCopy           `protobuf:"bytes,3,rep,name=add,proto3" json:"add,omitempty"`
 	Set            []*PieceCopy           `protobuf:"bytes,4,rep,name=set,proto3" json:"set,omitempty"` // Replaces the copies with these IDs, if the piece still has them.
@@ -1217,9 +1217,9 @@ func (*PieceOp_Update) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{15, 0}
 }
 
-func (x *PieceOp_Update) GetUploadId() []byte {
+func (x *PieceOp_Update) GetBlobId() []byte {
 	if x != nil {
-		return x.UploadId
+		return x.BlobId
 	}
 	return nil
 }
@@ -1268,7 +1268,7 @@ func (x *PieceOp_Update) GetOnlyIfCached() bool {
 
 type PieceOp_Step struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// To open or seal: these must match the upload's record.
+	// To open or seal: these must match the blob's record.
 	Key   []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Owner string `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
 	// Types that are valid to be assigned to Change:
@@ -1385,10 +1385,10 @@ var File_kvd_v1_piece_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvd/v1/piece.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xea\x02\n" +
+	"\x12kvd/v1/piece.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xe6\x02\n" +
 	"\x05Piece\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
-	"\tupload_id\x18\x02 \x01(\fR\buploadId\x12\x1f\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
+	"\ablob_id\x18\x02 \x01(\fR\x06blobId\x12\x1f\n" +
 	"\vfirst_chunk\x18\x03 \x01(\x03R\n" +
 	"firstChunk\x12\x1d\n" +
 	"\n" +
@@ -1407,11 +1407,11 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x16\n" +
 	"\x06synced\x18\x03 \x01(\bR\x06synced\x12\x18\n" +
 	"\astalled\x18\n" +
-	" \x01(\bR\astalled\"\xc0\x02\n" +
+	" \x01(\bR\astalled\"\xbc\x02\n" +
 	"\x10OpenPieceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1b\n" +
-	"\tupload_id\x18\x03 \x01(\fR\buploadId\x12\x1f\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x17\n" +
+	"\ablob_id\x18\x03 \x01(\fR\x06blobId\x12\x1f\n" +
 	"\vfirst_chunk\x18\x04 \x01(\x03R\n" +
 	"firstChunk\x12\x1d\n" +
 	"\n" +
@@ -1424,11 +1424,11 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\ffailed_nodes\x18\t \x03(\x04R\vfailedNodes\x12\x1d\n" +
 	"\n" +
 	"slow_nodes\x18\n" +
-	" \x03(\x04R\tslowNodes\"\xf2\x01\n" +
+	" \x03(\x04R\tslowNodes\"\xee\x01\n" +
 	"\x10SealPieceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1b\n" +
-	"\tupload_id\x18\x03 \x01(\fR\buploadId\x12\x1f\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x17\n" +
+	"\ablob_id\x18\x03 \x01(\fR\x06blobId\x12\x1f\n" +
 	"\vfirst_chunk\x18\x04 \x01(\x03R\n" +
 	"firstChunk\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\x04R\aattempt\x12\x12\n" +
@@ -1437,23 +1437,23 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\ffailed_nodes\x18\b \x03(\x04R\vfailedNodes\"d\n" +
 	"\rPieceResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12#\n" +
-	"\x05piece\x18\x02 \x01(\v2\r.kvd.v1.PieceR\x05piece\"\xa4\x01\n" +
+	"\x05piece\x18\x02 \x01(\v2\r.kvd.v1.PieceR\x05piece\"\xa0\x01\n" +
 	"\x13LocatePiecesRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
-	"\tupload_id\x18\x02 \x01(\fR\buploadId\x12\x1f\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
+	"\ablob_id\x18\x02 \x01(\fR\x06blobId\x12\x1f\n" +
 	"\vfirst_chunk\x18\x03 \x01(\x03R\n" +
 	"firstChunk\x12\x16\n" +
 	"\x06chunks\x18\x04 \x01(\x03R\x06chunks\x12\x14\n" +
 	"\x05stale\x18\x05 \x01(\bR\x05stale\"Q\n" +
 	"\x14LocatePiecesResponse\x12%\n" +
 	"\x06pieces\x18\x01 \x03(\v2\r.kvd.v1.PieceR\x06pieces\x12\x12\n" +
-	"\x04lost\x18\x02 \x03(\x03R\x04lost\"\xd4\x01\n" +
+	"\x04lost\x18\x02 \x03(\x03R\x04lost\"\xd0\x01\n" +
 	"\x13ReportCopiesRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x128\n" +
-	"\x06copies\x18\x03 \x03(\v2 .kvd.v1.ReportCopiesRequest.CopyR\x06copies\x1aT\n" +
-	"\x04Copy\x12\x1b\n" +
-	"\tupload_id\x18\x01 \x01(\fR\buploadId\x12\x1f\n" +
+	"\x06copies\x18\x03 \x03(\v2 .kvd.v1.ReportCopiesRequest.CopyR\x06copies\x1aP\n" +
+	"\x04Copy\x12\x17\n" +
+	"\ablob_id\x18\x01 \x01(\fR\x06blobId\x12\x1f\n" +
 	"\vfirst_chunk\x18\x02 \x01(\x03R\n" +
 	"firstChunk\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\x06R\x02id\"2\n" +
@@ -1485,12 +1485,12 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\bstopping\x18\x04 \x01(\bR\bstopping\x12'\n" +
 	"\x0fopen_namespaces\x18\x05 \x03(\rR\x0eopenNamespaces\x12\x1c\n" +
 	"\treceiving\x18\x06 \x01(\bR\treceiving\"\x12\n" +
-	"\x10PullCopyResponse\"\x81\x04\n" +
+	"\x10PullCopyResponse\"\xfd\x03\n" +
 	"\aPieceOp\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12*\n" +
-	"\x05steps\x18\x02 \x03(\v2\x14.kvd.v1.PieceOp.StepR\x05steps\x1a\xf3\x01\n" +
-	"\x06Update\x12\x1b\n" +
-	"\tupload_id\x18\x01 \x01(\fR\buploadId\x12\x1f\n" +
+	"\x05steps\x18\x02 \x03(\v2\x14.kvd.v1.PieceOp.StepR\x05steps\x1a\xef\x01\n" +
+	"\x06Update\x12\x17\n" +
+	"\ablob_id\x18\x01 \x01(\fR\x06blobId\x12\x1f\n" +
 	"\vfirst_chunk\x18\x02 \x01(\x03R\n" +
 	"firstChunk\x12#\n" +
 	"\x03add\x18\x03 \x03(\v2\x11.kvd.v1.PieceCopyR\x03add\x12#\n" +

@@ -30,10 +30,10 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Pieces keeps track of where the large values of writable cache namespaces are. A piece is a run of
-// consecutive chunks of one upload. A copy of it is a file on one node, its holder.
+// consecutive chunks of one blob. A copy of it is a file on one node, its holder.
 //
-// Between Uploads.Begin and the commit, a writer opens each piece, sends its chunks to the first holder,
-// and seals it. Requests go to the leader of the upload's shard.
+// Between Blobs.Begin and the commit, a writer opens each piece, sends its chunks to the first holder,
+// and seals it. Requests go to the leader of the blob's shard.
 type PiecesClient interface {
 	// Open chooses a piece's holders, and returns once they accept its chunks. It replaces any unsealed
 	// piece with the same first chunk and a lower attempt.
@@ -101,10 +101,10 @@ func (c *piecesClient) Report(ctx context.Context, in *ReportCopiesRequest, opts
 // for forward compatibility.
 //
 // Pieces keeps track of where the large values of writable cache namespaces are. A piece is a run of
-// consecutive chunks of one upload. A copy of it is a file on one node, its holder.
+// consecutive chunks of one blob. A copy of it is a file on one node, its holder.
 //
-// Between Uploads.Begin and the commit, a writer opens each piece, sends its chunks to the first holder,
-// and seals it. Requests go to the leader of the upload's shard.
+// Between Blobs.Begin and the commit, a writer opens each piece, sends its chunks to the first holder,
+// and seals it. Requests go to the leader of the blob's shard.
 type PiecesServer interface {
 	// Open chooses a piece's holders, and returns once they accept its chunks. It replaces any unsealed
 	// piece with the same first chunk and a lower attempt.

@@ -629,12 +629,12 @@ type StateRecord struct {
 	// was recovered from. The queued changes of lower generations are outdated.
 	MinUploadGeneration uint64     `protobuf:"varint,61,opt,name=min_upload_generation,json=minUploadGeneration,proto3" json:"min_upload_generation,omitempty"`
 	Dirty               []uint32   `protobuf:"varint,10,rep,packed,name=dirty,proto3" json:"dirty,omitempty"`                                  // The namespaces whose origins may lack acknowledged writes, sorted.
-	Snapshot            *StateBlob `protobuf:"bytes,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`                                    // A StateSnapshot. Unset until the first one is saved.
+	Snapshot            *StateFile `protobuf:"bytes,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`                                    // A StateSnapshot. Unset until the first one is saved.
 	SnapshotNumber      uint64     `protobuf:"varint,12,opt,name=snapshot_number,json=snapshotNumber,proto3" json:"snapshot_number,omitempty"` // The number of the first record that named it.
-	// The records below this number have been deleted, and so have the blobs that were begun before
+	// The records below this number have been deleted, and so have the files that were begun before
 	// it, unless they are in use or obsolete.
 	Collected uint64 `protobuf:"varint,13,opt,name=collected,proto3" json:"collected,omitempty"`
-	// The blobs that earlier snapshots have used and that may still exist. It maps the name of each to
+	// The files that earlier snapshots have used and that may still exist. It maps the name of each to
 	// the number of the first record without it.
 	Obsolete map[string]uint64 `protobuf:"bytes,14,rep,name=obsolete,proto3" json:"obsolete,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// How long no permit is granted, because the log was written again after it had been deleted.
@@ -761,7 +761,7 @@ func (x *StateRecord) GetDirty() []uint32 {
 	return nil
 }
 
-func (x *StateRecord) GetSnapshot() *StateBlob {
+func (x *StateRecord) GetSnapshot() *StateFile {
 	if x != nil {
 		return x.Snapshot
 	}
@@ -810,8 +810,8 @@ func (x *StateRecord) GetUnsettled() []uint32 {
 	return nil
 }
 
-// StateBlob names immutable bytes in a state, which are stored in segments of one size.
-type StateBlob struct {
+// StateFile names immutable bytes in a state, which are stored in segments of one size.
+type StateFile struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
@@ -820,20 +820,20 @@ type StateBlob struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *StateBlob) Reset() {
-	*x = StateBlob{}
+func (x *StateFile) Reset() {
+	*x = StateFile{}
 	mi := &file_kvd_v1_state_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *StateBlob) String() string {
+func (x *StateFile) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*StateBlob) ProtoMessage() {}
+func (*StateFile) ProtoMessage() {}
 
-func (x *StateBlob) ProtoReflect() protoreflect.Message {
+func (x *StateFile) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_state_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -845,26 +845,26 @@ func (x *StateBlob) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use StateBlob.ProtoReflect.Descriptor instead.
-func (*StateBlob) Descriptor() ([]byte, []int) {
+// Deprecated: Use StateFile.ProtoReflect.Descriptor instead.
+func (*StateFile) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_state_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *StateBlob) GetName() string {
+func (x *StateFile) GetName() string {
 	if x != nil {
 		return x.Name
 	}
 	return ""
 }
 
-func (x *StateBlob) GetSize() int64 {
+func (x *StateFile) GetSize() int64 {
 	if x != nil {
 		return x.Size
 	}
 	return 0
 }
 
-func (x *StateBlob) GetChecksums() []uint64 {
+func (x *StateFile) GetChecksums() []uint64 {
 	if x != nil {
 		return x.Checksums
 	}
@@ -1109,7 +1109,7 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\x15min_upload_generation\x18= \x01(\x04R\x13minUploadGeneration\x12\x14\n" +
 	"\x05dirty\x18\n" +
 	" \x03(\rR\x05dirty\x12-\n" +
-	"\bsnapshot\x18\v \x01(\v2\x11.kvd.v1.StateBlobR\bsnapshot\x12'\n" +
+	"\bsnapshot\x18\v \x01(\v2\x11.kvd.v1.StateFileR\bsnapshot\x12'\n" +
 	"\x0fsnapshot_number\x18\f \x01(\x04R\x0esnapshotNumber\x12\x1c\n" +
 	"\tcollected\x18\r \x01(\x04R\tcollected\x12=\n" +
 	"\bobsolete\x18\x0e \x03(\v2!.kvd.v1.StateRecord.ObsoleteEntryR\bobsolete\x12$\n" +
@@ -1119,7 +1119,7 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\rObsoleteEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"Q\n" +
-	"\tStateBlob\x12\x12\n" +
+	"\tStateFile\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1c\n" +
 	"\tchecksums\x18\x03 \x03(\x06R\tchecksums\"\xa0\x03\n" +
@@ -1186,14 +1186,14 @@ var file_kvd_v1_state_proto_goTypes = []any{
 	(*ProbeStateRequest)(nil),  // 11: kvd.v1.ProbeStateRequest
 	(*ProbeStateResponse)(nil), // 12: kvd.v1.ProbeStateResponse
 	(*StateRecord)(nil),        // 13: kvd.v1.StateRecord
-	(*StateBlob)(nil),          // 14: kvd.v1.StateBlob
+	(*StateFile)(nil),          // 14: kvd.v1.StateFile
 	(*StateLease)(nil),         // 15: kvd.v1.StateLease
 	(*StateStatus)(nil),        // 16: kvd.v1.StateStatus
 	nil,                        // 17: kvd.v1.StateRecord.ObsoleteEntry
 }
 var file_kvd_v1_state_proto_depIdxs = []int32{
 	13, // 0: kvd.v1.ProbeStateResponse.newest:type_name -> kvd.v1.StateRecord
-	14, // 1: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateBlob
+	14, // 1: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateFile
 	17, // 2: kvd.v1.StateRecord.obsolete:type_name -> kvd.v1.StateRecord.ObsoleteEntry
 	0,  // 3: kvd.v1.StateLease.status:type_name -> kvd.v1.StateLease.Status
 	15, // 4: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease

@@ -338,11 +338,11 @@ type Backlog struct {
 	Blocked      bool          `protobuf:"varint,20,opt,name=blocked,proto3" json:"blocked,omitempty"`          // The error needs an operator, or has outlasted a few retries.
 	// The remaining fields describe the whole namespace.
 	WritersWaiting bool       `protobuf:"varint,21,opt,name=writers_waiting,json=writersWaiting,proto3" json:"writers_waiting,omitempty"` // A write has had to wait for room in the last few seconds.
-	OpenBytes      int64      `protobuf:"varint,22,opt,name=open_bytes,json=openBytes,proto3" json:"open_bytes,omitempty"`                // Reserved by uploads that have not been committed.
+	OpenBytes      int64      `protobuf:"varint,22,opt,name=open_bytes,json=openBytes,proto3" json:"open_bytes,omitempty"`                // Reserved by blobs that have not been committed.
 	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while there is a possible_loss, or an unresolved Loss under the prefix.
 	// Changes whose data no node can serve. While there are any, the namespace refuses writes.
 	LostChanges int64 `protobuf:"varint,24,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
-	// The pieces that the changes and the open uploads need, grouped by their holders. It is unset until the
+	// The pieces that the changes and the open blobs need, grouped by their holders. It is unset until the
 	// leader has scanned them.
 	Pieces         *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	DepartingNodes []uint64     `protobuf:"varint,26,rep,packed,name=departing_nodes,json=departingNodes,proto3" json:"departing_nodes,omitempty"` // They answer, but are about to stop.
@@ -2063,7 +2063,7 @@ type Change struct {
 	Generation uint64           `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
 	Size       int64            `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
 	Attributes []byte           `protobuf:"bytes,6,opt,name=attributes,proto3" json:"attributes,omitempty"`
-	ValueId    []byte           `protobuf:"bytes,7,opt,name=value_id,json=valueId,proto3" json:"value_id,omitempty"` // The upload that committed the value. Empty if the value is inline.
+	ValueId    []byte           `protobuf:"bytes,7,opt,name=value_id,json=valueId,proto3" json:"value_id,omitempty"` // The blob that committed the value. Empty if the value is inline.
 	Chunks     []*Change_Chunks `protobuf:"bytes,18,rep,name=chunks,proto3" json:"chunks,omitempty"`
 	// The value is inline, and is not stored because the next change's value begins with it.
 	IsPrefix bool `protobuf:"varint,19,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"`
@@ -2866,11 +2866,11 @@ func (x *ConfirmResponse_Result) GetError() *ItemError {
 	return nil
 }
 
-// Chunks names an upload whose chunks a value uses.
+// Chunks names a blob whose chunks a value uses.
 type Change_Chunks struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	UploadId      []byte                 `protobuf:"bytes,1,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
-	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"` // In all of the upload's chunks.
+	BlobId        []byte                 `protobuf:"bytes,1,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
+	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"` // In all of the blob's chunks.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2905,9 +2905,9 @@ func (*Change_Chunks) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27, 0}
 }
 
-func (x *Change_Chunks) GetUploadId() []byte {
+func (x *Change_Chunks) GetBlobId() []byte {
 	if x != nil {
-		return x.UploadId
+		return x.BlobId
 	}
 	return nil
 }
@@ -3264,7 +3264,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
 	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"\x15\n" +
-	"\x13ProbeOriginResponse\"\xd4\a\n" +
+	"\x13ProbeOriginResponse\"\xd0\a\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -3300,9 +3300,9 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10replaces_outside\x18\x14 \x01(\bR\x0freplacesOutside\x12\x1b\n" +
 	"\tpart_tags\x18( \x03(\tR\bpartTags\x12\x1c\n" +
 	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x16\n" +
-	"\x06opened\x18G \x01(\x04R\x06opened\x1a;\n" +
-	"\x06Chunks\x12\x1b\n" +
-	"\tupload_id\x18\x01 \x01(\fR\buploadId\x12\x14\n" +
+	"\x06opened\x18G \x01(\x04R\x06opened\x1a7\n" +
+	"\x06Chunks\x12\x17\n" +
+	"\ablob_id\x18\x01 \x01(\fR\x06blobId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"l\n" +
 	"\tCondition\x12\x19\n" +
 	"\x15CONDITION_UNTIL_STALE\x10\x00\x12\x1b\n" +

@@ -281,7 +281,7 @@ func (t *trial) verifyPairs(context.Context) error {
 		}
 		for _, path := range paths {
 			if f, ok := piece.ParseName(filepath.Base(path)); ok && f.Sealed() {
-				holders[piece.ID{Upload: f.Upload, First: f.First}] += " " + h.name
+				holders[piece.ID{Blob: f.Blob, First: f.First}] += " " + h.name
 			}
 		}
 	}

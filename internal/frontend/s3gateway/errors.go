@@ -28,7 +28,7 @@ var s3Errors = []struct {
 }{
 	{kvd.ErrUnknownNamespace, s3err.GetAPIError(s3err.ErrNoSuchBucket)},
 	{kvd.ErrUnknownRevision, apiError(http.StatusNotFound, "NoSuchBucket", "")},
-	{kvd.ErrNoSuchUpload, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
+	{kvd.ErrNoSuchMultipart, s3err.GetAPIError(s3err.ErrNoSuchUpload)},
 	// Not NoSuchKey: some loaders skip missing objects, and would silently train on fewer.
 	{kvd.ErrChanged, apiError(http.StatusConflict, "OperationAborted", "")},
 	{kvd.ErrNotListed, apiError(http.StatusBadRequest, "InvalidRequest", "")},

@@ -112,7 +112,7 @@ func (bucketBackend) CompleteMultipartUpload(
 	}
 	m := c.Multipart([]byte(*in.Key), *in.UploadId)
 	// If the upload has ended, this may be a retry of the request that completed it.
-	if err := r.checkAssembly(m, parts, in); err != nil && !errors.Is(err, kvd.ErrNoSuchUpload) {
+	if err := r.checkAssembly(m, parts, in); err != nil && !errors.Is(err, kvd.ErrNoSuchMultipart) {
 		return out, "", err
 	}
 	condition, err := r.writeCondition(c, *in.Key)

@@ -231,7 +231,7 @@ func PiecesWithout(cluster admin.ClusterReport, node uint64) (namespaces []strin
 // WaitCause says why the writers of a namespace wait, as a clause that can follow "because".
 func WaitCause(b *kvdv1.Backlog) string {
 	switch {
-	case filledByOpenUploads(b):
+	case filledByOpenBlobs(b):
 		return "unfinished writes take all the room"
 	case b.GetBlocked():
 		return "uploads are blocked"
@@ -242,8 +242,8 @@ func WaitCause(b *kvdv1.Backlog) string {
 // waitAdvice says what takes the room that writers wait for, and how to make more.
 func waitAdvice(b *kvdv1.Backlog) string {
 	open := humanize.IBytes(uint64(b.GetOpenBytes()))
-	if filledByOpenUploads(b) {
-		return fmt.Sprintf("open files and multipart uploads hold %s; finish or abort them, or run "+
+	if filledByOpenBlobs(b) {
+		return fmt.Sprintf("open files and multipart blobs hold %s; finish or abort them, or run "+
 			"kvctl namespace set %s --storage-quota SIZE (--dirty-limit SIZE if they have not reached a quota)",
 			open, shellword.Quote(b.GetNamespace()))
 	}
@@ -253,8 +253,8 @@ func waitAdvice(b *kvdv1.Backlog) string {
 		shellword.Quote(b.GetNamespace()))
 }
 
-// filledByOpenUploads reports whether waiting writers have reached the hard limit, mostly because of open
-// uploads. Those count for at most half of the dirty limit, so a shorter queue cannot have reached that.
-func filledByOpenUploads(b *kvdv1.Backlog) bool {
+// filledByOpenBlobs reports whether waiting writers have reached the hard limit, mostly because of open
+// blobs. Those count for at most half of the dirty limit, so a shorter queue cannot have reached that.
+func filledByOpenBlobs(b *kvdv1.Backlog) bool {
 	return b.GetBytes() < b.GetLimitBytes()/2 && b.GetOpenBytes() > b.GetBytes()
 }

@@ -91,7 +91,7 @@ func (p *part) wanted() *kvdv1.FetchRequest_Chunk {
 	switch {
 	case p.written():
 		c.Key = nil
-		c.UploadId = p.ID[:]
+		c.BlobId = p.ID[:]
 		c.Index = p.Index
 	case p.cached():
 		c.Key = p.valueKey

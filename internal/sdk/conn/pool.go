@@ -65,7 +65,7 @@ type Remote struct {
 	Succession uint32
 
 	KV        kvdv1.KVClient
-	Uploads   kvdv1.UploadsClient
+	Blobs     kvdv1.BlobsClient
 	Pieces    kvdv1.PiecesClient
 	Holder    kvdv1.HolderClient
 	Cache     kvdv1.CacheClient
@@ -165,7 +165,7 @@ func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reacha
 		Backup:     kvdv1.NewBackupClient(bound),
 		Integrity:  kvdv1.NewIntegrityClient(bound),
 		Gossip:     kvdv1.NewGossipClient(bound),
-		Uploads:    kvdv1.NewUploadsClient(bound),
+		Blobs:      kvdv1.NewBlobsClient(bound),
 		Pieces:     kvdv1.NewPiecesClient(bound),
 		Holder:     kvdv1.NewHolderClient(bound),
 		Cache:      kvdv1.NewCacheClient(bound),

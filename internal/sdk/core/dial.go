@@ -3,13 +3,13 @@ package core
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/object"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/sdk/upload"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 )
 
@@ -40,7 +40,7 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 		Chunks:          chunk.NewReader(cluster),
 		ReadAhead:       chunk.NewBudget(cfg.ReadAheadBytes),
 		Writes:          write.NewSender(cluster, window, records),
-		Uploads:         upload.NewUploader(cluster, window),
+		Blobs:           blob.NewClient(cluster, window),
 		Locks:           locks,
 		Reservations:    lock.NewReservations(locks),
 		TTL:             cfg.TTL,
@@ -75,6 +75,6 @@ func (b *clusterBackend) awaitCredentials() { b.Cluster.Renewal().Enable() }
 
 func (b *clusterBackend) close() error {
 	b.Locks.Close()
-	defer b.Uploads.Close()
+	defer b.Blobs.Close()
 	return b.Cluster.Close()
 }

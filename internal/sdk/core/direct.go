@@ -19,7 +19,7 @@ import (
 )
 
 // A direct Client serves a writable URL on a host that has no cluster. It leaves revisions and jobs to a
-// Client of the local cache, and has neither locks nor multipart uploads that other clients could join.
+// Client of the local cache, and has neither locks nor multipart blobs that other clients could join.
 
 // DirectConfig makes a client write straight to an origin instead of dialing a cluster. The caller supplies
 // the store, so that the SDK does not link the libraries of the cloud providers.

@@ -9,40 +9,40 @@ import (
 
 // Multipart is a value that is written in parts, in any order and by any number of clients that may write to the
 // namespace.
-type Multipart struct{ upload *object.Multipart }
+type Multipart struct{ blob *object.Multipart }
 
-// CreateMultipart starts a multipart upload for key.
+// CreateMultipart starts a multipart blob for key.
 func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteOption) (*Multipart, error) {
-	o, err := writeOptions("create multipart upload", opts)
+	o, err := writeOptions("create multipart blob", opts)
 	if err != nil {
 		return nil, err
 	}
-	upload, err := c.objects.CreateMultipart(ctx, c.fullKey(key), o)
+	blob, err := c.objects.CreateMultipart(ctx, c.fullKey(key), o)
 	if err != nil {
 		return nil, err
 	}
-	return &Multipart{upload: upload}, nil
+	return &Multipart{blob: blob}, nil
 }
 
-// Multipart returns the upload for key that has the given [Multipart.ID].
+// Multipart returns the blob for key that has the given [Multipart.ID].
 func (c *Client) Multipart(key []byte, id string) *Multipart {
-	return &Multipart{upload: c.objects.Multipart(c.fullKey(key), id)}
+	return &Multipart{blob: c.objects.Multipart(c.fullKey(key), id)}
 }
 
-// ListMultiparts returns the open multipart uploads whose keys start with prefix, in order of key and then age.
+// ListMultiparts returns the open multipart blobs whose keys start with prefix, in order of key and then age.
 func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]kvd.MultipartInfo, error) {
-	uploads, err := c.objects.ListMultiparts(ctx, c.fullPrefix(prefix))
-	return convert(uploads, func(u kvd.MultipartInfo) kvd.MultipartInfo {
+	blobs, err := c.objects.ListMultiparts(ctx, c.fullPrefix(prefix))
+	return convert(blobs, func(u kvd.MultipartInfo) kvd.MultipartInfo {
 		return kvd.MultipartInfo{Key: c.ownKey(u.Key), ID: u.ID, Created: u.Created}
 	}), err
 }
 
-// ID returns the string by which other clients can name the upload.
-func (m *Multipart) ID() string { return m.upload.ID() }
+// ID returns the string by which other clients can name the blob.
+func (m *Multipart) ID() string { return m.blob.ID() }
 
 // CreatePart returns a Writer for the part with the given number.
 func (m *Multipart) CreatePart(ctx context.Context, number int) (*Writer, error) {
-	return m.upload.CreatePart(ctx, number)
+	return m.blob.CreatePart(ctx, number)
 }
 
 // PutPart is like [Multipart.CreatePart] for data that is in memory.
@@ -60,17 +60,17 @@ func (m *Multipart) PutPart(ctx context.Context, number int, data []byte) (kvd.P
 
 // Parts returns the committed parts in order of their numbers.
 func (m *Multipart) Parts(ctx context.Context) ([]kvd.Part, error) {
-	return m.upload.Parts(ctx)
+	return m.blob.Parts(ctx)
 }
 
 // Complete atomically stores the concatenation of the given parts, in the given order, and discards all other parts.
 func (m *Multipart) Complete(ctx context.Context, parts []kvd.Part, opts ...WriteOption) (kvd.Info, error) {
-	o, err := writeOptions("complete multipart upload", opts)
+	o, err := writeOptions("complete multipart blob", opts)
 	if err != nil {
 		return kvd.Info{}, err
 	}
-	return m.upload.Complete(ctx, parts, o)
+	return m.blob.Complete(ctx, parts, o)
 }
 
-// Abort discards the upload and its parts.
-func (m *Multipart) Abort(ctx context.Context) error { return m.upload.Abort(ctx) }
+// Abort discards the blob and its parts.
+func (m *Multipart) Abort(ctx context.Context) error { return m.blob.Abort(ctx) }

@@ -8,31 +8,31 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/read"
-	"github.com/kvd-io/kvd/internal/sdk/upload"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // A clusterDraft keeps a small value in memory, to be stored in its key's record. It passes a large one to package
-// upload, which decides where and how chunks are stored, and then commits their manifest.
+// blob, which decides where and how chunks are stored, and then commits their manifest.
 type clusterDraft struct {
 	ns  *Namespace
 	ctx context.Context
 	put *put
 	// These are set instead of put if the draft is a part.
-	multipart *upload.Multipart
+	multipart *blob.Multipart
 	part      int
 
 	// The value shares its first baseBytes with the one that it replaces, which has baseETag.
 	baseBytes int64
 	baseETag  string
 
-	inline []byte         // buffers the value until it is large enough to need chunks
-	upload *upload.Upload // nil until the value is large enough to need chunks
+	inline []byte       // buffers the value until it is large enough to need chunks
+	blob   *blob.Writer // nil until the value is large enough to need chunks
 }
 
 func (d *clusterDraft) Write(p []byte) (int, error) {
-	if d.upload == nil && len(d.inline)+len(p) <= d.ns.inlineLimit() {
+	if d.blob == nil && len(d.inline)+len(p) <= d.ns.inlineLimit() {
 		if len(p) > cap(d.inline)-len(d.inline) { // append alone would allocate five times the final size
 			d.inline = slices.Grow(d.inline, max(len(p), len(d.inline)))
 		}
@@ -42,38 +42,38 @@ func (d *clusterDraft) Write(p []byte) (int, error) {
 	if err := d.prepare(int64(len(p))); err != nil {
 		return 0, err
 	}
-	return d.upload.Write(p)
+	return d.blob.Write(p)
 }
 
-// prepare makes the draft ready to add n bytes to its upload. If there is no upload yet, it starts
+// prepare makes the draft ready to add n bytes to its blob. If there is no blob yet, it starts
 // one and moves the buffered bytes into it.
 func (d *clusterDraft) prepare(n int64) error {
-	if d.multipart != nil && n > layout.MaxPartSize-d.upload.Size() {
+	if d.multipart != nil && n > layout.MaxPartSize-d.blob.Size() {
 		return fmt.Errorf("put part %d: %w: a part can have at most %d GiB; use more parts",
 			d.part, kvd.ErrValueTooLarge, layout.MaxPartSize>>30)
 	}
-	if d.upload != nil {
+	if d.blob != nil {
 		return nil
 	}
 	condition, err := d.ns.putCondition(d.ctx, d.put)
 	if err != nil {
 		return fmt.Errorf("put: %w", err)
 	}
-	d.upload, err = d.ns.layers.Uploads.Begin(d.ctx, d.ns.layers.Cluster.Namespace().StoredKey(d.put.key), condition)
+	d.blob, err = d.ns.layers.Blobs.Begin(d.ctx, d.ns.layers.Cluster.Namespace().StoredKey(d.put.key), condition)
 	if errors.Is(err, kvd.ErrConflict) {
 		return fmt.Errorf("put: %w", err)
 	}
 	if err != nil {
 		return err
 	}
-	_, err = d.upload.Write(d.inline)
+	_, err = d.blob.Write(d.inline)
 	d.inline = nil
 	return err
 }
 
 func (d *clusterDraft) size() int64 {
-	if d.upload != nil {
-		return d.upload.Size()
+	if d.blob != nil {
+		return d.blob.Size()
 	}
 	return int64(len(d.inline))
 }
@@ -90,7 +90,7 @@ func (d *clusterDraft) share(r *Reader, off, n int64) (bool, error) {
 		d.baseBytes = n
 		d.baseETag = r.info.ETag
 	}
-	return true, d.upload.Share(*m, off, n)
+	return true, d.blob.Share(*m, off, n)
 }
 
 func (d *clusterDraft) rewind() (*Reader, error) {
@@ -101,8 +101,8 @@ func (d *clusterDraft) rewind() (*Reader, error) {
 	d.baseBytes = 0
 	o.Data = d.inline
 	d.inline = nil
-	if d.upload != nil && d.upload.Size() > 0 {
-		m, err := d.upload.Rewind()
+	if d.blob != nil && d.blob.Size() > 0 {
+		m, err := d.blob.Rewind()
 		if err != nil {
 			return nil, err
 		}
@@ -116,8 +116,8 @@ func (d *clusterDraft) commit() (Info, error) {
 	if err != nil {
 		return Info{}, err
 	}
-	if d.upload != nil {
-		d.upload.Close()
+	if d.blob != nil {
+		d.blob.Close()
 	}
 	d.inline = nil
 	info.Dirty = d.ns.hasQueue()
@@ -126,13 +126,13 @@ func (d *clusterDraft) commit() (Info, error) {
 
 // send waits until all chunks are stored, and then writes the record of the key or part.
 func (d *clusterDraft) send() (info Info, err error) {
-	if d.upload == nil {
+	if d.blob == nil {
 		digest := layout.Digest(d.inline)
 		info = Info{Size: int64(len(d.inline)), Digest: digest, ETag: layout.ETag(digest)}
 		info.Version, err = d.ns.commit(d.ctx, d.put, d.inline, nil)
 		return info, err
 	}
-	m, err := d.upload.Finish()
+	m, err := d.blob.Finish()
 	if err != nil {
 		return Info{}, err
 	}
@@ -177,7 +177,7 @@ func (d *clusterDraft) commitUnshared(m layout.Manifest) (Info, error) {
 
 func (d *clusterDraft) abort() {
 	d.inline = nil
-	if d.upload != nil {
-		d.upload.Abort()
+	if d.blob != nil {
+		d.blob.Abort()
 	}
 }

@@ -12,9 +12,9 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/read"
-	"github.com/kvd-io/kvd/internal/sdk/upload"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -70,7 +70,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	case p.source != nil:
 		return 0, fmt.Errorf("put: %w: the source was replaced", kvd.ErrChanged)
 	}
-	return 0, fmt.Errorf("put: %w: it was replaced while the upload was being completed", kvd.ErrInvalidPart)
+	return 0, fmt.Errorf("put: %w: it was replaced while the blob was being completed", kvd.ErrInvalidPart)
 }
 
 // send sends the request for a put, fenced by the client's locks and the put's reservation.
@@ -129,9 +129,9 @@ func (ns *Namespace) outcome(op string, resp *kvdv1.WriteResponse, o *WriteOptio
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_OVERFLOW:
 		err = fmt.Errorf("%w: the sum does not fit in a signed 64-bit integer", kvd.ErrInvalid)
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
-		err = upload.ErrIncomplete
-	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
-		err = upload.ErrExpired
+		err = blob.ErrIncomplete
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED:
+		err = blob.ErrExpired
 	default:
 		err = fmt.Errorf("%w: unrecognized write outcome %v", kvd.ErrIncompatible, resp.GetOutcome())
 	}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/sdk/upload"
+	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -209,7 +209,7 @@ func (ns *Namespace) extend(ctx context.Context, r *Reader, opts WriteOptions) (
 	}
 	var tail int64
 	if m := r.manifest(); m != nil {
-		tail = upload.CoalesceTail(*m)
+		tail = blob.CoalesceTail(*m)
 	}
 	_ = w.CopyRange(r, 0, old.Size-tail) // the next call returns any error
 	if err := w.moveRange(r, old.Size-tail, tail); err != nil {

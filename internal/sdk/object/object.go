@@ -9,12 +9,12 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/sdk/upload"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 )
 
@@ -72,7 +72,7 @@ type Layers struct {
 	Chunks    *chunk.Reader
 	ReadAhead *chunk.Budget // shared by all Readers
 	Writes    *write.Sender
-	Uploads   *upload.Uploader
+	Blobs     *blob.Client
 	Locks     *lock.Table
 	TTL       time.Duration // see freshness.go
 

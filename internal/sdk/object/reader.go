@@ -59,7 +59,7 @@ func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Cons
 	r := ns.newReader(ctx, o, info)
 	if m := r.manifest(); m != nil {
 		cluster := ns.layers.Cluster
-		ns.layers.Uploads.Hold(r.ctx, cluster.Namespace().StoredKey(o.Key), m.ID, cluster.Namespace().ChunkGrace)
+		ns.layers.Blobs.Hold(r.ctx, cluster.Namespace().StoredKey(o.Key), m.ID, cluster.Namespace().ChunkGrace)
 	}
 	return r, nil
 }

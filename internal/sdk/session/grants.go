@@ -14,7 +14,7 @@ import (
 
 // A client can read all the memory of its namespace, so its token must grant the whole of that. A narrower
 // token may still cover the client's URL, which another namespace then serves. The client cannot move there,
-// because its keys, uploads and locks belong to the first. Its front end can dial a new client, as it does after
+// because its keys, blobs and locks belong to the first. Its front end can dial a new client, as it does after
 // a crash, and a GrantWatch says when.
 
 // A GrantWatch follows the changes of a client's grants.

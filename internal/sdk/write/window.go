@@ -20,7 +20,7 @@ const (
 // completes within targetLatency. With a fixed limit, writes to a slow cluster time out while
 // queued, and their retries slow it down further.
 //
-// It also bounds the memory of uploads, which wait for it before they fill another chunk. A Window is
+// It also bounds the memory of blob writers, which wait for it before they fill another chunk. A Window is
 // safe for concurrent use.
 type Window struct {
 	maxLimit int

@@ -97,7 +97,7 @@ func TestCopyAndMovePrefix(t *testing.T) {
 type attributed map[string]kvd.Info
 
 // writeAttributed stores a value with attributes in each of the forms that a node has for one: in
-// the engine's tables, in the value log, as chunks, and as extents of several uploads.
+// the engine's tables, in the value log, as chunks, and as extents of several blobs.
 func writeAttributed(t *testing.T, c *core.Client) attributed {
 	all := attributed{}
 	for key, size := range map[string]int{"small": 10, "medium": 100 << 10, "chunked": 2 << 20, "composed": 2<<20 + 1} {

@@ -37,7 +37,7 @@ var layers = map[string][]string{
 
 	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
 	"internal/sdk": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
-		"listing", "upload", "revision", "object", "core", "clienttest", "sessiontest"},
+		"listing", "blob", "revision", "object", "core", "clienttest", "sessiontest"},
 }
 
 // base may be imported by any package, so its packages import only each other.

@@ -271,7 +271,7 @@ func TestLostCluster(t *testing.T) {
 	streaming := m.create("streaming", random(3*mib))
 
 	require.NoError(t, c.Node(1).Kill())
-	_, err := streaming.WriteString(random(48 * mib)) // more than an upload buffers
+	_, err := streaming.WriteString(random(48 * mib)) // more than a blob.Writer buffers
 	require.ErrorIs(t, err, syscall.EIO)
 	require.ErrorIs(t, small.Close(), syscall.EIO)
 	require.ErrorIs(t, large.Close(), syscall.EIO)

@@ -25,7 +25,7 @@ type value struct {
 	id   int
 	data []byte
 	attributes
-	composed bool // may consist of several uploads, which leaves its digest unknown
+	composed bool // may consist of several blobs, which leaves its digest unknown
 
 	// The cluster chooses these. They are zero until a call has returned them, and then never change.
 	version version

@@ -142,7 +142,7 @@ type world struct {
 
 	retired   map[string]version // a version that each key used to have
 	suspended []func()           // the second halves of operations
-	uploads   int                // the multipart uploads that are open
+	blobs     int                // the multipart blobs that are open
 	lastID    int
 	history   []string
 }

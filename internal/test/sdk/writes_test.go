@@ -249,22 +249,22 @@ func (w *world) compose() {
 	w.checkWrite(key, v, c, dst.Info(), err)
 }
 
-// An upload is the model of a multipart upload.
-type upload struct {
+// A blob is the model of a multipart blob.
+type blob struct {
 	key, id    string
 	attributes attributes
 	parts      map[int][]byte
 }
 
-// multipart uploads some parts, and later some more before it ends the upload.
+// multipart writes some parts, and later some more before it ends the blob.
 func (w *world) multipart() {
-	// Parts cannot be evicted, so several uploads could fill a small namespace for good.
-	if spec := w.model.spec; w.uploads > 0 && (spec.StorageQuota > 0 || spec.DirtyLimit > 0) {
+	// Parts cannot be evicted, so several blobs could fill a small namespace for good.
+	if spec := w.model.spec; w.blobs > 0 && (spec.StorageQuota > 0 || spec.DirtyLimit > 0) {
 		return
 	}
-	w.uploads++
+	w.blobs++
 	sdk := pick(w, w.writers)
-	u := &upload{key: pick(w, keys), parts: map[int][]byte{}}
+	u := &blob{key: pick(w, keys), parts: map[int][]byte{}}
 	u.attributes.contentType = pick(w, []string{"", "text/plain"})
 	m, err := sdk.CreateMultipart(w.ctx, []byte(u.key), core.ContentType(u.attributes.contentType))
 	require.NoError(w.t, err)
@@ -274,12 +274,12 @@ func (w *world) multipart() {
 	w.putPart(u)
 	w.suspend(func() {
 		w.putPart(u)
-		w.endUpload(u)
-		w.uploads--
+		w.endBlob(u)
+		w.blobs--
 	})
 }
 
-func (w *world) putPart(u *upload) {
+func (w *world) putPart(u *blob) {
 	sdk := pick(w, w.writers)
 	number := 1 + w.random.IntN(3)
 	pieces, data := w.pickPieces(maxSize / 3)
@@ -297,7 +297,7 @@ func (w *world) putPart(u *upload) {
 	require.NoError(w.t, dst.Close())
 }
 
-func (w *world) endUpload(u *upload) {
+func (w *world) endBlob(u *blob) {
 	sdk := pick(w, w.writers)
 	m := sdk.Multipart([]byte(u.key), u.id)
 	require.True(w.t, w.isOpen(sdk, u))
@@ -316,12 +316,12 @@ func (w *world) endUpload(u *upload) {
 		require.NoError(w.t, m.Abort(w.ctx))
 	}
 	_, err = m.Parts(w.ctx)
-	w.requireError(err, kvd.ErrNoSuchUpload)
+	w.requireError(err, kvd.ErrNoSuchMultipart)
 	require.False(w.t, w.isOpen(sdk, u))
 }
 
-// complete stores some of the parts, in any order. It reports whether that has ended the upload.
-func (w *world) complete(m *core.Multipart, u *upload, parts []kvd.Part) bool {
+// complete stores some of the parts, in any order. It reports whether that has ended the blob.
+func (w *world) complete(m *core.Multipart, u *blob, parts []kvd.Part) bool {
 	w.random.Shuffle(len(parts), func(i, j int) { parts[i], parts[j] = parts[j], parts[i] })
 	parts = parts[:1+w.random.IntN(len(parts))]
 	v := w.newValue(nil, u.attributes)
@@ -337,7 +337,7 @@ func (w *world) complete(m *core.Multipart, u *upload, parts []kvd.Part) bool {
 	return w.checkWrite(u.key, v, c, info, err)
 }
 
-func (w *world) isOpen(sdk caller, u *upload) bool {
+func (w *world) isOpen(sdk caller, u *blob) bool {
 	open, err := sdk.ListMultiparts(w.ctx, []byte(u.key))
 	require.NoError(w.t, err)
 	return slices.ContainsFunc(open, func(m kvd.MultipartInfo) bool { return m.ID == u.id && string(m.Key) == u.key })

@@ -204,9 +204,9 @@ func (s *sim) uncommittedRecord(*node) {
 	if c := s.intercept(kvdv1.Pieces_Open_FullMethodName); c != nil {
 		s.held = isRaft
 		s.drain()
-		upload := c.request[0].(*kvdv1.OpenPieceRequest).GetUploadId()
+		blob := c.request[0].(*kvdv1.OpenPieceRequest).GetBlobId()
 		for _, n := range s.nodes {
-			if slices.ContainsFunc(n.files(), func(f piece.File) bool { return slices.Equal(f.Upload[:], upload) }) {
+			if slices.ContainsFunc(n.files(), func(f piece.File) bool { return slices.Equal(f.Blob[:], blob) }) {
 				s.violation("node %d has a file of a piece that is not committed", n.id)
 			}
 		}

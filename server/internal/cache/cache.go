@@ -106,7 +106,7 @@ func Open(cfg Config) *Cache {
 		Chunks:      c.Chunks,
 		Archive:     cfg.Archive,
 		Collections: cfg.Cluster.Meta,
-		UploadTTL:   cfg.ChunkGrace,
+		BlobTTL:     cfg.ChunkGrace,
 		Mirror: catalog.OpenMirror(catalog.MirrorConfig{
 			FS:         cfg.FS,
 			Dir:        cfg.DataDir,

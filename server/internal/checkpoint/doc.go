@@ -21,10 +21,8 @@
 // write-back keys of a namespace are in one shard, so one Raft log orders its changes. Below, "the
 // leader" is the leader of that shard.
 //
-// "Upload" has two directions. A client's upload is its unfinished write of a large value to the
-// cluster; it has a record, chunks and pieces. The upload of a change goes from the cluster to the
-// origin; that is the meaning of the verb, and of "upload queue", "uploader" and "multipart
-// upload".
+// A blob is the chunks that one write stores in the cluster. It is open until the client commits
+// its manifest. An upload is the transfer of a change from the cluster to the origin.
 //
 // # From a job's write to the bucket
 //
@@ -33,10 +31,10 @@
 //  1. The job writes a file through the mount, the S3 gateway or an SDK. Each of them ends up in
 //     the Go client's object.Writer. In the mount (internal/frontend/mount/filesystem), a sequential write passes
 //     through FS.Write, file.write and writeBuffer.write to object.Writer.Write. Once the value
-//     outgrows the inline size limit, that calls upload.Uploader.Begin.
-//  2. The leader serves that in kv.Service.BeginUpload. writeback.Service.ClaimRoom checks the
-//     namespace's limits, and fsm's beginUpload creates the record of the client's upload.
-//  3. upload.Upload.Write fills buffers with chunks and passes them to a pieceSink, whose open
+//     outgrows the inline size limit, that calls blob.Client.Begin.
+//  2. The leader serves that in kv.Service.BeginBlob. writeback.Service.ClaimRoom checks the
+//     namespace's limits, and fsm's beginBlob creates the record of the blob.
+//  3. blob.Writer.Write fills buffers with chunks and passes them to a pieceSink, whose open
 //     method asks the leader for a piece. pieces.Manager.Open chooses two holders, preferably a
 //     node on the writer's host and that node's fixed partner. It commits the piece's record (fsm's
 //     openPiece), and has each holder create a file (holder.Service.Prepare).
@@ -48,8 +46,8 @@
 //     commits the piece's size and checksum (fsm's sealPiece), has the holders sync their files
 //     (holder.Service.Confirm), and commits their answers (fsm's updatePiece).
 //  6. The job closes the file. In the mount, handle.flush leads through file.commit to
-//     object.Writer.Close. That waits for all pieces in upload.Upload.Finish, and sends the
-//     manifest to kv.Service.Put. In one log entry, fsm's commitUpload checks that synced pieces
+//     object.Writer.Close. That waits for all pieces in blob.Writer.Finish, and sends the
+//     manifest to kv.Service.Put. In one log entry, fsm's commitBlob checks that synced pieces
 //     cover the value and stores the manifest, and enqueuePut appends a change to the namespace's
 //     upload queue. The write is now visible to all readers. kv.Service.acknowledge answers the
 //     client, after waiting for a permit if the cluster saves its state (see package state).

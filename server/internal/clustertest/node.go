@@ -66,7 +66,7 @@ func (c *Cluster) StartNode(id uint64) *Node {
 		Router:      local,
 		Chunks:      chunks.NewReader(chunks.Config{NodeID: id, Replicas: c.Shard, Router: local}),
 		Archive:     noArchive{},
-		UploadTTL:   time.Minute,
+		BlobTTL:     time.Minute,
 		Mirror: catalog.OpenMirror(catalog.MirrorConfig{
 			FS:         memfs.New(),
 			Namespaces: c.Meta.Namespaces,

@@ -58,7 +58,7 @@ func (s *Shard) ReadRecord(_ context.Context, req *kvdv1.GetRequest) (*kvdv1.Get
 	return resp, nil
 }
 
-// WriteRecord implements catalog.Records. A client's upload never expires.
+// WriteRecord implements catalog.Records. An open blob never expires.
 func (s *Shard) WriteRecord(_ context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -84,7 +84,7 @@ func (s *Shard) WriteRecord(_ context.Context, req *kvdv1.WriteRecordRequest) (*
 		s.records[string(op.Put.GetKey())] = record
 	case *kvdv1.Command_Delete:
 		delete(s.records, string(op.Delete.GetKey()))
-	case *kvdv1.Command_Upload:
+	case *kvdv1.Command_Blob:
 	default:
 		return nil, rpcerr.Invalid("clustertest cannot apply %T", op)
 	}

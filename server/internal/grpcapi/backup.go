@@ -158,7 +158,7 @@ func (b *backupService) OpenExport(
 	if err != nil {
 		return nil, err
 	}
-	stored, hasUploads, err := fsm.ExportMeta(snap)
+	stored, hasBlobs, err := fsm.ExportMeta(snap)
 	if err != nil {
 		return nil, rpcerr.FromEngine(errors.Join(err, snap.Close()))
 	}
@@ -166,7 +166,7 @@ func (b *backupService) OpenExport(
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.OpenExportResponse{ExportId: id, NeedsHold: hasUploads, Shard: &kvdv1.BackupShard{
+	return &kvdv1.OpenExportResponse{ExportId: id, NeedsHold: hasBlobs, Shard: &kvdv1.BackupShard{
 		Shard: req.GetShard(),
 		Index: stored.Applied,
 		Term:  stored.AppliedTerm,

@@ -84,7 +84,7 @@ func (c *stalledClient) disconnected() bool {
 // authenticateConn sends one request with valid credentials on the fixture's connection.
 func (f *fixture) authenticateConn(t *testing.T) {
 	ctx := metadata.AppendToOutgoingContext(t.Context(), auth.PeerProofKey, peerProof)
-	err := f.call(ctx, kvdv1.Uploads_FindReleased_FullMethodName)
+	err := f.call(ctx, kvdv1.Blobs_FindReleased_FullMethodName)
 	require.Equal(t, kvdv1.ErrorDetail_REASON_NOT_READY, rpcerr.ReasonOf(err), "%v", err)
 }
 

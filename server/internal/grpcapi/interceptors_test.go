@@ -251,7 +251,7 @@ func TestShedLoad(t *testing.T) {
 
 func TestChunksAreAdmittedBeforeTheyArrive(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		const method = kvdv1.Uploads_PutChunk_FullMethodName
+		const method = kvdv1.Blobs_PutChunk_FullMethodName
 		f := newFixture(t, auth.ModeOff)
 		f.cfg.Limiter.SetLimits(admission.Cost{Bytes: rules[method].requestBytes})
 		ctx, cancel := context.WithCancel(t.Context())

@@ -246,7 +246,7 @@ func (s *Server) Serve(l net.Listener) {
 
 func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
-	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
+	kvdv1.RegisterBlobsServer(r, blobService{Server: s})
 	s.registerBackend(r, &kvdv1.Pieces_ServiceDesc, func(b *Backend) any { return b.Pieces })
 	s.registerBackend(r, &kvdv1.Copies_ServiceDesc, func(b *Backend) any { return b.Holder })
 	s.registerBackend(r, &kvdv1.Holder_ServiceDesc, func(b *Backend) any { return b.Holder })

@@ -67,10 +67,10 @@ func (a *Archive) open() *segmentCache {
 }
 
 // find returns where an index is stored in the bucket.
-func (a *Archive) find(ctx context.Context, s *store, namespace uint32, id uint64) (*kvdv1.StateBlob, error) {
+func (a *Archive) find(ctx context.Context, s *store, namespace uint32, id uint64) (*kvdv1.StateFile, error) {
 	for {
-		if blob := indexBlob(a.snapshot.Load(), namespace, id); blob != nil {
-			return blob, nil
+		if file := savedIndex(a.snapshot.Load(), namespace, id); file != nil {
+			return file, nil
 		}
 		r, err := s.newest(ctx)
 		if err != nil {
@@ -82,7 +82,7 @@ func (a *Archive) find(ctx context.Context, s *store, namespace uint32, id uint6
 		case errors.Is(err, errSuperseded):
 		case err != nil:
 			return nil, err
-		case indexBlob(snapshot, namespace, id) == nil:
+		case savedIndex(snapshot, namespace, id) == nil:
 			return nil, fmt.Errorf("%w: state %s does not have it", index.ErrDamaged, s.name)
 		default:
 			a.snapshot.Store(snapshot)
@@ -90,9 +90,9 @@ func (a *Archive) find(ctx context.Context, s *store, namespace uint32, id uint6
 	}
 }
 
-// indexBlob returns the blob of an index, or nil unless the namespace's catalog refers to it. Clients
+// savedIndex returns the file of an index, or nil unless the namespace's catalog refers to it. Clients
 // choose the ID, and must not get the listing of another namespace.
-func indexBlob(snapshot *kvdv1.StateSnapshot, namespace uint32, id uint64) *kvdv1.StateBlob {
+func savedIndex(snapshot *kvdv1.StateSnapshot, namespace uint32, id uint64) *kvdv1.StateFile {
 	for _, r := range snapshot.GetCatalogs()[namespace].GetRevisions() {
 		if r.GetIndex() == id {
 			return snapshot.GetIndexes()[id]
@@ -110,14 +110,14 @@ type archivedIndex struct {
 }
 
 func (x archivedIndex) Size(ctx context.Context) (int64, error) {
-	blob, err := x.archive.find(ctx, x.segments.store, x.namespace, x.id)
-	return blob.GetSize(), x.classify(err)
+	file, err := x.archive.find(ctx, x.segments.store, x.namespace, x.id)
+	return file.GetSize(), x.classify(err)
 }
 
 func (x archivedIndex) Read(ctx context.Context, reads []index.Read) error {
-	blob, err := x.archive.find(ctx, x.segments.store, x.namespace, x.id)
+	file, err := x.archive.find(ctx, x.segments.store, x.namespace, x.id)
 	for i := 0; i < len(reads) && err == nil; i++ {
-		err = x.segments.readAt(ctx, blob, reads[i].Dst, reads[i].Offset)
+		err = x.segments.readAt(ctx, file, reads[i].Dst, reads[i].Offset)
 	}
 	return x.classify(err)
 }

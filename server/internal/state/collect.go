@@ -13,28 +13,28 @@ import (
 )
 
 // maxObsolete limits StateRecord.obsolete, so that a record stays below maxRecordBytes even if the
-// store refuses deletes for a long time. Further blobs are never deleted.
+// store refuses deletes for a long time. Further files are never deleted.
 const maxObsolete = 10_000
 
 // listCandidates returns the objects that may have become garbage since the last collection that r
-// knows of: the records and blobs that were written since then, and the obsolete blobs.
+// knows of: the records and files that were written since then, and the obsolete files.
 func (s *store) listCandidates(ctx context.Context, r *kvdv1.StateRecord) ([]origin.Object, error) {
 	records, err := s.listFrom(ctx, logDir, r.GetCollected())
 	if err != nil {
 		return nil, err
 	}
-	recent, err := s.listFrom(ctx, blobDir, r.GetCollected())
+	recent, err := s.listFrom(ctx, fileDir, r.GetCollected())
 	if err != nil {
 		return nil, err
 	}
-	isRecent := func(name string) bool { return blobNumber(name)+1 >= r.GetCollected() }
+	isRecent := func(name string) bool { return fileNumber(name)+1 >= r.GetCollected() }
 	older := slices.DeleteFunc(slices.Collect(maps.Keys(r.GetObsolete())), isRecent)
 	obsolete, err := s.listSegments(ctx, older)
 	return slices.Concat(records, recent, obsolete), err
 }
 
 // deleteGarbage deletes those of the candidates that are neither among the last records up to
-// newest, nor part of a blob whose name is in used.
+// newest, nor part of a file whose name is in used.
 func (s *store) deleteGarbage(
 	ctx context.Context, candidates []origin.Object, newest uint64, used map[string]bool,
 ) error {
@@ -42,7 +42,7 @@ func (s *store) deleteGarbage(
 	deletes.SetLimit(parallelRequests)
 	for _, obj := range candidates {
 		number, isRecord := parseRecordKey(obj.Key)
-		name, isSegment := blobNameOf(obj.Key)
+		name, isSegment := fileNameOf(obj.Key)
 		if (isRecord && number < oldestKept(newest)) || (isSegment && !used[name]) {
 			deletes.Go(func() error { return s.objects.Delete(ctx, origin.Write{Key: obj.Key, Replaces: obj.Version}) })
 		}
@@ -72,7 +72,7 @@ func (s *store) writeHints(ctx context.Context, previous, newest uint64) error {
 	return nil
 }
 
-// markObsolete notes in r that the blobs with the given names are no longer in use.
+// markObsolete notes in r that the files with the given names are no longer in use.
 func markObsolete(r *kvdv1.StateRecord, names []string) {
 	if r.Obsolete == nil {
 		r.Obsolete = map[string]uint64{}
@@ -105,7 +105,7 @@ func (t *leaderTerm) beginCollection(ctx context.Context) (*collection, error) {
 	// later rounds must list it too.
 	for id, u := range t.saver.uploads {
 		if t.saver.saved.GetIndexes()[id].GetName() != u.name {
-			c.before = min(c.before, blobNumber(u.name))
+			c.before = min(c.before, fileNumber(u.name))
 		}
 	}
 	var err error
@@ -118,9 +118,9 @@ func (t *leaderTerm) beginCollection(ctx context.Context) (*collection, error) {
 // Otherwise a deposed leader could delete objects that the next leader has written.
 func (t *leaderTerm) finishCollection(c *collection) {
 	s := &t.saver
-	used := map[string]bool{s.blob.GetName(): true}
-	for _, blob := range s.saved.GetIndexes() {
-		used[blob.GetName()] = true
+	used := map[string]bool{s.file.GetName(): true}
+	for _, file := range s.saved.GetIndexes() {
+		used[file.GetName()] = true
 	}
 	for _, u := range s.uploads {
 		used[u.name] = true

@@ -10,13 +10,13 @@
 //
 // # The log and the lease
 //
-// A state is a log of numbered records (store.go) and immutable blobs (blob.go). Only the newest
+// A state is a log of numbered records (store.go) and immutable files (file.go). Only the newest
 // record counts. It names a snapshot, lists the dirty namespaces, whose origins may lack
 // acknowledged writes, and names the cluster that wrote it, the lease holder. A writer that has
 // read record N appends by creating the object N+1, which fails if that exists. All writers are
 // thus ordered by the store's atomic create, and a store without one is refused.
 //
-// A blob is either a snapshot of the namespaces, tokens and catalogs, or an index (see package
+// A file is either a snapshot of the namespaces, tokens and catalogs, or an index (see package
 // catalog). It is stored as a series of objects called segments.
 //
 // In each cluster, only the leader of the meta group (the Raft group for cluster metadata) appends.
@@ -90,7 +90,7 @@
 //
 // # The cost of an old state
 //
-// The leader deletes old records and unused blobs (collect.go). In a versioned bucket, each leaves
+// The leader deletes old records and unused files (collect.go). In a versioned bucket, each leaves
 // a delete marker that a listing must skip, and the renewals alone leave 23,000 a day. So no
 // regular listing starts at the beginning:
 //
@@ -100,14 +100,14 @@
 //     named after every 200th record, every 40,000th and every 8,000,000th. Each level is listed
 //     from the hint of the level above, and so has at most 200 markers to skip. A missing or wrong
 //     hint only costs time (store.lastNumber).
-//   - A blob's name begins with the number of the newest record at the time. Each record says up to
-//     which number garbage has been collected, and names the older blobs that have gone out of use
-//     since. A blob that a deposed leader writes much later is never deleted.
+//   - A file's name begins with the number of the newest record at the time. Each record says up to
+//     which number garbage has been collected, and names the older files that have gone out of use
+//     since. A file that a deposed leader writes much later is never deleted.
 //
 // # If the state is deleted
 //
 // The cluster that holds the lease has everything that the state had, and writes it again. It
-// checks for missing blobs with each collection (leaderTerm.forgetMissing). It notices missing
+// checks for missing files with each collection (leaderTerm.forgetMissing). It notices missing
 // records by their numbers, which the meta group learns from time to time. Since a misconfigured
 // leader would see the same, most voters must confirm it, and a directory or bucket that is missing
 // altogether is never created: a file system may just not be mounted.
@@ -125,8 +125,8 @@
 // internal/test/model/takeover.pml checks the lease, the permits and the dirty list with Spin. It assumes that
 // only the leader deletes records.
 //
-//  1. A blob is complete before a record names it, and its name is never used again. A reader thus
-//     never sees part of a snapshot, and a delayed write or delete cannot damage a newer blob.
+//  1. A file is complete before a record names it, and its name is never used again. A reader thus
+//     never sees part of a snapshot, and a delayed write or delete cannot damage a newer file.
 //  2. A leader appends only to a record of its own cluster, or takes over from one that is released
 //     or that it has itself seen as the newest for all of L. The old permits have ended by then.
 //     After it has rewritten the log, it waits for L instead.
@@ -144,8 +144,8 @@
 //  6. A successor has loaded the record that it takes over from, and has marked that record's dirty
 //     namespaces with a possible loss. Otherwise a job could resume from an old checkpoint
 //     unawares.
-//  7. A blob is deleted only if it was in a listing taken before the leader appended a record that
-//     does not name it. A deposed leader thus cannot delete the blobs that a later leader writes.
+//  7. A file is deleted only if it was in a listing taken before the leader appended a record that
+//     does not name it. A deposed leader thus cannot delete the files that a later leader writes.
 //  8. Until it is replaced, a cluster has one state, which its spec or its meta group names. A
 //     server whose --state differs is refused (Config.checkSetting). A state that is added to a
 //     running cluster counts from when a leader with that setting has created and recorded it.

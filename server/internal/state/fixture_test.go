@@ -243,7 +243,7 @@ func (c *cluster) newestRecord() *kvdv1.StateRecord {
 	return r
 }
 
-// savedSnapshot returns the newest snapshot, and requires all its blobs to be present.
+// savedSnapshot returns the newest snapshot, and requires all its files to be present.
 func (c *cluster) savedSnapshot() *kvdv1.StateSnapshot {
 	snapshot, err := c.bucket.open(c.t).verify(c.t.Context(), c.newestRecord())
 	require.NoError(c.t, err)
@@ -304,13 +304,13 @@ func (c *cluster) requireListing(id uint64) {
 	require.Equal(c.t, indexContents(id), got)
 }
 
-func readIndex(ctx context.Context, file index.File) (string, error) {
-	size, err := file.Size(ctx)
+func readIndex(ctx context.Context, src index.File) (string, error) {
+	size, err := src.Size(ctx)
 	if err != nil {
 		return "", err
 	}
 	data := make([]byte, size)
-	err = file.Read(ctx, []index.Read{{Dst: data}})
+	err = src.Read(ctx, []index.Read{{Dst: data}})
 	return string(data), err
 }
 

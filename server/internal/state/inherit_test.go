@@ -78,8 +78,8 @@ func TestOutageDoesNotMakeAStateInvalid(t *testing.T) {
 		"hung":          hung,
 		"log listing":   only(opList, logDir, unavailable),
 		"record":        only(opRead, logDir, unavailable),
-		"snapshot":      only(opRead, blobDir, unavailable),
-		"index listing": only(opList, blobDir, unavailable),
+		"snapshot":      only(opRead, fileDir, unavailable),
+		"index listing": only(opList, fileDir, unavailable),
 	}, func(t *testing.T, f fault) {
 		next := newCluster(t, startCluster(t).bucket)
 		next.inject(f)
@@ -147,7 +147,7 @@ func TestSourceGivesOnlyItsReadOnlyNamespaces(t *testing.T) {
 func TestFirstSnapshotWaitsForTheCopiedIndexes(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := newCopy(startCluster(t), otherURL)
-		c.inject(only(opCreate, blobDir, responseDelayed(renewInterval)))
+		c.inject(only(opCreate, fileDir, responseDelayed(renewInterval)))
 		c.bootstrap()
 		c.await("a snapshot", func() bool { return c.newestRecord().GetSnapshot() != nil })
 		require.Contains(t, c.savedSnapshot().GetIndexes(), firstIndex)

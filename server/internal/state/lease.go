@@ -177,7 +177,7 @@ type leaderTerm struct {
 		first   *kvdv1.StateRecord
 		firstAt time.Time
 		// snapshot is the latest one that this leaderTerm has tried to name in a record, and
-		// snapshotName is the name of its blob.
+		// snapshotName is the name of its file.
 		snapshot     *kvdv1.StateSnapshot
 		snapshotName string
 		// lease is when the cluster's right to upload ends unless it is renewed.

@@ -39,9 +39,9 @@ type saver struct {
 	// saved is the latest snapshot of the metadata that was read from the bucket or saved there. It
 	// is nil at first.
 	saved *kvdv1.StateSnapshot
-	// blob is where that snapshot is stored in the bucket. It is nil if the snapshot must be
+	// file is where that snapshot is stored in the bucket. It is nil if the snapshot must be
 	// written again.
-	blob *kvdv1.StateBlob
+	file *kvdv1.StateFile
 	// uploads has the indexes that are in the bucket or are being written there, by index ID.
 	uploads   map[uint64]*upload
 	uploading sync.WaitGroup
@@ -57,8 +57,8 @@ type saver struct {
 type upload struct {
 	name string
 	done chan struct{}
-	// The fields blob and err are set before done is closed.
-	blob *kvdv1.StateBlob
+	// The fields file and err are set before done is closed.
+	file *kvdv1.StateFile
 	err  error
 	// checked is when the index was last found in the bucket.
 	checked time.Time
@@ -184,26 +184,26 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 		result.pending[0] = cmp.Or(slices.Collect(maps.Values(result.pending))...)
 		return cmp.Or(slices.Collect(maps.Values(result.failed))...)
 	}
-	blob := s.blob
-	if blob == nil || !proto.Equal(snapshot, s.saved) {
-		if blob, err = t.writeSnapshot(ctx, snapshot); err != nil {
+	file := s.file
+	if file == nil || !proto.Equal(snapshot, s.saved) {
+		if file, err = t.writeSnapshot(ctx, snapshot); err != nil {
 			return err
 		}
 	}
 	// If a caller is waiting for this save (demanded), append a record even if the metadata is
 	// unchanged. The append fails if another cluster has taken over the lease, and without it the
 	// save would wrongly report success.
-	if blob == s.blob && len(clean) == 0 && garbage == nil && !demanded {
+	if file == s.file && len(clean) == 0 && garbage == nil && !demanded {
 		return nil
 	}
 	err = t.append(ctx, func(r *kvdv1.StateRecord) {
-		if r.GetSnapshot().GetName() != blob.GetName() {
-			markObsolete(r, supersededBlobs(r.GetSnapshot(), s.saved, snapshot))
-			r.Snapshot = blob
+		if r.GetSnapshot().GetName() != file.GetName() {
+			markObsolete(r, supersededFiles(r.GetSnapshot(), s.saved, snapshot))
+			r.Snapshot = file
 			r.SnapshotNumber = r.Number
 		}
 		t.mu.snapshot = snapshot
-		t.mu.snapshotName = blob.GetName()
+		t.mu.snapshotName = file.GetName()
 		for id, serial := range clean {
 			t.removeCleanLocked(r, id, serial)
 		}
@@ -213,11 +213,11 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 		// unknown whether the bucket now points to the old metadata snapshot or the new one. Forget
 		// the old one, so that the next save writes a snapshot even if the metadata matches
 		// s.saved.
-		s.blob = nil
+		s.file = nil
 		return err
 	}
 	s.saved = snapshot
-	s.blob = blob
+	s.file = file
 	if garbage != nil {
 		s.collected = time.Now()
 		t.finishCollection(garbage)
@@ -225,11 +225,11 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	return nil
 }
 
-// supersededBlobs returns the names of the blobs that go out of use when the snapshot next replaces
-// previous, which is stored in blob.
-func supersededBlobs(blob *kvdv1.StateBlob, previous, next *kvdv1.StateSnapshot) (names []string) {
-	if blob != nil {
-		names = append(names, blob.GetName())
+// supersededFiles returns the names of the files that go out of use when the snapshot next replaces
+// previous, which is stored in file.
+func supersededFiles(file *kvdv1.StateFile, previous, next *kvdv1.StateSnapshot) (names []string) {
+	if file != nil {
+		names = append(names, file.GetName())
 	}
 	for id, index := range previous.GetIndexes() {
 		if next.GetIndexes()[id].GetName() != index.GetName() {
@@ -259,20 +259,20 @@ func (t *leaderTerm) readSaved(ctx context.Context) error {
 	case err != nil:
 		return err
 	default:
-		s.blob = r.GetSnapshot()
+		s.file = r.GetSnapshot()
 	}
 	s.saved = saved
-	s.incomplete = s.blob == nil
+	s.incomplete = s.file == nil
 	s.uploads = map[uint64]*upload{}
-	for id, blob := range saved.GetIndexes() {
-		s.uploads[id] = &upload{name: blob.GetName(), done: make(chan struct{}), blob: blob}
+	for id, file := range saved.GetIndexes() {
+		s.uploads[id] = &upload{name: file.GetName(), done: make(chan struct{}), file: file}
 		close(s.uploads[id].done)
 	}
 	return nil
 }
 
 // forgetMissing forgets the saved snapshot and indexes that have disappeared, for example through a
-// bucket's lifecycle rule, so that they are written again. Each blob costs a request, so it checks
+// bucket's lifecycle rule, so that they are written again. Each file costs a request, so it checks
 // the indexes in turn, and all of them only if something is missing.
 func (t *leaderTerm) forgetMissing(ctx context.Context) error {
 	s := &t.saver
@@ -280,21 +280,21 @@ func (t *leaderTerm) forgetMissing(ctx context.Context) error {
 		return !u.finished() || u.err != nil
 	})
 	slices.SortFunc(complete, func(a, b *upload) int { return a.checked.Compare(b.checked) })
-	for due := range slices.Chunk(append([]*upload{{blob: s.blob}}, complete...), 1+checkedIndexes) {
-		var blobs []*kvdv1.StateBlob
+	for due := range slices.Chunk(append([]*upload{{file: s.file}}, complete...), 1+checkedIndexes) {
+		var files []*kvdv1.StateFile
 		for _, u := range due {
 			u.checked = time.Now()
-			if u.blob != nil {
-				blobs = append(blobs, u.blob)
+			if u.file != nil {
+				files = append(files, u.file)
 			}
 		}
-		missing, err := t.store.findMissing(ctx, blobs)
+		missing, err := t.store.findMissing(ctx, files)
 		if err != nil {
 			return err
 		}
 		maps.DeleteFunc(s.uploads, func(_ uint64, u *upload) bool { return missing[u.name] != "" })
-		if missing[s.blob.GetName()] != "" {
-			s.blob = nil
+		if missing[s.file.GetName()] != "" {
+			s.file = nil
 		}
 		s.incomplete = s.incomplete || len(missing) > 0
 		if !s.incomplete {
@@ -317,7 +317,7 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 	snapshot := &kvdv1.StateSnapshot{
 		Cluster:  &kvdv1.BackupCluster{Namespaces: namespaces, Tokens: all.Tokens, LastNamespaceId: all.LastNamespaceId},
 		Catalogs: map[uint32]*kvdv1.Catalog{},
-		Indexes:  map[uint64]*kvdv1.StateBlob{},
+		Indexes:  map[uint64]*kvdv1.StateFile{},
 	}
 	catalogs := make([]*kvdv1.Catalog, len(namespaces))
 	errs := make([]error, len(namespaces))
@@ -352,7 +352,7 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 		default:
 			snapshot.Catalogs[ns.GetId()] = c
 			for _, r := range c.GetRevisions() {
-				snapshot.Indexes[r.GetIndex()] = s.uploads[r.GetIndex()].blob
+				snapshot.Indexes[r.GetIndex()] = s.uploads[r.GetIndex()].file
 			}
 		}
 	}
@@ -420,10 +420,10 @@ func (s *saver) running() []*upload {
 }
 
 func (t *leaderTerm) startUpload(namespace uint32, id uint64) *upload {
-	u := &upload{name: newBlobName(t.appended().GetNumber()), done: make(chan struct{})}
+	u := &upload{name: newFileName(t.appended().GetNumber()), done: make(chan struct{})}
 	t.saver.uploads[id] = u
 	t.saver.uploading.Go(func() {
-		u.blob, u.err = t.store.writeBlob(t.ctx, u.name, t.cfg.Catalogs.OpenIndex(namespace, id))
+		u.file, u.err = t.store.writeFile(t.ctx, u.name, t.cfg.Catalogs.OpenIndex(namespace, id))
 		close(u.done)
 		if u.err == nil {
 			t.saves.wake.Notify()
@@ -432,7 +432,7 @@ func (t *leaderTerm) startUpload(namespace uint32, id uint64) *upload {
 	return u
 }
 
-func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSnapshot) (*kvdv1.StateBlob, error) {
+func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSnapshot) (*kvdv1.StateFile, error) {
 	encoded, err := proto.Marshal(snapshot)
 	if err != nil {
 		return nil, err
@@ -443,6 +443,6 @@ func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSna
 	if _, err := newest(ctx, t.cfg, t.store); err != nil {
 		return nil, err
 	}
-	file := index.Section(io.NewSectionReader(bytes.NewReader(encoded), 0, int64(len(encoded))))
-	return t.store.writeBlob(ctx, newBlobName(t.appended().GetNumber()), file)
+	src := index.Section(io.NewSectionReader(bytes.NewReader(encoded), 0, int64(len(encoded))))
+	return t.store.writeFile(ctx, newFileName(t.appended().GetNumber()), src)
 }

@@ -23,7 +23,7 @@ func TestChangesAreSavedUnasked(t *testing.T) {
 		for id := secondIndex; id <= last; id++ {
 			c.addListing(dataset, id)
 		}
-		c.inject(only(opCreate, blobDir, responseDelayed(sampleInterval)))
+		c.inject(only(opCreate, fileDir, responseDelayed(sampleInterval)))
 		elapse(2 * renewInterval)
 
 		next := c.replace()
@@ -38,7 +38,7 @@ func TestFailedSaveIsReportedAndRetried(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"unavailable":    unavailable,
 		"hung":           hung,
-		"blobs denied":   only(opCreate, blobDir, denied),
+		"files denied":   only(opCreate, fileDir, denied),
 		"records denied": only(opCreate, logDir, denied),
 		"responses lost": only(opCreate, logDir, responseLost),
 	}, func(t *testing.T, f fault) {
@@ -63,7 +63,7 @@ func TestFailedSaveIsReportedAndRetried(t *testing.T) {
 func TestUnsavedIndexIsReportedWhileItIsRetried(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := startCluster(t)
-		c.inject(only(opCreate, blobDir, denied))
+		c.inject(only(opCreate, fileDir, denied))
 		c.addListing(dataset, secondIndex)
 		elapse(2 * renewInterval) // one save starts to write the index, and the next sees the result
 		throughout(leaseDuration, func() { require.NotEmpty(t, c.first.Status().GetSaveFault()) })
@@ -114,9 +114,9 @@ func TestUnreadableCatalogKeepsItsSavedVersion(t *testing.T) {
 	})
 }
 
-func TestLostBlobsAreWrittenAgain(t *testing.T) {
+func TestLostFilesAreWrittenAgain(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*cluster){
-		"all deleted":     func(c *cluster) { c.bucket.deleteAll(blobDir) },
+		"all deleted":     func(c *cluster) { c.bucket.deleteAll(fileDir) },
 		"index truncated": func(c *cluster) { c.bucket.overwrite(c.indexKey(), nil) },
 		"snapshot damaged before an election": func(c *cluster) {
 			c.bucket.flipLastBit(c.snapshotKey())
@@ -149,7 +149,7 @@ func TestGarbageIsCollected(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"at once":                    healthy,
 		"after deletes were denied":  only(opDelete, "", denied),
-		"after listings were denied": only(opList, blobDir, denied),
+		"after listings were denied": only(opList, fileDir, denied),
 	}, func(t *testing.T, f fault) {
 		c := startCluster(t)
 		elapse(2 * collectionPeriod) // regular listings now start after the index
@@ -159,7 +159,7 @@ func TestGarbageIsCollected(t *testing.T) {
 		c.inject(healthy)
 		elapse(collectionPeriod)
 
-		require.Equal(t, []string{c.snapshotKey()}, c.bucket.keys(blobDir))
+		require.Equal(t, []string{c.snapshotKey()}, c.bucket.keys(fileDir))
 		const renewalsSince = int(collectionPeriod / renewInterval)
 		require.LessOrEqual(t, len(c.bucket.keys(logDir)), keptRecords+1+renewalsSince)
 	})
@@ -170,7 +170,7 @@ func TestCollectionSparesAnIndexThatIsBeingWritten(t *testing.T) {
 		c := startCluster(t)
 		elapse(leaseDuration)
 		untilAfterCollection := collectionPeriod - leaseDuration + renewInterval
-		c.inject(only(opCreate, blobDir, once(responseDelayed(untilAfterCollection))))
+		c.inject(only(opCreate, fileDir, once(responseDelayed(untilAfterCollection))))
 		c.addListing(dataset, secondIndex)
 		c.save()
 		c.replace().requireListing(secondIndex)

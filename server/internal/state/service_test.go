@@ -83,7 +83,7 @@ func TestOriginMustNotOverlapTheState(t *testing.T) {
 	const invalid = kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT
 	clustertest.RunCases(t, map[string]test{
 		"above":  {origin: "s3://state/", wantReason: invalid},
-		"below":  {origin: stateURL + blobDir, wantReason: invalid},
+		"below":  {origin: stateURL + fileDir, wantReason: invalid},
 		"beside": {origin: otherURL},
 	}, func(t *testing.T, test test) {
 		requireReason(t, test.wantReason, startCluster(t).first.CheckOrigin(&kvdv1.NamespaceInfo{Origin: test.origin}))

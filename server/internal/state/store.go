@@ -22,7 +22,7 @@ import (
 
 const (
 	logDir  = "log/"
-	blobDir = "blobs/"
+	fileDir = "blobs/"
 	hintDir = "hints/"
 
 	// A stored record consists of recordHeader with the version of its format, the SHA-256 hash of the
@@ -109,7 +109,7 @@ func parseRecordKey(key string) (number uint64, ok bool) {
 func oldestKept(newest uint64) uint64 { return newest - min(newest, keptRecords) }
 
 // listFrom returns the objects in dir whose keys begin with the given number or a higher one. It
-// also returns the blobs of the number just before.
+// also returns the files of the number just before.
 func (s *store) listFrom(ctx context.Context, dir string, from uint64) ([]origin.Object, error) {
 	after := ""
 	if from > 0 {
@@ -280,7 +280,7 @@ func (s *store) newestOrPrepare(ctx context.Context) (*kvdv1.StateRecord, error)
 		case origin.IsMarker(obj.Key):
 		case isRecord:
 			return nil, errSuperseded
-		case strings.HasPrefix(obj.Key, blobDir), strings.HasPrefix(obj.Key, hintDir):
+		case strings.HasPrefix(obj.Key, fileDir), strings.HasPrefix(obj.Key, hintDir):
 			return nil, s.damaged(logDir, "has lost its records")
 		default:
 			return nil, s.invalid("the prefix has other objects, such as %q; choose an empty one", obj.Key)
@@ -291,10 +291,10 @@ func (s *store) newestOrPrepare(ctx context.Context) (*kvdv1.StateRecord, error)
 
 // snapshot returns the saved snapshot that r names, which is empty if it names none.
 func (s *store) snapshot(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.StateSnapshot, error) {
-	blob := r.GetSnapshot()
+	file := r.GetSnapshot()
 	var encoded []byte
-	for i := range blob.GetChecksums() {
-		segment, err := s.readSegment(ctx, blob, i)
+	for i := range file.GetChecksums() {
+		segment, err := s.readSegment(ctx, file, i)
 		if err != nil {
 			return nil, err
 		}
@@ -302,13 +302,13 @@ func (s *store) snapshot(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.Stat
 	}
 	snapshot := &kvdv1.StateSnapshot{}
 	if err := proto.Unmarshal(encoded, snapshot); err != nil {
-		return nil, s.damaged(segmentKey(blob, 0), "is not a snapshot")
+		return nil, s.damaged(segmentKey(file, 0), "is not a snapshot")
 	}
 	return snapshot, nil
 }
 
-// supersededIfCollected interprets err, the result of reading the saved files (blobs) that r names.
-// If a blob seems damaged but a newer snapshot exists, the blob may just have been deleted as
+// supersededIfCollected interprets err, the result of reading the files that r names.
+// If a file seems damaged but a newer snapshot exists, the file may just have been deleted as
 // garbage, so it returns errSuperseded. Otherwise it returns err.
 func (s *store) supersededIfCollected(ctx context.Context, r *kvdv1.StateRecord, err error) error {
 	if !errors.Is(err, ErrInvalid) {

@@ -42,15 +42,15 @@ func (w *logWriter) saveAndCollect() {
 	before := oldestKept(w.record.GetNumber())
 	candidates, err := w.store.listCandidates(ctx, w.record)
 	require.NoError(w.t, err)
-	file := index.Section(sectionOf("snapshot"))
-	blob, err := w.store.writeBlob(ctx, newBlobName(w.record.GetNumber()), file)
+	src := index.Section(sectionOf("snapshot"))
+	file, err := w.store.writeFile(ctx, newFileName(w.record.GetNumber()), src)
 	require.NoError(w.t, err)
 	w.append(func(r *kvdv1.StateRecord) {
-		markObsolete(r, supersededBlobs(r.GetSnapshot(), nil, nil))
-		r.Snapshot = blob
+		markObsolete(r, supersededFiles(r.GetSnapshot(), nil, nil))
+		r.Snapshot = file
 	})
 	require.NoError(w.t, w.store.writeHints(ctx, w.collected, w.record.GetNumber()))
-	used := map[string]bool{blob.GetName(): true}
+	used := map[string]bool{file.GetName(): true}
 	require.NoError(w.t, w.store.deleteGarbage(ctx, candidates, w.record.GetNumber(), used))
 	w.collected = before
 }
@@ -130,20 +130,20 @@ func TestNewestRecordIsFoundFromAnyGuess(t *testing.T) {
 	}
 }
 
-func TestBlobIsReadAcrossSegments(t *testing.T) {
+func TestFileIsReadAcrossSegments(t *testing.T) {
 	s := newVersionedBucket().open(t)
 	contents := strings.Repeat("a", segmentSize) + "b"
-	blob, err := s.writeBlob(t.Context(), newBlobName(0), index.Section(sectionOf(contents)))
+	file, err := s.writeFile(t.Context(), newFileName(0), index.Section(sectionOf(contents)))
 	require.NoError(t, err)
 
 	segments := newSegmentCache(s)
 	got := make([]byte, len("ab"))
-	require.NoError(t, segments.readAt(t.Context(), blob, got, segmentSize-1))
+	require.NoError(t, segments.readAt(t.Context(), file, got, segmentSize-1))
 	require.Equal(t, "ab", string(got))
-	require.ErrorIs(t, segments.readAt(t.Context(), blob, got, segmentSize), io.ErrUnexpectedEOF)
+	require.ErrorIs(t, segments.readAt(t.Context(), file, got, segmentSize), io.ErrUnexpectedEOF)
 }
 
-func TestBlobIsCompleteUnlessItsWriteFails(t *testing.T) {
+func TestFileIsCompleteUnlessItsWriteFails(t *testing.T) {
 	type test struct {
 		fault   fault
 		wantErr error
@@ -158,10 +158,10 @@ func TestBlobIsCompleteUnlessItsWriteFails(t *testing.T) {
 		client := newBucketClient(newVersionedBucket())
 		client.inject(test.fault)
 		s := client.open(t)
-		blob, err := s.writeBlob(t.Context(), newBlobName(0), index.Section(sectionOf("contents")))
+		file, err := s.writeFile(t.Context(), newFileName(0), index.Section(sectionOf("contents")))
 		require.ErrorIs(t, err, test.wantErr)
 		if test.wantErr == nil {
-			got, err := s.readSegment(t.Context(), blob, 0)
+			got, err := s.readSegment(t.Context(), file, 0)
 			require.NoError(t, err)
 			require.Equal(t, "contents", string(got))
 		}

@@ -149,8 +149,8 @@ func TestTakeoverIsRetried(t *testing.T) {
 		"record lost":     only(opCreate, logDir, once(unavailable)),
 		"response lost":   only(opCreate, logDir, once(responseLost)),
 		"log denied":      only(opRead, logDir, once(denied)),
-		"snapshot denied": only(opRead, blobDir, once(denied)),
-		"index denied":    only(opRead, blobDir, firstThen(healthy, once(denied))),
+		"snapshot denied": only(opRead, fileDir, once(denied)),
+		"index denied":    only(opRead, fileDir, firstThen(healthy, once(denied))),
 	}, func(t *testing.T, f fault) {
 		old := startCluster(t)
 		require.NoError(t, old.write(old.second))
@@ -178,7 +178,7 @@ func TestSuccessorSkipsTheIDsOfUnsavedNamespaces(t *testing.T) {
 func TestPossibleLossOutlivesTheSuccessor(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"in its snapshot":   healthy,
-		"on the dirty list": only(opCreate, blobDir, denied),
+		"on the dirty list": only(opCreate, fileDir, denied),
 	}, func(t *testing.T, f fault) {
 		old := startCluster(t)
 		require.NoError(t, old.write(old.second))

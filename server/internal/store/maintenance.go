@@ -72,7 +72,7 @@ func (s *Store) expire(ctx context.Context) {
 	s.KV.ExpireLeases(ctx)
 }
 
-// sweep deletes the chunks of abandoned uploads and of overwritten or deleted values.
+// sweep deletes the chunks of abandoned blobs and of overwritten or deleted values.
 func (s *Store) sweep(ctx context.Context) {
 	if err := s.Sweeper.Sweep(ctx); err != nil && ctx.Err() == nil {
 		s.cfg.Logger.Info("failed to garbage collect unused chunks; will retry", "err", err)

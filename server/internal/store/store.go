@@ -59,7 +59,7 @@ type Config struct {
 	Raft   raft.Config
 	// SnapshotRate limits snapshot traffic in each direction, in bytes per second.
 	SnapshotRate int64
-	// ChunkGrace is how long a client's upload stays open, or an overwritten or deleted large value
+	// ChunkGrace is how long a blob stays open, or an overwritten or deleted large value
 	// stays readable, without being renewed.
 	ChunkGrace time.Duration
 
@@ -229,13 +229,13 @@ func (s *Store) OpenReplicas(messages MessageSender) (err error) {
 func (s *Store) openShards() {
 	c := s.cluster
 	s.Shards = kv.NewShards(kv.ShardsConfig{
-		Spec:      c.Members.Spec(),
-		BootID:    s.cfg.BootID,
-		UploadTTL: s.cfg.ChunkGrace,
-		Replicas:  s.Replicas,
-		Disk:      c.Disk,
-		Life:      s.cfg.Life,
-		Clock:     c.Members.Clock(),
+		Spec:     c.Members.Spec(),
+		BootID:   s.cfg.BootID,
+		BlobTTL:  s.cfg.ChunkGrace,
+		Replicas: s.Replicas,
+		Disk:     c.Disk,
+		Life:     s.cfg.Life,
+		Clock:    c.Members.Clock(),
 	})
 	s.Quotas = quota.New(quota.Config{
 		NodeID:     c.Members.NodeID(),

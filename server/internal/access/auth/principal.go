@@ -52,7 +52,7 @@ func (p Principal) ID() string {
 	return p.Token.ID()
 }
 
-// Owner identifies the client to which sessions, writer IDs, unfinished uploads and backup exports
+// Owner identifies the client to which sessions, writer IDs, open blobs and backup exports
 // belong, in at most 16 bytes. It outlasts the replacement of the client's token, and is no
 // permission: each request is authorized by the token that comes with it.
 //

@@ -22,9 +22,9 @@ import (
 )
 
 const (
-	// uploadWindow is the number of a listing index's chunks that are written to the cluster at
+	// writeWindow is the number of a listing index's chunks that are written to the cluster at
 	// once.
-	uploadWindow = 4
+	writeWindow = 4
 	// recentChunks is the number of a listing index's chunks that an indexFile caches in memory.
 	recentChunks = 4
 )
@@ -36,22 +36,22 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 	m := layout.Manifest{Size: data.Size(), ChunkSize: layout.ChunkSize}
 	binary.BigEndian.PutUint32(m.ID[:], s.Local.ShardOf(key))
 	_, _ = rand.Read(m.ID[4:]) // never fails
-	upload := func(action kvdv1.UploadOp_Action) error {
-		op := &kvdv1.UploadOp{Action: action, Id: m.ID[:], NamespaceId: namespace, Key: key}
-		return applied(s.write(ctx, key, &kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: op}}))
+	updateBlob := func(action kvdv1.BlobOp_Action) error {
+		op := &kvdv1.BlobOp{Action: action, Id: m.ID[:], NamespaceId: namespace, Key: key}
+		return applied(s.write(ctx, key, &kvdv1.Command{Op: &kvdv1.Command_Blob{Blob: op}}))
 	}
 	put := func(op *kvdv1.PutOp) (kvdv1.WriteOutcome, error) {
 		return s.write(ctx, op.Key, &kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}})
 	}
 
 	renewed := time.Now()
-	if err := upload(kvdv1.UploadOp_ACTION_BEGIN); err != nil {
+	if err := updateBlob(kvdv1.BlobOp_ACTION_BEGIN); err != nil {
 		return err
 	}
 	digest := xxh3.New()
 	for next := int64(0); next < m.Chunks(); {
 		var window errgroup.Group
-		for end := min(next+uploadWindow, m.Chunks()); next < end; next++ {
+		for end := min(next+writeWindow, m.Chunks()); next < end; next++ {
 			op := &kvdv1.PutOp{
 				NamespaceId: namespace,
 				Key:         layout.ChunkKey(m.ID, next),
@@ -68,9 +68,9 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 		if err := window.Wait(); err != nil {
 			return err
 		}
-		if time.Since(renewed) > s.UploadTTL/4 {
+		if time.Since(renewed) > s.BlobTTL/4 {
 			renewed = time.Now()
-			if err := upload(kvdv1.UploadOp_ACTION_RENEW); err != nil {
+			if err := updateBlob(kvdv1.BlobOp_ACTION_RENEW); err != nil {
 				return err
 			}
 		}
@@ -80,19 +80,20 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 		return err
 	}
 	// The index is stored in chunks, and exists only once the manifest that describes them has been
-	// written. The outcome of that write is ambiguous: UPLOAD_CLOSED can mean that the upload of
+	// written. The outcome of that write is ambiguous: BLOB_CLOSED can mean that the blob of
 	// the chunks expired, or that a successful write was retried. Read the manifest back to find
 	// out whether it was stored.
 	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key})
 	if err == nil && !stored.GetFound() {
-		return applied(kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil)
+		return applied(kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED, nil)
 	}
 	return err
 }
 
 func applied(outcome kvdv1.WriteOutcome, err error) error {
 	if err == nil && outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "store the index: its upload ended with %v; try again", outcome)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"store the index: the write ended with %v; try again", outcome)
 	}
 	return err
 }

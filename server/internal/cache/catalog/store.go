@@ -48,10 +48,10 @@ type Store struct {
 	Chunks      *chunks.Reader
 	Archive     Archive
 	Collections Collections
-	// UploadTTL is how long a partial write of a listing index to the cluster is kept without being
+	// BlobTTL is how long a partial write of a listing index to the cluster is kept without being
 	// renewed.
-	UploadTTL time.Duration
-	Mirror    *Mirror
+	BlobTTL time.Duration
+	Mirror  *Mirror
 
 	preferArchive archivePreference
 }

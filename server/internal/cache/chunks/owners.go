@@ -55,10 +55,10 @@ func (r *Reader) Nodes() []Node {
 type Chunk struct {
 	failover.State[Node]
 	Object origin.Object
-	// Upload identifies the large value that a client wrote, if the chunk is part of one (see
+	// Blob identifies the large value that a client wrote, if the chunk is part of one (see
 	// [WriteBackChunk]). It is zero for an origin object.
-	Upload layout.ValueID
-	Index  int64
+	Blob  layout.ValueID
+	Index int64
 	// Range is the part of the chunk to read, or nil for all of it.
 	Range *kvdv1.ByteRange
 	// Tier is where the chunk was found, such as in memory, on disk or in the origin.
@@ -72,7 +72,7 @@ func (c *Chunk) Size() int {
 	if c.Range != nil {
 		return int(c.Range.GetLength())
 	}
-	if c.Upload.InPieces() {
+	if c.Blob.InPieces() {
 		return int(c.Object.Size)
 	}
 	m := layout.Manifest{Size: c.Object.Size, ChunkSize: layout.ChunkSize}
@@ -84,8 +84,8 @@ func (r *Reader) placement(namespace uint32, key string, index int64) layout.Key
 }
 
 func (r *Reader) placementOf(namespace uint32, c *Chunk) layout.KeyHash {
-	if c.Upload.InPieces() {
-		return layout.PiecePlacement(c.Upload, c.Index)
+	if c.Blob.InPieces() {
+		return layout.PiecePlacement(c.Blob, c.Index)
 	}
 	return r.placement(namespace, c.Object.Key, c.Index)
 }
@@ -158,8 +158,8 @@ func NewRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk)
 			Index:   c.Index,
 			Range:   c.Range,
 		}
-		if c.Upload.InPieces() {
-			wanted.UploadId = c.Upload[:]
+		if c.Blob.InPieces() {
+			wanted.BlobId = c.Blob[:]
 		}
 		req.Chunks = append(req.Chunks, wanted)
 	}

@@ -23,7 +23,7 @@ func (r *Reader) relay(nodes []Node, namespace uint32, c *Chunk) Node {
 	if len(nodes) == 0 {
 		return Node{}
 	}
-	first := r.placementOf(namespace, &Chunk{Object: c.Object, Upload: c.Upload}).Lo >> 32
+	first := r.placementOf(namespace, &Chunk{Object: c.Object, Blob: c.Blob}).Lo >> 32
 	n := nodes[(first+uint64(c.Index/layout.RunChunks))%uint64(len(nodes))]
 	if n.Health() != nodehealth.Healthy {
 		return Node{}

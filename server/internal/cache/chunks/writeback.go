@@ -20,8 +20,8 @@ import (
 const OwnCopyTimeout = 2 * time.Second
 
 // WriteBackChunk returns a request for a write-back chunk of the given size in bytes.
-func WriteBackChunk(upload layout.ValueID, index int64, size int) *Chunk {
-	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
+func WriteBackChunk(blob layout.ValueID, index int64, size int) *Chunk {
+	return &Chunk{Blob: blob, Index: index, Object: origin.Object{Size: int64(size)}}
 }
 
 // RankHolders returns the nodes from which to read a write-back chunk, in the order in which to ask
@@ -32,7 +32,7 @@ func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool)
 	// Nodes that have the complete data are ranked by a hash that differs for each group of
 	// neighboring chunks. A sequential reader therefore spreads its reads over the network links of
 	// all those nodes, instead of saturating one link.
-	run := r.placement(namespace, string(c.Upload[:]), c.Index)
+	run := r.placement(namespace, string(c.Blob[:]), c.Index)
 	nodes := r.Nodes()
 	for {
 		best := failover.Best(nodes, func(n Node) float64 {

@@ -29,8 +29,8 @@ type chunk struct {
 	object origin.Object
 	// indexID is set if object stands for the index of a listing; see indexes.go.
 	indexID uint64
-	// upload is set instead of object for a write-back chunk.
-	upload layout.ValueID
+	// blob is set instead of object for a write-back chunk.
+	blob layout.ValueID
 	// revision is the ID of the revision that the client has opened, if any.
 	revision string
 	index    int64
@@ -59,10 +59,10 @@ type chunk struct {
 // that a client wrote to the cluster.
 type valueKey struct {
 	object origin.Object
-	upload layout.ValueID
+	blob   layout.ValueID
 }
 
-func (c *chunk) value() valueKey { return valueKey{c.object, c.upload} }
+func (c *chunk) value() valueKey { return valueKey{c.object, c.blob} }
 
 func (c *chunk) fail(err error) { c.result.Error = ItemError(err) }
 
@@ -184,7 +184,7 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 // backingOf returns where a request's chunks come from on a miss: the origin, or their holders. A
 // request never mixes the two.
 func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
-	if wanted := req.GetChunks(); len(wanted) > 0 && len(wanted[0].GetUploadId()) > 0 {
+	if wanted := req.GetChunks(); len(wanted) > 0 && len(wanted[0].GetBlobId()) > 0 {
 		return writeBackChunks{store: st, pieces: s.pieces}
 	}
 	return st

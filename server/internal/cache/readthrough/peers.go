@@ -73,7 +73,7 @@ type peerRead struct {
 // peerRequest returns the form in which package chunks requests the chunk from other nodes.
 func (c *chunk) peerRequest() *chunks.Chunk {
 	if c.written() {
-		return chunks.WriteBackChunk(c.upload, c.index, c.size)
+		return chunks.WriteBackChunk(c.blob, c.index, c.size)
 	}
 	return &chunks.Chunk{Object: c.object, Index: c.index}
 }

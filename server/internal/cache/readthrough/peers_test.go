@@ -37,10 +37,10 @@ func TestHostReadsExpectOnlyWhatFollowsReadAhead(t *testing.T) {
 		require.False(t, r.expects(c), "%s %d", c.object.Key, c.index)
 	}
 	remove()
-	written := &chunk{upload: layout.ValueID{1}.WithPieces()}
+	written := &chunk{blob: layout.ValueID{1}.WithPieces()}
 	remove = r.add([]*chunk{written})
-	require.True(t, r.expects(&chunk{upload: written.upload}))
-	require.False(t, r.expects(&chunk{upload: layout.ValueID{2}.WithPieces()}))
+	require.True(t, r.expects(&chunk{blob: written.blob}))
+	require.False(t, r.expects(&chunk{blob: layout.ValueID{2}.WithPieces()}))
 	remove()
 	require.Empty(t, r.values)
 }

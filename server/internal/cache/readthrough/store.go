@@ -76,7 +76,7 @@ type store struct {
 // invalid. The node computes the cache key itself from the object's name, version and size. If the
 // client supplied it, the client could have one object's bytes cached as another's.
 func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
-	if len(wanted.GetUploadId()) > 0 {
+	if len(wanted.GetBlobId()) > 0 {
 		return false // The chunk belongs to a value that a client wrote, not to an origin object.
 	}
 	c.object = origin.Object{Key: string(wanted.GetKey()), Size: wanted.GetSize(), Version: string(wanted.GetVersion())}

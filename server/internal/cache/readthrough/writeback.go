@@ -60,19 +60,19 @@ type writeBackChunks struct {
 	pieces Pieces
 }
 
-func (c *chunk) written() bool { return c.upload.InPieces() }
+func (c *chunk) written() bool { return c.blob.InPieces() }
 
 // identify sets the size and cache key of a write-back chunk, and returns false if the request is
 // invalid. It need not check the size and index against the value, because wrong ones match no
 // stored chunk.
 func (w writeBackChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
-	if len(wanted.GetUploadId()) != len(c.upload) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
+	if len(wanted.GetBlobId()) != len(c.blob) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
 		return false
 	}
-	c.upload = layout.ValueID(wanted.GetUploadId())
+	c.blob = layout.ValueID(wanted.GetBlobId())
 	c.index = wanted.GetIndex()
 	c.size = int(wanted.GetSize())
-	c.key = layout.MakeCacheKey(c.upload, c.index)
+	c.key = layout.MakeCacheKey(c.blob, c.index)
 	return c.written() && c.index >= 0 && w.store.info.GetOrigin() != ""
 }
 

@@ -41,7 +41,7 @@ type Cache interface {
 // Queues gives access to the upload queues that this node leads. writeback.Service implements it.
 type Queues interface {
 	ForgetIdle(ctx context.Context, ns *kvdv1.NamespaceInfo, active []string, idle time.Duration) error
-	HasOpenUploads(context.Context, *kvdv1.NamespaceInfo) (bool, error)
+	HasOpenBlobs(context.Context, *kvdv1.NamespaceInfo) (bool, error)
 	Evict(context.Context, *kvdv1.EvictRequest) (*kvdv1.EvictResponse, error)
 }
 
@@ -124,7 +124,7 @@ func (s *Service) Trim(ctx context.Context, req *kvdv1.TrimRequest) (*kvdv1.Trim
 	if !req.GetRelease() {
 		return &kvdv1.TrimResponse{}, s.cfg.Ownership.TrimWritten(ctx, ns, req.GetActive())
 	}
-	if open, err := s.cfg.Queues.HasOpenUploads(ctx, ns); open || err != nil {
+	if open, err := s.cfg.Queues.HasOpenBlobs(ctx, ns); open || err != nil {
 		return &kvdv1.TrimResponse{}, err
 	}
 	use, err := s.cfg.Ownership.Release(ctx, &kvdv1.NamespacePrefix{NamespaceId: ns.GetId()})

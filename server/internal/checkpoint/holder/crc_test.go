@@ -24,7 +24,7 @@ func TestCombineCRC(t *testing.T) {
 func TestCRC32OfWholeAndPartialChunks(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
-		chunk := layout.Manifest{ID: testUpload, Size: f.piece.GetSize(), ChunkSize: len(contents)}
+		chunk := layout.Manifest{ID: testBlob, Size: f.piece.GetSize(), ChunkSize: len(contents)}
 		m := layout.Compose(layout.ValueID{}, slices.Concat(chunk.Slice(4, 5), chunk.Slice(0, chunk.Size), chunk.Slice(0, 3)))
 		f.write()
 		for _, h := range []*testHolder{f.first, f.second} {

@@ -46,7 +46,7 @@
 // The leader never sends a request to delete a file, because a node that was down would miss it.
 // Instead, [Service.Sweep] periodically reports all of the node's files to the leaders of their
 // shards. Each leader answers with the copies that are in no piece's record, and Sweep deletes
-// those. One mechanism thus covers deleted values, abandoned uploads, replaced copies, and files
+// those. One mechanism thus covers deleted values, abandoned blobs, replaced copies, and files
 // that a delayed Prepare has created.
 //
 // # Invariants

@@ -173,12 +173,12 @@ func (s *Service) YieldToWriters(ctx context.Context, size int64) { s.writes.yie
 func parse(a *kvdv1.Assignment) (piece.ID, error) {
 	p := a.GetPiece()
 	isAssigned := func(c *kvdv1.PieceCopy) bool { return c.GetId() == a.GetCopyId() }
-	if len(p.GetUploadId()) != len(layout.ValueID{}) || !slices.ContainsFunc(p.GetCopies(), isAssigned) {
+	if len(p.GetBlobId()) != len(layout.ValueID{}) || !slices.ContainsFunc(p.GetCopies(), isAssigned) {
 		return piece.ID{}, rpcerr.Invalid("copy %016x does not belong to a valid piece", a.GetCopyId())
 	}
 	return piece.ID{
 		Namespace: p.GetNamespaceId(),
-		Upload:    layout.ValueID(p.GetUploadId()),
+		Blob:      layout.ValueID(p.GetBlobId()),
 		First:     p.GetFirstChunk(),
 		Copy:      a.GetCopyId(),
 	}, nil

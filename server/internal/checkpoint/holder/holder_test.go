@@ -36,8 +36,8 @@ const (
 	reasonReadOnly = kvdv1.ErrorDetail_REASON_READ_ONLY
 )
 
-// testUpload begins with the number of its shard.
-var testUpload = layout.ValueID{0, 0, 0, 1}.WithPieces()
+// testBlob begins with the number of its shard.
+var testBlob = layout.ValueID{0, 0, 0, 1}.WithPieces()
 
 // A fixture has two holders that have opened a piece. It plays the writer and the shard's leader.
 type fixture struct {
@@ -69,7 +69,7 @@ func newFixture(t *testing.T) *fixture {
 	}
 	f.piece = &kvdv1.Piece{
 		NamespaceId: f.namespace.GetId(),
-		UploadId:    testUpload[:],
+		BlobId:      testBlob[:],
 		ChunkSize:   uint32(len(contents)),
 		MaxChunks:   1,
 		Size:        int64(len(contents)),
@@ -174,7 +174,7 @@ func (f *fixture) isSynced(h *testHolder) bool {
 }
 
 func (f *fixture) load(h *testHolder) (string, error) {
-	m := layout.Manifest{ID: testUpload, Size: f.piece.GetSize(), ChunkSize: len(contents)}
+	m := layout.Manifest{ID: testBlob, Size: f.piece.GetSize(), ChunkSize: len(contents)}
 	segments, free, err := h.cfg.Reader.Load(f.ctx, f.namespace.GetId(), m)
 	if err != nil {
 		return "", err

@@ -61,7 +61,7 @@ func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID
 	for first := 0; first < contents.Chunks(); first += layout.RunChunks {
 		left := contents.Size - int64(first*contents.ChunkSize)
 		batch := piece.Batch{
-			Upload:    id.Upload,
+			Blob:      id.Blob,
 			First:     id.First + int64(first),
 			ChunkSize: contents.ChunkSize,
 			Size:      int(min(left, int64(layout.RunChunks*contents.ChunkSize))),
@@ -87,7 +87,7 @@ func (s *Service) pullBatch(ctx context.Context, ns *kvdv1.NamespaceInfo, id pie
 		protoalias.Buffers.Put(data)
 	}}
 	for i := range b.Chunks() {
-		read.Chunks = append(read.Chunks, chunks.WriteBackChunk(id.Upload, b.First+int64(i), len(b.Data(i))))
+		read.Chunks = append(read.Chunks, chunks.WriteBackChunk(id.Blob, b.First+int64(i), len(b.Data(i))))
 	}
 	s.cfg.Reader.FromHolders(ctx, read)
 	for _, c := range read.Chunks {

@@ -63,14 +63,14 @@ func NewReader(cfg ReaderConfig) *Reader {
 }
 
 func pieceChunk(namespace uint32, c *chunks.Chunk) piece.Chunk {
-	return piece.Chunk{Namespace: namespace, Upload: c.Upload, Index: c.Index, Size: c.Size()}
+	return piece.Chunk{Namespace: namespace, Blob: c.Blob, Index: c.Index, Size: c.Size()}
 }
 
-// A span is an aligned run of layout.PieceChunks chunks of one client upload. Every piece lies
+// A span is an aligned run of layout.PieceChunks chunks of one blob. Every piece lies
 // within one span.
 type span struct {
 	namespace uint32
-	upload    layout.ValueID
+	blob      layout.ValueID
 	first     int64
 }
 
@@ -81,7 +81,7 @@ type span struct {
 func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
 	resp, err := r.cfg.Directory.Locate(ctx, &kvdv1.LocatePiecesRequest{
 		NamespaceId: s.namespace,
-		UploadId:    s.upload[:],
+		BlobId:      s.blob[:],
 		FirstChunk:  s.first,
 		Chunks:      layout.PieceChunks,
 		Stale:       stale,
@@ -98,7 +98,7 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv
 // succeed. This node's own copies are tried last, because callers have usually tried them already.
 func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 	spanOf := func(c *chunks.Chunk) span {
-		return span{read.Namespace.GetId(), c.Upload, c.Index - c.Index%layout.PieceChunks}
+		return span{read.Namespace.GetId(), c.Blob, c.Index - c.Index%layout.PieceChunks}
 	}
 	for rest := read.Chunks; len(rest) > 0; {
 		s := spanOf(rest[0])

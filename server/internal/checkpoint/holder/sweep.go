@@ -24,13 +24,13 @@ const (
 
 // Sweep reports all of the node's copies to the leaders of their shards, and deletes those that the
 // leaders release. This is the only way in which a copy is deleted, whether its value was deleted,
-// its upload was abandoned, repair has replaced it, or a delayed request has created it. Calls must
+// its blob was abandoned, repair has replaced it, or a delayed request has created it. Calls must
 // not overlap.
 func (s *Service) Sweep(ctx context.Context) (err error) {
 	s.cfg.Store.Refresh(ctx)
 	byShard := map[uint32][]piece.ID{}
 	for _, f := range s.cfg.Store.Files() {
-		byShard[f.Upload.Shard()] = append(byShard[f.Upload.Shard()], f.ID)
+		byShard[f.Blob.Shard()] = append(byShard[f.Blob.Shard()], f.ID)
 	}
 	for _, shard := range slices.Sorted(maps.Keys(byShard)) {
 		for page := range slices.Chunk(byShard[shard], reportPage) {
@@ -43,7 +43,7 @@ func (s *Service) Sweep(ctx context.Context) (err error) {
 func (s *Service) report(ctx context.Context, shard uint32, ids []piece.ID) error {
 	req := &kvdv1.ReportCopiesRequest{NodeId: s.cfg.NodeID, Shard: shard}
 	for _, id := range ids {
-		reported := &kvdv1.ReportCopiesRequest_Copy{UploadId: id.Upload[:], FirstChunk: id.First, Id: id.Copy}
+		reported := &kvdv1.ReportCopiesRequest_Copy{BlobId: id.Blob[:], FirstChunk: id.First, Id: id.Copy}
 		req.Copies = append(req.Copies, reported)
 	}
 	resp, err := s.cfg.Directory.Report(ctx, req)

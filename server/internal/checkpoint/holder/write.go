@@ -163,7 +163,7 @@ func (s *Service) findOpen(
 	s.mu.Unlock()
 	if c == nil || c.id.Namespace != ns.GetId() {
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
-			"copy %016x is not open here; the node has restarted, or the upload has ended", copyID)
+			"copy %016x is not open here; the node has restarted, or the blob is no longer open", copyID)
 	}
 	return c, ns, nil
 }
@@ -191,7 +191,7 @@ func (s *Service) receive(ctx context.Context, d *incomingBatch, share share, fr
 		return nil, rpcerr.Invalid("a batch of %d bytes has come with %d", size, len(from.data))
 	}
 	b, err := share.acquire(ctx, d.id.Namespace, piece.Batch{
-		Upload:    d.id.Upload,
+		Blob:      d.id.Blob,
 		First:     d.batch.GetFirstChunk(),
 		ChunkSize: int(d.piece.GetChunkSize()),
 		Size:      size,

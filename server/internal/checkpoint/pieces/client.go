@@ -20,14 +20,14 @@ type Client struct {
 	Local *Directory
 }
 
-// Locate returns the records that say which nodes store a range of a client upload's chunks. It
-// asks the leader of the upload's shard, or any replica if req.Stale is set.
+// Locate returns the records that say which nodes store a range of a blob's chunks. It
+// asks the leader of the blob's shard, or any replica if req.Stale is set.
 func (c *Client) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
 	id, err := parsePieceID(req)
 	if err != nil {
 		return nil, err
 	}
-	route := router.Route{Shard: id.upload.Shard()}
+	route := router.Route{Shard: id.blob.Shard()}
 	return router.Call(ctx, c.Router, route, kvdv1.Pieces_Locate_FullMethodName, req, c.Local.locate)
 }
 

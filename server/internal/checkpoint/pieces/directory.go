@@ -229,7 +229,7 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 	if err != nil {
 		return nil, err
 	}
-	shard := id.upload.Shard()
+	shard := id.blob.Shard()
 	r := d.cfg.Replicas.Get(shard)
 	if r == nil {
 		return nil, rpcerr.NoReplica(shard)
@@ -239,7 +239,7 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 			return nil, err
 		}
 	}
-	pieces, err := r.Pieces(id.upload, id.first, min(req.GetChunks(), maxLocated*layout.PieceChunks))
+	pieces, err := r.Pieces(id.blob, id.first, min(req.GetChunks(), maxLocated*layout.PieceChunks))
 	if err := checkRead(r, err); err != nil {
 		return nil, err
 	}
@@ -323,8 +323,8 @@ func (d *Directory) compareReport(l *leader, req *kvdv1.ReportCopiesRequest) (re
 		if err != nil {
 			return nil, err
 		}
-		if id.upload.Shard() != req.GetShard() {
-			return nil, rpcerr.Invalid("upload %x is not in shard %d", id.upload, req.GetShard())
+		if id.blob.Shard() != req.GetShard() {
+			return nil, rpcerr.Invalid("blob %x is not in shard %d", id.blob, req.GetShard())
 		}
 		p, err := l.piece(id)
 		if err != nil {

@@ -3,10 +3,11 @@
 //
 // A checkpoint is too large to pass through a Raft log, and needs the cluster's protection only
 // until it has been uploaded. Its bytes are therefore stored as plain files on two nodes, much like
-// HDFS blocks. A piece is a run of up to 64 consecutive chunks of one upload. A copy of a piece is
-// a file on one node, its holder (see package holder). Only the piece's record, which lists its
-// copies and says which are synced, goes through Raft, in the shard of its upload (see package
-// fsm). Manifests name uploads and not nodes, so moving a copy changes only that record.
+// HDFS blocks. A blob is the chunks of one write. A piece is a run of up to 64 consecutive chunks
+// of one blob. A copy of a piece is a file on one node, its holder (see package holder). Only the
+// piece's record, which lists its copies and says which are synced, goes through Raft, in the shard
+// of its blob (see package fsm). Manifests name blobs and not nodes, so moving a copy changes only
+// that record.
 //
 // # Components
 //

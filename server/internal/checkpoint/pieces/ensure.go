@@ -131,7 +131,7 @@ func (g goal) met(v view, p *kvdv1.Piece) bool {
 // ensure gives a sealed piece the copies that it should have. It asks the holders about the
 // existing copies, adds the missing ones, and only then drops the surplus.
 //
-// The outcome is the answer to a writer's Seal request: UPLOAD_CLOSED if the piece no longer
+// The outcome is the answer to a writer's Seal request: BLOB_CLOSED if the piece no longer
 // exists, and INCOMPLETE if every holder has lost it. A status error means that the piece has too
 // few copies, but that a retry may succeed.
 func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
@@ -159,7 +159,7 @@ func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 	v := m.directory.view()
 	switch holders := len(v.syncedMembers(t.piece)); {
 	case !fsm.Sealed(t.piece):
-		return kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil
+		return kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED, nil
 	case g.cached:
 	case holders == 0 && len(t.refused) == 0:
 		return kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE, nil
@@ -185,7 +185,7 @@ type task struct {
 // update commits a change to the piece's record and reloads t.piece. It commits nothing if the
 // record would stay the same.
 func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
-	u.UploadId = t.id.upload[:]
+	u.BlobId = t.id.blob[:]
 	u.FirstChunk = t.id.first
 	u.RequiredCopies = uint32(t.view().required)
 	if len(u.Add)+len(u.Set)+len(u.Drop) == 0 && u.RequiredCopies == t.piece.GetRequiredCopies() {

@@ -26,14 +26,14 @@ const (
 	commitTimeout = 10 * time.Second
 )
 
-// pieceID names a piece by the client upload that it belongs to and the index of its first chunk.
+// pieceID names a piece by the blob that it belongs to and the index of its first chunk.
 type pieceID struct {
-	upload layout.ValueID
-	first  int64
+	blob  layout.ValueID
+	first int64
 }
 
 func idOf(p *kvdv1.Piece) pieceID {
-	return pieceID{layout.ValueID(p.GetUploadId()), p.GetFirstChunk()}
+	return pieceID{layout.ValueID(p.GetBlobId()), p.GetFirstChunk()}
 }
 
 // A leader is a Directory's state for one shard during one Raft term in which this node leads the
@@ -93,7 +93,7 @@ func newLeader(cfg *DirectoryConfig, r *replica.Replica, term uint64) *leader {
 
 // piece returns the record of a piece, or nil. An error is a status error.
 func (l *leader) piece(id pieceID) (*kvdv1.Piece, error) {
-	p, err := l.replica.Piece(id.upload, id.first)
+	p, err := l.replica.Piece(id.blob, id.first)
 	if err := checkRead(l.replica, err); err != nil {
 		return nil, err
 	}

@@ -35,7 +35,7 @@ type ManagerConfig struct {
 // Quotas limits the bytes that a namespace stores. quota.Manager implements it.
 type Quotas interface {
 	// CheckChunk returns a status error unless a namespace may store more chunks.
-	CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
+	CheckChunk(ns *kvdv1.NamespaceInfo, blobBytes int64) error
 }
 
 // Uploads knows whose writes are not reaching the origin. writeback.Service implements it.

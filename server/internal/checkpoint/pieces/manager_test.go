@@ -33,8 +33,8 @@ const (
 
 var (
 	errDriveFull = rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "the drive is full")
-	// testUpload begins with the number of its shard.
-	testUpload = layout.ValueID{0, 0, 0, 1}.WithPieces()
+	// testBlob begins with the number of its shard.
+	testBlob = layout.ValueID{0, 0, 0, 1}.WithPieces()
 )
 
 // A fakeHolder stores only the IDs of its copies.
@@ -106,7 +106,7 @@ var holderFaults = map[string]func(*fakeHolder){
 	"drive stalled": (*fakeHolder).stallDrive,
 }
 
-// A fixture is a Manager that leads a real shard, in which a client uploads a value of one piece.
+// A fixture is a Manager that leads a real shard, in which a client writes a value of one piece.
 type fixture struct {
 	*Manager
 	t          *testing.T
@@ -157,9 +157,9 @@ func newFixture(t *testing.T) *fixture {
 		Clock:      clock.System,
 		Logger:     n.Logger,
 	})
-	f.propose(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: &kvdv1.UploadOp{
-		Action:        kvdv1.UploadOp_ACTION_BEGIN,
-		Id:            testUpload[:],
+	f.propose(&kvdv1.Command{Op: &kvdv1.Command_Blob{Blob: &kvdv1.BlobOp{
+		Action:        kvdv1.BlobOp_ACTION_BEGIN,
+		Id:            testBlob[:],
 		NamespaceId:   f.namespace,
 		Key:           f.key,
 		Owner:         auth.FromContext(f.ctx).Owner(),
@@ -194,7 +194,7 @@ func (f *fixture) open() (holders []*fakeHolder, err error) {
 	resp, err := f.Open(f.ctx, &kvdv1.OpenPieceRequest{
 		NamespaceId: f.namespace,
 		Key:         f.key,
-		UploadId:    testUpload[:],
+		BlobId:      testBlob[:],
 		ChunkSize:   pieceBytes,
 		LocalNodes:  []uint64{f.nodes[0].ID},
 	})
@@ -212,7 +212,7 @@ func (f *fixture) mustOpen() (first, second *fakeHolder) {
 }
 
 func (f *fixture) seal() (*kvdv1.PieceResponse, error) {
-	req := &kvdv1.SealPieceRequest{NamespaceId: f.namespace, Key: f.key, UploadId: testUpload[:], Size: pieceBytes}
+	req := &kvdv1.SealPieceRequest{NamespaceId: f.namespace, Key: f.key, BlobId: testBlob[:], Size: pieceBytes}
 	return f.Seal(f.ctx, req)
 }
 
@@ -225,14 +225,14 @@ func (f *fixture) commit() {
 		NamespaceId: f.namespace,
 		Key:         f.key,
 		Owner:       auth.FromContext(f.ctx).Owner(),
-		Value:       layout.Manifest{ID: testUpload, Size: pieceBytes, ChunkSize: pieceBytes}.Encode(),
+		Value:       layout.Manifest{ID: testBlob, Size: pieceBytes, ChunkSize: pieceBytes}.Encode(),
 		Manifest:    true,
 	}}})
 	require.Equal(f.t, applied, result.(fsm.WriteResult).Outcome)
 }
 
 func (f *fixture) record() *kvdv1.Piece {
-	p, err := f.replica.Piece(testUpload, 0)
+	p, err := f.replica.Piece(testBlob, 0)
 	assert.NoError(f.t, err)
 	return p
 }
@@ -274,14 +274,14 @@ func (f *fixture) runFor(d time.Duration) {
 func (f *fixture) report(h *fakeHolder) ([]uint64, error) {
 	req := &kvdv1.ReportCopiesRequest{NodeId: h.ID, Shard: f.replica.Number}
 	for _, id := range h.copies {
-		req.Copies = append(req.Copies, &kvdv1.ReportCopiesRequest_Copy{UploadId: testUpload[:], Id: id})
+		req.Copies = append(req.Copies, &kvdv1.ReportCopiesRequest_Copy{BlobId: testBlob[:], Id: id})
 	}
 	resp, err := f.Report(f.ctx, req)
 	return resp.GetReleased(), err
 }
 
 func (f *fixture) isLost() bool {
-	resp, err := f.Locate(f.ctx, &kvdv1.LocatePiecesRequest{NamespaceId: f.namespace, UploadId: testUpload[:], Chunks: 1})
+	resp, err := f.Locate(f.ctx, &kvdv1.LocatePiecesRequest{NamespaceId: f.namespace, BlobId: testBlob[:], Chunks: 1})
 	require.NoError(f.t, err)
 	return len(resp.GetLost()) > 0
 }

@@ -96,7 +96,7 @@ type choice struct {
 // first according to rank.compare, or nil if none is eligible. As a last resort it returns a node
 // that is believed to be down, since that belief may be outdated.
 func (v view) choose(c choice) (best *member) {
-	hash := layout.PiecePlacement(c.piece.upload, c.piece.first)
+	hash := layout.PiecePlacement(c.piece.blob, c.piece.first)
 	var bestRank rank
 	for _, m := range v.all {
 		if slices.Contains(c.holders, m) || !c.eligible(m) {

@@ -113,7 +113,7 @@ func TestRepairConverges(t *testing.T) {
 	for range 2000 {
 		records := testRecords(1+rnd.IntN(4), 1+rnd.IntN(2))
 		holders := map[uint64]health.HolderState{}
-		p := &kvdv1.Piece{UploadId: make([]byte, len(layout.ValueID{}))}
+		p := &kvdv1.Piece{BlobId: make([]byte, len(layout.ValueID{}))}
 		for _, r := range records {
 			r.State = states[rnd.IntN(len(states))]
 			if rnd.IntN(4) == 0 {

@@ -152,13 +152,13 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	}
 	pieces := slices.DeleteFunc(slices.Clone(all), func(p usedPiece) bool { return isOpen(p.Piece) })
 	unsealed := len(pieces) < len(all)
-	overdue, err := overdueUploads(l.replica.Shard, pieces, now.Add(-extraCopyAfter))
+	overdue, err := overdueBlobs(l.replica.Shard, pieces, now.Add(-extraCopyAfter))
 	if err != nil {
 		return err
 	}
 	missing := m.audit(ctx, l, pieces, audits)
 	goalOf := func(p usedPiece) goal {
-		return goal{cached: p.use == fsm.Cached, extraCopy: overdue[idOf(p.Piece).upload], reportedAt: reportedAt}
+		return goal{cached: p.use == fsm.Cached, extraCopy: overdue[idOf(p.Piece).blob], reportedAt: reportedAt}
 	}
 	pieces = slices.DeleteFunc(pieces, func(p usedPiece) bool {
 		return !missing[idOf(p.Piece)] && goalOf(p).met(v, p.Piece)
@@ -250,9 +250,9 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []usedPiece, due 
 	return missing
 }
 
-// overdueUploads returns the upload IDs of the values that clients wrote before the given time and
+// overdueBlobs returns the blob IDs of the values that clients wrote before the given time and
 // that are still queued for the origin. It examines only the namespaces of the given pieces.
-func overdueUploads(shard *fsm.Shard, pieces []usedPiece, before time.Time) (map[layout.ValueID]bool, error) {
+func overdueBlobs(shard *fsm.Shard, pieces []usedPiece, before time.Time) (map[layout.ValueID]bool, error) {
 	overdue := map[layout.ValueID]bool{}
 	examined := map[uint32]bool{}
 	for _, p := range pieces {
@@ -265,7 +265,7 @@ func overdueUploads(shard *fsm.Shard, pieces []usedPiece, before time.Time) (map
 				return false
 			}
 			for _, chunks := range c.GetChunks() {
-				overdue[layout.ValueID(chunks.GetUploadId())] = true
+				overdue[layout.ValueID(chunks.GetBlobId())] = true
 			}
 			return true
 		})

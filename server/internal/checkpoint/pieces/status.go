@@ -20,7 +20,7 @@ func isOpen(p *kvdv1.Piece) bool { return !fsm.Sealed(p) }
 // origin, so that losing the piece would lose the write. It is false if the value is already in the
 // origin, or if the client has not committed the value yet.
 func isDirty(shard *fsm.Shard, p *kvdv1.Piece) bool {
-	return shard.Queue(p.GetNamespaceId()).Needs(p.GetUploadId())
+	return shard.Queue(p.GetNamespaceId()).Needs(p.GetBlobId())
 }
 
 // A usedPiece is the record of a piece, and what would be lost with it.
@@ -36,12 +36,12 @@ func scanUses(shard *fsm.Shard) (all []usedPiece, err error) {
 		return true
 	})
 	for i := 0; i < len(all) && err == nil; i++ {
-		// The pieces of an upload are adjacent, and have the same use.
-		if i > 0 && idOf(all[i].Piece).upload == idOf(all[i-1].Piece).upload {
+		// The pieces of a blob are adjacent, and have the same use.
+		if i > 0 && idOf(all[i].Piece).blob == idOf(all[i-1].Piece).blob {
 			all[i].use = all[i-1].use
 			continue
 		}
-		all[i].use, err = shard.UseOf(all[i].GetUploadId())
+		all[i].use, err = shard.UseOf(all[i].GetBlobId())
 	}
 	return all, err
 }

@@ -40,14 +40,14 @@ const (
 
 // pieceRequest is a request that names a piece.
 type pieceRequest interface {
-	GetUploadId() []byte
+	GetBlobId() []byte
 	GetFirstChunk() int64
 }
 
 func parsePieceID(req pieceRequest) (pieceID, error) {
-	raw := req.GetUploadId()
+	raw := req.GetBlobId()
 	if len(raw) != len(layout.ValueID{}) || !layout.ValueID(raw).InPieces() {
-		return pieceID{}, rpcerr.Invalid("%.32x is not the ID of an upload to a writable cache namespace", raw)
+		return pieceID{}, rpcerr.Invalid("%.32x is not the ID of a blob in a writable cache namespace", raw)
 	}
 	if first := req.GetFirstChunk(); first < 0 || first >= layout.MaxWriteBackSize {
 		return pieceID{}, rpcerr.Invalid("chunk index %d is out of range", first)
@@ -90,7 +90,7 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	if size := req.GetChunkSize(); size == 0 || size > layout.ChunkSize {
 		return nil, rpcerr.Invalid("chunk size is %d bytes; it must be 1 to %d", size, layout.ChunkSize)
 	}
-	l, err := m.directory.leaderOf(id.upload.Shard())
+	l, err := m.directory.leaderOf(id.blob.Shard())
 	if err != nil {
 		return nil, err
 	}
@@ -98,11 +98,11 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 		return nil, err
 	}
 	owner := auth.FromContext(ctx).Owner()
-	upload, err := l.replica.Upload(id.upload[:])
+	blob, err := l.replica.Blob(id.blob[:])
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
-	blocked := m.cfg.Uploads.BlockedReason(ns.GetId(), string(upload.GetDirectory())) != ""
+	blocked := m.cfg.Uploads.BlockedReason(ns.GetId(), string(blob.GetDirectory())) != ""
 	refused := refusals{}
 	for ctx.Err() == nil {
 		p := m.place(req, id, refused)
@@ -158,7 +158,7 @@ func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusal
 	toBoundary := uint32(layout.PieceChunks - id.first%layout.PieceChunks)
 	p := &kvdv1.Piece{
 		NamespaceId:    req.GetNamespaceId(),
-		UploadId:       id.upload[:],
+		BlobId:         id.blob[:],
 		FirstChunk:     id.first,
 		ChunkSize:      req.GetChunkSize(),
 		MaxChunks:      min(cmp.Or(req.GetMaxChunks(), toBoundary), toBoundary, uint32(m.cfg.PieceChunks)),
@@ -207,13 +207,13 @@ func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 	if req.GetSize() < 0 {
 		return nil, rpcerr.Invalid("a piece cannot have %d bytes", req.GetSize())
 	}
-	l, err := m.directory.leaderOf(id.upload.Shard())
+	l, err := m.directory.leaderOf(id.blob.Shard())
 	if err != nil {
 		return nil, err
 	}
 	seal := &kvdv1.SealPieceRequest{
 		NamespaceId: req.GetNamespaceId(),
-		UploadId:    id.upload[:],
+		BlobId:      id.blob[:],
 		FirstChunk:  id.first,
 		Attempt:     req.GetAttempt(),
 		Size:        req.GetSize(),

@@ -66,7 +66,7 @@ type world struct {
 	onChange  func(write origin.Write, replaced object)
 	fault     func(op, key string) error // called without mu
 	partsSent int
-	// down has the uploads whose holders do not answer.
+	// down has the blobs whose holders do not answer.
 	down map[layout.ValueID]bool
 
 	uploader *uploader
@@ -197,24 +197,24 @@ func (w *world) putInPieces(name, contents, source string, size int64, edits ...
 	w.mu.Lock()
 	w.large[m.ID] = contents
 	w.mu.Unlock()
-	begin := &kvdv1.UploadOp{
-		Action:        kvdv1.UploadOp_ACTION_BEGIN,
+	begin := &kvdv1.BlobOp{
+		Action:        kvdv1.BlobOp_ACTION_BEGIN,
 		Id:            m.ID[:],
 		NamespaceId:   1,
 		Key:           written(name),
 		ReservedBytes: m.Size,
 	}
-	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
+	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Blob{Blob: begin}})
 	w.addPiece(written(name), m.ID, 0, m.Size, w.shard.AppliedIndex()) // a holder of its own
 	op := &kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: m.Encode(), Manifest: true, SourceKey: written(source)}
 	return w.applyPut(op, edits)
 }
 
-// addPiece gives an open upload a sealed piece with a synced copy on each holder.
+// addPiece gives an open blob a sealed piece with a synced copy on each holder.
 func (w *world) addPiece(key []byte, id layout.ValueID, first, size int64, holders ...uint64) {
 	p := &kvdv1.Piece{
 		NamespaceId: 1,
-		UploadId:    id[:],
+		BlobId:      id[:],
 		FirstChunk:  first,
 		ChunkSize:   layout.ChunkSize,
 		MaxChunks:   layout.PieceChunks,
@@ -222,7 +222,7 @@ func (w *world) addPiece(key []byte, id layout.ValueID, first, size int64, holde
 	for _, node := range holders {
 		p.Copies = append(p.Copies, &kvdv1.PieceCopy{Id: node, NodeId: node, Synced: true})
 	}
-	seal := &kvdv1.SealPieceRequest{NamespaceId: 1, UploadId: id[:], FirstChunk: first, Size: size}
+	seal := &kvdv1.SealPieceRequest{NamespaceId: 1, BlobId: id[:], FirstChunk: first, Size: size}
 	op := &kvdv1.PieceOp{Term: w.term, Steps: []*kvdv1.PieceOp_Step{
 		{Key: key, Change: &kvdv1.PieceOp_Step_Open{Open: p}},
 		{Key: key, Change: &kvdv1.PieceOp_Step_Seal{Seal: seal}},
@@ -560,7 +560,7 @@ func (w *world) newMonitor(cluster pieces.Cluster) *pieces.Monitor {
 func (n *node) Condition(p *kvdv1.Piece) pieces.Condition {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.down[layout.ValueID(p.UploadId)] {
+	if n.down[layout.ValueID(p.BlobId)] {
 		return pieces.Unreachable
 	}
 	return pieces.Safe

@@ -18,7 +18,7 @@ var (
 		"1 while a write or delete fails in the origin, by reason: conflict, denied, full, lost, unavailable or other.",
 		"reason")
 
-	openBytes      = newDesc("kvd_writeback_open_bytes", "Room reserved by unfinished writes and multipart uploads.")
+	openBytes      = newDesc("kvd_writeback_open_bytes", "Room reserved by unfinished writes and multipart blobs.")
 	writersWaiting = newDesc("kvd_writeback_writers_waiting", "1 while writes wait at the dirty limit.")
 	possibleLoss   = newDesc("kvd_writeback_possible_loss", "1 while a loss of writes awaits acknowledgment.")
 	lackingCopies  = newDesc("kvd_writeback_pieces_lacking_copies",

@@ -21,17 +21,17 @@ import (
 // A job can write faster than the origin accepts data, so the cluster must slow it down before the
 // disks fill up. A writable namespace has two limits. At the dirty limit, new writes wait for the
 // queue to shrink. The hard limit is higher, so that writes which have begun can finish, and bounds
-// the queue and the open uploads together.
+// the queue and the open blobs together.
 //
-// An upload's chunks go directly to their holders, so the leader cannot count them as they arrive.
-// Instead:
+// A blob is the chunks of one large write. They go directly to their holders, so the leader cannot
+// count them as they arrive. Instead:
 //
-//  1. The client reserves room before it sends chunks, when it begins or renews its upload.
+//  1. The client reserves room before it sends chunks, when it begins or renews its blob.
 //  2. Package kv passes that claim to Service.ClaimRoom on the queue's leader, where room.decide
 //     grants it, tells the client to retry, or refuses it.
-//  3. The grant is committed to the upload's record, and counts as pending until then. The record
+//  3. The grant is committed to the blob's record, and counts as pending until then. The record
 //     is in the queue's shard, so one leader knows all sizes, and a reservation ends with its
-//     upload.
+//     blob.
 //  4. When the value is committed, its size counts as dirty instead, until the origin has it.
 //
 // Small values reserve nothing, so those in flight can exceed the hard limit by what admission
@@ -40,8 +40,8 @@ import (
 // A writer waits only for the queue, which empties without any writer's help, and never for another
 // writer. For example, a process writes two large files in turn, and their reservations reach the
 // dirty limit. If its next write waited for room, it would wait for itself. So reservations count
-// for at most half of the dirty limit, and an upload that does not fit under the hard limit beside
-// the other open uploads fails instead of waiting. Letting only the oldest upload exceed the limit
+// for at most half of the dirty limit, and a blob that does not fit under the hard limit beside
+// the other open blobs fails instead of waiting. Letting only the oldest blob exceed the limit
 // would need less space, but would deadlock that process.
 //
 // The jobs of a namespace share its limits, but one that is slow or blocked must leave room for the
@@ -71,7 +71,7 @@ type room struct {
 	dirtyLimit, hardLimit int64
 
 	dirty int64 // the size of the committed changes that the origin lacks
-	open  int64 // what clients' unfinished uploads have reserved against hardLimit
+	open  int64 // what open blobs have reserved against hardLimit
 	// pending is the number of bytes reserved for writes whose Raft log entries are still in
 	// flight. open may already include some of them.
 	pending int64
@@ -201,7 +201,7 @@ func formatBytes(n int64) string { return humanize.IBytes(uint64(n)) }
 
 func errHardLimit(ns *kvdv1.NamespaceInfo, needed, limit int64) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-		"the unfinished writes and multipart uploads of %s need at least %s, but may take only %s; "+
+		"the unfinished writes and multipart blobs of %s need at least %s, but may take only %s; "+
 			"write less at a time, or run %s",
 		objecturl.Describe(ns.GetName()), formatBytes(needed), formatBytes(limit), meta.RaiseCommand(ns, limit))
 }
@@ -225,8 +225,8 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string
 	case c.Bytes > r.hardLimit-r.open:
 		// The space reserved for values that clients are still sending leaves too little for this
 		// write even with an empty upload queue. The message therefore does not suggest a flush.
-		usage = formatBytes(r.open) + " of unfinished writes and multipart uploads"
-		advice = "finish or abort them (an S3 client can list the multipart uploads)"
+		usage = formatBytes(r.open) + " of unfinished writes and multipart blobs"
+		advice = "finish or abort them (an S3 client can list the latter as multipart uploads)"
 	case blockedReason != "":
 		advice = "its uploads are blocked: " + blockedReason
 	}

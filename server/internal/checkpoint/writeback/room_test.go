@@ -73,7 +73,7 @@ func TestRoom(t *testing.T) {
 	}
 }
 
-func TestOpenUploadsCountTowardTheDirtyLimit(t *testing.T) {
+func TestOpenBlobsCountTowardTheDirtyLimit(t *testing.T) {
 	r := room{dirtyLimit: 100, hardLimit: 400, dirty: 60, open: 40}
 	decide := func(c kv.Claim) decision {
 		answer, _ := r.decide(c)

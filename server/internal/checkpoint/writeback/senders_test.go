@@ -166,14 +166,14 @@ func TestHoldersOf(t *testing.T) {
 	inWorld(t, func(w *world) {
 		const chunk = layout.ChunkSize
 		m := layout.Manifest{ID: layout.ValueID{}.WithPieces(), Size: 20 * chunk, ChunkSize: chunk}
-		begin := &kvdv1.UploadOp{
-			Action:        kvdv1.UploadOp_ACTION_BEGIN,
+		begin := &kvdv1.BlobOp{
+			Action:        kvdv1.BlobOp_ACTION_BEGIN,
 			Id:            m.ID[:],
 			NamespaceId:   1,
 			Key:           written("k"),
 			ReservedBytes: m.Size,
 		}
-		w.apply(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
+		w.apply(&kvdv1.Command{Op: &kvdv1.Command_Blob{Blob: begin}})
 		w.addPiece(written("k"), m.ID, 0, 10*chunk, 1, 2)
 		w.addPiece(written("k"), m.ID, 10, 10*chunk, 3, 4)
 		for offset, want := range map[int64][]uint64{0: {1, 2}, 3: {1, 2}, 6: {1, 2, 3, 4}, 9: {3, 4}} {

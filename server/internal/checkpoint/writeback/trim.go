@@ -75,8 +75,8 @@ func (l *leader) checkNoOutage(ctx context.Context, name string) error {
 	return ctx.Err()
 }
 
-// HasOpenUploads reports whether a client may yet complete a large value or a multipart upload.
-func (s *Service) HasOpenUploads(ctx context.Context, ns *kvdv1.NamespaceInfo) (bool, error) {
+// HasOpenBlobs reports whether a client may yet complete a large value or a multipart blob.
+func (s *Service) HasOpenBlobs(ctx context.Context, ns *kvdv1.NamespaceInfo) (bool, error) {
 	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
 	if err != nil {
 		return false, err
@@ -85,7 +85,7 @@ func (s *Service) HasOpenUploads(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 	if err != nil {
 		return false, rpcerr.FromEngine(err)
 	}
-	return len(open.GetUploads()) > 0 || r.Usage(ns.GetId()).OpenBytes > 0, nil
+	return len(open.GetBlobs()) > 0 || r.Usage(ns.GetId()).OpenBytes > 0, nil
 }
 
 // AwaitProposals implements ownership.Queues.

@@ -27,7 +27,7 @@ func (c checkingConn) NewStream(
 }
 
 // A node that has taken over a member's address must not respond in its place. For example, another
-// cluster would report every upload as unknown, and the caller would delete live chunks.
+// cluster would report every blob as unknown, and the caller would delete live chunks.
 func TestConnToReachesOnlyTheMember(t *testing.T) {
 	for name, listener := range map[string]*kvdv1.Identity{
 		"member":            {ClusterId: "a", NodeId: 2, Incarnation: 7},
@@ -42,7 +42,7 @@ func TestConnToReachesOnlyTheMember(t *testing.T) {
 		t.Cleanup(transport.Close)
 		conn, err := transport.ConnTo(2)
 		require.NoError(t, err)
-		_, err = kvdv1.NewUploadsClient(conn).FindReleased(t.Context(), &kvdv1.UploadSet{})
+		_, err = kvdv1.NewBlobsClient(conn).FindReleased(t.Context(), &kvdv1.BlobSet{})
 		require.Equal(t, name == "member", err == nil, "unary RPC to %s: %v", name, err)
 		_, err = conn.NewStream(t.Context(), nil, "")
 		require.Equal(t, name == "member", err == nil, "stream to %s: %v", name, err)

@@ -24,7 +24,7 @@
 // read paths linearizable with each other. A write never fails because the arena is full: the key
 // becomes non-resident and is served from the engine until [Shard.Readmit] brings it back.
 //
-// Replicas never consult their own clocks. Only log entries remove expired keys, uploads and
+// Replicas never consult their own clocks. Only log entries remove expired keys, blobs and
 // leases, so all replicas remove them at the same index.
 //
 // # Protocols
@@ -33,7 +33,7 @@
 // build on earlier ones, and use the terms that those define.
 //
 //   - writers.go: write deduplication, which applies a retried write only once.
-//   - uploads.go: large values, which are uploaded in chunks, shared by reference and collected by
+//   - blobs.go: large values, which are written as blobs, shared by reference and collected by
 //     package sweeper. references.go and multipart.go add details.
 //   - writeback.go: the upload queue, which holds the changes that a bucket has yet to get. It
 //     also defines stubs, tombstones and the watermark.

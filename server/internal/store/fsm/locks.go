@@ -81,7 +81,7 @@ import (
 // writes. But it would slow down every lock, whereas fences cost something only after a revocation,
 // which is rare. Their price is that all shards must be available at that time.
 //
-// Leases could expire by the clock, like uploads and writer IDs. They would then expire during an
+// Leases could expire by the clock, like blobs and writer IDs. They would then expire during an
 // outage of the cluster, when no client can renew them.
 //
 // There is no queue of waiters and no detection of deadlocks. Waiters poll with reads that do not

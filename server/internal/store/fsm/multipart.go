@@ -12,14 +12,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Multipart uploads
+// Multipart blobs
 //
-// S3 clients upload a value in numbered parts, in any order and through any gateway. A multipart
-// upload is an upload (see uploads.go) without chunks of its own. Each part is a separate upload
+// S3 clients write a value in numbered parts, in any order and through any gateway. A multipart
+// blob is a blob (see blobs.go) without chunks of its own. Each part is a separate blob
 // for the same key, and so has its record in the same shard. A part never becomes a value:
-// commitPart retires it, with a reference from the multipart upload that keeps its chunks.
+// commitPart retires it, with a reference from the multipart blob that keeps its chunks.
 //
-// The client completes the multipart upload by committing a manifest that lists the parts' extents.
+// The client completes the multipart blob by committing a manifest that lists the parts' extents.
 // Because all records are in one shard, that entry can check that no part has been replaced in the
 // meantime (hasLocalReferences). The cluster has all the state and no client renews it, which suits
 // a stateless gateway.
@@ -41,21 +41,21 @@ func decodePart(value []byte) (*kvdv1.Part, layout.Manifest, error) {
 	return part, m, err
 }
 
-// openMultipart returns the record of an open multipart upload for the given key, or nil.
-func openMultipart(r stateReader, id []byte, namespace uint32, key []byte) (*kvdv1.UploadRecord, error) {
-	rec, err := loadUpload(r, auxUpload, id)
+// openMultipart returns the record of an open multipart blob for the given key, or nil.
+func openMultipart(r stateReader, id []byte, namespace uint32, key []byte) (*kvdv1.BlobRecord, error) {
+	rec, err := loadBlob(r, auxBlob, id)
 	if rec.GetMultipart() == nil || !hasKey(rec, namespace, key) {
 		return nil, err
 	}
 	return rec, nil
 }
 
-// commitPart makes the open upload op.Id a part of the multipart upload op.PartOf, replacing any
-// part with the same number. It also extends the multipart upload's deadline.
-func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
+// commitPart makes the open blob op.Id a part of the multipart blob op.PartOf, replacing any
+// part with the same number. It also extends the multipart blob's deadline.
+func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.BlobOp) (WriteResult, error) {
 	parent, err := openMultipart(b, op.GetPartOf(), op.GetNamespaceId(), op.GetKey())
 	if parent == nil {
-		return uploadNotFound, err
+		return blobNotFound, err
 	}
 	m, err := decodeManifest(op.GetPart().GetManifest())
 	if err != nil {
@@ -73,15 +73,15 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 			return WriteResult{}, err
 		}
 		if old.ID == m.ID { // this is a retry, and the part is already committed
-			return uploadApplied, nil
+			return blobApplied, nil
 		}
 	}
-	rec, err := openUpload(b, m.ID[:], op)
+	rec, err := openBlob(b, m.ID[:], op)
 	if rec == nil || rec.Multipart != nil {
-		return uploadClosed, err
+		return blobClosed, err
 	}
 	if c, err := coverage(b, m); err != nil || c != Covered {
-		return uploadIncomplete, err
+		return blobIncomplete, err
 	}
 	if err := s.trimPieces(b, m.ID, m.OwnBytes()); err != nil {
 		return WriteResult{}, err
@@ -102,15 +102,15 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 	}
 	parent.PartManifestBytes += int64(len(op.GetPart().GetManifest()) - len(oldPart.GetManifest()))
 	parent.DeadlineUnixMs = max(parent.DeadlineUnixMs, op.GetDeadlineUnixMs())
-	if err := s.saveUpload(b, op.GetPartOf(), parent); err != nil {
+	if err := s.saveBlob(b, op.GetPartOf(), parent); err != nil {
 		return WriteResult{}, err
 	}
-	return uploadApplied, putRecord(b, auxPart, key, op.GetPart())
+	return blobApplied, putRecord(b, auxPart, key, op.GetPart())
 }
 
-// closeMultipart deletes an upload's list of parts and discards the parts that are not in keep. It
-// does nothing unless the upload is an open multipart upload. The caller must save rec.
-func (s *Shard) closeMultipart(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord, keep []layout.ValueID) error {
+// closeMultipart deletes a blob's list of parts and discards the parts that are not in keep. It
+// does nothing unless the blob is an open multipart blob. The caller must save rec.
+func (s *Shard) closeMultipart(b *engine.Batch, id []byte, rec *kvdv1.BlobRecord, keep []layout.ValueID) error {
 	if rec.Multipart == nil {
 		return nil
 	}
@@ -137,7 +137,7 @@ func (s *Shard) closeMultipart(b *engine.Batch, id []byte, rec *kvdv1.UploadReco
 	return b.DeleteAux(auxMultipart, multipartKey(rec.NamespaceId, id))
 }
 
-// Parts returns a page of about maxBytes of the parts of a multipart upload.
+// Parts returns a page of about maxBytes of the parts of a multipart blob.
 func (s *Shard) Parts(req *kvdv1.ListPartsRequest, maxBytes int) (*kvdv1.ListPartsResponse, error) {
 	resp := &kvdv1.ListPartsResponse{}
 	start := append(partKey(req.GetId(), req.GetAfter()), 0)
@@ -154,8 +154,8 @@ func (s *Shard) Parts(req *kvdv1.ListPartsRequest, maxBytes int) (*kvdv1.ListPar
 	if err != nil {
 		return nil, err
 	}
-	// Closing an upload deletes its parts. The upload's record is therefore read after the scan of
-	// the parts: if the upload is still open now, the scan was complete.
+	// Closing a blob deletes its parts. The blob's record is therefore read after the scan of
+	// the parts: if the blob is still open now, the scan was complete.
 	rec, err := openMultipart(s.Store, req.GetId(), req.GetNamespaceId(), req.GetKey())
 	if rec == nil {
 		return &kvdv1.ListPartsResponse{}, err
@@ -164,7 +164,7 @@ func (s *Shard) Parts(req *kvdv1.ListPartsRequest, maxBytes int) (*kvdv1.ListPar
 	return resp, nil
 }
 
-// Multiparts examines up to limit of a namespace's open multipart uploads, and returns those whose
+// Multiparts examines up to limit of a namespace's open multipart blobs, and returns those whose
 // keys have the requested prefix.
 func (s *Shard) Multiparts(req *kvdv1.ListMultipartsRequest, limit int) (*kvdv1.ListMultipartsResponse, error) {
 	resp := &kvdv1.ListMultipartsResponse{}
@@ -177,9 +177,9 @@ func (s *Shard) Multiparts(req *kvdv1.ListMultipartsRequest, limit int) (*kvdv1.
 			return false, nil
 		}
 		limit--
-		rec, err := s.Upload(id)
+		rec, err := s.Blob(id)
 		if rec.GetMultipart() != nil && bytes.HasPrefix(rec.Key, req.GetPrefix()) {
-			resp.Uploads = append(resp.Uploads, &kvdv1.ListMultipartsResponse_Upload{
+			resp.Blobs = append(resp.Blobs, &kvdv1.ListMultipartsResponse_Blob{
 				Key: rec.Key, Id: id, CreatedUnixMs: rec.Multipart.GetCreatedUnixMs(),
 			})
 		}

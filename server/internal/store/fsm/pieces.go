@@ -16,16 +16,16 @@ import (
 // The records of pieces
 //
 // The chunks of a checkpoint are too large to pass through a Raft log. A namespace that writes to
-// an origin therefore stores them in pieces. A piece is up to 64 consecutive chunks of one upload
-// (see uploads.go). A copy is a file that contains a piece, and a holder is a node that stores a
+// an origin therefore stores them in pieces. A piece is up to 64 consecutive chunks of one blob
+// (see blobs.go). A copy is a file that contains a piece, and a holder is a node that stores a
 // copy. The log has only a record of each piece, which lists its copies and says which of them are
 // synced to disk.
 //
 // This file decides which changes of those records are valid. The shard's leader chooses the
 // holders, talks to them and repairs lost copies, which package pieces describes.
 //
-// A bit of an upload's ID says that its chunks are in pieces, and the records are in the same shard
-// as the upload's record. Manifests, references and the upload queue name only uploads, so they do
+// A bit of a blob's ID says that its chunks are in pieces, and the records are in the same shard
+// as the blob's record. Manifests, references and the upload queue name only blobs, so they do
 // not change when a copy moves.
 //
 // # Steps
@@ -39,7 +39,7 @@ import (
 //     copies.
 //  5. The entry that commits the value checks that the pieces cover it (coverage), and deletes the
 //     records of any others (trimPieces).
-//  6. The records are deleted together with the upload's record (saveUpload). Holders then find
+//  6. The records are deleted together with the blob's record (saveBlob). Holders then find
 //     that no record lists their copies, and delete the files.
 //
 // # Example
@@ -51,11 +51,11 @@ import (
 //
 // # Invariants
 //
-//  1. A piece's record exists only while its upload's does. Pieces thus need no garbage collection
+//  1. A piece's record exists only while its blob's does. Pieces thus need no garbage collection
 //     of their own, and references and holds protect them like any chunks.
-//  2. The sealed pieces of an upload do not overlap, and their contents never change. A chunk thus
+//  2. The sealed pieces of a blob do not overlap, and their contents never change. A chunk thus
 //     has one value, and any copy with the recorded checksum can be read or duplicated.
-//  3. An upload commits only if sealed pieces with the required synced copies cover its own bytes,
+//  3. A blob commits only if sealed pieces with the required synced copies cover its own bytes,
 //     so an acknowledged write is durable. It has no other pieces from then on, so abandoned
 //     attempts use no space.
 //  4. A synced copy is dropped only if the required number of others are synced, or if the piece is
@@ -75,7 +75,7 @@ import (
 
 const (
 	// auxPiece is the kind of the records that describe pieces.
-	auxPiece = 'P' // upload ID | first chunk -> Piece
+	auxPiece = 'P' // blob ID | first chunk -> Piece
 
 	pieceKeyLen = idLen + 8
 )
@@ -87,10 +87,10 @@ const PieceFormat = 5
 const (
 	outcomeApplied  = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
 	outcomeConflict = kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT
-	outcomeClosed   = kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED
+	outcomeClosed   = kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED
 )
 
-var uploadIncomplete = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE}
+var blobIncomplete = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE}
 
 // Sealed reports whether the writer has finished piece p, so that its contents are fixed. p may be
 // nil.
@@ -124,7 +124,7 @@ func pieceKey(id []byte, first int64) []byte {
 	return binary.BigEndian.AppendUint64(bytes.Clone(id), uint64(first))
 }
 
-// loadPiece returns the record of the piece of upload id that begins with the given chunk, or nil.
+// loadPiece returns the record of the piece of blob id that begins with the given chunk, or nil.
 func loadPiece(r stateReader, id []byte, first int64) (*kvdv1.Piece, error) {
 	value, ok, err := r.GetAux(auxPiece, pieceKey(id, first))
 	if !ok {
@@ -149,7 +149,7 @@ func scanPieces(r auxScanner, prefix, start []byte, f func(*kvdv1.Piece) bool) e
 	})
 }
 
-// piecesOf returns the records of all pieces of a client's upload, in order.
+// piecesOf returns the records of all pieces of a blob, in order.
 func piecesOf(r auxScanner, id layout.ValueID) (pieces []*kvdv1.Piece, err error) {
 	if !id.InPieces() {
 		return nil, nil
@@ -161,7 +161,7 @@ func piecesOf(r auxScanner, id layout.ValueID) (pieces []*kvdv1.Piece, err error
 	return pieces, err
 }
 
-// sealedPieces returns the sealed pieces of upload id that contain a chunk with an index in [first,
+// sealedPieces returns the sealed pieces of blob id that contain a chunk with an index in [first,
 // end).
 func sealedPieces(r auxScanner, id []byte, first, end int64) (pieces []*kvdv1.Piece, err error) {
 	start := pieceKey(id, first-first%layout.PieceChunks)
@@ -177,12 +177,12 @@ func sealedPieces(r auxScanner, id []byte, first, end int64) (pieces []*kvdv1.Pi
 	return pieces, err
 }
 
-// Piece returns the piece of an upload that begins with the given chunk, or nil.
+// Piece returns the piece of a blob that begins with the given chunk, or nil.
 func (s *Shard) Piece(id layout.ValueID, first int64) (*kvdv1.Piece, error) {
 	return loadPiece(s.Store, id[:], first)
 }
 
-// Pieces returns, in order, the records of the sealed pieces of upload id that contain a chunk with
+// Pieces returns, in order, the records of the sealed pieces of blob id that contain a chunk with
 // an index in [first, first+n).
 func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error) {
 	return sealedPieces(s.Store, id[:], first, first+n)
@@ -193,7 +193,7 @@ func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error
 func (s *Shard) ScanPieces(f func(*kvdv1.Piece) bool) error { return scanPieces(s.Store, nil, nil, f) }
 
 // PiecesOf returns the records of the pieces that hold the large value m. It returns ErrValueLost
-// if a record is missing, which happens only if the value's upload has been deleted or the record
+// if a record is missing, which happens only if the value's blob has been deleted or the record
 // was lost in a recovery from quorum loss.
 func (s *Shard) PiecesOf(m layout.Manifest) (all []*kvdv1.Piece, err error) {
 	for _, e := range m.Slice(0, m.Size) {
@@ -231,7 +231,7 @@ func checkPieceItem(it engine.Item) error {
 	if err := decodeRecord(it.Value, p); err != nil {
 		return err
 	}
-	if len(it.Key) != pieceKeyLen || !bytes.Equal(it.Key, pieceKey(p.UploadId, p.FirstChunk)) || p.ChunkSize == 0 {
+	if len(it.Key) != pieceKeyLen || !bytes.Equal(it.Key, pieceKey(p.BlobId, p.FirstChunk)) || p.ChunkSize == 0 {
 		return fmt.Errorf("%w: invalid record of a piece at key %x", engine.ErrCorrupt, it.Key)
 	}
 	return nil
@@ -239,7 +239,7 @@ func checkPieceItem(it engine.Item) error {
 
 // savePiece stores the new or modified record of a piece, and updates its namespace's usage.
 func (s *Shard) savePiece(b *engine.Batch, p *kvdv1.Piece) error {
-	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
+	old, err := loadPiece(b, p.BlobId, p.FirstChunk)
 	if err != nil {
 		return err
 	}
@@ -249,18 +249,18 @@ func (s *Shard) savePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	if old != nil {
 		s.usage.addPiece(old, -1)
 	}
-	return putRecord(b, auxPiece, pieceKey(p.UploadId, p.FirstChunk), p)
+	return putRecord(b, auxPiece, pieceKey(p.BlobId, p.FirstChunk), p)
 }
 
 // deletePiece deletes a piece's record and subtracts it from the usage. p must equal the stored
 // record.
 func (s *Shard) deletePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	s.usage.addPiece(p, -1)
-	return b.DeleteAux(auxPiece, pieceKey(p.UploadId, p.FirstChunk))
+	return b.DeleteAux(auxPiece, pieceKey(p.BlobId, p.FirstChunk))
 }
 
-// trimPieces deletes the records of an upload's pieces, except for the sealed pieces that hold the
-// upload's first size bytes.
+// trimPieces deletes the records of a blob's pieces, except for the sealed pieces that hold the
+// blob's first size bytes.
 func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error {
 	pieces, err := piecesOf(b, id)
 	if err != nil {
@@ -310,11 +310,11 @@ func (s *Shard) decidedInTerm(op *kvdv1.PieceOp) bool {
 	return op.GetTerm() == s.applyingTerm || chaos.Broken(chaos.RowsUnfenced)
 }
 
-// uploadOfStep returns the record of upload id if the writer that step names may add data to it. It
-// returns nil if the upload is not open, belongs to another key or client, or keeps its
+// blobOfStep returns the record of blob id if the writer that step names may add data to it. It
+// returns nil if the blob is not open, belongs to another key or client, or keeps its
 // chunks in the Raft log instead of in pieces.
-func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.UploadRecord, error) {
-	rec, err := openUpload(r, id, &kvdv1.UploadOp{NamespaceId: namespace, Key: step.GetKey(), Owner: step.GetOwner()})
+func blobOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.BlobRecord, error) {
+	rec, err := openBlob(r, id, &kvdv1.BlobOp{NamespaceId: namespace, Key: step.GetKey(), Owner: step.GetOwner()})
 	if rec == nil || rec.Multipart != nil || !layout.ValueID(id).InPieces() {
 		return nil, err
 	}
@@ -324,13 +324,13 @@ func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id 
 // openPiece records a piece that a client is about to write. It reports a conflict if the piece is
 // already sealed, or if a later attempt of the client has opened it.
 func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Piece) (kvdv1.WriteOutcome, error) {
-	if rec, err := uploadOfStep(b, step, p.NamespaceId, p.UploadId); rec == nil {
+	if rec, err := blobOfStep(b, step, p.NamespaceId, p.BlobId); rec == nil {
 		return outcomeClosed, err
 	}
 	// If the piece already has a record but is unfinished, the same or a higher attempt number may
 	// replace that record. The same number must be accepted because the leader proposes it again,
 	// with other nodes, if the nodes that it first chose refuse to store the piece.
-	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
+	old, err := loadPiece(b, p.BlobId, p.FirstChunk)
 	if err != nil || !mayReplacePiece(old, p) {
 		return outcomeConflict, err
 	}
@@ -346,15 +346,15 @@ func mayReplacePiece(old, p *kvdv1.Piece) bool {
 
 // sealPiece seals a piece by recording its size and checksum. A size of zero deletes the piece
 // instead. It reports a conflict if req is from another attempt to write the piece, or if the piece
-// would exceed the space reserved for its upload or overlap a sealed piece.
+// would exceed the space reserved for its blob or overlap a sealed piece.
 func (s *Shard) sealPiece(
 	b *engine.Batch, step *kvdv1.PieceOp_Step, req *kvdv1.SealPieceRequest,
 ) (kvdv1.WriteOutcome, error) {
-	rec, err := uploadOfStep(b, step, req.NamespaceId, req.UploadId)
+	rec, err := blobOfStep(b, step, req.NamespaceId, req.BlobId)
 	if rec == nil {
 		return outcomeClosed, err
 	}
-	p, err := loadPiece(b, req.UploadId, req.FirstChunk)
+	p, err := loadPiece(b, req.BlobId, req.FirstChunk)
 	switch {
 	case err != nil:
 		return outcomeConflict, err
@@ -377,7 +377,7 @@ func (s *Shard) sealPiece(
 	}
 	p.Size = req.Size
 	p.Checksum = req.Checksum
-	if overlapping, err := sealedPieces(b, p.UploadId, p.FirstChunk, EndChunk(p)); err != nil || len(overlapping) > 0 {
+	if overlapping, err := sealedPieces(b, p.BlobId, p.FirstChunk, EndChunk(p)); err != nil || len(overlapping) > 0 {
 		return outcomeConflict, err
 	}
 	return outcomeApplied, s.savePiece(b, p)
@@ -386,7 +386,7 @@ func (s *Shard) sealPiece(
 // updatePiece edits the list of a sealed piece's copies. It replaces, adds and drops copies, in
 // that order, and changes nothing if too few synced copies would remain.
 func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.WriteOutcome, error) {
-	p, err := loadPiece(b, u.UploadId, u.FirstChunk)
+	p, err := loadPiece(b, u.BlobId, u.FirstChunk)
 	if !Sealed(p) {
 		return outcomeClosed, err
 	}
@@ -400,7 +400,7 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 	before := SyncedCopies(p)
 	p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(u.Drop, c.Id) })
 	if u.OnlyIfCached {
-		if use, err := s.useOf(b, p.UploadId); err != nil || use != Cached {
+		if use, err := s.useOf(b, p.BlobId); err != nil || use != Cached {
 			return outcomeConflict, err
 		}
 		return outcomeApplied, s.savePiece(b, p)
@@ -421,8 +421,8 @@ func keepsEnoughCopies(p *kvdv1.Piece, before int) bool {
 	return SyncedCopies(p) >= min(before, int(p.RequiredCopies)) || chaos.Broken(chaos.DropBeforeConfirm)
 }
 
-// Use says what would be lost with the pieces of an upload. A lower value matters more. Appends,
-// copies and renames share pieces, so it depends on all uploads that refer to them.
+// Use says what would be lost with the pieces of a blob. A lower value matters more. Appends,
+// copies and renames share pieces, so it depends on all blobs that refer to them.
 type Use int
 
 const (
@@ -436,7 +436,7 @@ const (
 	Cached
 )
 
-// UseOf returns the Use of the pieces of an upload.
+// UseOf returns the Use of the pieces of a blob.
 func (s *Shard) UseOf(id []byte) (Use, error) { return s.useOf(s.Store, id) }
 
 func (s *Shard) useOf(r interface {
@@ -453,7 +453,7 @@ func (s *Shard) useOf(r interface {
 	}
 	use := Cached
 	for _, user := range users {
-		rec, err := loadUpload(r, auxUpload, user)
+		rec, err := loadBlob(r, auxBlob, user)
 		switch {
 		case err != nil:
 			return Dirty, err
@@ -472,22 +472,22 @@ func (s *Shard) useOf(r interface {
 	return use, nil
 }
 
-// Coverage says whether a client's upload has all its bytes on enough disks to commit.
+// Coverage says whether a blob has all its bytes on enough disks to commit.
 type Coverage int
 
 const (
-	// Covered means that every byte of the upload is in a finished file that enough nodes have
+	// Covered means that every byte of the blob is in a finished file that enough nodes have
 	// synced.
 	Covered Coverage = iota
 	// LacksCopies means that all bytes are present, but some are on too few nodes until they are
 	// repaired.
 	LacksCopies
-	// LacksBytes means that no node has synced a finished file with some of the upload's bytes.
+	// LacksBytes means that no node has synced a finished file with some of the blob's bytes.
 	LacksBytes
 )
 
 // Coverage reports whether the large value m has all its bytes on enough disks to commit. It
-// ignores the bytes that m shares with earlier uploads.
+// ignores the bytes that m shares with earlier blobs.
 func (s *Shard) Coverage(m layout.Manifest) (Coverage, error) { return coverage(s.Store, m) }
 
 // coverage reports whether the bytes that a client sent for the large value m are all in sealed
@@ -504,7 +504,7 @@ func coverage(r auxScanner, m layout.Manifest) (Coverage, error) {
 			continue
 		}
 		chunkSize = cmp.Or(chunkSize, e.ChunkSize)
-		if e.ChunkSize != chunkSize || e.UploadSize != size {
+		if e.ChunkSize != chunkSize || e.BlobSize != size {
 			return LacksBytes, nil
 		}
 	}

@@ -16,34 +16,34 @@ const (
 	testReserved  = 40 * testChunkSize
 )
 
-// pieceUpload drives one upload of a write-back key.
-type pieceUpload struct {
+// pieceBlob drives one blob of a write-back key.
+type pieceBlob struct {
 	*fixture
 	id layout.ValueID
 }
 
-func (r *fixture) beginPieces(n byte) pieceUpload {
+func (r *fixture) beginPieces(n byte) pieceBlob {
 	id := layout.ValueID{3: 1, 15: n}.WithPieces()
-	r.uploadOp(&kvdv1.UploadOp{
-		Action:        uploadBegin,
+	r.blobOp(&kvdv1.BlobOp{
+		Action:        blobBegin,
 		Id:            id[:],
 		NamespaceId:   1,
 		Key:           written("key"),
 		Owner:         "writer",
 		ReservedBytes: testReserved,
 	})
-	return pieceUpload{r, id}
+	return pieceBlob{r, id}
 }
 
-func (u pieceUpload) change(term uint64, step *kvdv1.PieceOp_Step) []kvdv1.WriteOutcome {
+func (u pieceBlob) change(term uint64, step *kvdv1.PieceOp_Step) []kvdv1.WriteOutcome {
 	op := &kvdv1.PieceOp{Term: term, Steps: []*kvdv1.PieceOp_Step{step}}
 	return u.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Piece{Piece: op}}).([]kvdv1.WriteOutcome)
 }
 
-func (u pieceUpload) openStep(first int64, attempt uint64) *kvdv1.PieceOp_Step {
+func (u pieceBlob) openStep(first int64, attempt uint64) *kvdv1.PieceOp_Step {
 	p := &kvdv1.Piece{
 		NamespaceId:    1,
-		UploadId:       u.id[:],
+		BlobId:         u.id[:],
 		FirstChunk:     first,
 		ChunkSize:      testChunkSize,
 		MaxChunks:      3,
@@ -54,28 +54,28 @@ func (u pieceUpload) openStep(first int64, attempt uint64) *kvdv1.PieceOp_Step {
 	return &kvdv1.PieceOp_Step{Key: written("key"), Owner: "writer", Change: &kvdv1.PieceOp_Step_Open{Open: p}}
 }
 
-func (u pieceUpload) openPiece(first int64, attempt uint64) kvdv1.WriteOutcome {
+func (u pieceBlob) openPiece(first int64, attempt uint64) kvdv1.WriteOutcome {
 	return u.change(1, u.openStep(first, attempt))[0]
 }
 
-func (u pieceUpload) seal(first int64, attempt uint64, size int64) kvdv1.WriteOutcome {
-	req := &kvdv1.SealPieceRequest{NamespaceId: 1, UploadId: u.id[:], FirstChunk: first, Attempt: attempt, Size: size}
+func (u pieceBlob) seal(first int64, attempt uint64, size int64) kvdv1.WriteOutcome {
+	req := &kvdv1.SealPieceRequest{NamespaceId: 1, BlobId: u.id[:], FirstChunk: first, Attempt: attempt, Size: size}
 	step := &kvdv1.PieceOp_Step{Key: written("key"), Owner: "writer", Change: &kvdv1.PieceOp_Step_Seal{Seal: req}}
 	return u.change(1, step)[0]
 }
 
-func (u pieceUpload) update(first int64, update *kvdv1.PieceOp_Update) kvdv1.WriteOutcome {
-	update.UploadId = u.id[:]
+func (u pieceBlob) update(first int64, update *kvdv1.PieceOp_Update) kvdv1.WriteOutcome {
+	update.BlobId = u.id[:]
 	update.FirstChunk = first
 	return u.change(1, &kvdv1.PieceOp_Step{Change: &kvdv1.PieceOp_Step_Update{Update: update}})[0]
 }
 
 // confirm marks the copy on a node as synced.
-func (u pieceUpload) confirm(first int64, node uint64) kvdv1.WriteOutcome {
+func (u pieceBlob) confirm(first int64, node uint64) kvdv1.WriteOutcome {
 	return u.update(first, &kvdv1.PieceOp_Update{Set: []*kvdv1.PieceCopy{{Id: node, NodeId: node, Synced: true}}})
 }
 
-func (u pieceUpload) commitSize(size int64) kvdv1.WriteOutcome {
+func (u pieceBlob) commitSize(size int64) kvdv1.WriteOutcome {
 	m := layout.Manifest{ID: u.id, Size: size, ChunkSize: testChunkSize}
 	op := &kvdv1.PutOp{NamespaceId: 1, Key: written("key"), Owner: "writer", Value: m.Encode(), Manifest: true}
 	return u.applyOne(putCommand(0, op)).(WriteResult).Outcome
@@ -182,7 +182,7 @@ func TestCommitNeedsCoverage(t *testing.T) {
 			}
 		}
 		if !committed {
-			r.uploadOp(&kvdv1.UploadOp{Action: uploadAbort, Id: u.id[:], NamespaceId: 1, Key: written("key"), Owner: "writer"})
+			r.blobOp(&kvdv1.BlobOp{Action: blobAbort, Id: u.id[:], NamespaceId: 1, Key: written("key"), Owner: "writer"})
 			left, err := piecesOf(r.shard.Store, u.id)
 			require.NoError(t, err)
 			require.Empty(t, left)

@@ -242,8 +242,8 @@ func ignoreValueLost(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
 	return pieces, err
 }
 
-// Needs reports whether a change uses chunks of the given client upload.
-func (q Queue) Needs(uploadID []byte) bool { return q.shard.usage.isQueued(uploadID) }
+// Needs reports whether a change uses chunks of the given blob.
+func (q Queue) Needs(blobID []byte) bool { return q.shard.usage.isQueued(blobID) }
 
 // Change returns the change with the given log index, or nil.
 func (q Queue) Change(index uint64) (*kvdv1.Change, error) {

@@ -8,28 +8,28 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A client writes a large value as an upload, a series of chunks. A reference states that one
-// upload, the referrer, reuses the chunks of another, which must therefore be kept. It is stored in
-// the shard of the upload that owns the chunks, so that one Raft log decides whether the reference
-// or the deletion of the chunks comes first. The overview in uploads.go explains how references
+// A client writes a large value as a blob, a series of chunks. A reference states that one
+// blob, the referrer, reuses the chunks of another, which must therefore be kept. It is stored in
+// the shard of the blob that owns the chunks, so that one Raft log decides whether the reference
+// or the deletion of the chunks comes first. The overview in blobs.go explains how references
 // begin and end.
 //
-// Invariant: UploadRecord.References is the number of auxReference records of that upload. The
-// count tells saveUpload, without a scan, whether the upload's record can be deleted.
+// Invariant: BlobRecord.References is the number of auxReference records of that blob. The
+// count tells saveBlob, without a scan, whether the blob's record can be deleted.
 
 func referenceKey(id, referrer []byte) []byte { return slices.Concat(id, referrer) }
 
-// share lets upload op.Id use the chunks of the uploads in op.Shared. It adds a reference, which
+// share lets blob op.Id use the chunks of the blobs in op.Shared. It adds a reference, which
 // keeps those chunks from being deleted, to all of them or to none.
-func (s *Shard) share(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
+func (s *Shard) share(b *engine.Batch, op *kvdv1.BlobOp) (WriteResult, error) {
 	for _, id := range op.GetShared() {
-		rec, err := loadUpload(b, auxUpload, id)
+		rec, err := loadBlob(b, auxBlob, id)
 		if rec == nil || rec.State == stateOpen || rec.NamespaceId != op.GetNamespaceId() {
-			return uploadNotFound, err
+			return blobNotFound, err
 		}
 	}
 	for _, id := range op.GetShared() {
-		rec, err := loadUpload(b, auxUpload, id)
+		rec, err := loadBlob(b, auxBlob, id)
 		if err != nil {
 			return WriteResult{}, err
 		}
@@ -37,12 +37,12 @@ func (s *Shard) share(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) 
 			return WriteResult{}, err
 		}
 	}
-	return uploadApplied, nil
+	return blobApplied, nil
 }
 
-// addReference records that the upload referrer uses the chunks of upload id, unless that is
+// addReference records that the blob referrer uses the chunks of blob id, unless that is
 // already recorded, and saves rec as the record of id.
-func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord, referrer []byte) error {
+func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.BlobRecord, referrer []byte) error {
 	key := referenceKey(id, referrer)
 	_, exists, err := b.GetAux(auxReference, key)
 	if err != nil {
@@ -54,10 +54,10 @@ func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord
 			return err
 		}
 	}
-	return s.saveUpload(b, id, rec)
+	return s.saveBlob(b, id, rec)
 }
 
-// dropReference deletes the record, if any, that the upload referrer uses the chunks of upload id.
+// dropReference deletes the record, if any, that the blob referrer uses the chunks of blob id.
 func (s *Shard) dropReference(b *engine.Batch, id, referrer []byte) error {
 	key := referenceKey(id, referrer)
 	if _, exists, err := b.GetAux(auxReference, key); !exists {
@@ -66,17 +66,17 @@ func (s *Shard) dropReference(b *engine.Batch, id, referrer []byte) error {
 	if err := b.DeleteAux(auxReference, key); err != nil {
 		return err
 	}
-	rec, err := loadUpload(b, auxUpload, id)
+	rec, err := loadBlob(b, auxBlob, id)
 	if rec == nil {
 		return err
 	}
 	rec.References--
-	return s.saveUpload(b, id, rec)
+	return s.saveBlob(b, id, rec)
 }
 
 // hasLocalReferences reports whether the chunks that the uncommitted value m reuses from other
-// uploads in this shard are still protected from deletion by a reference. Before m commits, it can
-// lose a reference only when a part of a multipart upload is replaced. Parts are in the same shard
+// blobs in this shard are still protected from deletion by a reference. Before m commits, it can
+// lose a reference only when a part of a multipart blob is replaced. Parts are in the same shard
 // as m, so other shards need no check.
 func (s *Shard) hasLocalReferences(b *engine.Batch, m layout.Manifest) (bool, error) {
 	for _, id := range m.Shared() {
@@ -90,20 +90,20 @@ func (s *Shard) hasLocalReferences(b *engine.Batch, m layout.Manifest) (bool, er
 	return true, nil
 }
 
-// restoreReferences adds a reference from upload op.Id to each of op.Shared after a recovery from
-// quorum loss. If this shard has lost the record of a shared upload, it recreates the record.
-func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
+// restoreReferences adds a reference from blob op.Id to each of op.Shared after a recovery from
+// quorum loss. If this shard has lost the record of a shared blob, it recreates the record.
+func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.BlobOp) error {
 	for i, id := range op.GetShared() {
-		rec, err := loadUpload(b, auxUpload, id)
+		rec, err := loadBlob(b, auxBlob, id)
 		if err != nil {
 			return err
 		}
-		// The value op.Id reuses chunks that a client sent in an earlier upload, id, so that upload
+		// The value op.Id reuses chunks that a client sent in an earlier blob, id, so that blob
 		// must once have committed. If its record is missing or still open, the commit was lost
 		// when the shard was recovered from a loss of quorum. Recreate the record in stateRetired,
 		// which keeps the chunks for as long as other values refer to them.
 		if rec == nil || rec.State == stateOpen {
-			rec = &kvdv1.UploadRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
+			rec = &kvdv1.BlobRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
 			err := b.ScanAux(auxReference, id, nil, func(_, _ []byte) (bool, error) {
 				rec.References++
 				return true, nil
@@ -120,11 +120,11 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 }
 
 // SharingValues calls f for the manifest of each stored large value and of each part of a multipart
-// upload in a shard's state. referrer is the upload that needs references to the chunks that the
+// blob in a shard's state. referrer is the blob that needs references to the chunks that the
 // manifest shares. Records that cannot be read are skipped.
 func SharingValues(store *engine.Group, f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
-	return store.ScanAux(auxUpload, nil, nil, func(id, value []byte) (bool, error) {
-		rec, err := decodeUpload(value)
+	return store.ScanAux(auxBlob, nil, nil, func(id, value []byte) (bool, error) {
+		rec, err := decodeBlob(value)
 		if err != nil {
 			return true, nil
 		}

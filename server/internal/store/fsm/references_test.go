@@ -10,27 +10,27 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func (r *fixture) uploadOp(op *kvdv1.UploadOp) any {
-	return r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: op}})
+func (r *fixture) blobOp(op *kvdv1.BlobOp) any {
+	return r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Blob{Blob: op}})
 }
 
-func TestReferenceKeepsUpload(t *testing.T) {
+func TestReferenceKeepsBlob(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	share := func(namespace uint32, ids ...[]byte) any {
-		return r.uploadOp(&kvdv1.UploadOp{
-			Action:      kvdv1.UploadOp_ACTION_SHARE,
+		return r.blobOp(&kvdv1.BlobOp{
+			Action:      kvdv1.BlobOp_ACTION_SHARE,
 			NamespaceId: namespace,
-			Id:          uploadID(9),
+			Id:          blobID(9),
 			Shared:      ids,
 		})
 	}
-	r.upload(uploadBegin, 1, 100)
-	require.Equal(t, uploadNotFound, share(1, uploadID(1)), "not committed")
+	r.blob(blobBegin, 1, 100)
+	require.Equal(t, blobNotFound, share(1, blobID(1)), "not committed")
 	r.commit(1, "x")
-	require.Equal(t, uploadNotFound, share(2, uploadID(1)), "in another namespace")
-	require.Equal(t, uploadNotFound, share(1, uploadID(1), uploadID(2)), "one is unknown")
-	require.Equal(t, uploadApplied, share(1, uploadID(1)))
-	require.Equal(t, uploadApplied, share(1, uploadID(1)), "a retry adds no second reference")
+	require.Equal(t, blobNotFound, share(2, blobID(1)), "in another namespace")
+	require.Equal(t, blobNotFound, share(1, blobID(1), blobID(2)), "one is unknown")
+	require.Equal(t, blobApplied, share(1, blobID(1)))
+	require.Equal(t, blobApplied, share(1, blobID(1)), "a retry adds no second reference")
 
 	r.applyOne(putCommand(0, put(1, "key", "")))
 	restored := newFixture(t, defaultWriterLimits, 8<<20)
@@ -39,22 +39,22 @@ func TestReferenceKeepsUpload(t *testing.T) {
 	for _, now := range []int64{1, 1 << 50, 0, 1 << 60} {
 		require.True(t, r.survivesSweep(1, now), "no clock can end a reference")
 	}
-	require.Equal(t, uploadClosed, r.upload(kvdv1.UploadOp_ACTION_HOLD_VALUE, 1, 1<<61), "retirement is final")
+	require.Equal(t, blobClosed, r.blob(kvdv1.BlobOp_ACTION_HOLD_VALUE, 1, 1<<61), "retirement is final")
 
 	refs, _, err := r.shard.References(nil, 10)
 	require.NoError(t, err)
 	r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Sweep{Sweep: &kvdv1.SweepOp{Ended: refs}}})
 	require.False(t, r.survivesSweep(1, 0))
-	require.Equal(t, uploadNotFound, share(1, uploadID(1)), "gone")
+	require.Equal(t, blobNotFound, share(1, blobID(1)), "gone")
 }
 
 func TestUnknownDigestsDiffer(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	for n, want := range []kvdv1.WriteOutcome{applied, kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT} {
-		r.upload(uploadBegin, byte(n), 100)
+		r.blob(blobBegin, byte(n), 100)
 		got := r.commit(byte(n), "", func(op *kvdv1.PutOp) {
 			op.Immutable = true
-			op.Value = layout.Manifest{ID: layout.ValueID(uploadID(byte(n))), Size: 3, ChunkSize: 1}.Encode()
+			op.Value = layout.Manifest{ID: layout.ValueID(blobID(byte(n))), Size: 3, ChunkSize: 1}.Encode()
 		})
 		require.Equal(t, want, got.Outcome)
 	}
@@ -65,7 +65,7 @@ func TestCompleteRejectsReplacedPart(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	id := func(n byte) layout.ValueID { return layout.ValueID{3: byte(r.shard.Number), 15: n} }
 	begin := func(id layout.ValueID, multipart *kvdv1.Multipart) {
-		r.uploadOp(&kvdv1.UploadOp{Action: uploadBegin, Id: id[:], NamespaceId: 1, Key: []byte("key"), Multipart: multipart})
+		r.blobOp(&kvdv1.BlobOp{Action: blobBegin, Id: id[:], NamespaceId: 1, Key: []byte("key"), Multipart: multipart})
 	}
 	parent := id(9)
 	begin(parent, &kvdv1.Multipart{})
@@ -75,8 +75,8 @@ func TestCompleteRejectsReplacedPart(t *testing.T) {
 		parts = append(parts, part)
 		begin(part.ID, nil)
 		for range 2 { // the second is a retry
-			require.Equal(t, uploadApplied, r.uploadOp(&kvdv1.UploadOp{
-				Action:      kvdv1.UploadOp_ACTION_COMMIT_PART,
+			require.Equal(t, blobApplied, r.blobOp(&kvdv1.BlobOp{
+				Action:      kvdv1.BlobOp_ACTION_COMMIT_PART,
 				NamespaceId: 1,
 				Key:         []byte("key"),
 				PartOf:      parent[:],
@@ -103,19 +103,19 @@ func (c *countingScanner) ScanAux(kind byte, prefix, start []byte, f func(key, v
 	})
 }
 
-func TestChunkUploadsSeeks(t *testing.T) {
+func TestChunkBlobsSeeks(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	var want [][]byte
 	for n, chunks := range []int64{100, 1, stepsPerSeek + 1, 100} {
-		want = append(want, uploadID(byte(n)))
+		want = append(want, blobID(byte(n)))
 		for i := range chunks {
 			r.applyOne(putCommand(0, put(1, string(layout.ChunkKey(layout.ValueID(want[n]), i)), "x")))
 		}
 	}
 	scanner := &countingScanner{auxScanner: r.shard.Store}
-	first, next, err := chunkUploads(scanner, nil, 3)
+	first, next, err := chunkBlobs(scanner, nil, 3)
 	require.NoError(t, err)
-	second, _, err := chunkUploads(scanner, next, 3)
+	second, _, err := chunkBlobs(scanner, next, 3)
 	require.NoError(t, err)
 	require.Equal(t, want, slices.Concat(first, second))
 	require.Less(t, scanner.visited, 4*(stepsPerSeek+1))

@@ -189,7 +189,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = s.writers.load(s.Store); err != nil {
 		return err
 	}
-	if err = usage.addUploads(s.Store); err != nil {
+	if err = usage.addBlobs(s.Store); err != nil {
 		return err
 	}
 	if err = usage.addChanges(s.Store, &outline); err != nil {
@@ -214,8 +214,8 @@ func (s *Shard) Validate(it engine.Item) error {
 		return s.checkKey(it.Key)
 	case auxWriter, auxResult, auxRemovedWriters:
 		return checkWriterRecord(it)
-	case auxUpload, auxChunk, auxHold, auxReference, auxMultipart, auxPart:
-		return checkUploadItem(it)
+	case auxBlob, auxChunk, auxHold, auxReference, auxMultipart, auxPart:
+		return checkBlobItem(it)
 	case auxPiece:
 		return checkPieceItem(it)
 	case auxChange, auxClean:
@@ -260,8 +260,8 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		})
 	case *kvdv1.Command_Catalog:
 		return s.replaceCatalog(b, index, now, op.Catalog)
-	case *kvdv1.Command_Upload:
-		return s.applyUpload(b, index, now, op.Upload)
+	case *kvdv1.Command_Blob:
+		return s.applyBlob(b, index, now, op.Blob)
 	case *kvdv1.Command_Piece:
 		return s.applyPieces(b, op.Piece)
 	case *kvdv1.Command_Sweep:

@@ -14,7 +14,7 @@ import (
 
 // Usage describes what a shard stores for one namespace. The chunks of a large value may be spread
 // over many shards and shared by several values. They count once toward Bytes, in the shard that
-// has the record of their upload, for as long as a value needs them. Deleting a value that shares
+// has the record of their blob, for as long as a value needs them. Deleting a value that shares
 // no chunks therefore reduces Bytes at once, before the chunks are garbage collected.
 type Usage struct {
 	Keys  int64
@@ -27,7 +27,7 @@ type Usage struct {
 	// needs them. An unsealed piece counts with its maximum size. Unlike Bytes, ChunkBytes does not
 	// depend on the sizes that a client has stated in a manifest.
 	ChunkBytes int64
-	// OpenBytes is the space that clients' unfinished uploads have reserved under the namespace's
+	// OpenBytes is the space that open blobs have reserved under the namespace's
 	// limit on data that has yet to reach the origin.
 	OpenBytes int64
 
@@ -37,13 +37,13 @@ type Usage struct {
 	DirtyChanges, DirtyBytes, CleanBytes int64
 }
 
-// usageTable holds a shard's usage by namespace. It is derived from the stored keys and upload
+// usageTable holds a shard's usage by namespace. It is derived from the stored keys and blob
 // records, and rebuilt by Load.
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
 	copies      map[uint64]uint64 // number of copies that each node stores, by node ID
-	// queuedChunks counts, for each client upload, the changes that use its chunks.
+	// queuedChunks counts, for each blob, the changes that use its chunks.
 	queuedChunks map[string]int64
 }
 
@@ -61,8 +61,8 @@ func (t *usageTable) add(namespace uint32, key []byte, size, sign int64) {
 	t.update(namespace, Usage{Keys: 1, Bytes: bytes, LogicalBytes: bytes}, sign)
 }
 
-// addUpload adds an upload's record to the usage if sign is +1, and subtracts it if sign is -1.
-func (t *usageTable) addUpload(rec *kvdv1.UploadRecord, sign int64) {
+// addBlob adds a blob's record to the usage if sign is +1, and subtracts it if sign is -1.
+func (t *usageTable) addBlob(rec *kvdv1.BlobRecord, sign int64) {
 	var u Usage
 	if rec.State == stateStored || rec.References > 0 {
 		u.Bytes = rec.OwnBytes
@@ -81,13 +81,13 @@ func (t *usageTable) addUpload(rec *kvdv1.UploadRecord, sign int64) {
 	t.update(rec.NamespaceId, u, sign)
 }
 
-func (t *usageTable) addUploads(store *engine.Group) error {
-	return store.ScanAux(auxUpload, nil, nil, func(_, value []byte) (bool, error) {
-		rec, err := decodeUpload(value)
+func (t *usageTable) addBlobs(store *engine.Group) error {
+	return store.ScanAux(auxBlob, nil, nil, func(_, value []byte) (bool, error) {
+		rec, err := decodeBlob(value)
 		if err != nil {
 			return false, err
 		}
-		t.addUpload(rec, +1)
+		t.addBlob(rec, +1)
 		return true, nil
 	})
 }
@@ -127,14 +127,14 @@ func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sig
 		u.DirtyBytes = c.Size
 	}
 	for _, chunks := range c.Chunks {
-		if t.countChunks(string(chunks.UploadId), sign) {
+		if t.countChunks(string(chunks.BlobId), sign) {
 			u.DirtyBytes += chunks.Bytes
 		}
 	}
 	t.update(namespace, u, sign)
 }
 
-// countChunks counts the changes whose values include chunks from the client upload with the given
+// countChunks counts the changes whose values include chunks from the blob with the given
 // ID. It adds sign (+1 or -1) to the count, and reports whether the count rose from zero or fell to
 // zero, so that the caller counts the bytes of shared chunks only once.
 func (t *usageTable) countChunks(id string, sign int64) (only bool) {
@@ -152,7 +152,7 @@ func (t *usageTable) countChunks(id string, sign int64) (only bool) {
 	return before == 0 || after == 0
 }
 
-// isQueued reports whether a change uses chunks of the client upload with the given ID.
+// isQueued reports whether a change uses chunks of the blob with the given ID.
 func (t *usageTable) isQueued(id []byte) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -274,7 +274,7 @@ func (s *Shard) UsageOf(namespace uint32, key []byte) int64 {
 		return 0
 	}
 	bytes := int64(len(key)) + chargedSize(v, stored)
-	if _, rec, _ := uploadOf(s.Store, v); rec.GetReferences() == 0 {
+	if _, rec, _ := blobOf(s.Store, v); rec.GetReferences() == 0 {
 		bytes += rec.GetOwnBytes()
 	}
 	return bytes

@@ -56,7 +56,7 @@ import (
 //
 //  1. A change keeps its data, whatever happens to its key, because the origin may need that
 //     version before a later change. Inline data moves to an auxSuperseded record or is a prefix of
-//     the next change's data, and the upload of a large value does not retire.
+//     the next change's data, and the blob of a large value does not retire.
 //  2. A key that has a queued change or an origin state has a record, if only a tombstone. Reads
 //     thus never fall back to an outdated object, and deleting a namespace's keys finds all its
 //     state.
@@ -104,13 +104,13 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 	return s.enqueue(b, op, c, v.Data)
 }
 
-// chunksOf returns the distinct client uploads whose chunks hold the bytes of the large value m.
+// chunksOf returns the distinct blobs whose chunks hold the bytes of the large value m.
 func chunksOf(m layout.Manifest) (chunks []*kvdv1.Change_Chunks) {
 	seen := map[layout.ValueID]bool{}
 	for _, e := range m.Slice(0, m.Size) {
 		if !seen[e.ID] {
 			seen[e.ID] = true
-			chunks = append(chunks, &kvdv1.Change_Chunks{UploadId: e.ID[:], Bytes: e.UploadSize})
+			chunks = append(chunks, &kvdv1.Change_Chunks{BlobId: e.ID[:], Bytes: e.BlobSize})
 		}
 	}
 	return chunks
@@ -264,12 +264,12 @@ func (s *Shard) releaseData(b *engine.Batch, namespace uint32, c *kvdv1.Change) 
 	if err := b.DeleteAux(auxSuperseded, changeKey(namespace, c.Version)); err != nil || len(c.ValueId) == 0 {
 		return err
 	}
-	rec, err := loadUpload(b, auxUpload, c.ValueId)
+	rec, err := loadBlob(b, auxBlob, c.ValueId)
 	if rec == nil {
 		return err
 	}
 	rec.Queued = false
-	return s.saveUpload(b, c.ValueId, rec)
+	return s.saveBlob(b, c.ValueId, rec)
 }
 
 // dropClean removes the value with the given version from the list of values that can be evicted

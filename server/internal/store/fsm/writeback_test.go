@@ -19,10 +19,10 @@ func (r *fixture) putWriteBack(name, value string, edits ...func(*kvdv1.PutOp)) 
 	return r.applyOne(putCommand(0, op)).(WriteResult)
 }
 
-// putLarge commits upload n under a write-back key.
+// putLarge commits blob n under a write-back key.
 func (r *fixture) putLarge(n byte, name, contents string, edits ...func(*kvdv1.PutOp)) uint64 {
-	begin := &kvdv1.UploadOp{Action: uploadBegin, Id: uploadID(n), NamespaceId: 1, Key: written(name), DeadlineUnixMs: 100}
-	r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
+	begin := &kvdv1.BlobOp{Action: blobBegin, Id: blobID(n), NamespaceId: 1, Key: written(name), DeadlineUnixMs: 100}
+	r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Blob{Blob: begin}})
 	return r.commit(n, contents, append(edits, func(op *kvdv1.PutOp) { op.Key = written(name) })...).Version
 }
 

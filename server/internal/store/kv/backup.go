@@ -135,8 +135,8 @@ func (s *Service) importKey(ctx context.Context, op *kvdv1.PutOp, counts *kvdv1.
 	switch v, ok, err := r.Store.Get(op.GetNamespaceId(), op.GetKey()); {
 	case err != nil:
 		return rpcerr.FromEngine(err)
-	case !ok && w.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
-		return rpcerr.Invalid("cannot import key %q: the upload of its chunks is no longer open", op.GetKey())
+	case !ok && w.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED:
+		return rpcerr.Invalid("cannot import key %q: its blob is no longer open", op.GetKey())
 	case ok && fsm.SameContents(v, op) && v.Expiry == op.GetExpiresUnixMs():
 		atomic.AddUint64(&counts.Identical, 1)
 	default:

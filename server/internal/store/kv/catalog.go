@@ -41,15 +41,15 @@ func (s *Shards) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.
 }
 
 // WriteRecord commits a command in a shard that this node leads. It sets the command's time and
-// format, and the deadline of an upload.
+// format, and the deadline of a blob.
 func (s *Shards) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
-	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.UploadFormat, Op: req.GetCommand().GetOp()}
-	if cmd.GetCatalog() == nil && cmd.GetUpload() == nil && cmd.GetPut() == nil && cmd.GetDelete() == nil {
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.BlobFormat, Op: req.GetCommand().GetOp()}
+	if cmd.GetCatalog() == nil && cmd.GetBlob() == nil && cmd.GetPut() == nil && cmd.GetDelete() == nil {
 		return nil, rpcerr.Invalid("command %T does not write a catalog or an index", cmd.GetOp())
 	}
-	if op := proto.CloneOf(cmd.GetUpload()); op != nil {
-		op.DeadlineUnixMs = s.deadlineMs(s.uploadTTL.Milliseconds())
-		cmd.Op = &kvdv1.Command_Upload{Upload: op}
+	if op := proto.CloneOf(cmd.GetBlob()); op != nil {
+		op.DeadlineUnixMs = s.deadlineMs(s.blobTTL.Milliseconds())
+		cmd.Op = &kvdv1.Command_Blob{Blob: op}
 	}
 	return s.writeShard(ctx, req.GetShard(), cmd)
 }

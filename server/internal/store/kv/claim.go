@@ -19,17 +19,16 @@ type Claim struct {
 	Size int64
 	// Grows means that the write may ask for more space later.
 	Grows bool
-	// Begun means that the client has already opened its upload to the cluster, and is continuing
-	// it.
+	// Begun means that the client has already opened its blob, and is continuing to write it.
 	Begun bool
 }
 
-// proposeReservation proposes op, which begins or renews a client's upload to a writable namespace.
+// proposeReservation proposes op, which begins or renews a blob in a writable namespace.
 // It first claims space under the namespace's limit on data that has yet to reach the origin, and
 // records the granted amount in op. A renewal asks for a total of at least size bytes.
 func (s *Service) proposeReservation(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.UploadOp, size int64, ttl time.Duration,
-) (*kvdv1.UploadResponse, error) {
+	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.BlobOp, size int64, ttl time.Duration,
+) (*kvdv1.BlobResponse, error) {
 	if err := checkWriteBackSize(ns, size); err != nil {
 		return nil, err
 	}
@@ -47,14 +46,14 @@ func (s *Service) proposeReservation(
 	c := Claim{
 		Directory: string(op.GetDirectory()),
 		Size:      size,
-		// A multipart upload never needs more space, because each of its parts is a separate upload
+		// A multipart blob never needs more space, because each of its parts is a separate blob
 		// with its own reservation.
 		Grows: op.GetMultipart() == nil,
 		Begun: len(op.GetPartOf()) > 0,
 	}
 	var held int64
-	if op.GetAction() == kvdv1.UploadOp_ACTION_RENEW {
-		rec, err := r.Upload(op.GetId())
+	if op.GetAction() == kvdv1.BlobOp_ACTION_RENEW {
+		rec, err := r.Blob(op.GetId())
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
@@ -73,5 +72,5 @@ func (s *Service) proposeReservation(
 	}
 	defer release()
 	op.ReservedBytes = held + bytes
-	return s.proposeUpload(ctx, shard, op, ttl)
+	return s.proposeBlob(ctx, shard, op, ttl)
 }

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// backupHoldTTL is how long one call to HoldUploads keeps the chunks of overwritten or deleted
+	// backupHoldTTL is how long one call to HoldBlobs keeps the chunks of overwritten or deleted
 	// values. It is longer than the timeout of an idle backup export.
 	backupHoldTTL = 3 * time.Minute
 	// maxReadOnlyHolds is the number of overwritten or deleted values that a read-only token can
@@ -23,13 +23,13 @@ const (
 	maxReadOnlyHolds = 1024
 )
 
-// HoldUploads delays garbage collection of the chunks of a shard's overwritten large values, so
+// HoldBlobs delays garbage collection of the chunks of a shard's overwritten large values, so
 // that a running backup can still read them. p must be an operator.
-func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint32) (*kvdv1.UploadResponse, error) {
+func (s *Service) HoldBlobs(ctx context.Context, p auth.Principal, shard uint32) (*kvdv1.BlobResponse, error) {
 	if err := p.RequireOperator(); err != nil {
 		return nil, err
 	}
-	return s.proposeUpload(ctx, shard, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_HOLD}, backupHoldTTL)
+	return s.proposeBlob(ctx, shard, &kvdv1.BlobOp{Action: kvdv1.BlobOp_ACTION_HOLD}, backupHoldTTL)
 }
 
 // HoldValue keeps a large value readable for the time given in the response, even if its key is
@@ -39,8 +39,8 @@ func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint3
 // will stay readable for a whole grace period after it is overwritten or deleted. From then on, all
 // of its readers share one deadline, which HoldValue extends only if it was not set recently.
 func (s *Service) HoldValue(
-	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
-) (*kvdv1.UploadResponse, error) {
+	ctx context.Context, p auth.Principal, req *kvdv1.BlobRequest,
+) (*kvdv1.BlobResponse, error) {
 	release, err := s.admit(p, len(req.GetKey()))
 	if err != nil {
 		return nil, err
@@ -50,44 +50,44 @@ func (s *Service) HoldValue(
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkUploadID(req.GetId()); err != nil {
+	if err := s.checkBlobID(req.GetId()); err != nil {
 		return nil, err
 	}
 	r, err := s.replica(s.ShardOf(req.GetKey()))
 	if err != nil {
 		return nil, err
 	}
-	var rec *kvdv1.UploadRecord
+	var rec *kvdv1.BlobRecord
 	err = readLinearizable(ctx, r, func() (err error) {
-		rec, err = r.Upload(req.GetId())
+		rec, err = r.Blob(req.GetId())
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
 	if !fsm.Readable(rec, ns.GetId(), req.GetKey()) {
-		return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}, nil
+		return &kvdv1.BlobResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED}, nil
 	}
 	now := s.deadlineMs(0)
-	ttl := s.uploadTTL.Milliseconds()
+	ttl := s.blobTTL.Milliseconds()
 	remaining := ttl
 	if rec.GetDeadlineUnixMs() != 0 {
 		remaining = min(ttl, rec.GetDeadlineUnixMs()-now)
 	}
 	if remaining > ttl*7/8 {
-		return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, TtlMs: uint64(remaining)}, nil
+		return &kvdv1.BlobResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, TtlMs: uint64(remaining)}, nil
 	}
 	if !p.Allows(meta.RightWrite, ns) && !s.holds.add(p.ID(), layout.ValueID(req.GetId()), now, now+ttl) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
 			"a read-only token can keep at most %d replaced values open per node; close some readers", maxReadOnlyHolds)
 	}
-	op := &kvdv1.UploadOp{
-		Action:      kvdv1.UploadOp_ACTION_HOLD_VALUE,
+	op := &kvdv1.BlobOp{
+		Action:      kvdv1.BlobOp_ACTION_HOLD_VALUE,
 		Id:          req.GetId(),
 		NamespaceId: ns.GetId(),
 		Key:         req.GetKey(),
 	}
-	return s.proposeUpload(ctx, r.Number, op, s.uploadTTL)
+	return s.proposeBlob(ctx, r.Number, op, s.blobTTL)
 }
 
 // holdTable counts the overwritten or deleted values that this node keeps readable for read-only

@@ -12,18 +12,18 @@ import (
 )
 
 const (
-	// multipartTTL is how long a multipart upload stays open after its last part. It is long
-	// because no client renews a multipart upload: each part may come from a different, short-lived
+	// multipartTTL is how long a multipart blob stays open after its last part. It is long
+	// because no client renews a multipart blob: each part may come from a different, short-lived
 	// process.
 	multipartTTL = 7 * 24 * time.Hour
-	// multipartsPerPage is the number of uploads that one ListMultiparts request examines.
+	// multipartsPerPage is the number of blobs that one ListMultiparts request examines.
 	multipartsPerPage = 256
 )
 
-// CommitPart makes an open upload a part of a multipart upload.
+// CommitPart makes an open blob a part of a multipart blob.
 func (s *Service) CommitPart(
 	ctx context.Context, p auth.Principal, req *kvdv1.CommitPartRequest,
-) (*kvdv1.UploadResponse, error) {
+) (*kvdv1.BlobResponse, error) {
 	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
 	if err != nil {
 		return nil, err
@@ -44,15 +44,15 @@ func (s *Service) CommitPart(
 	if err := s.checkCopies(&kvdv1.PutOp{Key: req.GetKey()}, m); err != nil {
 		return nil, err
 	}
-	op := &kvdv1.UploadOp{
-		Action: kvdv1.UploadOp_ACTION_COMMIT_PART, Id: m.ID[:], PartOf: req.GetPartOf(),
+	op := &kvdv1.BlobOp{
+		Action: kvdv1.BlobOp_ACTION_COMMIT_PART, Id: m.ID[:], PartOf: req.GetPartOf(),
 		Part: &kvdv1.Part{Number: number, Manifest: req.GetPart().GetManifest(), ModifiedUnixMs: s.nowMs()},
 	}
-	return s.updateUpload(ctx, p, req, op, multipartTTL)
+	return s.updateBlob(ctx, p, req, op, multipartTTL)
 }
 
-// ListParts returns one page of the parts of a multipart upload. It requires the right to write and
-// not to read, because a writer needs the list to complete its upload and the list gives no access
+// ListParts returns one page of the parts of a multipart blob. It requires the right to write and
+// not to read, because a writer needs the list to complete its blob and the list gives no access
 // to the parts' data.
 func (s *Service) ListParts(
 	ctx context.Context, p auth.Principal, req *kvdv1.ListPartsRequest,
@@ -65,7 +65,7 @@ func (s *Service) ListParts(
 	if _, err := s.checkKey(ctx, p, meta.RightWrite, req); err != nil {
 		return nil, err
 	}
-	if err := s.checkUploadID(req.GetId()); err != nil {
+	if err := s.checkBlobID(req.GetId()); err != nil {
 		return nil, err
 	}
 	r, err := s.replica(s.ShardOf(req.GetKey()))
@@ -79,7 +79,7 @@ func (s *Service) ListParts(
 	return resp, err
 }
 
-// ListMultiparts returns one page of a shard's open multipart uploads. Like List it reveals keys,
+// ListMultiparts returns one page of a shard's open multipart blobs. Like List it reveals keys,
 // so it requires the right to read.
 func (s *Service) ListMultiparts(
 	ctx context.Context, p auth.Principal, req *kvdv1.ListMultipartsRequest,
@@ -103,7 +103,7 @@ func (s *Service) ListMultiparts(
 	return resp, err
 }
 
-// AbortDropped aborts one page of the open multipart uploads of each dropped namespace, in the
+// AbortDropped aborts one page of the open multipart blobs of each dropped namespace, in the
 // shards that this node leads. Their parts would otherwise use disk space until multipartTTL has
 // passed.
 func (s *Service) AbortDropped(ctx context.Context, dropped func(namespace uint32) bool) error {
@@ -116,10 +116,10 @@ func (s *Service) AbortDropped(ctx context.Context, dropped func(namespace uint3
 			if err != nil {
 				return rpcerr.FromEngine(err)
 			}
-			for _, u := range open.GetUploads() {
-				op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: u.GetId(), NamespaceId: namespace, Key: u.GetKey()}
+			for _, u := range open.GetBlobs() {
+				op := &kvdv1.BlobOp{Action: kvdv1.BlobOp_ACTION_ABORT, Id: u.GetId(), NamespaceId: namespace, Key: u.GetKey()}
 				ctx, cancel := context.WithTimeout(ctx, expireTimeout)
-				_, err := s.proposeUpload(ctx, r.Number, op, 0)
+				_, err := s.proposeBlob(ctx, r.Number, op, 0)
 				cancel()
 				if err != nil {
 					return err

@@ -35,9 +35,9 @@ type ShardsConfig struct {
 	// BootID identifies this run of the node. It tells clients which process's memory the value
 	// locations in responses refer to.
 	BootID uint64
-	// UploadTTL is how long a client's upload stays open, or an overwritten or deleted large value
+	// BlobTTL is how long a blob stays open, or an overwritten or deleted large value
 	// stays readable, without being renewed.
-	UploadTTL time.Duration
+	BlobTTL time.Duration
 
 	Replicas Replicas
 	Disk     Disk
@@ -49,25 +49,25 @@ type ShardsConfig struct {
 // other nodes. Unlike [Service], it applies no authorization, quota or admission control, so the
 // components that decide those can be built on it. It is safe for concurrent use.
 type Shards struct {
-	spec      *kvdv1.ClusterSpec
-	bootID    uint64
-	uploadTTL time.Duration
-	replicas  Replicas
-	disk      Disk
-	life      *lifecycle.State
-	clock     clock.Clock
+	spec     *kvdv1.ClusterSpec
+	bootID   uint64
+	blobTTL  time.Duration
+	replicas Replicas
+	disk     Disk
+	life     *lifecycle.State
+	clock    clock.Clock
 }
 
 // NewShards returns a Shards for the replicas in cfg.Replicas.
 func NewShards(cfg ShardsConfig) *Shards {
 	return &Shards{
-		spec:      cfg.Spec,
-		bootID:    cfg.BootID,
-		uploadTTL: cfg.UploadTTL,
-		replicas:  cfg.Replicas,
-		disk:      cfg.Disk,
-		life:      cfg.Life,
-		clock:     cfg.Clock,
+		spec:     cfg.Spec,
+		bootID:   cfg.BootID,
+		blobTTL:  cfg.BlobTTL,
+		replicas: cfg.Replicas,
+		disk:     cfg.Disk,
+		life:     cfg.Life,
+		clock:    cfg.Clock,
 	}
 }
 

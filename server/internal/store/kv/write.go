@@ -154,7 +154,7 @@ func (s *Service) checkPut(
 func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 	cmd := &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}}
 	if op.GetManifest() || layout.IsChunkKey(op.GetKey()) {
-		cmd.Format = fsm.UploadFormat
+		cmd.Format = fsm.BlobFormat
 	}
 	if layout.IsWriteBackKey(op.GetKey()) {
 		cmd.Format = fsm.WriteBackFormat
@@ -303,7 +303,7 @@ func checkWriter(w *kvdv1.WriterStamp) error {
 func (s *Service) checkValue(value []byte) error {
 	if len(value) > s.cfg.MaxInlineBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
-			"value of %d bytes exceeds the limit of %d; upload it in chunks, as the SDK does",
+			"value of %d bytes exceeds the limit of %d; write it as a blob, as the SDK does",
 			len(value), s.cfg.MaxInlineBytes)
 	}
 	return nil

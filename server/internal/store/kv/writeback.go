@@ -218,7 +218,7 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 func checkInPieces(m layout.Manifest) error {
 	for _, e := range m.Slice(0, m.Size) {
 		if !e.ID.InPieces() {
-			return rpcerr.Invalid("upload %x is not one of a write-back key; use the SDK", e.ID)
+			return rpcerr.Invalid("blob %x is not one of a write-back key; use the SDK", e.ID)
 		}
 	}
 	return nil
@@ -243,13 +243,13 @@ func (s *Service) checkCopies(op *kvdv1.PutOp, m layout.Manifest) error {
 	if r == nil || r.ServedTerm() == 0 {
 		return nil // this node is not the leader, so proposing the write will redirect the client
 	}
-	rec, err := r.Upload(m.ID[:])
+	rec, err := r.Blob(m.ID[:])
 	if err != nil {
 		return readError(r, err)
 	}
-	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN {
-		// The client's upload of the value's chunks is not in progress, so there is nothing to wait
-		// for. The state machine decides the put's outcome when it applies it.
+	if rec == nil || rec.GetState() != kvdv1.BlobRecord_STATE_OPEN {
+		// The value's blob is not open, so there is nothing to wait for. The state machine decides
+		// the put's outcome when it applies it.
 		return nil
 	}
 	coverage, err := r.Coverage(m)
@@ -267,7 +267,7 @@ func (s *Service) checkCopies(op *kvdv1.PutOp, m layout.Manifest) error {
 		return readError(r, err)
 	}
 	// An append need not wait for the holders of the log's beginning, which the origin may have.
-	isOwn := func(p *kvdv1.Piece) bool { return bytes.Equal(p.GetUploadId(), m.ID[:]) }
+	isOwn := func(p *kvdv1.Piece) bool { return bytes.Equal(p.GetBlobId(), m.ID[:]) }
 	if op.GetLog() && !isCopy && s.cfg.Pieces.AnyUnavailable(slices.DeleteFunc(slices.Clone(pieces), isOwn)) {
 		return errSharedChunksLost
 	}
@@ -280,11 +280,11 @@ func (s *Service) checkCopies(op *kvdv1.PutOp, m layout.Manifest) error {
 }
 
 // checkRejected handles a value m that shares chunks for which r has no piece. It returns nil if
-// the state machine will reject the put, because an upload that m shares is gone, and otherwise an
+// the state machine will reject the put, because a blob that m shares is gone, and otherwise an
 // error.
 func checkRejected(r *replica.Replica, m layout.Manifest) error {
 	for _, id := range m.Shared() {
-		rec, err := r.Upload(id[:])
+		rec, err := r.Blob(id[:])
 		if err != nil {
 			return readError(r, err)
 		}
@@ -350,7 +350,7 @@ func (s *Service) opened(op *kvdv1.PutOp) uint64 {
 	if m.Size <= int64(s.cfg.MaxInlineBytes) {
 		return 0
 	}
-	rec, _ := r.Upload(m.ID[:]) // A failure to read is left to the state machine.
+	rec, _ := r.Blob(m.ID[:]) // A failure to read is left to the state machine.
 	return rec.GetOpened()
 }
 

@@ -168,17 +168,17 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	return nil
 }
 
-// CheckChunk returns a status error if the namespace cannot store a chunk that makes a client's
-// upload at least uploadBytes long. For a writable namespace, call it on the leader of the shard
+// CheckChunk returns a status error if the namespace cannot store a chunk that makes a
+// blob at least blobBytes long. For a writable namespace, call it on the leader of the shard
 // that stores the namespace's writes.
 //
 // A large value counts against the quota only from its commit to its deletion, and with the size
 // that the client states. A client could thus fill the disks with chunks that it never commits or
 // whose size it understates. CheckChunk therefore also limits the total size of the stored chunks.
-// That limit is well above the quota, to allow for unfinished uploads and uncollected garbage.
-func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
+// That limit is well above the quota, to allow for open blobs and uncollected garbage.
+func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, blobBytes int64) error {
 	quota := m.neededChunkBytes(ns)
-	if err := m.Check(ns, uploadBytes, 0); err != nil || quota == 0 {
+	if err := m.Check(ns, blobBytes, 0); err != nil || quota == 0 {
 		return err
 	}
 	v := m.view.Load()
@@ -187,7 +187,7 @@ func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
 		return nil
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval,
-		"%s stores %s including unfinished uploads and deleted values, far above its limit of %s; "+
+		"%s stores %s including open blobs and deleted values, far above its limit of %s; "+
 			"retry later or run %s",
 		objecturl.Describe(ns.GetName()), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)),
 		meta.RaiseCommand(ns, quota))

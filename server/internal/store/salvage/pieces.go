@@ -156,7 +156,7 @@ func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica,
 		if !fsm.Sealed(record) {
 			return true
 		}
-		update := &kvdv1.PieceOp_Update{UploadId: record.GetUploadId(), FirstChunk: record.GetFirstChunk()}
+		update := &kvdv1.PieceOp_Update{BlobId: record.GetBlobId(), FirstChunk: record.GetFirstChunk()}
 		f, ok := p.copyOf(record)
 		for _, c := range record.GetCopies() {
 			kept := ok && c.GetId() == f.Copy
@@ -203,7 +203,7 @@ func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica,
 // collected.
 func (p *pieceImport) addUnchecked(shard uint32) {
 	for _, f := range p.found {
-		if f.Upload.Shard() == shard {
+		if f.Blob.Shard() == shard {
 			p.files = append(p.files, f)
 		}
 	}
@@ -212,7 +212,7 @@ func (p *pieceImport) addUnchecked(shard uint32) {
 func idOf(record *kvdv1.Piece, copyID uint64) piece.ID {
 	return piece.ID{
 		Namespace: record.GetNamespaceId(),
-		Upload:    layout.ValueID(record.GetUploadId()),
+		Blob:      layout.ValueID(record.GetBlobId()),
 		First:     record.GetFirstChunk(),
 		Copy:      copyID,
 	}

@@ -23,7 +23,7 @@ import (
 func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv1.Command, error) {
 	commands := map[uint32][]*kvdv1.Command{}
 	add := func(namespace uint32, referrer []byte, m layout.Manifest) {
-		ops := map[uint32]*kvdv1.UploadOp{}
+		ops := map[uint32]*kvdv1.BlobOp{}
 		for _, e := range m.Extents {
 			shard := e.ID.Shard()
 			if e.ID == m.ID || slices.Contains(complete, shard) {
@@ -31,15 +31,15 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 			}
 			op := ops[shard]
 			if op == nil {
-				op = &kvdv1.UploadOp{
-					Action: kvdv1.UploadOp_ACTION_RESTORE_REFERENCES, NamespaceId: namespace, Id: bytes.Clone(referrer),
+				op = &kvdv1.BlobOp{
+					Action: kvdv1.BlobOp_ACTION_RESTORE_REFERENCES, NamespaceId: namespace, Id: bytes.Clone(referrer),
 				}
 				ops[shard] = op
-				cmd := &kvdv1.Command{Format: fsm.UploadFormat, Op: &kvdv1.Command_Upload{Upload: op}}
+				cmd := &kvdv1.Command{Format: fsm.BlobFormat, Op: &kvdv1.Command_Blob{Blob: op}}
 				commands[shard] = append(commands[shard], cmd)
 			}
 			op.Shared = append(op.Shared, e.ID[:])
-			op.SharedBytes = append(op.SharedBytes, e.UploadSize)
+			op.SharedBytes = append(op.SharedBytes, e.BlobSize)
 		}
 	}
 	for _, r := range chosen[1:] {
@@ -60,17 +60,17 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 }
 
 // loggedValues calls f for the manifest of each large value and each part in the log entries that r
-// has not applied. referrer is the upload that needs references to the chunks that the manifest
+// has not applied. referrer is the blob that needs references to the chunks that the manifest
 // shares.
 func (r *replica) loggedValues(f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
 	return r.unappliedCommands(func(cmd *kvdv1.Command) {
 		put := cmd.GetPut()
-		upload := cmd.GetUpload()
+		blob := cmd.GetBlob()
 		if m, err := layout.DecodeManifest(put.GetValue()); err == nil && put.GetManifest() {
 			f(put.GetNamespaceId(), m.ID[:], m)
 		}
-		if m, err := layout.DecodeManifest(upload.GetPart().GetManifest()); err == nil {
-			f(upload.GetNamespaceId(), upload.GetPartOf(), m)
+		if m, err := layout.DecodeManifest(blob.GetPart().GetManifest()); err == nil {
+			f(blob.GetNamespaceId(), blob.GetPartOf(), m)
 		}
 	})
 }

@@ -46,13 +46,13 @@ func (c RaftCluster) Propose(ctx context.Context, shard uint32, op *kvdv1.SweepO
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	_, _, err := proposal.Submit(ctx, c.Life, shard, r.Raft, &kvdv1.Command{
-		LeaderUnixMs: c.Clock.Now().UnixMilli(), Format: fsm.UploadFormat, Op: &kvdv1.Command_Sweep{Sweep: op},
+		LeaderUnixMs: c.Clock.Now().UnixMilli(), Format: fsm.BlobFormat, Op: &kvdv1.Command_Sweep{Sweep: op},
 	})
 	return err
 }
 
 // FindReleased implements Cluster.
-func (c RaftCluster) FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
-	route := router.Route{Shard: uploads.GetShard(), Timeout: requestTimeout}
-	return router.Call(ctx, c.Router, route, kvdv1.Uploads_FindReleased_FullMethodName, uploads, c.KV.FindReleased)
+func (c RaftCluster) FindReleased(ctx context.Context, blobs *kvdv1.BlobSet) (*kvdv1.ReleasedBlobs, error) {
+	route := router.Route{Shard: blobs.GetShard(), Timeout: requestTimeout}
+	return router.Call(ctx, c.Router, route, kvdv1.Blobs_FindReleased_FullMethodName, blobs, c.KV.FindReleased)
 }

@@ -1,38 +1,38 @@
 // Package sweeper deletes the chunks that no value needs.
 //
-// A large value is stored as the chunks of an upload, which are spread over all shards. A reference
-// lets another upload, the referrer, use those chunks too. The overview in fsm/uploads.go describes
+// A large value is stored as the chunks of a blob, which are spread over all shards. A reference
+// lets another blob, the referrer, use those chunks too. The overview in fsm/blobs.go describes
 // both. No transaction spans the shards, so the entry that deletes a value cannot delete its
 // chunks. The sweeper finds them later.
 //
-// Each upload has a record in the shard of its key. The record is created before any of the
-// upload's chunks and references, its state only advances, and it is never recreated once deleted.
+// Each blob has a record in the shard of its key. The record is created before any of the
+// blob's chunks and references, its state only advances, and it is never recreated once deleted.
 // Therefore:
 //
 //  1. A reference has ended if and only if a linearizable read finds its referrer retired or
-//     deleted. A retired upload is no longer a readable value, and never becomes one again.
-//  2. A chunk is garbage if and only if a linearizable read finds no record of its upload. A stale
-//     read would not do, because it could miss the record of an upload that has just begun.
+//     deleted. A retired blob is no longer a readable value, and never becomes one again.
+//  2. A chunk is garbage if and only if a linearizable read finds no record of its blob. A stale
+//     read would not do, because it could miss the record of a blob that has just begun.
 //
 // # Steps
 //
 // [Sweeper.Sweep] runs periodically on every node, and examines one page of each of the following
 // in each shard that the node leads. It continues with further pages while it finds garbage.
 //
-//  1. sweepRecords starts the grace period of replaced values, and retires the uploads whose
+//  1. sweepRecords starts the grace period of replaced values, and retires the blobs whose
 //     deadlines have passed. A new leader skips this step for half a grace period, because clients
 //     could not renew their deadlines while the shard had no leader.
 //  2. sweepReferences asks the referrers' shards about their records, and drops the references that
 //     have ended. The state machine deletes a retired record along with its last reference.
-//  3. sweepChunks asks the uploads' shards about their records, and deletes the chunks that have
+//  3. sweepChunks asks the blobs' shards about their records, and deletes the chunks that have
 //     none.
 //
 // The sweeper stores nothing, so a new leader simply starts from the first page. If a shard does
-// not answer, its uploads count as in use.
+// not answer, its blobs count as in use.
 //
 // # Example
 //
-// A writer stalls, its upload misses the deadline, and the record and the chunks are deleted. The
+// A writer stalls, its blob misses the deadline, and the record and the chunks are deleted. The
 // writer then wakes up and stores another chunk. The chunk's shard accepts it, since it does not
 // have the record. The writer's commit fails, and a later sweep finds the chunk and deletes it.
 //
@@ -53,16 +53,16 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// pageSize is the number of uploads or references that the Sweeper examines at a time in each
+// pageSize is the number of blobs or references that the Sweeper examines at a time in each
 // shard. It bounds the size of a log entry and the cost of sweeping a cluster that has no garbage.
 const pageSize = 256
 
 // Shard is the part of fsm.Shard that the Sweeper reads.
 type Shard interface {
 	ServedTerm() uint64
-	DueUploads(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error)
+	DueBlobs(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error)
 	References(start []byte, limit int) (refs []*kvdv1.Reference, next []byte, err error)
-	ChunkUploads(start []byte, limit int) (ids [][]byte, next []byte, err error)
+	ChunkBlobs(start []byte, limit int) (ids [][]byte, next []byte, err error)
 }
 
 // Cluster gives the Sweeper access to shards. Its methods must time out by themselves.
@@ -70,9 +70,9 @@ type Cluster interface {
 	// Leading returns the shards that this node leads, by number.
 	Leading() map[uint32]Shard
 	Propose(ctx context.Context, shard uint32, op *kvdv1.SweepOp) error
-	// FindReleased returns those of the given uploads whose values can no longer be read or
+	// FindReleased returns those of the given blobs whose values can no longer be read or
 	// committed, according to a linearizable read.
-	FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error)
+	FindReleased(ctx context.Context, blobs *kvdv1.BlobSet) (*kvdv1.ReleasedBlobs, error)
 }
 
 // Sweeper deletes unused chunks from the shards that a node leads. It is not safe for concurrent
@@ -124,7 +124,7 @@ func (s *Sweeper) Sweep(ctx context.Context) error {
 }
 
 // enforcesDeadlines reports whether this node has led shard n long enough to enforce the deadlines
-// of unfinished uploads and of overwritten or deleted values. Clients cannot extend those deadlines
+// of open blobs and of overwritten or deleted values. Clients cannot extend those deadlines
 // while the shard has no leader. A new leader therefore gives them half a grace period to do so, or
 // it would delete chunks that are still being written or read.
 func (s *Sweeper) enforcesDeadlines(n uint32, shard Shard) bool {
@@ -140,7 +140,7 @@ func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (mo
 		if !s.enforcesDeadlines(n, shards[n]) {
 			continue
 		}
-		due, next, err := shards[n].DueUploads(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)
+		due, next, err := shards[n].DueBlobs(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)
 		if err == nil && len(due) > 0 {
 			// An overwritten or deleted value stays readable for GraceMs after the timestamp of
 			// this log entry, which comes from this node's clock. That clock may lag behind those
@@ -185,7 +185,7 @@ func (s *Sweeper) sweepChunks(ctx context.Context, shards map[uint32]Shard) (mor
 	pages := map[uint32][][]byte{}
 	var owners [][]byte
 	for _, n := range slices.Sorted(maps.Keys(shards)) {
-		ids, next, err := shards[n].ChunkUploads(s.nextChunk[n], pageSize)
+		ids, next, err := shards[n].ChunkBlobs(s.nextChunk[n], pageSize)
 		s.nextChunk[n] = next
 		first = cmp.Or(first, err)
 		pages[n] = ids
@@ -203,17 +203,17 @@ func (s *Sweeper) sweepChunks(ctx context.Context, shards map[uint32]Shard) (mor
 	return more, first
 }
 
-// state is what the Sweeper knows about an upload.
+// state is what the Sweeper knows about a blob.
 type state int
 
 const (
-	inUse state = iota // the upload is still needed, or its shard did not answer
+	inUse state = iota // the blob is still needed, or its shard did not answer
 	retired
 	deleted
 )
 
-// lookUp returns the states of uploads, with one request per shard. The result is usable even with
-// an error: the uploads of a shard that failed count as in use.
+// lookUp returns the states of blobs, with one request per shard. The result is usable even with
+// an error: the blobs of a shard that failed count as in use.
 func (s *Sweeper) lookUp(ctx context.Context, ids [][]byte) (_ map[layout.ValueID]state, first error) {
 	states := map[layout.ValueID]state{}
 	queries := map[uint32][][]byte{}
@@ -225,7 +225,7 @@ func (s *Sweeper) lookUp(ctx context.Context, ids [][]byte) (_ map[layout.ValueI
 		}
 	}
 	for _, n := range slices.Sorted(maps.Keys(queries)) {
-		released, err := s.cluster.FindReleased(ctx, &kvdv1.UploadSet{Shard: n, Ids: queries[n]})
+		released, err := s.cluster.FindReleased(ctx, &kvdv1.BlobSet{Shard: n, Ids: queries[n]})
 		if err != nil {
 			first = cmp.Or(first, err)
 			continue

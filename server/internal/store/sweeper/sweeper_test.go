@@ -13,21 +13,21 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// These tests encode the state of an upload in its ID, in place of the shard number.
+// These tests encode the state of a blob in its ID, in place of the shard number.
 const (
 	live = iota + 1
-	kept // retired, but another upload refers to its chunks
+	kept // retired, but another blob refers to its chunks
 	released
 	unreachable
 )
 
 var errUnreachable = errors.New("unreachable")
 
-// fakeCluster leads one shard. Each element of pages is one page of ChunkUploads results, given as
-// the states of its uploads.
+// fakeCluster leads one shard. Each element of pages is one page of ChunkBlobs results, given as
+// the states of its blobs.
 type fakeCluster struct {
 	pages   [][]byte
-	deleted []byte // for each deleted upload, the index of the result page that listed it
+	deleted []byte // for each deleted blob, the index of the result page that listed it
 
 	referrers []byte // the states of the referrers of references
 	ended     []byte // the same for the references that were removed
@@ -41,7 +41,7 @@ func (c *fakeCluster) Leading() map[uint32]Shard { return map[uint32]Shard{9: c}
 
 func (c *fakeCluster) ServedTerm() uint64 { return c.term }
 
-func (c *fakeCluster) DueUploads(int64, []byte, int) ([][]byte, []byte, error) {
+func (c *fakeCluster) DueBlobs(int64, []byte, int) ([][]byte, []byte, error) {
 	return c.due, nil, nil
 }
 
@@ -52,7 +52,7 @@ func (c *fakeCluster) References([]byte, int) (refs []*kvdv1.Reference, _ []byte
 	return refs, nil, nil
 }
 
-func (c *fakeCluster) ChunkUploads(start []byte, _ int) (ids [][]byte, next []byte, _ error) {
+func (c *fakeCluster) ChunkBlobs(start []byte, _ int) (ids [][]byte, next []byte, _ error) {
 	page := len(start)
 	for _, state := range c.pages[page] {
 		ids = append(ids, []byte{3: state, 15: byte(page)})
@@ -74,16 +74,16 @@ func (c *fakeCluster) Propose(_ context.Context, _ uint32, op *kvdv1.SweepOp) er
 	return nil
 }
 
-func (*fakeCluster) FindReleased(_ context.Context, set *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
+func (*fakeCluster) FindReleased(_ context.Context, set *kvdv1.BlobSet) (*kvdv1.ReleasedBlobs, error) {
 	switch set.GetShard() {
 	case live:
-		return &kvdv1.ReleasedUploads{}, nil
+		return &kvdv1.ReleasedBlobs{}, nil
 	case kept:
-		return &kvdv1.ReleasedUploads{Retired: set.GetIds()}, nil
+		return &kvdv1.ReleasedBlobs{Retired: set.GetIds()}, nil
 	case unreachable:
-		return &kvdv1.ReleasedUploads{Deleted: set.GetIds()}, errUnreachable
+		return &kvdv1.ReleasedBlobs{Deleted: set.GetIds()}, errUnreachable
 	}
-	return &kvdv1.ReleasedUploads{Deleted: set.GetIds()}, nil
+	return &kvdv1.ReleasedBlobs{Deleted: set.GetIds()}, nil
 }
 
 func TestSweep(t *testing.T) {
@@ -92,7 +92,7 @@ func TestSweep(t *testing.T) {
 	require.NoError(t, s.Sweep(t.Context()))
 	require.Empty(t, c.deleted, "a page without garbage ends the sweep")
 	require.ErrorIs(t, s.Sweep(t.Context()), errUnreachable)
-	require.Equal(t, []byte{1, 2, 3}, c.deleted, "only uploads that are confirmed as released are deleted")
+	require.Equal(t, []byte{1, 2, 3}, c.deleted, "only blobs that are confirmed as released are deleted")
 }
 
 func TestSweepReferences(t *testing.T) {

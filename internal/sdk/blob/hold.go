@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"context"
@@ -16,15 +16,15 @@ import (
 // replaced value without a hold, so Hold sends no request during the first half of that time.
 //
 // Hold does not block and reports no errors. If the hold expires, reads find the chunks missing.
-func (up *Uploader) Hold(ctx context.Context, key []byte, id layout.ValueID, grace time.Duration) {
+func (c *Client) Hold(ctx context.Context, key []byte, id layout.ValueID, grace time.Duration) {
 	if grace <= 0 {
 		return
 	}
 	timer := time.AfterFunc(grace/2, func() {
-		value := &kvdv1.UploadRequest{NamespaceId: up.Namespace, Key: key, Id: id[:]}
+		value := &kvdv1.BlobRequest{NamespaceId: c.Namespace, Key: key, Id: id[:]}
 		for {
-			resp, err := call(ctx, up, id.Shard(), kvdv1.UploadsClient.HoldValue, value)
-			if errors.Is(err, kvd.ErrClosed) || resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
+			resp, err := call(ctx, c, id.Shard(), kvdv1.BlobsClient.HoldValue, value)
+			if errors.Is(err, kvd.ErrClosed) || resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED {
 				return
 			}
 			wait := grace / 16

@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"bytes"
@@ -14,11 +14,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Multipart names a multipart upload. All of its state is in the cluster.
+// Multipart names a multipart blob. All of its state is in the cluster.
 type Multipart struct {
-	Uploader *Uploader
-	Key      []byte
-	ID       layout.ValueID
+	Client *Client
+	Key    []byte
+	ID     layout.ValueID
 }
 
 // Part is a committed part.
@@ -35,31 +35,31 @@ type Selection struct {
 	Size   int64
 }
 
-// Create starts the upload and sets m.ID. The encoded attributes are stored for Assemble.
+// Create starts the blob and sets m.ID. The encoded attributes are stored for Assemble.
 func (m *Multipart) Create(ctx context.Context, attributes []byte) error {
-	resp, err := m.Uploader.begin(ctx, &kvdv1.BeginUploadRequest{
-		NamespaceId: m.Uploader.Namespace, Key: m.Key, Multipart: &kvdv1.Multipart{Attributes: attributes},
+	resp, err := m.Client.begin(ctx, &kvdv1.BeginBlobRequest{
+		NamespaceId: m.Client.Namespace, Key: m.Key, Multipart: &kvdv1.Multipart{Attributes: attributes},
 	})
 	copy(m.ID[:], resp.GetId())
 	return err
 }
 
 // BeginPart is like Begin for a part. The caller commits the part with CommitPart.
-func (m *Multipart) BeginPart(ctx context.Context) (*Upload, error) {
-	req := &kvdv1.BeginUploadRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, PartOf: m.ID[:]}
-	return m.Uploader.open(ctx, req)
+func (m *Multipart) BeginPart(ctx context.Context) (*Writer, error) {
+	req := &kvdv1.BeginBlobRequest{NamespaceId: m.Client.Namespace, Key: m.Key, PartOf: m.ID[:]}
+	return m.Client.open(ctx, req)
 }
 
-// CommitPart adds a finished upload as the part with the given number.
+// CommitPart adds a finished blob as the part with the given number.
 func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Manifest) error {
-	resp, err := call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.CommitPart, &kvdv1.CommitPartRequest{
-		NamespaceId: m.Uploader.Namespace, Key: m.Key, PartOf: m.ID[:],
+	resp, err := call(ctx, m.Client, m.shard(), kvdv1.BlobsClient.CommitPart, &kvdv1.CommitPartRequest{
+		NamespaceId: m.Client.Namespace, Key: m.Key, PartOf: m.ID[:],
 		Part: &kvdv1.Part{Number: uint32(number), Manifest: part.Encode()},
 	})
 	switch resp.GetOutcome() {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
-		return kvd.ErrNoSuchUpload
-	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
+		return kvd.ErrNoSuchMultipart
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED:
 		return ErrExpired
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
 		return ErrIncomplete
@@ -67,19 +67,19 @@ func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Mani
 	return err
 }
 
-func (m *Multipart) shard() uint32 { return m.Uploader.ShardOf(m.Key) }
+func (m *Multipart) shard() uint32 { return m.Client.ShardOf(m.Key) }
 
 // Parts returns the committed parts in order of their numbers, and the attributes given to Create.
 func (m *Multipart) Parts(ctx context.Context) (parts []Part, attributes []byte, err error) {
 	var after uint32
 	for {
-		req := &kvdv1.ListPartsRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:], After: after}
-		resp, err := call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.ListParts, req)
+		req := &kvdv1.ListPartsRequest{NamespaceId: m.Client.Namespace, Key: m.Key, Id: m.ID[:], After: after}
+		resp, err := call(ctx, m.Client, m.shard(), kvdv1.BlobsClient.ListParts, req)
 		if err != nil {
 			return nil, nil, err
 		}
 		if resp.GetMultipart() == nil {
-			return nil, nil, kvd.ErrNoSuchUpload
+			return nil, nil, kvd.ErrNoSuchMultipart
 		}
 		for _, p := range resp.GetParts() {
 			manifest, err := layout.DecodeManifest(p.GetManifest())
@@ -96,7 +96,7 @@ func (m *Multipart) Parts(ctx context.Context) (parts []Part, attributes []byte,
 }
 
 // Assemble returns the manifest that concatenates the selected parts, and the attributes given to
-// Create. Committing the manifest completes the upload.
+// Create. Committing the manifest completes the blob.
 func (m *Multipart) Assemble(
 	ctx context.Context, selected []Selection,
 ) (_ layout.Manifest, attributes []byte, _ error) {
@@ -118,7 +118,7 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 	for _, want := range selected {
 		i, found := slices.BinarySearchFunc(parts, want.Number, func(p Part, n int) int { return cmp.Compare(p.Number, n) })
 		if !found {
-			return layout.Manifest{}, fmt.Errorf("%w: part %d has not been uploaded", kvd.ErrInvalidPart, want.Number)
+			return layout.Manifest{}, fmt.Errorf("%w: part %d has not been written", kvd.ErrInvalidPart, want.Number)
 		}
 		part := parts[i].Manifest
 		switch {
@@ -146,38 +146,38 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 	return m, err
 }
 
-// Abort discards the upload and its parts.
+// Abort discards the blob and its parts.
 func (m *Multipart) Abort(ctx context.Context) error {
-	// The upload's existence is checked first, because a retried Abort request cannot tell whether
-	// its earlier attempt removed the upload or the upload never existed.
-	list := &kvdv1.ListPartsRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:], After: layout.MaxParts}
-	resp, err := call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.ListParts, list)
+	// The blob's existence is checked first, because a retried Abort request cannot tell whether
+	// its earlier attempt removed the blob or the blob never existed.
+	list := &kvdv1.ListPartsRequest{NamespaceId: m.Client.Namespace, Key: m.Key, Id: m.ID[:], After: layout.MaxParts}
+	resp, err := call(ctx, m.Client, m.shard(), kvdv1.BlobsClient.ListParts, list)
 	if err != nil {
 		return err
 	}
 	if resp.GetMultipart() == nil {
-		return kvd.ErrNoSuchUpload
+		return kvd.ErrNoSuchMultipart
 	}
-	req := &kvdv1.UploadRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:]}
-	_, err = call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.Abort, req)
+	req := &kvdv1.BlobRequest{NamespaceId: m.Client.Namespace, Key: m.Key, Id: m.ID[:]}
+	_, err = call(ctx, m.Client, m.shard(), kvdv1.BlobsClient.Abort, req)
 	return err
 }
 
-// ListMultiparts returns a namespace's open multipart uploads whose keys have the given prefix, in
+// ListMultiparts returns a namespace's open multipart blobs whose keys have the given prefix, in
 // order of key and then age. shards is the number of shards in the cluster.
-func (up *Uploader) ListMultiparts(
+func (c *Client) ListMultiparts(
 	ctx context.Context, shards uint32, prefix []byte,
-) ([]*kvdv1.ListMultipartsResponse_Upload, error) {
-	byShard := make([][]*kvdv1.ListMultipartsResponse_Upload, shards)
+) ([]*kvdv1.ListMultipartsResponse_Blob, error) {
+	byShard := make([][]*kvdv1.ListMultipartsResponse_Blob, shards)
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(fanOut)
 	for i := range shards {
 		g.Go(func() error {
 			var start []byte
 			for {
-				req := &kvdv1.ListMultipartsRequest{NamespaceId: up.Namespace, Shard: i + 1, Prefix: prefix, Start: start}
-				resp, err := call(ctx, up, req.Shard, kvdv1.UploadsClient.ListMultiparts, req)
-				byShard[i] = append(byShard[i], resp.GetUploads()...)
+				req := &kvdv1.ListMultipartsRequest{NamespaceId: c.Namespace, Shard: i + 1, Prefix: prefix, Start: start}
+				resp, err := call(ctx, c, req.Shard, kvdv1.BlobsClient.ListMultiparts, req)
+				byShard[i] = append(byShard[i], resp.GetBlobs()...)
 				start = resp.GetNext()
 				if len(start) == 0 {
 					return err
@@ -188,9 +188,9 @@ func (up *Uploader) ListMultiparts(
 	if err := g.Wait(); err != nil {
 		return nil, err
 	}
-	uploads := slices.Concat(byShard...)
-	slices.SortStableFunc(uploads, func(a, b *kvdv1.ListMultipartsResponse_Upload) int {
+	blobs := slices.Concat(byShard...)
+	slices.SortStableFunc(blobs, func(a, b *kvdv1.ListMultipartsResponse_Blob) int {
 		return cmp.Or(bytes.Compare(a.GetKey(), b.GetKey()), cmp.Compare(a.GetCreatedUnixMs(), b.GetCreatedUnixMs()))
 	})
-	return uploads, nil
+	return blobs, nil
 }

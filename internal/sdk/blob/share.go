@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"fmt"
@@ -20,45 +20,45 @@ const (
 )
 
 // Share appends the n bytes at off of the value that m describes, without moving them. That value
-// must be in the upload's namespace. Share returns kvd.ErrChanged if its chunks are no longer
+// must be in the blob's namespace. Share returns kvd.ErrChanged if its chunks are no longer
 // kept.
-func (u *Upload) Share(m layout.Manifest, off, n int64) error {
+func (w *Writer) Share(m layout.Manifest, off, n int64) error {
 	extents := m.Slice(off, n)
-	if err := u.reference(extents); err != nil {
-		u.fail(err)
-		return u.err()
+	if err := w.reference(extents); err != nil {
+		w.fail(err)
+		return w.err()
 	}
-	u.coverWritten()
-	u.extents = append(u.extents, extents...)
-	u.sharedSize += n
+	w.coverWritten()
+	w.extents = append(w.extents, extents...)
+	w.sharedSize += n
 	if n == m.Size {
-		u.whole = m
+		w.whole = m
 	}
-	return u.err()
+	return w.err()
 }
 
-// reference keeps the chunks of extents from being deleted for as long as this upload's value
-// exists. It registers with the uploads that own the chunks, so the new value does not depend on
+// reference keeps the chunks of extents from being deleted for as long as this blob's value
+// exists. It registers with the blobs that own the chunks, so the new value does not depend on
 // the value that it was copied from.
-func (u *Upload) reference(extents []layout.Extent) error {
+func (w *Writer) reference(extents []layout.Extent) error {
 	byShard := map[uint32][][]byte{}
 	for _, e := range extents {
-		if !u.referenced[e.ID] {
-			u.referenced[e.ID] = true
+		if !w.referenced[e.ID] {
+			w.referenced[e.ID] = true
 			byShard[e.ID.Shard()] = append(byShard[e.ID.Shard()], e.ID[:])
 		}
 	}
-	referrer := u.target.Id
-	// A part never becomes a value itself, so the references belong to its multipart upload.
-	if u.partOf != nil {
-		referrer = u.partOf
+	referrer := w.target.Id
+	// A part never becomes a value itself, so the references belong to its multipart blob.
+	if w.partOf != nil {
+		referrer = w.partOf
 	}
-	g, ctx := errgroup.WithContext(u.ctx)
+	g, ctx := errgroup.WithContext(w.ctx)
 	g.SetLimit(fanOut)
 	for _, shard := range slices.Sorted(maps.Keys(byShard)) {
-		req := &kvdv1.ShareRequest{NamespaceId: u.target.NamespaceId, Referrer: referrer, Ids: byShard[shard]}
+		req := &kvdv1.ShareRequest{NamespaceId: w.target.NamespaceId, Referrer: referrer, Ids: byShard[shard]}
 		g.Go(func() error {
-			resp, err := call(ctx, u.up, shard, kvdv1.UploadsClient.Share, req)
+			resp, err := call(ctx, w.client, shard, kvdv1.BlobsClient.Share, req)
 			if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 				return fmt.Errorf("share the chunks of the source: %w", kvd.ErrChanged)
 			}
@@ -69,16 +69,16 @@ func (u *Upload) reference(extents []layout.Extent) error {
 }
 
 // coverWritten appends an extent for the bytes that were written since the previous call. drain
-// sets the extent's UploadSize later, once the upload's size is known.
-func (u *Upload) coverWritten() {
-	written := u.written()
-	u.extents = append(u.extents, layout.Extent{
-		ID:        u.own.ID,
-		ChunkSize: u.own.ChunkSize,
-		Offset:    u.covered,
-		Length:    written - u.covered,
+// sets the extent's BlobSize later, once the blob's size is known.
+func (w *Writer) coverWritten() {
+	written := w.written()
+	w.extents = append(w.extents, layout.Extent{
+		ID:        w.own.ID,
+		ChunkSize: w.own.ChunkSize,
+		Offset:    w.covered,
+		Length:    written - w.covered,
 	})
-	u.covered = written
+	w.covered = written
 }
 
 func compose(id layout.ValueID, extents []layout.Extent) (layout.Manifest, error) {

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// FindReleased must not report an upload as gone if the entry that began it is committed but not
-// yet applied. Otherwise garbage collection would delete the upload's chunks.
+// FindReleased must not report a blob as gone if the entry that began it is committed but not
+// yet applied. Otherwise garbage collection would delete the blob's chunks.
 func TestFindReleasedIsLinearizable(t *testing.T) {
 	f := newFixture(t)
 	r, open, unknown := f.replicas.Get(1), []byte{15: 1}, []byte{15: 2}
@@ -20,12 +20,12 @@ func TestFindReleasedIsLinearizable(t *testing.T) {
 	defer resume()
 	begun := make(chan error, 1)
 	go func() {
-		op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_BEGIN, Id: open}
-		begun <- errOf(f.proposeUpload(t.Context(), 1, op, time.Minute))
+		op := &kvdv1.BlobOp{Action: kvdv1.BlobOp_ACTION_BEGIN, Id: open}
+		begun <- errOf(f.proposeBlob(t.Context(), 1, op, time.Minute))
 	}()
 	testutil.Eventually(t, "the entry commits", func() bool { return r.Raft.Status().Commit > r.AppliedIndex() })
 
-	req := &kvdv1.UploadSet{Shard: 1, Ids: [][]byte{open, unknown}}
+	req := &kvdv1.BlobSet{Shard: 1, Ids: [][]byte{open, unknown}}
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
 	require.Error(t, errOf(f.FindReleased(ctx, req)))

@@ -2,7 +2,7 @@
 // versions:
 // 	protoc-gen-go v1.36.12
 // 	protoc        (unknown)
-// source: kvd/v1/upload.proto
+// source: kvd/v1/blob.proto
 
 package kvdv1
 
@@ -22,24 +22,24 @@ const (
 )
 
 // A record moves through the states in order and may skip some.
-type UploadRecord_State int32
+type BlobRecord_State int32
 
 const (
-	UploadRecord_STATE_OPEN     UploadRecord_State = 0
-	UploadRecord_STATE_STORED   UploadRecord_State = 1 // The key holds the upload's manifest.
-	UploadRecord_STATE_REPLACED UploadRecord_State = 2 // The key has changed, but the value may still have readers.
-	UploadRecord_STATE_RETIRED  UploadRecord_State = 3 // The record remains only because other uploads use its chunks.
+	BlobRecord_STATE_OPEN     BlobRecord_State = 0
+	BlobRecord_STATE_STORED   BlobRecord_State = 1 // The key holds the blob's manifest.
+	BlobRecord_STATE_REPLACED BlobRecord_State = 2 // The key has changed, but the value may still have readers.
+	BlobRecord_STATE_RETIRED  BlobRecord_State = 3 // The record remains only because other blobs use its chunks.
 )
 
-// Enum value maps for UploadRecord_State.
+// Enum value maps for BlobRecord_State.
 var (
-	UploadRecord_State_name = map[int32]string{
+	BlobRecord_State_name = map[int32]string{
 		0: "STATE_OPEN",
 		1: "STATE_STORED",
 		2: "STATE_REPLACED",
 		3: "STATE_RETIRED",
 	}
-	UploadRecord_State_value = map[string]int32{
+	BlobRecord_State_value = map[string]int32{
 		"STATE_OPEN":     0,
 		"STATE_STORED":   1,
 		"STATE_REPLACED": 2,
@@ -47,51 +47,51 @@ var (
 	}
 )
 
-func (x UploadRecord_State) Enum() *UploadRecord_State {
-	p := new(UploadRecord_State)
+func (x BlobRecord_State) Enum() *BlobRecord_State {
+	p := new(BlobRecord_State)
 	*p = x
 	return p
 }
 
-func (x UploadRecord_State) String() string {
+func (x BlobRecord_State) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (UploadRecord_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvd_v1_upload_proto_enumTypes[0].Descriptor()
+func (BlobRecord_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_blob_proto_enumTypes[0].Descriptor()
 }
 
-func (UploadRecord_State) Type() protoreflect.EnumType {
-	return &file_kvd_v1_upload_proto_enumTypes[0]
+func (BlobRecord_State) Type() protoreflect.EnumType {
+	return &file_kvd_v1_blob_proto_enumTypes[0]
 }
 
-func (x UploadRecord_State) Number() protoreflect.EnumNumber {
+func (x BlobRecord_State) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use UploadRecord_State.Descriptor instead.
-func (UploadRecord_State) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{15, 0}
+// Deprecated: Use BlobRecord_State.Descriptor instead.
+func (BlobRecord_State) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{15, 0}
 }
 
-type UploadOp_Action int32
+type BlobOp_Action int32
 
 const (
-	UploadOp_ACTION_UNSPECIFIED UploadOp_Action = 0
-	UploadOp_ACTION_BEGIN       UploadOp_Action = 1
-	UploadOp_ACTION_RENEW       UploadOp_Action = 2
-	UploadOp_ACTION_ABORT       UploadOp_Action = 3
-	UploadOp_ACTION_HOLD        UploadOp_Action = 4
-	UploadOp_ACTION_HOLD_VALUE  UploadOp_Action = 5
-	UploadOp_ACTION_SHARE       UploadOp_Action = 6
-	UploadOp_ACTION_COMMIT_PART UploadOp_Action = 7
+	BlobOp_ACTION_UNSPECIFIED BlobOp_Action = 0
+	BlobOp_ACTION_BEGIN       BlobOp_Action = 1
+	BlobOp_ACTION_RENEW       BlobOp_Action = 2
+	BlobOp_ACTION_ABORT       BlobOp_Action = 3
+	BlobOp_ACTION_HOLD        BlobOp_Action = 4
+	BlobOp_ACTION_HOLD_VALUE  BlobOp_Action = 5
+	BlobOp_ACTION_SHARE       BlobOp_Action = 6
+	BlobOp_ACTION_COMMIT_PART BlobOp_Action = 7
 	// Written by kvd recover. It adds the references in this shard that a manifest needs.
-	UploadOp_ACTION_RESTORE_REFERENCES UploadOp_Action = 8
+	BlobOp_ACTION_RESTORE_REFERENCES BlobOp_Action = 8
 )
 
-// Enum value maps for UploadOp_Action.
+// Enum value maps for BlobOp_Action.
 var (
-	UploadOp_Action_name = map[int32]string{
+	BlobOp_Action_name = map[int32]string{
 		0: "ACTION_UNSPECIFIED",
 		1: "ACTION_BEGIN",
 		2: "ACTION_RENEW",
@@ -102,7 +102,7 @@ var (
 		7: "ACTION_COMMIT_PART",
 		8: "ACTION_RESTORE_REFERENCES",
 	}
-	UploadOp_Action_value = map[string]int32{
+	BlobOp_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED":        0,
 		"ACTION_BEGIN":              1,
 		"ACTION_RENEW":              2,
@@ -115,40 +115,40 @@ var (
 	}
 )
 
-func (x UploadOp_Action) Enum() *UploadOp_Action {
-	p := new(UploadOp_Action)
+func (x BlobOp_Action) Enum() *BlobOp_Action {
+	p := new(BlobOp_Action)
 	*p = x
 	return p
 }
 
-func (x UploadOp_Action) String() string {
+func (x BlobOp_Action) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (UploadOp_Action) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvd_v1_upload_proto_enumTypes[1].Descriptor()
+func (BlobOp_Action) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_blob_proto_enumTypes[1].Descriptor()
 }
 
-func (UploadOp_Action) Type() protoreflect.EnumType {
-	return &file_kvd_v1_upload_proto_enumTypes[1]
+func (BlobOp_Action) Type() protoreflect.EnumType {
+	return &file_kvd_v1_blob_proto_enumTypes[1]
 }
 
-func (x UploadOp_Action) Number() protoreflect.EnumNumber {
+func (x BlobOp_Action) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use UploadOp_Action.Descriptor instead.
-func (UploadOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{17, 0}
+// Deprecated: Use BlobOp_Action.Descriptor instead.
+func (BlobOp_Action) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{17, 0}
 }
 
-type BeginUploadRequest struct {
+type BeginBlobRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// Checked here only to fail early. The commit must repeat it.
 	Precondition  *Precondition `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"`
-	Multipart     *Multipart    `protobuf:"bytes,4,opt,name=multipart,proto3" json:"multipart,omitempty"`         // Set to begin a multipart upload.
+	Multipart     *Multipart    `protobuf:"bytes,4,opt,name=multipart,proto3" json:"multipart,omitempty"`         // Set to begin a multipart blob.
 	PartOf        []byte        `protobuf:"bytes,5,opt,name=part_of,json=partOf,proto3" json:"part_of,omitempty"` // Set to begin a part. Checked here only to fail early.
 	Timeline      *Timeline     `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`          // Checked here only to fail early.
 	Directory     []byte        `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`        // See PutRequest.directory.
@@ -156,21 +156,21 @@ type BeginUploadRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *BeginUploadRequest) Reset() {
-	*x = BeginUploadRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[0]
+func (x *BeginBlobRequest) Reset() {
+	*x = BeginBlobRequest{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *BeginUploadRequest) String() string {
+func (x *BeginBlobRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*BeginUploadRequest) ProtoMessage() {}
+func (*BeginBlobRequest) ProtoMessage() {}
 
-func (x *BeginUploadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[0]
+func (x *BeginBlobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -181,65 +181,65 @@ func (x *BeginUploadRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use BeginUploadRequest.ProtoReflect.Descriptor instead.
-func (*BeginUploadRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{0}
+// Deprecated: Use BeginBlobRequest.ProtoReflect.Descriptor instead.
+func (*BeginBlobRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *BeginUploadRequest) GetNamespaceId() uint32 {
+func (x *BeginBlobRequest) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return 0
 }
 
-func (x *BeginUploadRequest) GetKey() []byte {
+func (x *BeginBlobRequest) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
 }
 
-func (x *BeginUploadRequest) GetPrecondition() *Precondition {
+func (x *BeginBlobRequest) GetPrecondition() *Precondition {
 	if x != nil {
 		return x.Precondition
 	}
 	return nil
 }
 
-func (x *BeginUploadRequest) GetMultipart() *Multipart {
+func (x *BeginBlobRequest) GetMultipart() *Multipart {
 	if x != nil {
 		return x.Multipart
 	}
 	return nil
 }
 
-func (x *BeginUploadRequest) GetPartOf() []byte {
+func (x *BeginBlobRequest) GetPartOf() []byte {
 	if x != nil {
 		return x.PartOf
 	}
 	return nil
 }
 
-func (x *BeginUploadRequest) GetTimeline() *Timeline {
+func (x *BeginBlobRequest) GetTimeline() *Timeline {
 	if x != nil {
 		return x.Timeline
 	}
 	return nil
 }
 
-func (x *BeginUploadRequest) GetDirectory() []byte {
+func (x *BeginBlobRequest) GetDirectory() []byte {
 	if x != nil {
 		return x.Directory
 	}
 	return nil
 }
 
-// Multipart describes a multipart upload. Such an upload needs no renewal, and any token that may
+// Multipart describes a multipart blob. Such a blob needs no renewal, and any token that may
 // write to the namespace can add parts to it, commit it or abort it.
 type Multipart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Attributes    []byte                 `protobuf:"bytes,1,opt,name=attributes,proto3" json:"attributes,omitempty"`                               // For the client that commits the upload.
+	Attributes    []byte                 `protobuf:"bytes,1,opt,name=attributes,proto3" json:"attributes,omitempty"`                               // For the client that commits the blob.
 	CreatedUnixMs int64                  `protobuf:"varint,2,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"` // Set by the node.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -247,7 +247,7 @@ type Multipart struct {
 
 func (x *Multipart) Reset() {
 	*x = Multipart{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[1]
+	mi := &file_kvd_v1_blob_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -259,7 +259,7 @@ func (x *Multipart) String() string {
 func (*Multipart) ProtoMessage() {}
 
 func (x *Multipart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[1]
+	mi := &file_kvd_v1_blob_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -272,7 +272,7 @@ func (x *Multipart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Multipart.ProtoReflect.Descriptor instead.
 func (*Multipart) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *Multipart) GetAttributes() []byte {
@@ -301,7 +301,7 @@ type PutChunkRequest struct {
 
 func (x *PutChunkRequest) Reset() {
 	*x = PutChunkRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[2]
+	mi := &file_kvd_v1_blob_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -313,7 +313,7 @@ func (x *PutChunkRequest) String() string {
 func (*PutChunkRequest) ProtoMessage() {}
 
 func (x *PutChunkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[2]
+	mi := &file_kvd_v1_blob_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -326,7 +326,7 @@ func (x *PutChunkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutChunkRequest.ProtoReflect.Descriptor instead.
 func (*PutChunkRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *PutChunkRequest) GetNamespaceId() uint32 {
@@ -360,15 +360,15 @@ func (x *PutChunkRequest) GetData() []byte {
 type ShareRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Referrer      []byte                 `protobuf:"bytes,2,opt,name=referrer,proto3" json:"referrer,omitempty"` // The open upload that will use the chunks.
-	Ids           [][]byte               `protobuf:"bytes,3,rep,name=ids,proto3" json:"ids,omitempty"`           // The uploads that own the chunks. All must be in the same shard.
+	Referrer      []byte                 `protobuf:"bytes,2,opt,name=referrer,proto3" json:"referrer,omitempty"` // The open blob that will use the chunks.
+	Ids           [][]byte               `protobuf:"bytes,3,rep,name=ids,proto3" json:"ids,omitempty"`           // The blobs that own the chunks. All must be in the same shard.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShareRequest) Reset() {
 	*x = ShareRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[3]
+	mi := &file_kvd_v1_blob_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -380,7 +380,7 @@ func (x *ShareRequest) String() string {
 func (*ShareRequest) ProtoMessage() {}
 
 func (x *ShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[3]
+	mi := &file_kvd_v1_blob_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -393,7 +393,7 @@ func (x *ShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRequest.ProtoReflect.Descriptor instead.
 func (*ShareRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ShareRequest) GetNamespaceId() uint32 {
@@ -417,32 +417,32 @@ func (x *ShareRequest) GetIds() [][]byte {
 	return nil
 }
 
-type UploadRequest struct {
+type BlobRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Id          []byte                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
-	// To renew: the total size of the chunks that the upload of a write-back key is about to have.
+	// To renew: the total size of the chunks that the blob of a write-back key is about to have.
 	ReserveBytes  int64 `protobuf:"varint,20,opt,name=reserve_bytes,json=reserveBytes,proto3" json:"reserve_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *UploadRequest) Reset() {
-	*x = UploadRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[4]
+func (x *BlobRequest) Reset() {
+	*x = BlobRequest{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UploadRequest) String() string {
+func (x *BlobRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UploadRequest) ProtoMessage() {}
+func (*BlobRequest) ProtoMessage() {}
 
-func (x *UploadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[4]
+func (x *BlobRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -453,68 +453,68 @@ func (x *UploadRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UploadRequest.ProtoReflect.Descriptor instead.
-func (*UploadRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{4}
+// Deprecated: Use BlobRequest.ProtoReflect.Descriptor instead.
+func (*BlobRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *UploadRequest) GetNamespaceId() uint32 {
+func (x *BlobRequest) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return 0
 }
 
-func (x *UploadRequest) GetKey() []byte {
+func (x *BlobRequest) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
 }
 
-func (x *UploadRequest) GetId() []byte {
+func (x *BlobRequest) GetId() []byte {
 	if x != nil {
 		return x.Id
 	}
 	return nil
 }
 
-func (x *UploadRequest) GetReserveBytes() int64 {
+func (x *BlobRequest) GetReserveBytes() int64 {
 	if x != nil {
 		return x.ReserveBytes
 	}
 	return 0
 }
 
-type UploadResponse struct {
+type BlobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// NOT_FOUND refers to another upload that the request names: a shared one, or a part's multipart
-	// upload.
+	// NOT_FOUND refers to another blob that the request names: a shared one, or a part's multipart
+	// blob.
 	Outcome WriteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
 	Version uint64       `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // On conflict, the key's current version.
 	Id      []byte       `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
-	TtlMs   uint64       `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the upload or hold must be renewed.
-	// The total size of the chunks that the upload of a write-back key may store without asking again.
+	TtlMs   uint64       `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the blob or hold must be renewed.
+	// The total size of the chunks that the blob of a write-back key may store without asking again.
 	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *UploadResponse) Reset() {
-	*x = UploadResponse{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[5]
+func (x *BlobResponse) Reset() {
+	*x = BlobResponse{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UploadResponse) String() string {
+func (x *BlobResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UploadResponse) ProtoMessage() {}
+func (*BlobResponse) ProtoMessage() {}
 
-func (x *UploadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[5]
+func (x *BlobResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -525,51 +525,51 @@ func (x *UploadResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UploadResponse.ProtoReflect.Descriptor instead.
-func (*UploadResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{5}
+// Deprecated: Use BlobResponse.ProtoReflect.Descriptor instead.
+func (*BlobResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *UploadResponse) GetOutcome() WriteOutcome {
+func (x *BlobResponse) GetOutcome() WriteOutcome {
 	if x != nil {
 		return x.Outcome
 	}
 	return WriteOutcome_WRITE_OUTCOME_UNSPECIFIED
 }
 
-func (x *UploadResponse) GetVersion() uint64 {
+func (x *BlobResponse) GetVersion() uint64 {
 	if x != nil {
 		return x.Version
 	}
 	return 0
 }
 
-func (x *UploadResponse) GetId() []byte {
+func (x *BlobResponse) GetId() []byte {
 	if x != nil {
 		return x.Id
 	}
 	return nil
 }
 
-func (x *UploadResponse) GetTtlMs() uint64 {
+func (x *BlobResponse) GetTtlMs() uint64 {
 	if x != nil {
 		return x.TtlMs
 	}
 	return 0
 }
 
-func (x *UploadResponse) GetReservedBytes() int64 {
+func (x *BlobResponse) GetReservedBytes() int64 {
 	if x != nil {
 		return x.ReservedBytes
 	}
 	return 0
 }
 
-// Part is one part of a multipart upload.
+// Part is one part of a multipart blob.
 type Part struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Number         uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	Manifest       []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`                                      // Its ID is that of the part's own upload.
+	Manifest       []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`                                      // Its ID is that of the part's own blob.
 	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Set by the node.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -577,7 +577,7 @@ type Part struct {
 
 func (x *Part) Reset() {
 	*x = Part{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[6]
+	mi := &file_kvd_v1_blob_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -589,7 +589,7 @@ func (x *Part) String() string {
 func (*Part) ProtoMessage() {}
 
 func (x *Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[6]
+	mi := &file_kvd_v1_blob_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -602,7 +602,7 @@ func (x *Part) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Part.ProtoReflect.Descriptor instead.
 func (*Part) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Part) GetNumber() uint32 {
@@ -638,7 +638,7 @@ type CommitPartRequest struct {
 
 func (x *CommitPartRequest) Reset() {
 	*x = CommitPartRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[7]
+	mi := &file_kvd_v1_blob_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -650,7 +650,7 @@ func (x *CommitPartRequest) String() string {
 func (*CommitPartRequest) ProtoMessage() {}
 
 func (x *CommitPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[7]
+	mi := &file_kvd_v1_blob_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -663,7 +663,7 @@ func (x *CommitPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitPartRequest.ProtoReflect.Descriptor instead.
 func (*CommitPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CommitPartRequest) GetNamespaceId() uint32 {
@@ -706,7 +706,7 @@ type ListPartsRequest struct {
 
 func (x *ListPartsRequest) Reset() {
 	*x = ListPartsRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[8]
+	mi := &file_kvd_v1_blob_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -718,7 +718,7 @@ func (x *ListPartsRequest) String() string {
 func (*ListPartsRequest) ProtoMessage() {}
 
 func (x *ListPartsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[8]
+	mi := &file_kvd_v1_blob_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -731,7 +731,7 @@ func (x *ListPartsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPartsRequest.ProtoReflect.Descriptor instead.
 func (*ListPartsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListPartsRequest) GetNamespaceId() uint32 {
@@ -764,7 +764,7 @@ func (x *ListPartsRequest) GetAfter() uint32 {
 
 type ListPartsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Multipart     *Multipart             `protobuf:"bytes,1,opt,name=multipart,proto3" json:"multipart,omitempty"` // Unset if the upload is not open.
+	Multipart     *Multipart             `protobuf:"bytes,1,opt,name=multipart,proto3" json:"multipart,omitempty"` // Unset if the blob is not open.
 	Parts         []*Part                `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`
 	More          bool                   `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -773,7 +773,7 @@ type ListPartsResponse struct {
 
 func (x *ListPartsResponse) Reset() {
 	*x = ListPartsResponse{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[9]
+	mi := &file_kvd_v1_blob_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -785,7 +785,7 @@ func (x *ListPartsResponse) String() string {
 func (*ListPartsResponse) ProtoMessage() {}
 
 func (x *ListPartsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[9]
+	mi := &file_kvd_v1_blob_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -798,7 +798,7 @@ func (x *ListPartsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPartsResponse.ProtoReflect.Descriptor instead.
 func (*ListPartsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListPartsResponse) GetMultipart() *Multipart {
@@ -834,7 +834,7 @@ type ListMultipartsRequest struct {
 
 func (x *ListMultipartsRequest) Reset() {
 	*x = ListMultipartsRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[10]
+	mi := &file_kvd_v1_blob_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -846,7 +846,7 @@ func (x *ListMultipartsRequest) String() string {
 func (*ListMultipartsRequest) ProtoMessage() {}
 
 func (x *ListMultipartsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[10]
+	mi := &file_kvd_v1_blob_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -859,7 +859,7 @@ func (x *ListMultipartsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMultipartsRequest.ProtoReflect.Descriptor instead.
 func (*ListMultipartsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListMultipartsRequest) GetNamespaceId() uint32 {
@@ -891,16 +891,16 @@ func (x *ListMultipartsRequest) GetStart() []byte {
 }
 
 type ListMultipartsResponse struct {
-	state         protoimpl.MessageState           `protogen:"open.v1"`
-	Uploads       []*ListMultipartsResponse_Upload `protobuf:"bytes,1,rep,name=uploads,proto3" json:"uploads,omitempty"`
-	Next          []byte                           `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"` // Empty after the last page.
+	state         protoimpl.MessageState         `protogen:"open.v1"`
+	Blobs         []*ListMultipartsResponse_Blob `protobuf:"bytes,1,rep,name=blobs,proto3" json:"blobs,omitempty"`
+	Next          []byte                         `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"` // Empty after the last page.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListMultipartsResponse) Reset() {
 	*x = ListMultipartsResponse{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[11]
+	mi := &file_kvd_v1_blob_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -912,7 +912,7 @@ func (x *ListMultipartsResponse) String() string {
 func (*ListMultipartsResponse) ProtoMessage() {}
 
 func (x *ListMultipartsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[11]
+	mi := &file_kvd_v1_blob_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -925,12 +925,12 @@ func (x *ListMultipartsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMultipartsResponse.ProtoReflect.Descriptor instead.
 func (*ListMultipartsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *ListMultipartsResponse) GetUploads() []*ListMultipartsResponse_Upload {
+func (x *ListMultipartsResponse) GetBlobs() []*ListMultipartsResponse_Blob {
 	if x != nil {
-		return x.Uploads
+		return x.Blobs
 	}
 	return nil
 }
@@ -942,28 +942,28 @@ func (x *ListMultipartsResponse) GetNext() []byte {
 	return nil
 }
 
-type HoldUploadsRequest struct {
+type HoldBlobsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HoldUploadsRequest) Reset() {
-	*x = HoldUploadsRequest{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[12]
+func (x *HoldBlobsRequest) Reset() {
+	*x = HoldBlobsRequest{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HoldUploadsRequest) String() string {
+func (x *HoldBlobsRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HoldUploadsRequest) ProtoMessage() {}
+func (*HoldBlobsRequest) ProtoMessage() {}
 
-func (x *HoldUploadsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[12]
+func (x *HoldBlobsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -974,20 +974,20 @@ func (x *HoldUploadsRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HoldUploadsRequest.ProtoReflect.Descriptor instead.
-func (*HoldUploadsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{12}
+// Deprecated: Use HoldBlobsRequest.ProtoReflect.Descriptor instead.
+func (*HoldBlobsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *HoldUploadsRequest) GetShard() uint32 {
+func (x *HoldBlobsRequest) GetShard() uint32 {
 	if x != nil {
 		return x.Shard
 	}
 	return 0
 }
 
-// UploadSet lists uploads that began in one shard.
-type UploadSet struct {
+// BlobSet lists blobs that began in one shard.
+type BlobSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	Ids           [][]byte               `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"`
@@ -995,21 +995,21 @@ type UploadSet struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *UploadSet) Reset() {
-	*x = UploadSet{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[13]
+func (x *BlobSet) Reset() {
+	*x = BlobSet{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UploadSet) String() string {
+func (x *BlobSet) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UploadSet) ProtoMessage() {}
+func (*BlobSet) ProtoMessage() {}
 
-func (x *UploadSet) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[13]
+func (x *BlobSet) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1020,27 +1020,27 @@ func (x *UploadSet) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UploadSet.ProtoReflect.Descriptor instead.
-func (*UploadSet) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{13}
+// Deprecated: Use BlobSet.ProtoReflect.Descriptor instead.
+func (*BlobSet) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *UploadSet) GetShard() uint32 {
+func (x *BlobSet) GetShard() uint32 {
 	if x != nil {
 		return x.Shard
 	}
 	return 0
 }
 
-func (x *UploadSet) GetIds() [][]byte {
+func (x *BlobSet) GetIds() [][]byte {
 	if x != nil {
 		return x.Ids
 	}
 	return nil
 }
 
-// ReleasedUploads lists the uploads of an UploadSet that have reached a final state.
-type ReleasedUploads struct {
+// ReleasedBlobs lists the blobs of an BlobSet that have reached a final state.
+type ReleasedBlobs struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Retired       [][]byte               `protobuf:"bytes,1,rep,name=retired,proto3" json:"retired,omitempty"` // Their references have ended.
 	Deleted       [][]byte               `protobuf:"bytes,2,rep,name=deleted,proto3" json:"deleted,omitempty"` // Their references have ended and their chunks are garbage.
@@ -1048,21 +1048,21 @@ type ReleasedUploads struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReleasedUploads) Reset() {
-	*x = ReleasedUploads{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[14]
+func (x *ReleasedBlobs) Reset() {
+	*x = ReleasedBlobs{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReleasedUploads) String() string {
+func (x *ReleasedBlobs) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReleasedUploads) ProtoMessage() {}
+func (*ReleasedBlobs) ProtoMessage() {}
 
-func (x *ReleasedUploads) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[14]
+func (x *ReleasedBlobs) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1073,65 +1073,65 @@ func (x *ReleasedUploads) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReleasedUploads.ProtoReflect.Descriptor instead.
-func (*ReleasedUploads) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{14}
+// Deprecated: Use ReleasedBlobs.ProtoReflect.Descriptor instead.
+func (*ReleasedBlobs) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *ReleasedUploads) GetRetired() [][]byte {
+func (x *ReleasedBlobs) GetRetired() [][]byte {
 	if x != nil {
 		return x.Retired
 	}
 	return nil
 }
 
-func (x *ReleasedUploads) GetDeleted() [][]byte {
+func (x *ReleasedBlobs) GetDeleted() [][]byte {
 	if x != nil {
 		return x.Deleted
 	}
 	return nil
 }
 
-// UploadRecord is the replicated state of an upload. Its chunks are kept while the record exists.
-type UploadRecord struct {
+// BlobRecord is the replicated state of a blob. Its chunks are kept while the record exists.
+type BlobRecord struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Owner       string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"` // Identifies the writing client.
-	State       UploadRecord_State     `protobuf:"varint,6,opt,name=state,proto3,enum=kvd.v1.UploadRecord_State" json:"state,omitempty"`
-	// When an open upload expires or a replaced one retires. Zero until the sweeper has started the
-	// grace period of a replaced upload.
+	State       BlobRecord_State       `protobuf:"varint,6,opt,name=state,proto3,enum=kvd.v1.BlobRecord_State" json:"state,omitempty"`
+	// When an open blob expires or a replaced one retires. Zero until the sweeper has started the
+	// grace period of a replaced blob.
 	DeadlineUnixMs    int64      `protobuf:"varint,5,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
-	References        int64      `protobuf:"varint,7,opt,name=references,proto3" json:"references,omitempty"`                                           // The number of other uploads that refer to this one.
+	References        int64      `protobuf:"varint,7,opt,name=references,proto3" json:"references,omitempty"`                                           // The number of other blobs that refer to this one.
 	OwnBytes          int64      `protobuf:"varint,8,opt,name=own_bytes,json=ownBytes,proto3" json:"own_bytes,omitempty"`                               // The size of its own chunks. Set when it is committed.
-	Size              int64      `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`                                                       // The size of its value, or of the parts of an open multipart upload.
-	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart upload.
+	Size              int64      `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`                                                       // The size of its value, or of the parts of an open multipart blob.
+	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart blob.
 	PartManifestBytes int64      `protobuf:"varint,11,opt,name=part_manifest_bytes,json=partManifestBytes,proto3" json:"part_manifest_bytes,omitempty"` // The size of the manifests of its parts.
 	Queued            bool       `protobuf:"varint,12,opt,name=queued,proto3" json:"queued,omitempty"`                                                  // Its value is in an upload queue, so it does not retire.
 	Held              bool       `protobuf:"varint,13,opt,name=held,proto3" json:"held,omitempty"`                                                      // A reader has postponed the deadline since the value was replaced.
-	// While the upload of a write-back key is open, the room that its chunks or parts may take.
+	// While the blob of a write-back key is open, the room that its chunks or parts may take.
 	ReservedBytes int64  `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
 	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"` // See PutRequest.directory.
-	Opened        uint64 `protobuf:"varint,71,opt,name=opened,proto3" json:"opened,omitempty"`      // The log index at which the upload began.
+	Opened        uint64 `protobuf:"varint,71,opt,name=opened,proto3" json:"opened,omitempty"`      // The log index at which the blob began.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *UploadRecord) Reset() {
-	*x = UploadRecord{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[15]
+func (x *BlobRecord) Reset() {
+	*x = BlobRecord{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UploadRecord) String() string {
+func (x *BlobRecord) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UploadRecord) ProtoMessage() {}
+func (*BlobRecord) ProtoMessage() {}
 
-func (x *UploadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[15]
+func (x *BlobRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1142,120 +1142,120 @@ func (x *UploadRecord) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UploadRecord.ProtoReflect.Descriptor instead.
-func (*UploadRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{15}
+// Deprecated: Use BlobRecord.ProtoReflect.Descriptor instead.
+func (*BlobRecord) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{15}
 }
 
-func (x *UploadRecord) GetNamespaceId() uint32 {
+func (x *BlobRecord) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return 0
 }
 
-func (x *UploadRecord) GetKey() []byte {
+func (x *BlobRecord) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
 }
 
-func (x *UploadRecord) GetOwner() string {
+func (x *BlobRecord) GetOwner() string {
 	if x != nil {
 		return x.Owner
 	}
 	return ""
 }
 
-func (x *UploadRecord) GetState() UploadRecord_State {
+func (x *BlobRecord) GetState() BlobRecord_State {
 	if x != nil {
 		return x.State
 	}
-	return UploadRecord_STATE_OPEN
+	return BlobRecord_STATE_OPEN
 }
 
-func (x *UploadRecord) GetDeadlineUnixMs() int64 {
+func (x *BlobRecord) GetDeadlineUnixMs() int64 {
 	if x != nil {
 		return x.DeadlineUnixMs
 	}
 	return 0
 }
 
-func (x *UploadRecord) GetReferences() int64 {
+func (x *BlobRecord) GetReferences() int64 {
 	if x != nil {
 		return x.References
 	}
 	return 0
 }
 
-func (x *UploadRecord) GetOwnBytes() int64 {
+func (x *BlobRecord) GetOwnBytes() int64 {
 	if x != nil {
 		return x.OwnBytes
 	}
 	return 0
 }
 
-func (x *UploadRecord) GetSize() int64 {
+func (x *BlobRecord) GetSize() int64 {
 	if x != nil {
 		return x.Size
 	}
 	return 0
 }
 
-func (x *UploadRecord) GetMultipart() *Multipart {
+func (x *BlobRecord) GetMultipart() *Multipart {
 	if x != nil {
 		return x.Multipart
 	}
 	return nil
 }
 
-func (x *UploadRecord) GetPartManifestBytes() int64 {
+func (x *BlobRecord) GetPartManifestBytes() int64 {
 	if x != nil {
 		return x.PartManifestBytes
 	}
 	return 0
 }
 
-func (x *UploadRecord) GetQueued() bool {
+func (x *BlobRecord) GetQueued() bool {
 	if x != nil {
 		return x.Queued
 	}
 	return false
 }
 
-func (x *UploadRecord) GetHeld() bool {
+func (x *BlobRecord) GetHeld() bool {
 	if x != nil {
 		return x.Held
 	}
 	return false
 }
 
-func (x *UploadRecord) GetReservedBytes() int64 {
+func (x *BlobRecord) GetReservedBytes() int64 {
 	if x != nil {
 		return x.ReservedBytes
 	}
 	return 0
 }
 
-func (x *UploadRecord) GetDirectory() []byte {
+func (x *BlobRecord) GetDirectory() []byte {
 	if x != nil {
 		return x.Directory
 	}
 	return nil
 }
 
-func (x *UploadRecord) GetOpened() uint64 {
+func (x *BlobRecord) GetOpened() uint64 {
 	if x != nil {
 		return x.Opened
 	}
 	return 0
 }
 
-// Reference states that one upload uses the chunks of another.
+// Reference states that one blob uses the chunks of another.
 type Reference struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // The upload that owns the chunks.
+	Id            []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // The blob that owns the chunks.
 	Referrer      []byte                 `protobuf:"bytes,2,opt,name=referrer,proto3" json:"referrer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1263,7 +1263,7 @@ type Reference struct {
 
 func (x *Reference) Reset() {
 	*x = Reference{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[16]
+	mi := &file_kvd_v1_blob_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1275,7 @@ func (x *Reference) String() string {
 func (*Reference) ProtoMessage() {}
 
 func (x *Reference) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[16]
+	mi := &file_kvd_v1_blob_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1288,7 @@ func (x *Reference) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reference.ProtoReflect.Descriptor instead.
 func (*Reference) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Reference) GetId() []byte {
@@ -1305,11 +1305,11 @@ func (x *Reference) GetReferrer() []byte {
 	return nil
 }
 
-// UploadOp is the log entry for a request of the Uploads service. Each action uses the fields of
+// BlobOp is the log entry for a request of the Blobs service. Each action uses the fields of
 // its request.
-type UploadOp struct {
+type BlobOp struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Action         UploadOp_Action        `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.UploadOp_Action" json:"action,omitempty"`
+	Action         BlobOp_Action          `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.BlobOp_Action" json:"action,omitempty"`
 	Id             []byte                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	NamespaceId    uint32                 `protobuf:"varint,3,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key            []byte                 `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
@@ -1327,21 +1327,21 @@ type UploadOp struct {
 	sizeCache      protoimpl.SizeCache
 }
 
-func (x *UploadOp) Reset() {
-	*x = UploadOp{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[17]
+func (x *BlobOp) Reset() {
+	*x = BlobOp{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UploadOp) String() string {
+func (x *BlobOp) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UploadOp) ProtoMessage() {}
+func (*BlobOp) ProtoMessage() {}
 
-func (x *UploadOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[17]
+func (x *BlobOp) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1352,119 +1352,119 @@ func (x *UploadOp) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UploadOp.ProtoReflect.Descriptor instead.
-func (*UploadOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{17}
+// Deprecated: Use BlobOp.ProtoReflect.Descriptor instead.
+func (*BlobOp) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{17}
 }
 
-func (x *UploadOp) GetAction() UploadOp_Action {
+func (x *BlobOp) GetAction() BlobOp_Action {
 	if x != nil {
 		return x.Action
 	}
-	return UploadOp_ACTION_UNSPECIFIED
+	return BlobOp_ACTION_UNSPECIFIED
 }
 
-func (x *UploadOp) GetId() []byte {
+func (x *BlobOp) GetId() []byte {
 	if x != nil {
 		return x.Id
 	}
 	return nil
 }
 
-func (x *UploadOp) GetNamespaceId() uint32 {
+func (x *BlobOp) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return 0
 }
 
-func (x *UploadOp) GetKey() []byte {
+func (x *BlobOp) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
 }
 
-func (x *UploadOp) GetOwner() string {
+func (x *BlobOp) GetOwner() string {
 	if x != nil {
 		return x.Owner
 	}
 	return ""
 }
 
-func (x *UploadOp) GetDeadlineUnixMs() int64 {
+func (x *BlobOp) GetDeadlineUnixMs() int64 {
 	if x != nil {
 		return x.DeadlineUnixMs
 	}
 	return 0
 }
 
-func (x *UploadOp) GetPrecondition() *Precondition {
+func (x *BlobOp) GetPrecondition() *Precondition {
 	if x != nil {
 		return x.Precondition
 	}
 	return nil
 }
 
-func (x *UploadOp) GetMultipart() *Multipart {
+func (x *BlobOp) GetMultipart() *Multipart {
 	if x != nil {
 		return x.Multipart
 	}
 	return nil
 }
 
-func (x *UploadOp) GetPartOf() []byte {
+func (x *BlobOp) GetPartOf() []byte {
 	if x != nil {
 		return x.PartOf
 	}
 	return nil
 }
 
-func (x *UploadOp) GetPart() *Part {
+func (x *BlobOp) GetPart() *Part {
 	if x != nil {
 		return x.Part
 	}
 	return nil
 }
 
-func (x *UploadOp) GetShared() [][]byte {
+func (x *BlobOp) GetShared() [][]byte {
 	if x != nil {
 		return x.Shared
 	}
 	return nil
 }
 
-func (x *UploadOp) GetSharedBytes() []int64 {
+func (x *BlobOp) GetSharedBytes() []int64 {
 	if x != nil {
 		return x.SharedBytes
 	}
 	return nil
 }
 
-func (x *UploadOp) GetReservedBytes() int64 {
+func (x *BlobOp) GetReservedBytes() int64 {
 	if x != nil {
 		return x.ReservedBytes
 	}
 	return 0
 }
 
-func (x *UploadOp) GetDirectory() []byte {
+func (x *BlobOp) GetDirectory() []byte {
 	if x != nil {
 		return x.Directory
 	}
 	return nil
 }
 
-// SweepOp is the log entry that collects uploads, references and chunks.
+// SweepOp is the log entry that collects blobs, references and chunks.
 type SweepOp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Uploads that are due to expire, to start their grace period or to retire. The condition is
+	// Blobs that are due to expire, to start their grace period or to retire. The condition is
 	// checked again when the entry is applied.
 	Due     [][]byte `protobuf:"bytes,1,rep,name=due,proto3" json:"due,omitempty"`
 	GraceMs int64    `protobuf:"varint,2,opt,name=grace_ms,json=graceMs,proto3" json:"grace_ms,omitempty"`
-	// Uploads whose chunks in this shard are deleted.
+	// Blobs whose chunks in this shard are deleted.
 	Released [][]byte `protobuf:"bytes,3,rep,name=released,proto3" json:"released,omitempty"`
-	// References to this shard's uploads whose referrers have retired or been deleted.
+	// References to this shard's blobs whose referrers have retired or been deleted.
 	Ended         []*Reference `protobuf:"bytes,4,rep,name=ended,proto3" json:"ended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1472,7 +1472,7 @@ type SweepOp struct {
 
 func (x *SweepOp) Reset() {
 	*x = SweepOp{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[18]
+	mi := &file_kvd_v1_blob_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1484,7 +1484,7 @@ func (x *SweepOp) String() string {
 func (*SweepOp) ProtoMessage() {}
 
 func (x *SweepOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[18]
+	mi := &file_kvd_v1_blob_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1497,7 +1497,7 @@ func (x *SweepOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SweepOp.ProtoReflect.Descriptor instead.
 func (*SweepOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SweepOp) GetDue() [][]byte {
@@ -1528,7 +1528,7 @@ func (x *SweepOp) GetEnded() []*Reference {
 	return nil
 }
 
-type ListMultipartsResponse_Upload struct {
+type ListMultipartsResponse_Blob struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Id            []byte                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
@@ -1537,21 +1537,21 @@ type ListMultipartsResponse_Upload struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ListMultipartsResponse_Upload) Reset() {
-	*x = ListMultipartsResponse_Upload{}
-	mi := &file_kvd_v1_upload_proto_msgTypes[19]
+func (x *ListMultipartsResponse_Blob) Reset() {
+	*x = ListMultipartsResponse_Blob{}
+	mi := &file_kvd_v1_blob_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ListMultipartsResponse_Upload) String() string {
+func (x *ListMultipartsResponse_Blob) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ListMultipartsResponse_Upload) ProtoMessage() {}
+func (*ListMultipartsResponse_Blob) ProtoMessage() {}
 
-func (x *ListMultipartsResponse_Upload) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_upload_proto_msgTypes[19]
+func (x *ListMultipartsResponse_Blob) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_blob_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1562,38 +1562,38 @@ func (x *ListMultipartsResponse_Upload) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ListMultipartsResponse_Upload.ProtoReflect.Descriptor instead.
-func (*ListMultipartsResponse_Upload) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_upload_proto_rawDescGZIP(), []int{11, 0}
+// Deprecated: Use ListMultipartsResponse_Blob.ProtoReflect.Descriptor instead.
+func (*ListMultipartsResponse_Blob) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_blob_proto_rawDescGZIP(), []int{11, 0}
 }
 
-func (x *ListMultipartsResponse_Upload) GetKey() []byte {
+func (x *ListMultipartsResponse_Blob) GetKey() []byte {
 	if x != nil {
 		return x.Key
 	}
 	return nil
 }
 
-func (x *ListMultipartsResponse_Upload) GetId() []byte {
+func (x *ListMultipartsResponse_Blob) GetId() []byte {
 	if x != nil {
 		return x.Id
 	}
 	return nil
 }
 
-func (x *ListMultipartsResponse_Upload) GetCreatedUnixMs() int64 {
+func (x *ListMultipartsResponse_Blob) GetCreatedUnixMs() int64 {
 	if x != nil {
 		return x.CreatedUnixMs
 	}
 	return 0
 }
 
-var File_kvd_v1_upload_proto protoreflect.FileDescriptor
+var File_kvd_v1_blob_proto protoreflect.FileDescriptor
 
-const file_kvd_v1_upload_proto_rawDesc = "" +
+const file_kvd_v1_blob_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/upload.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x99\x02\n" +
-	"\x12BeginUploadRequest\x12!\n" +
+	"\x11kvd/v1/blob.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x97\x02\n" +
+	"\x10BeginBlobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12/\n" +
@@ -1614,13 +1614,13 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\fShareRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
 	"\breferrer\x18\x02 \x01(\fR\breferrer\x12\x10\n" +
-	"\x03ids\x18\x03 \x03(\fR\x03ids\"y\n" +
-	"\rUploadRequest\x12!\n" +
+	"\x03ids\x18\x03 \x03(\fR\x03ids\"w\n" +
+	"\vBlobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\fR\x02id\x12#\n" +
-	"\rreserve_bytes\x18\x14 \x01(\x03R\freserveBytes\"\xa8\x01\n" +
-	"\x0eUploadResponse\x12.\n" +
+	"\rreserve_bytes\x18\x14 \x01(\x03R\freserveBytes\"\xa6\x01\n" +
+	"\fBlobResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\fR\x02id\x12\x15\n" +
@@ -1648,27 +1648,28 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x14\n" +
-	"\x05start\x18\x04 \x01(\fR\x05start\"\xc1\x01\n" +
-	"\x16ListMultipartsResponse\x12?\n" +
-	"\auploads\x18\x01 \x03(\v2%.kvd.v1.ListMultipartsResponse.UploadR\auploads\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\fR\x04next\x1aR\n" +
-	"\x06Upload\x12\x10\n" +
+	"\x05start\x18\x04 \x01(\fR\x05start\"\xb9\x01\n" +
+	"\x16ListMultipartsResponse\x129\n" +
+	"\x05blobs\x18\x01 \x03(\v2#.kvd.v1.ListMultipartsResponse.BlobR\x05blobs\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\fR\x04next\x1aP\n" +
+	"\x04Blob\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12&\n" +
-	"\x0fcreated_unix_ms\x18\x03 \x01(\x03R\rcreatedUnixMs\"*\n" +
-	"\x12HoldUploadsRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\"3\n" +
-	"\tUploadSet\x12\x14\n" +
+	"\x0fcreated_unix_ms\x18\x03 \x01(\x03R\rcreatedUnixMs\"(\n" +
+	"\x10HoldBlobsRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
+	"\aBlobSet\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x10\n" +
-	"\x03ids\x18\x02 \x03(\fR\x03ids\"E\n" +
-	"\x0fReleasedUploads\x12\x18\n" +
+	"\x03ids\x18\x02 \x03(\fR\x03ids\"C\n" +
+	"\rReleasedBlobs\x12\x18\n" +
 	"\aretired\x18\x01 \x03(\fR\aretired\x12\x18\n" +
-	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xc8\x04\n" +
-	"\fUploadRecord\x12!\n" +
+	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xc4\x04\n" +
+	"\n" +
+	"BlobRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
-	"\x05owner\x18\x03 \x01(\tR\x05owner\x120\n" +
-	"\x05state\x18\x06 \x01(\x0e2\x1a.kvd.v1.UploadRecord.StateR\x05state\x12(\n" +
+	"\x05owner\x18\x03 \x01(\tR\x05owner\x12.\n" +
+	"\x05state\x18\x06 \x01(\x0e2\x18.kvd.v1.BlobRecord.StateR\x05state\x12(\n" +
 	"\x10deadline_unix_ms\x18\x05 \x01(\x03R\x0edeadlineUnixMs\x12\x1e\n" +
 	"\n" +
 	"references\x18\a \x01(\x03R\n" +
@@ -1691,9 +1692,9 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\rSTATE_RETIRED\x10\x03J\x04\b\x04\x10\x05\"7\n" +
 	"\tReference\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1a\n" +
-	"\breferrer\x18\x02 \x01(\fR\breferrer\"\xb0\x05\n" +
-	"\bUploadOp\x12/\n" +
-	"\x06action\x18\x01 \x01(\x0e2\x17.kvd.v1.UploadOp.ActionR\x06action\x12\x0e\n" +
+	"\breferrer\x18\x02 \x01(\fR\breferrer\"\xac\x05\n" +
+	"\x06BlobOp\x12-\n" +
+	"\x06action\x18\x01 \x01(\x0e2\x15.kvd.v1.BlobOp.ActionR\x06action\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12!\n" +
 	"\fnamespace_id\x18\x03 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x04 \x01(\fR\x03key\x12\x14\n" +
@@ -1722,101 +1723,101 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x03due\x18\x01 \x03(\fR\x03due\x12\x19\n" +
 	"\bgrace_ms\x18\x02 \x01(\x03R\agraceMs\x12\x1a\n" +
 	"\breleased\x18\x03 \x03(\fR\breleased\x12'\n" +
-	"\x05ended\x18\x04 \x03(\v2\x11.kvd.v1.ReferenceR\x05ended2\xb1\x05\n" +
-	"\aUploads\x12;\n" +
-	"\x05Begin\x12\x1a.kvd.v1.BeginUploadRequest\x1a\x16.kvd.v1.UploadResponse\x12:\n" +
-	"\bPutChunk\x12\x17.kvd.v1.PutChunkRequest\x1a\x15.kvd.v1.WriteResponse\x125\n" +
-	"\x05Share\x12\x14.kvd.v1.ShareRequest\x1a\x16.kvd.v1.UploadResponse\x126\n" +
-	"\x05Renew\x12\x15.kvd.v1.UploadRequest\x1a\x16.kvd.v1.UploadResponse\x126\n" +
-	"\x05Abort\x12\x15.kvd.v1.UploadRequest\x1a\x16.kvd.v1.UploadResponse\x12?\n" +
+	"\x05ended\x18\x04 \x03(\v2\x11.kvd.v1.ReferenceR\x05ended2\x93\x05\n" +
+	"\x05Blobs\x127\n" +
+	"\x05Begin\x12\x18.kvd.v1.BeginBlobRequest\x1a\x14.kvd.v1.BlobResponse\x12:\n" +
+	"\bPutChunk\x12\x17.kvd.v1.PutChunkRequest\x1a\x15.kvd.v1.WriteResponse\x123\n" +
+	"\x05Share\x12\x14.kvd.v1.ShareRequest\x1a\x14.kvd.v1.BlobResponse\x122\n" +
+	"\x05Renew\x12\x13.kvd.v1.BlobRequest\x1a\x14.kvd.v1.BlobResponse\x122\n" +
+	"\x05Abort\x12\x13.kvd.v1.BlobRequest\x1a\x14.kvd.v1.BlobResponse\x12=\n" +
 	"\n" +
-	"CommitPart\x12\x19.kvd.v1.CommitPartRequest\x1a\x16.kvd.v1.UploadResponse\x12@\n" +
+	"CommitPart\x12\x19.kvd.v1.CommitPartRequest\x1a\x14.kvd.v1.BlobResponse\x12@\n" +
 	"\tListParts\x12\x18.kvd.v1.ListPartsRequest\x1a\x19.kvd.v1.ListPartsResponse\x12O\n" +
-	"\x0eListMultiparts\x12\x1d.kvd.v1.ListMultipartsRequest\x1a\x1e.kvd.v1.ListMultipartsResponse\x12:\n" +
-	"\tHoldValue\x12\x15.kvd.v1.UploadRequest\x1a\x16.kvd.v1.UploadResponse\x12:\n" +
-	"\x04Hold\x12\x1a.kvd.v1.HoldUploadsRequest\x1a\x16.kvd.v1.UploadResponse\x12:\n" +
-	"\fFindReleased\x12\x11.kvd.v1.UploadSet\x1a\x17.kvd.v1.ReleasedUploadsB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x0eListMultiparts\x12\x1d.kvd.v1.ListMultipartsRequest\x1a\x1e.kvd.v1.ListMultipartsResponse\x126\n" +
+	"\tHoldValue\x12\x13.kvd.v1.BlobRequest\x1a\x14.kvd.v1.BlobResponse\x126\n" +
+	"\x04Hold\x12\x18.kvd.v1.HoldBlobsRequest\x1a\x14.kvd.v1.BlobResponse\x126\n" +
+	"\fFindReleased\x12\x0f.kvd.v1.BlobSet\x1a\x15.kvd.v1.ReleasedBlobsB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
-	file_kvd_v1_upload_proto_rawDescOnce sync.Once
-	file_kvd_v1_upload_proto_rawDescData []byte
+	file_kvd_v1_blob_proto_rawDescOnce sync.Once
+	file_kvd_v1_blob_proto_rawDescData []byte
 )
 
-func file_kvd_v1_upload_proto_rawDescGZIP() []byte {
-	file_kvd_v1_upload_proto_rawDescOnce.Do(func() {
-		file_kvd_v1_upload_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_kvd_v1_upload_proto_rawDesc), len(file_kvd_v1_upload_proto_rawDesc)))
+func file_kvd_v1_blob_proto_rawDescGZIP() []byte {
+	file_kvd_v1_blob_proto_rawDescOnce.Do(func() {
+		file_kvd_v1_blob_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_kvd_v1_blob_proto_rawDesc), len(file_kvd_v1_blob_proto_rawDesc)))
 	})
-	return file_kvd_v1_upload_proto_rawDescData
+	return file_kvd_v1_blob_proto_rawDescData
 }
 
-var file_kvd_v1_upload_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_upload_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
-var file_kvd_v1_upload_proto_goTypes = []any{
-	(UploadRecord_State)(0),               // 0: kvd.v1.UploadRecord.State
-	(UploadOp_Action)(0),                  // 1: kvd.v1.UploadOp.Action
-	(*BeginUploadRequest)(nil),            // 2: kvd.v1.BeginUploadRequest
-	(*Multipart)(nil),                     // 3: kvd.v1.Multipart
-	(*PutChunkRequest)(nil),               // 4: kvd.v1.PutChunkRequest
-	(*ShareRequest)(nil),                  // 5: kvd.v1.ShareRequest
-	(*UploadRequest)(nil),                 // 6: kvd.v1.UploadRequest
-	(*UploadResponse)(nil),                // 7: kvd.v1.UploadResponse
-	(*Part)(nil),                          // 8: kvd.v1.Part
-	(*CommitPartRequest)(nil),             // 9: kvd.v1.CommitPartRequest
-	(*ListPartsRequest)(nil),              // 10: kvd.v1.ListPartsRequest
-	(*ListPartsResponse)(nil),             // 11: kvd.v1.ListPartsResponse
-	(*ListMultipartsRequest)(nil),         // 12: kvd.v1.ListMultipartsRequest
-	(*ListMultipartsResponse)(nil),        // 13: kvd.v1.ListMultipartsResponse
-	(*HoldUploadsRequest)(nil),            // 14: kvd.v1.HoldUploadsRequest
-	(*UploadSet)(nil),                     // 15: kvd.v1.UploadSet
-	(*ReleasedUploads)(nil),               // 16: kvd.v1.ReleasedUploads
-	(*UploadRecord)(nil),                  // 17: kvd.v1.UploadRecord
-	(*Reference)(nil),                     // 18: kvd.v1.Reference
-	(*UploadOp)(nil),                      // 19: kvd.v1.UploadOp
-	(*SweepOp)(nil),                       // 20: kvd.v1.SweepOp
-	(*ListMultipartsResponse_Upload)(nil), // 21: kvd.v1.ListMultipartsResponse.Upload
-	(*Precondition)(nil),                  // 22: kvd.v1.Precondition
-	(*Timeline)(nil),                      // 23: kvd.v1.Timeline
-	(WriteOutcome)(0),                     // 24: kvd.v1.WriteOutcome
-	(*WriteResponse)(nil),                 // 25: kvd.v1.WriteResponse
+var file_kvd_v1_blob_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_kvd_v1_blob_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_kvd_v1_blob_proto_goTypes = []any{
+	(BlobRecord_State)(0),               // 0: kvd.v1.BlobRecord.State
+	(BlobOp_Action)(0),                  // 1: kvd.v1.BlobOp.Action
+	(*BeginBlobRequest)(nil),            // 2: kvd.v1.BeginBlobRequest
+	(*Multipart)(nil),                   // 3: kvd.v1.Multipart
+	(*PutChunkRequest)(nil),             // 4: kvd.v1.PutChunkRequest
+	(*ShareRequest)(nil),                // 5: kvd.v1.ShareRequest
+	(*BlobRequest)(nil),                 // 6: kvd.v1.BlobRequest
+	(*BlobResponse)(nil),                // 7: kvd.v1.BlobResponse
+	(*Part)(nil),                        // 8: kvd.v1.Part
+	(*CommitPartRequest)(nil),           // 9: kvd.v1.CommitPartRequest
+	(*ListPartsRequest)(nil),            // 10: kvd.v1.ListPartsRequest
+	(*ListPartsResponse)(nil),           // 11: kvd.v1.ListPartsResponse
+	(*ListMultipartsRequest)(nil),       // 12: kvd.v1.ListMultipartsRequest
+	(*ListMultipartsResponse)(nil),      // 13: kvd.v1.ListMultipartsResponse
+	(*HoldBlobsRequest)(nil),            // 14: kvd.v1.HoldBlobsRequest
+	(*BlobSet)(nil),                     // 15: kvd.v1.BlobSet
+	(*ReleasedBlobs)(nil),               // 16: kvd.v1.ReleasedBlobs
+	(*BlobRecord)(nil),                  // 17: kvd.v1.BlobRecord
+	(*Reference)(nil),                   // 18: kvd.v1.Reference
+	(*BlobOp)(nil),                      // 19: kvd.v1.BlobOp
+	(*SweepOp)(nil),                     // 20: kvd.v1.SweepOp
+	(*ListMultipartsResponse_Blob)(nil), // 21: kvd.v1.ListMultipartsResponse.Blob
+	(*Precondition)(nil),                // 22: kvd.v1.Precondition
+	(*Timeline)(nil),                    // 23: kvd.v1.Timeline
+	(WriteOutcome)(0),                   // 24: kvd.v1.WriteOutcome
+	(*WriteResponse)(nil),               // 25: kvd.v1.WriteResponse
 }
-var file_kvd_v1_upload_proto_depIdxs = []int32{
-	22, // 0: kvd.v1.BeginUploadRequest.precondition:type_name -> kvd.v1.Precondition
-	3,  // 1: kvd.v1.BeginUploadRequest.multipart:type_name -> kvd.v1.Multipart
-	23, // 2: kvd.v1.BeginUploadRequest.timeline:type_name -> kvd.v1.Timeline
-	24, // 3: kvd.v1.UploadResponse.outcome:type_name -> kvd.v1.WriteOutcome
+var file_kvd_v1_blob_proto_depIdxs = []int32{
+	22, // 0: kvd.v1.BeginBlobRequest.precondition:type_name -> kvd.v1.Precondition
+	3,  // 1: kvd.v1.BeginBlobRequest.multipart:type_name -> kvd.v1.Multipart
+	23, // 2: kvd.v1.BeginBlobRequest.timeline:type_name -> kvd.v1.Timeline
+	24, // 3: kvd.v1.BlobResponse.outcome:type_name -> kvd.v1.WriteOutcome
 	8,  // 4: kvd.v1.CommitPartRequest.part:type_name -> kvd.v1.Part
 	3,  // 5: kvd.v1.ListPartsResponse.multipart:type_name -> kvd.v1.Multipart
 	8,  // 6: kvd.v1.ListPartsResponse.parts:type_name -> kvd.v1.Part
-	21, // 7: kvd.v1.ListMultipartsResponse.uploads:type_name -> kvd.v1.ListMultipartsResponse.Upload
-	0,  // 8: kvd.v1.UploadRecord.state:type_name -> kvd.v1.UploadRecord.State
-	3,  // 9: kvd.v1.UploadRecord.multipart:type_name -> kvd.v1.Multipart
-	1,  // 10: kvd.v1.UploadOp.action:type_name -> kvd.v1.UploadOp.Action
-	22, // 11: kvd.v1.UploadOp.precondition:type_name -> kvd.v1.Precondition
-	3,  // 12: kvd.v1.UploadOp.multipart:type_name -> kvd.v1.Multipart
-	8,  // 13: kvd.v1.UploadOp.part:type_name -> kvd.v1.Part
+	21, // 7: kvd.v1.ListMultipartsResponse.blobs:type_name -> kvd.v1.ListMultipartsResponse.Blob
+	0,  // 8: kvd.v1.BlobRecord.state:type_name -> kvd.v1.BlobRecord.State
+	3,  // 9: kvd.v1.BlobRecord.multipart:type_name -> kvd.v1.Multipart
+	1,  // 10: kvd.v1.BlobOp.action:type_name -> kvd.v1.BlobOp.Action
+	22, // 11: kvd.v1.BlobOp.precondition:type_name -> kvd.v1.Precondition
+	3,  // 12: kvd.v1.BlobOp.multipart:type_name -> kvd.v1.Multipart
+	8,  // 13: kvd.v1.BlobOp.part:type_name -> kvd.v1.Part
 	18, // 14: kvd.v1.SweepOp.ended:type_name -> kvd.v1.Reference
-	2,  // 15: kvd.v1.Uploads.Begin:input_type -> kvd.v1.BeginUploadRequest
-	4,  // 16: kvd.v1.Uploads.PutChunk:input_type -> kvd.v1.PutChunkRequest
-	5,  // 17: kvd.v1.Uploads.Share:input_type -> kvd.v1.ShareRequest
-	6,  // 18: kvd.v1.Uploads.Renew:input_type -> kvd.v1.UploadRequest
-	6,  // 19: kvd.v1.Uploads.Abort:input_type -> kvd.v1.UploadRequest
-	9,  // 20: kvd.v1.Uploads.CommitPart:input_type -> kvd.v1.CommitPartRequest
-	10, // 21: kvd.v1.Uploads.ListParts:input_type -> kvd.v1.ListPartsRequest
-	12, // 22: kvd.v1.Uploads.ListMultiparts:input_type -> kvd.v1.ListMultipartsRequest
-	6,  // 23: kvd.v1.Uploads.HoldValue:input_type -> kvd.v1.UploadRequest
-	14, // 24: kvd.v1.Uploads.Hold:input_type -> kvd.v1.HoldUploadsRequest
-	15, // 25: kvd.v1.Uploads.FindReleased:input_type -> kvd.v1.UploadSet
-	7,  // 26: kvd.v1.Uploads.Begin:output_type -> kvd.v1.UploadResponse
-	25, // 27: kvd.v1.Uploads.PutChunk:output_type -> kvd.v1.WriteResponse
-	7,  // 28: kvd.v1.Uploads.Share:output_type -> kvd.v1.UploadResponse
-	7,  // 29: kvd.v1.Uploads.Renew:output_type -> kvd.v1.UploadResponse
-	7,  // 30: kvd.v1.Uploads.Abort:output_type -> kvd.v1.UploadResponse
-	7,  // 31: kvd.v1.Uploads.CommitPart:output_type -> kvd.v1.UploadResponse
-	11, // 32: kvd.v1.Uploads.ListParts:output_type -> kvd.v1.ListPartsResponse
-	13, // 33: kvd.v1.Uploads.ListMultiparts:output_type -> kvd.v1.ListMultipartsResponse
-	7,  // 34: kvd.v1.Uploads.HoldValue:output_type -> kvd.v1.UploadResponse
-	7,  // 35: kvd.v1.Uploads.Hold:output_type -> kvd.v1.UploadResponse
-	16, // 36: kvd.v1.Uploads.FindReleased:output_type -> kvd.v1.ReleasedUploads
+	2,  // 15: kvd.v1.Blobs.Begin:input_type -> kvd.v1.BeginBlobRequest
+	4,  // 16: kvd.v1.Blobs.PutChunk:input_type -> kvd.v1.PutChunkRequest
+	5,  // 17: kvd.v1.Blobs.Share:input_type -> kvd.v1.ShareRequest
+	6,  // 18: kvd.v1.Blobs.Renew:input_type -> kvd.v1.BlobRequest
+	6,  // 19: kvd.v1.Blobs.Abort:input_type -> kvd.v1.BlobRequest
+	9,  // 20: kvd.v1.Blobs.CommitPart:input_type -> kvd.v1.CommitPartRequest
+	10, // 21: kvd.v1.Blobs.ListParts:input_type -> kvd.v1.ListPartsRequest
+	12, // 22: kvd.v1.Blobs.ListMultiparts:input_type -> kvd.v1.ListMultipartsRequest
+	6,  // 23: kvd.v1.Blobs.HoldValue:input_type -> kvd.v1.BlobRequest
+	14, // 24: kvd.v1.Blobs.Hold:input_type -> kvd.v1.HoldBlobsRequest
+	15, // 25: kvd.v1.Blobs.FindReleased:input_type -> kvd.v1.BlobSet
+	7,  // 26: kvd.v1.Blobs.Begin:output_type -> kvd.v1.BlobResponse
+	25, // 27: kvd.v1.Blobs.PutChunk:output_type -> kvd.v1.WriteResponse
+	7,  // 28: kvd.v1.Blobs.Share:output_type -> kvd.v1.BlobResponse
+	7,  // 29: kvd.v1.Blobs.Renew:output_type -> kvd.v1.BlobResponse
+	7,  // 30: kvd.v1.Blobs.Abort:output_type -> kvd.v1.BlobResponse
+	7,  // 31: kvd.v1.Blobs.CommitPart:output_type -> kvd.v1.BlobResponse
+	11, // 32: kvd.v1.Blobs.ListParts:output_type -> kvd.v1.ListPartsResponse
+	13, // 33: kvd.v1.Blobs.ListMultiparts:output_type -> kvd.v1.ListMultipartsResponse
+	7,  // 34: kvd.v1.Blobs.HoldValue:output_type -> kvd.v1.BlobResponse
+	7,  // 35: kvd.v1.Blobs.Hold:output_type -> kvd.v1.BlobResponse
+	16, // 36: kvd.v1.Blobs.FindReleased:output_type -> kvd.v1.ReleasedBlobs
 	26, // [26:37] is the sub-list for method output_type
 	15, // [15:26] is the sub-list for method input_type
 	15, // [15:15] is the sub-list for extension type_name
@@ -1824,9 +1825,9 @@ var file_kvd_v1_upload_proto_depIdxs = []int32{
 	0,  // [0:15] is the sub-list for field type_name
 }
 
-func init() { file_kvd_v1_upload_proto_init() }
-func file_kvd_v1_upload_proto_init() {
-	if File_kvd_v1_upload_proto != nil {
+func init() { file_kvd_v1_blob_proto_init() }
+func file_kvd_v1_blob_proto_init() {
+	if File_kvd_v1_blob_proto != nil {
 		return
 	}
 	file_kvd_v1_kv_proto_init()
@@ -1834,18 +1835,18 @@ func file_kvd_v1_upload_proto_init() {
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
-			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_upload_proto_rawDesc), len(file_kvd_v1_upload_proto_rawDesc)),
+			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_blob_proto_rawDesc), len(file_kvd_v1_blob_proto_rawDesc)),
 			NumEnums:      2,
 			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
-		GoTypes:           file_kvd_v1_upload_proto_goTypes,
-		DependencyIndexes: file_kvd_v1_upload_proto_depIdxs,
-		EnumInfos:         file_kvd_v1_upload_proto_enumTypes,
-		MessageInfos:      file_kvd_v1_upload_proto_msgTypes,
+		GoTypes:           file_kvd_v1_blob_proto_goTypes,
+		DependencyIndexes: file_kvd_v1_blob_proto_depIdxs,
+		EnumInfos:         file_kvd_v1_blob_proto_enumTypes,
+		MessageInfos:      file_kvd_v1_blob_proto_msgTypes,
 	}.Build()
-	File_kvd_v1_upload_proto = out.File
-	file_kvd_v1_upload_proto_goTypes = nil
-	file_kvd_v1_upload_proto_depIdxs = nil
+	File_kvd_v1_blob_proto = out.File
+	file_kvd_v1_blob_proto_goTypes = nil
+	file_kvd_v1_blob_proto_depIdxs = nil
 }

@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"slices"
@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A buffer holds consecutive chunks of an upload.
+// A buffer holds consecutive chunks of a blob.
 type buffer struct {
 	// data has the chunks. Its capacity is a whole number of chunks.
 	data []byte
@@ -59,7 +59,7 @@ func (b *buffer) free() {
 
 const (
 	lentBufferSize = layout.MaxFetchBytes
-	// fillingBuffers is the number of uploads for which a loan has a partly filled buffer.
+	// fillingBuffers is the number of Writers for which a loan has a partly filled buffer.
 	fillingBuffers = 56
 )
 

@@ -17,13 +17,13 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// BeginUpload starts the chunked upload of a large value. It can be committed only to the requested
-// key and, unless it is a multipart upload, only by principal p.
-func (s *Service) BeginUpload(
-	ctx context.Context, p auth.Principal, req *kvdv1.BeginUploadRequest,
-) (*kvdv1.UploadResponse, error) {
+// BeginBlob opens a blob, the chunks of one write of a large value. It can be committed only to the
+// requested key and, unless it is a multipart blob, only by principal p.
+func (s *Service) BeginBlob(
+	ctx context.Context, p auth.Principal, req *kvdv1.BeginBlobRequest,
+) (*kvdv1.BlobResponse, error) {
 	if parent := req.GetPartOf(); len(parent) > 0 {
-		if err := s.checkUploadID(parent); err != nil {
+		if err := s.checkBlobID(parent); err != nil {
 			return nil, err
 		}
 	}
@@ -33,8 +33,8 @@ func (s *Service) BeginUpload(
 	if layout.IsWriteBackKey(req.GetKey()) {
 		id = id.WithPieces()
 	}
-	op := &kvdv1.UploadOp{
-		Action:       kvdv1.UploadOp_ACTION_BEGIN,
+	op := &kvdv1.BlobOp{
+		Action:       kvdv1.BlobOp_ACTION_BEGIN,
 		Id:           id[:],
 		Precondition: req.GetPrecondition(),
 		PartOf:       req.GetPartOf(),
@@ -60,7 +60,7 @@ func (s *Service) BeginUpload(
 		op.Directory = req.GetDirectory()
 	}
 	if req.GetMultipart() == nil {
-		return s.updateUpload(ctx, p, req, op, s.uploadTTL)
+		return s.updateBlob(ctx, p, req, op, s.blobTTL)
 	}
 	if _, err := layout.DecodeAttributes(req.GetMultipart().GetAttributes()); err != nil {
 		return nil, rpcerr.Invalid("%v", err)
@@ -69,31 +69,31 @@ func (s *Service) BeginUpload(
 		return nil, err
 	}
 	op.Multipart = &kvdv1.Multipart{Attributes: req.GetMultipart().GetAttributes(), CreatedUnixMs: s.nowMs()}
-	return s.updateUpload(ctx, p, req, op, multipartTTL)
+	return s.updateBlob(ctx, p, req, op, multipartTTL)
 }
 
-// RenewUpload extends the deadline of a client's unfinished upload, and reserves more space for it
+// RenewBlob extends the deadline of an open blob, and reserves more space for it
 // if req asks for that.
-func (s *Service) RenewUpload(
-	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
-) (*kvdv1.UploadResponse, error) {
-	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId(), ReservedBytes: req.GetReserveBytes()}
-	return s.updateUpload(ctx, p, req, op, s.uploadTTL)
+func (s *Service) RenewBlob(
+	ctx context.Context, p auth.Principal, req *kvdv1.BlobRequest,
+) (*kvdv1.BlobResponse, error) {
+	op := &kvdv1.BlobOp{Action: kvdv1.BlobOp_ACTION_RENEW, Id: req.GetId(), ReservedBytes: req.GetReserveBytes()}
+	return s.updateBlob(ctx, p, req, op, s.blobTTL)
 }
 
-// AbortUpload discards an upload unless it has been committed.
-func (s *Service) AbortUpload(
-	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
-) (*kvdv1.UploadResponse, error) {
-	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()}, 0)
+// AbortBlob discards a blob unless it has been committed.
+func (s *Service) AbortBlob(
+	ctx context.Context, p auth.Principal, req *kvdv1.BlobRequest,
+) (*kvdv1.BlobResponse, error) {
+	return s.updateBlob(ctx, p, req, &kvdv1.BlobOp{Action: kvdv1.BlobOp_ACTION_ABORT, Id: req.GetId()}, 0)
 }
 
-// updateUpload authorizes and validates op, an operation on a client's upload for req's key, and
+// updateBlob authorizes and validates op, an operation on a blob for req's key, and
 // proposes it with a deadline of ttl from now. In a writable namespace, it reserves at least
 // op.ReservedBytes under the limit on data that has yet to reach the origin.
-func (s *Service) updateUpload(
-	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp, ttl time.Duration,
-) (*kvdv1.UploadResponse, error) {
+func (s *Service) updateBlob(
+	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.BlobOp, ttl time.Duration,
+) (*kvdv1.BlobResponse, error) {
 	release, err := s.admit(p, len(req.GetKey())+len(op.GetPart().GetManifest()))
 	if err != nil {
 		return nil, err
@@ -103,24 +103,24 @@ func (s *Service) updateUpload(
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkUploadID(op.GetId()); err != nil {
+	if err := s.checkBlobID(op.GetId()); err != nil {
 		return nil, err
 	}
 	op.NamespaceId = req.GetNamespaceId()
 	op.Key = req.GetKey()
 	op.Owner = p.Owner()
-	needsRoom := op.GetAction() == kvdv1.UploadOp_ACTION_BEGIN || op.GetReservedBytes() > 0
+	needsRoom := op.GetAction() == kvdv1.BlobOp_ACTION_BEGIN || op.GetReservedBytes() > 0
 	if needsRoom && layout.IsWriteBackKey(req.GetKey()) {
 		return s.proposeReservation(ctx, ns, op, op.GetReservedBytes(), ttl)
 	}
-	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, ttl)
+	return s.proposeBlob(ctx, s.ShardOf(req.GetKey()), op, ttl)
 }
 
-// ShareUploads lets an open upload use the chunks of committed ones. A reference keeps data alive
+// ShareBlobs lets an open blob use the chunks of committed ones. A reference keeps data alive
 // and makes it part of another value, so p must be allowed both to read and to write.
-func (s *Service) ShareUploads(
+func (s *Service) ShareBlobs(
 	ctx context.Context, p auth.Principal, req *kvdv1.ShareRequest,
-) (*kvdv1.UploadResponse, error) {
+) (*kvdv1.BlobResponse, error) {
 	ids := req.GetIds()
 	release, err := s.admit(p, len(ids)*len(layout.ValueID{}))
 	if err != nil {
@@ -133,39 +133,39 @@ func (s *Service) ShareUploads(
 		}
 	}
 	if len(ids) == 0 || len(ids) > layout.MaxExtents {
-		return nil, rpcerr.Invalid("request shares %d uploads; it must share 1 to %d", len(ids), layout.MaxExtents)
+		return nil, rpcerr.Invalid("request shares %d blobs; it must share 1 to %d", len(ids), layout.MaxExtents)
 	}
 	for _, id := range append([][]byte{req.GetReferrer()}, ids...) {
-		if err := s.checkUploadID(id); err != nil {
+		if err := s.checkBlobID(id); err != nil {
 			return nil, err
 		}
 	}
-	op := &kvdv1.UploadOp{
-		Action:      kvdv1.UploadOp_ACTION_SHARE,
+	op := &kvdv1.BlobOp{
+		Action:      kvdv1.BlobOp_ACTION_SHARE,
 		NamespaceId: req.GetNamespaceId(),
 		Id:          req.GetReferrer(),
 		Shared:      ids,
 	}
-	return s.proposeUpload(ctx, layout.ValueID(ids[0]).Shard(), op, 0)
+	return s.proposeBlob(ctx, layout.ValueID(ids[0]).Shard(), op, 0)
 }
 
-func (s *Service) proposeUpload(
-	ctx context.Context, shard uint32, op *kvdv1.UploadOp, ttl time.Duration,
-) (*kvdv1.UploadResponse, error) {
-	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.UploadFormat, Op: &kvdv1.Command_Upload{Upload: op}}
+func (s *Service) proposeBlob(
+	ctx context.Context, shard uint32, op *kvdv1.BlobOp, ttl time.Duration,
+) (*kvdv1.BlobResponse, error) {
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.BlobFormat, Op: &kvdv1.Command_Blob{Blob: op}}
 	op.DeadlineUnixMs = s.deadlineMs(ttl.Milliseconds())
 	w, err := s.writeShard(ctx, shard, cmd)
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.UploadResponse{
+	return &kvdv1.BlobResponse{
 		Outcome: w.GetOutcome(), Version: w.GetVersion(),
 		Id: op.GetId(), TtlMs: uint64(ttl.Milliseconds()), ReservedBytes: op.GetReservedBytes(),
 	}, nil
 }
 
-// PutChunk stores one immutable chunk of a large value. It does not check that the upload is still
-// in progress, because another shard may track the upload. Chunks of unknown uploads are garbage
+// PutChunk stores one immutable chunk of a large value. It does not check that the blob is still
+// open, because another shard may track the blob. Chunks of unknown blobs are garbage
 // collected later.
 func (s *Service) PutChunk(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutChunkRequest,
@@ -185,14 +185,14 @@ func (s *Service) PutChunk(
 	if ns.GetOrigin() != "" && !p.IsOperator() {
 		return nil, errNeedsSDK(ns)
 	}
-	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
+	if err := cmp.Or(s.checkBlobID(req.GetId()), s.checkValue(req.GetData())); err != nil {
 		return nil, err
 	}
 	if layout.ValueID(req.GetId()).InPieces() {
-		return nil, rpcerr.Invalid("the chunks of this upload belong in pieces; use the SDK")
+		return nil, rpcerr.Invalid("the chunks of this blob belong in pieces; use the SDK")
 	}
-	// Reject an upload that will exceed the quota now rather than when it is committed. Earlier
-	// chunks are at least as large as this one, which gives a lower bound on the upload's size.
+	// Reject a blob that will exceed the quota now rather than when it is committed. Earlier
+	// chunks are at least as large as this one, which gives a lower bound on the blob's size.
 	if ns.GetStorageQuotaBytes() > 0 {
 		if err := s.cfg.Quotas.CheckChunk(ns, (req.GetIndex()+1)*int64(len(req.GetData()))); err != nil {
 			return nil, err
@@ -203,15 +203,15 @@ func (s *Service) PutChunk(
 	return s.put(ctx, p, ns, op, s.nowMs())
 }
 
-// checkUploadID rejects an upload ID that does not contain a valid shard number. The chunks of such
-// an upload could never be garbage collected.
-func (s *Service) checkUploadID(id []byte) error {
+// checkBlobID rejects a blob ID that does not contain a valid shard number. The chunks of such
+// a blob could never be garbage collected.
+func (s *Service) checkBlobID(id []byte) error {
 	if len(id) == len(layout.ValueID{}) {
 		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.spec.GetShards() {
 			return nil
 		}
 	}
-	return rpcerr.Invalid("invalid upload ID: it has the wrong length or names a shard that does not exist")
+	return rpcerr.Invalid("invalid blob ID: it has the wrong length or names a shard that does not exist")
 }
 
 type valueRequest interface {
@@ -219,7 +219,7 @@ type valueRequest interface {
 	GetManifest() bool
 }
 
-// checkContents validates an inline value or the manifest of an upload.
+// checkContents validates an inline value or the manifest of a blob.
 func (s *Service) checkContents(req valueRequest) error {
 	if !req.GetManifest() {
 		return s.checkValue(req.GetValue())
@@ -232,9 +232,9 @@ func (s *Service) checkContents(req valueRequest) error {
 	return nil
 }
 
-// FindReleased returns those of the given uploads whose values can no longer be read or committed,
+// FindReleased returns those of the given blobs whose values can no longer be read or committed,
 // so that their chunks may be garbage. Only nodes call it, so it performs no authorization.
-func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
+func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.BlobSet) (*kvdv1.ReleasedBlobs, error) {
 	r, err := s.replica(req.GetShard())
 	if err != nil {
 		return nil, err
@@ -242,13 +242,13 @@ func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1
 	if r.ServedTerm() == 0 {
 		return nil, rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	// Each client upload of a large value has a record that says whether its chunks are still
-	// needed. Read the records without a read barrier first, because a barrier would wake an idle
-	// Raft group. Unneeded chunks never become needed again, so a stale record can only delay
-	// garbage collection. A record may be missing, however, only because this replica has yet to
-	// apply its creation, and reporting it as deleted would destroy live chunks. If any record is
-	// missing, therefore, repeat the read after a barrier.
-	released, err := releasedUploads(r, req.GetIds())
+	// Each blob has a record that says whether its chunks are still needed. Read the records
+	// without a read barrier first, because a barrier would wake an idle Raft group. Unneeded
+	// chunks never become needed again, so a stale record can only delay garbage collection. A
+	// record may be missing, however, only because this replica has yet to apply its creation, and
+	// reporting it as deleted would destroy live chunks. If any record is missing, therefore,
+	// repeat the read after a barrier.
+	released, err := releasedBlobs(r, req.GetIds())
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
@@ -256,22 +256,22 @@ func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1
 		return released, nil
 	}
 	err = readLinearizable(ctx, r, func() (err error) {
-		released, err = releasedUploads(r, req.GetIds())
+		released, err = releasedBlobs(r, req.GetIds())
 		return err
 	})
 	return released, err
 }
 
-func releasedUploads(r *replica.Replica, ids [][]byte) (*kvdv1.ReleasedUploads, error) {
-	released := &kvdv1.ReleasedUploads{}
+func releasedBlobs(r *replica.Replica, ids [][]byte) (*kvdv1.ReleasedBlobs, error) {
+	released := &kvdv1.ReleasedBlobs{}
 	for _, id := range ids {
-		rec, err := r.Upload(id)
+		rec, err := r.Blob(id)
 		switch {
 		case err != nil:
 			return nil, err
 		case rec == nil:
 			released.Deleted = append(released.Deleted, id)
-		case rec.GetState() == kvdv1.UploadRecord_STATE_RETIRED:
+		case rec.GetState() == kvdv1.BlobRecord_STATE_RETIRED:
 			released.Retired = append(released.Retired, id)
 		}
 	}

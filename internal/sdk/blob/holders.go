@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"context"
@@ -20,7 +20,7 @@ import (
 // not attributed to the first.
 const writeTimeout = time.Minute
 
-// holders sends the chunks of uploads to the nodes that store their pieces. clusterHolders
+// holders sends the chunks of blobs to the nodes that store their pieces. clusterHolders
 // implements it.
 type holders interface {
 	// local returns the IDs of the nodes on this host.

@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"context"
@@ -17,24 +17,24 @@ import (
 
 // A replicatedSink stores each chunk as a key, through the Raft log of its shard.
 type replicatedSink struct {
-	ctx          context.Context // the upload's context
+	ctx          context.Context // the Writer's context
 	fail         func(error)
-	up           *Uploader
-	target       *kvdv1.UploadRequest
+	client       *Client
+	target       *kvdv1.BlobRequest
 	chunkSize    int
 	retryTimeout time.Duration
 	puts         *sync.WaitGroup
 }
 
-func newReplicatedSink(u *Upload) *replicatedSink {
+func newReplicatedSink(w *Writer) *replicatedSink {
 	return &replicatedSink{
-		ctx:          u.ctx,
-		fail:         u.fail,
-		up:           u.up,
-		target:       u.target,
-		chunkSize:    u.own.ChunkSize,
-		retryTimeout: u.retryTimeout(),
-		puts:         &u.tasks,
+		ctx:          w.ctx,
+		fail:         w.fail,
+		client:       w.client,
+		target:       w.target,
+		chunkSize:    w.own.ChunkSize,
+		retryTimeout: w.retryTimeout(),
+		puts:         &w.tasks,
 	}
 }
 
@@ -60,8 +60,8 @@ func (s *replicatedSink) putChunk(index int64, chunk mem.Buffer) error {
 		Index:       index,
 		Data:        chunk.ReadOnlyData(),
 	}
-	shard := s.up.ShardOf(layout.ChunkKey(layout.ValueID(req.GetId()), index))
-	resp, err := call(ctx, s.up, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
+	shard := s.client.ShardOf(layout.ChunkKey(layout.ValueID(req.GetId()), index))
+	resp, err := call(ctx, s.client, shard, kvdv1.BlobsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
 	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		return fmt.Errorf("%w: chunk %d already exists with different contents", kvd.ErrCorrupt, index)
 	}

@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"context"
@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// maxBatches limits the number of one upload's batches that are sent and not yet confirmed.
+	// maxBatches limits the number of one blob's batches that are sent and not yet confirmed.
 	// More batches would only queue at the holder.
 	maxBatches = 4
 	// idleTime is how long a piece stays open while no chunks are written. The piece is then
@@ -28,7 +28,7 @@ const (
 	// minSealTime is the shortest timeout for sealing a piece. It leaves the shard's leader time to
 	// give up on a holder and to have another node pull the piece.
 	minSealTime = time.Minute
-	// maxFailedNodes limits the number of failed nodes that an upload remembers and asks the leader
+	// maxFailedNodes limits the number of failed nodes that a Writer remembers and asks the leader
 	// to avoid.
 	maxFailedNodes = 16
 	// roomTimeouts is the number of timeouts for which a request waits while earlier writes fill the
@@ -37,8 +37,8 @@ const (
 	roomTimeouts = 3
 )
 
-// A pieceSink stores an upload's chunks in pieces. A piece is a run of consecutive chunks that two
-// nodes, its holders, store as files. The sink asks the leader of the upload's shard to open each
+// A pieceSink stores a blob's chunks in pieces. A piece is a run of consecutive chunks that two
+// nodes, its holders, store as files. The sink asks the leader of the blob's shard to open each
 // piece, and sends batches of chunks to the piece's first holder, which forwards them to the
 // second.
 //
@@ -47,10 +47,10 @@ const (
 // piece after its last confirmed chunk, which makes the leader replace any missing copy. It then
 // sends all unconfirmed chunks to a new piece. It does the same if the holders are slow (slow.go).
 type pieceSink struct {
-	ctx          context.Context // the upload's context
+	ctx          context.Context // the Writer's context
 	fail         func(error)
-	up           *Uploader
-	target       *kvdv1.UploadRequest
+	client       *Client
+	target       *kvdv1.BlobRequest
 	chunkSize    int
 	retryTimeout time.Duration // how long to keep retrying without progress
 
@@ -80,7 +80,7 @@ type pieceSink struct {
 // A batch is a buffer of consecutive chunks that the sink must store.
 type batch struct {
 	buf       *buffer
-	first     int64 // the index of the batch's first chunk in the upload
+	first     int64 // the index of the batch's first chunk in the blob
 	last      bool  // whether no more chunks are expected to follow
 	release   func(error)
 	confirmed int // the number of bytes that all holders have received
@@ -121,17 +121,17 @@ type opening struct {
 	err   error
 }
 
-func newPieceSink(u *Upload) *pieceSink {
+func newPieceSink(w *Writer) *pieceSink {
 	s := &pieceSink{
-		ctx:          u.ctx,
-		fail:         u.fail,
-		up:           u.up,
-		target:       u.target,
-		chunkSize:    u.own.ChunkSize,
-		retryTimeout: u.retryTimeout(),
+		ctx:          w.ctx,
+		fail:         w.fail,
+		client:       w.client,
+		target:       w.target,
+		chunkSize:    w.own.ChunkSize,
+		retryTimeout: w.retryTimeout(),
 		batches:      make(chan *batch),
 		drains:       make(chan struct{}),
-		tasks:        &u.tasks,
+		tasks:        &w.tasks,
 		slowTimer:    time.NewTimer(slowAfter),
 		delays:       backoff.Backoff{Min: 10 * time.Millisecond, Max: time.Second},
 	}
@@ -140,7 +140,7 @@ func newPieceSink(u *Upload) *pieceSink {
 }
 
 func (s *pieceSink) newBuffer(first int64) *buffer {
-	return s.up.holders.newBuffer(s.ctx, int(layout.RunChunks-first%layout.RunChunks)*s.chunkSize)
+	return s.client.holders.newBuffer(s.ctx, int(layout.RunChunks-first%layout.RunChunks)*s.chunkSize)
 }
 
 func (s *pieceSink) store(first int64, buf *buffer, last bool, release func(error)) {
@@ -173,7 +173,7 @@ func (s *pieceSink) drain() {
 	s.seals.Wait()
 }
 
-// run is the sink's event loop. When the upload ends, it cancels the running requests and frees the
+// run is the sink's event loop. When the Writer ends, it cancels the running requests and frees the
 // unconfirmed batches.
 func (s *pieceSink) run() {
 	for s.ctx.Err() == nil {
@@ -297,14 +297,14 @@ func (s *pieceSink) openAhead(first int64) {
 func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*openPiece, error) {
 	lookup, cancel := context.WithTimeout(ctx, s.retryTimeout)
 	defer cancel()
-	local := s.up.holders.local(lookup)
-	slow := s.up.slow.recent()
+	local := s.client.holders.local(lookup)
+	slow := s.client.slow.recent()
 	var resp *kvdv1.PieceResponse
 	err := s.callLeader(ctx, s.retryTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = r.Pieces.Open(ctx, &kvdv1.OpenPieceRequest{
 			NamespaceId: s.target.GetNamespaceId(),
 			Key:         s.target.GetKey(),
-			UploadId:    s.target.GetId(),
+			BlobId:      s.target.GetId(),
 			FirstChunk:  first,
 			ChunkSize:   uint32(s.chunkSize),
 			MaxChunks:   uint32(maxChunks),
@@ -328,14 +328,14 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 	return &openPiece{Piece: resp.GetPiece(), suspects: chosen, leaveIfSlow: slow.mayImprove(chosen)}, nil
 }
 
-// callLeader delivers a request to the leader of the upload's shard within timeout, or within
+// callLeader delivers a request to the leader of the blob's shard within timeout, or within
 // roomTimeouts times as long if the leader says to wait for room.
 func (s *pieceSink) callLeader(
 	ctx context.Context, timeout time.Duration, rpc func(context.Context, *conn.Remote) error,
 ) (err error) {
 	for range roomTimeouts {
 		call, cancel := context.WithTimeout(ctx, timeout)
-		err = s.up.CallLeader(call, s.shard(), rpc)
+		err = s.client.CallLeader(call, s.shard(), rpc)
 		cancel()
 		if !errors.Is(err, kvd.ErrDirtyLimit) || ctx.Err() != nil {
 			break
@@ -350,7 +350,7 @@ func pieceError(resp *kvdv1.PieceResponse, first int64) error {
 	switch resp.GetOutcome() {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED:
 		return nil
-	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED:
 		return ErrExpired
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
 		return ErrIncomplete
@@ -387,7 +387,7 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 			f.chunks.Checksums = append(f.chunks.Checksums, layout.ValueSum(chunk))
 		}
 		var resp *kvdv1.WriteChunksResponse
-		resp, f.err = s.up.holders.write(ctx, holder.GetNodeId(), f.chunks, b.buf, offset)
+		resp, f.err = s.client.holders.write(ctx, holder.GetNodeId(), f.chunks, b.buf, offset)
 		f.departing = resp.GetDeparting()
 		if f.err == nil && resp.GetFailedNode() != 0 {
 			f.culprit = resp.GetFailedNode()
@@ -430,10 +430,10 @@ func (s *pieceSink) handleFailure(failed *flight) error {
 	switch {
 	case s.ctx.Err() != nil:
 		return nil
-	case s.up.holders.permanent(failed.err):
-		return fmt.Errorf("upload: %w", failed.err)
+	case s.client.holders.permanent(failed.err):
+		return fmt.Errorf("write blob: %w", failed.err)
 	case time.Since(s.failingSince) > s.retryTimeout:
-		return fmt.Errorf("upload: %w: no nodes have stored any of the value for %v; node %d failed last: %v",
+		return fmt.Errorf("write blob: %w: no nodes have stored any of the value for %v; node %d failed last: %v",
 			kvd.ErrUnavailable, s.retryTimeout, failed.culprit, failed.err)
 	}
 	s.addFailedNode(failed.culprit)
@@ -496,7 +496,7 @@ func (s *pieceSink) seal(p *openPiece) {
 	req := &kvdv1.SealPieceRequest{
 		NamespaceId: s.target.GetNamespaceId(),
 		Key:         s.target.GetKey(),
-		UploadId:    s.target.GetId(),
+		BlobId:      s.target.GetId(),
 		FirstChunk:  p.GetFirstChunk(),
 		Attempt:     p.GetAttempt(),
 		Size:        p.size,
@@ -515,7 +515,7 @@ func (s *pieceSink) seal(p *openPiece) {
 		return pieceError(resp, p.GetFirstChunk())
 	}
 	if p.size == 0 {
-		// An error is ignored, because an empty piece is also discarded when its upload ends.
+		// An error is ignored, because an empty piece is also discarded when its blob ends.
 		s.tasks.Go(func() { _ = seal() })
 		return
 	}

@@ -21,29 +21,29 @@ import (
 // delete chunks once nothing needs them, although they are spread over all shards and several
 // values may share them.
 //
-// An upload is one writer's set of chunks. Its record is in the shard of the destination key, and
+// A blob is one writer's set of chunks. Its record is in the shard of the destination key, and
 // its ID contains that shard's number, so anyone who has a chunk can find the record. A manifest is
-// a list of extents, each a byte range of one upload. The record goes through these states:
+// a list of extents, each a byte range of one blob. The record goes through these states:
 //
 //	open      The writer is sending chunks, and renews a deadline.
-//	stored    The key has the upload's manifest.
+//	stored    The key has the blob's manifest.
 //	replaced  The key has been overwritten or deleted, but the value may still have readers.
-//	retired   Only other uploads need the chunks.
+//	retired   Only other blobs need the chunks.
 //
 // # Steps
 //
-//  1. beginUpload creates the record, bound to a namespace, a key and the writing client.
+//  1. beginBlob creates the record, bound to a namespace, a key and the writing client.
 //  2. The writer stores each chunk as a write-once key in a reserved range of the namespace
 //     (applyPut), so that replication and snapshots need no special case. A namespace with an
 //     origin stores its chunks outside the log instead (see pieces.go).
-//  3. To copy, rename or append without moving bytes, the writer uses extents of committed uploads.
-//     It first adds a reference to each of them (share), which keeps their chunks. The new upload
+//  3. To copy, rename or append without moving bytes, the writer uses extents of committed blobs.
+//     It first adds a reference to each of them (share), which keeps their chunks. The new blob
 //     is the referrer.
-//  4. commitUpload stores the manifest and marks the record as stored, in one entry.
+//  4. commitBlob stores the manifest and marks the record as stored, in one entry.
 //  5. The entry that overwrites or deletes the key marks the record as replaced (releaseValue).
-//  6. advanceUpload, which package sweeper drives, gives a replaced upload a grace period and then
-//     retires it. It also retires an open upload that has missed its deadline.
-//  7. The sweeper drops the references whose referrers have retired (dropReference). saveUpload
+//  6. advanceBlob, which package sweeper drives, gives a replaced blob a grace period and then
+//     retires it. It also retires an open blob that has missed its deadline.
+//  7. The sweeper drops the references whose referrers have retired (dropReference). saveBlob
 //     deletes a retired record that has no references left.
 //  8. The sweeper deletes the chunks that have no record (Shard.sweep).
 //
@@ -54,26 +54,26 @@ import (
 //
 // # Example
 //
-// A client renames tmp to final. It begins an upload for final, adds a reference to the upload of
-// tmp, and crashes. The new upload misses its deadline and retires, and the sweeper drops its
-// reference. Had the client committed final and deleted tmp, the upload of tmp would have retired
+// A client renames tmp to final. It begins a blob for final, adds a reference to the blob of
+// tmp, and crashes. The new blob misses its deadline and retires, and the sweeper drops its
+// reference. Had the client committed final and deleted tmp, the blob of tmp would have retired
 // instead, but the reference would keep its record and chunks for as long as final needs them.
 //
 // # Invariants
 //
-//   - A record exists before the upload's chunks and references do, its state only advances, and
-//     once deleted it never returns. What the sweeper learns about an ended upload thus stays true,
+//   - A record exists before the blob's chunks and references do, its state only advances, and
+//     once deleted it never returns. What the sweeper learns about an ended blob thus stays true,
 //     however late it acts.
 //   - A commit and an abort go through the same log, so only one of them succeeds.
 //   - A reference is stored beside the record that it protects. One log orders it against the
 //     record's deletion, so it either keeps the chunks or fails.
-//   - A reference names the upload that owns the chunks, never an intermediate value. A retired
-//     upload's own references can therefore end, and renames and appends leave no chain of
+//   - A reference names the blob that owns the chunks, never an intermediate value. A retired
+//     blob's own references can therefore end, and renames and appends leave no chain of
 //     ancestors.
-//   - Deadlines apply only to open and replaced uploads, so a wrong clock cannot harm a stored
+//   - Deadlines apply only to open and replaced blobs, so a wrong clock cannot harm a stored
 //     value.
 //
-// Chunks are freed per upload, so a reference to one byte keeps them all.
+// Chunks are freed per blob, so a reference to one byte keeps them all.
 //
 // # Rejected alternatives
 //
@@ -86,33 +86,33 @@ import (
 // Kinds of auxiliary records for large values. The comments show each record as key -> value, where
 // | means concatenation.
 const (
-	auxUpload    = 'u' // upload ID -> UploadRecord
-	auxChunk     = 'c' // upload ID | namespace ID | chunk index -> size of the chunk's key and value
-	auxHold      = 'h' // empty key -> UploadRecord whose deadline delays garbage collection for a backup
-	auxReference = 'f' // upload ID | ID of an upload that uses its chunks -> empty
-	auxMultipart = 'm' // namespace ID | ID of an open multipart upload -> empty
-	auxPart      = 'p' // ID of an open multipart upload | part number -> Part
+	auxBlob      = 'u' // blob ID -> BlobRecord
+	auxChunk     = 'c' // blob ID | namespace ID | chunk index -> size of the chunk's key and value
+	auxHold      = 'h' // empty key -> BlobRecord whose deadline delays garbage collection for a backup
+	auxReference = 'f' // blob ID | ID of a blob that uses its chunks -> empty
+	auxMultipart = 'm' // namespace ID | ID of an open multipart blob -> empty
+	auxPart      = 'p' // ID of an open multipart blob | part number -> Part
 
 	idLen       = len(layout.ValueID{})
 	chunkRefLen = idLen + 4 + 8
 )
 
-// uploadKeyLen is the length of the record keys for each kind of auxiliary record of large values.
-var uploadKeyLen = map[byte]int{
-	auxUpload: idLen, auxChunk: chunkRefLen, auxHold: 0,
+// blobKeyLen is the length of the record keys for each kind of auxiliary record of large values.
+var blobKeyLen = map[byte]int{
+	auxBlob: idLen, auxChunk: chunkRefLen, auxHold: 0,
 	auxReference: 2 * idLen, auxMultipart: 4 + idLen, auxPart: idLen + 4,
 }
 
 const (
-	stateOpen     = kvdv1.UploadRecord_STATE_OPEN
-	stateStored   = kvdv1.UploadRecord_STATE_STORED
-	stateReplaced = kvdv1.UploadRecord_STATE_REPLACED
-	stateRetired  = kvdv1.UploadRecord_STATE_RETIRED
+	stateOpen     = kvdv1.BlobRecord_STATE_OPEN
+	stateStored   = kvdv1.BlobRecord_STATE_STORED
+	stateReplaced = kvdv1.BlobRecord_STATE_REPLACED
+	stateRetired  = kvdv1.BlobRecord_STATE_RETIRED
 )
 
-// UploadFormat is the Command.Format of Raft log entries that involve large values. A node that
+// BlobFormat is the Command.Format of Raft log entries that involve large values. A node that
 // knows only older formats stops at such an entry instead of misapplying it.
-const UploadFormat = 2
+const BlobFormat = 2
 
 // WriteBackFormat is the Command.Format of Raft log entries for keys that are uploaded to an
 // origin. A node that knows only older formats stops at such an entry instead of storing the key
@@ -120,9 +120,9 @@ const UploadFormat = 2
 const WriteBackFormat = 3
 
 var (
-	uploadApplied  = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}
-	uploadClosed   = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}
-	uploadNotFound = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}
+	blobApplied  = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}
+	blobClosed   = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED}
+	blobNotFound = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}
 )
 
 // stateReader is implemented by engine.Group and engine.Batch.
@@ -132,28 +132,27 @@ type stateReader interface {
 	GetAux(kind byte, key []byte) ([]byte, bool, error)
 }
 
-func decodeUpload(value []byte) (*kvdv1.UploadRecord, error) {
-	rec := &kvdv1.UploadRecord{}
+func decodeBlob(value []byte) (*kvdv1.BlobRecord, error) {
+	rec := &kvdv1.BlobRecord{}
 	if err := proto.Unmarshal(value, rec); err != nil {
-		return nil, fmt.Errorf("%w: decode upload record: %w", engine.ErrCorrupt, err)
+		return nil, fmt.Errorf("%w: decode blob record: %w", engine.ErrCorrupt, err)
 	}
 	return rec, nil
 }
 
-// loadUpload reads the record of a client's upload of a large value. It returns nil if there is
-// none.
-func loadUpload(r stateReader, kind byte, id []byte) (*kvdv1.UploadRecord, error) {
+// loadBlob reads the record of a blob. It returns nil if there is none.
+func loadBlob(r stateReader, kind byte, id []byte) (*kvdv1.BlobRecord, error) {
 	value, ok, err := r.GetAux(kind, id)
 	if err != nil || !ok {
 		return nil, err
 	}
-	return decodeUpload(value)
+	return decodeBlob(value)
 }
 
-// Upload returns the record of an upload, or nil if the shard has none. A deleted record never
+// Blob returns the record of a blob, or nil if the shard has none. A deleted record never
 // reappears.
-func (s *Shard) Upload(id []byte) (*kvdv1.UploadRecord, error) {
-	return loadUpload(s.Store, auxUpload, id)
+func (s *Shard) Blob(id []byte) (*kvdv1.BlobRecord, error) {
+	return loadBlob(s.Store, auxBlob, id)
 }
 
 func putRecord(b *engine.Batch, kind byte, key []byte, record proto.Message) error {
@@ -164,51 +163,50 @@ func putRecord(b *engine.Batch, kind byte, key []byte, record proto.Message) err
 	return b.PutAux(kind, key, value)
 }
 
-// saveUpload stores the record of a client's upload of a large value, and updates the namespace's
-// usage. If the uploaded value can no longer be read or committed and no other upload shares its
-// chunks, saveUpload deletes the record instead. Chunks are garbage collected only once their
-// upload has no record.
-func (s *Shard) saveUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord) error {
-	old, err := loadUpload(b, auxUpload, id)
+// saveBlob stores the record of a blob, and updates the namespace's usage. If its value can no
+// longer be read or committed and no other blob shares its chunks, saveBlob deletes the record
+// instead. Chunks are garbage collected only once their blob has no record.
+func (s *Shard) saveBlob(b *engine.Batch, id []byte, rec *kvdv1.BlobRecord) error {
+	old, err := loadBlob(b, auxBlob, id)
 	if err != nil {
 		return err
 	}
 	if old != nil {
-		s.usage.addUpload(old, -1)
+		s.usage.addBlob(old, -1)
 	}
 	if rec.State == stateRetired && rec.References <= 0 {
-		return errors.Join(s.trimPieces(b, layout.ValueID(id), 0), b.DeleteAux(auxUpload, id))
+		return errors.Join(s.trimPieces(b, layout.ValueID(id), 0), b.DeleteAux(auxBlob, id))
 	}
-	s.usage.addUpload(rec, +1)
-	return putRecord(b, auxUpload, id, rec)
+	s.usage.addBlob(rec, +1)
+	return putRecord(b, auxBlob, id, rec)
 }
 
-// checkUploadItem validates a snapshot item of one of the kinds in uploadKeyLen.
-func checkUploadItem(it engine.Item) (err error) {
-	if len(it.Key) != uploadKeyLen[it.Aux] {
-		return fmt.Errorf("%w: upload record of kind %q has a key of %d bytes", engine.ErrCorrupt, it.Aux, len(it.Key))
+// checkBlobItem validates a snapshot item of one of the kinds in blobKeyLen.
+func checkBlobItem(it engine.Item) (err error) {
+	if len(it.Key) != blobKeyLen[it.Aux] {
+		return fmt.Errorf("%w: blob record of kind %q has a key of %d bytes", engine.ErrCorrupt, it.Aux, len(it.Key))
 	}
 	switch it.Aux {
-	case auxUpload, auxHold:
-		_, err = decodeUpload(it.Value)
+	case auxBlob, auxHold:
+		_, err = decodeBlob(it.Value)
 	case auxPart:
 		_, _, err = decodePart(it.Value)
 	}
 	return err
 }
 
-// uploadTarget identifies the key that an upload will be stored under and the client that
+// blobTarget identifies the key that a blob will be stored under and the client that
 // acts on it.
-type uploadTarget interface {
+type blobTarget interface {
 	GetNamespaceId() uint32
 	GetKey() []byte
 	GetOwner() string
 }
 
-// openUpload returns the record of upload id if the upload is still open and was started for t's
-// key and, unless it is a multipart upload, by t's client. Otherwise it returns nil.
-func openUpload(r stateReader, id []byte, t uploadTarget) (*kvdv1.UploadRecord, error) {
-	rec, err := loadUpload(r, auxUpload, id)
+// openBlob returns the record of blob id if the blob is still open and was started for t's
+// key and, unless it is a multipart blob, by t's client. Otherwise it returns nil.
+func openBlob(r stateReader, id []byte, t blobTarget) (*kvdv1.BlobRecord, error) {
+	rec, err := loadBlob(r, auxBlob, id)
 	if rec == nil || rec.State != stateOpen || !hasKey(rec, t.GetNamespaceId(), t.GetKey()) {
 		return nil, err
 	}
@@ -218,46 +216,46 @@ func openUpload(r stateReader, id []byte, t uploadTarget) (*kvdv1.UploadRecord, 
 	return rec, nil
 }
 
-func hasKey(rec *kvdv1.UploadRecord, namespace uint32, key []byte) bool {
+func hasKey(rec *kvdv1.BlobRecord, namespace uint32, key []byte) bool {
 	return rec.NamespaceId == namespace && bytes.Equal(rec.Key, key)
 }
 
-func (s *Shard) applyUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
+func (s *Shard) applyBlob(b *engine.Batch, index uint64, now int64, op *kvdv1.BlobOp) (WriteResult, error) {
 	switch op.GetAction() {
-	case kvdv1.UploadOp_ACTION_BEGIN:
-		return s.beginUpload(b, index, now, op)
-	case kvdv1.UploadOp_ACTION_RENEW:
-		rec, err := openUpload(b, op.GetId(), op)
+	case kvdv1.BlobOp_ACTION_BEGIN:
+		return s.beginBlob(b, index, now, op)
+	case kvdv1.BlobOp_ACTION_RENEW:
+		rec, err := openBlob(b, op.GetId(), op)
 		if rec == nil {
-			return uploadClosed, err
+			return blobClosed, err
 		}
 		rec.DeadlineUnixMs = max(rec.DeadlineUnixMs, op.GetDeadlineUnixMs())
 		rec.ReservedBytes = max(rec.ReservedBytes, op.GetReservedBytes())
-		return uploadApplied, s.saveUpload(b, op.GetId(), rec)
-	case kvdv1.UploadOp_ACTION_ABORT:
-		rec, err := openUpload(b, op.GetId(), op)
+		return blobApplied, s.saveBlob(b, op.GetId(), rec)
+	case kvdv1.BlobOp_ACTION_ABORT:
+		rec, err := openBlob(b, op.GetId(), op)
 		if rec == nil {
-			return uploadClosed, err
+			return blobClosed, err
 		}
-		return uploadApplied, s.retireUpload(b, op.GetId(), rec)
-	case kvdv1.UploadOp_ACTION_HOLD:
-		return uploadApplied, putRecord(b, auxHold, nil, &kvdv1.UploadRecord{DeadlineUnixMs: op.GetDeadlineUnixMs()})
-	case kvdv1.UploadOp_ACTION_HOLD_VALUE:
+		return blobApplied, s.retireBlob(b, op.GetId(), rec)
+	case kvdv1.BlobOp_ACTION_HOLD:
+		return blobApplied, putRecord(b, auxHold, nil, &kvdv1.BlobRecord{DeadlineUnixMs: op.GetDeadlineUnixMs()})
+	case kvdv1.BlobOp_ACTION_HOLD_VALUE:
 		return s.holdValue(b, op)
-	case kvdv1.UploadOp_ACTION_SHARE:
+	case kvdv1.BlobOp_ACTION_SHARE:
 		return s.share(b, op)
-	case kvdv1.UploadOp_ACTION_COMMIT_PART:
+	case kvdv1.BlobOp_ACTION_COMMIT_PART:
 		return s.commitPart(b, op)
-	case kvdv1.UploadOp_ACTION_RESTORE_REFERENCES:
-		return uploadApplied, s.restoreReferences(b, op)
+	case kvdv1.BlobOp_ACTION_RESTORE_REFERENCES:
+		return blobApplied, s.restoreReferences(b, op)
 	}
-	return WriteResult{}, fmt.Errorf("%w: unknown upload action %v; upgrade kvd on this node",
+	return WriteResult{}, fmt.Errorf("%w: unknown blob action %v; upgrade kvd on this node",
 		engine.ErrFormat, op.GetAction())
 }
 
-// beginUpload creates the record of an open upload. It already checks the put's precondition, so
+// beginBlob creates the record of an open blob. It already checks the put's precondition, so
 // that a client does not send chunks for a commit that would fail.
-func (s *Shard) beginUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
+func (s *Shard) beginBlob(b *engine.Batch, index uint64, now int64, op *kvdv1.BlobOp) (WriteResult, error) {
 	old, _, live, err := currentValue(b, op, now)
 	if err != nil || conflicts(op.GetPrecondition(), old, live) {
 		r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
@@ -269,7 +267,7 @@ func (s *Shard) beginUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.
 	if len(op.GetPartOf()) > 0 {
 		parent, err := openMultipart(b, op.GetPartOf(), op.GetNamespaceId(), op.GetKey())
 		if parent == nil {
-			return uploadNotFound, err
+			return blobNotFound, err
 		}
 	}
 	if op.GetMultipart() != nil {
@@ -277,7 +275,7 @@ func (s *Shard) beginUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.
 			return WriteResult{}, err
 		}
 	}
-	return uploadApplied, s.saveUpload(b, op.GetId(), &kvdv1.UploadRecord{
+	return blobApplied, s.saveBlob(b, op.GetId(), &kvdv1.BlobRecord{
 		NamespaceId:    op.GetNamespaceId(),
 		Key:            op.GetKey(),
 		Owner:          op.GetOwner(),
@@ -289,9 +287,9 @@ func (s *Shard) beginUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.
 	})
 }
 
-// retireUpload records that a client's upload is no longer a readable value and cannot become one.
-// Its record is deleted at once unless other uploads use its chunks.
-func (s *Shard) retireUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord) error {
+// retireBlob records that a blob is no longer a readable value and cannot become one.
+// Its record is deleted at once unless other blobs use its chunks.
+func (s *Shard) retireBlob(b *engine.Batch, id []byte, rec *kvdv1.BlobRecord) error {
 	if err := s.closeMultipart(b, id, rec, nil); err != nil {
 		return err
 	}
@@ -299,32 +297,32 @@ func (s *Shard) retireUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord
 	if chaos.Broken(chaos.ReferenceIgnored) {
 		rec.References = 0
 	}
-	return s.saveUpload(b, id, rec)
+	return s.saveBlob(b, id, rec)
 }
 
 // Readable reports whether rec belongs to a value of the given key whose chunks are all still kept.
 // rec may be nil.
-func Readable(rec *kvdv1.UploadRecord, namespace uint32, key []byte) bool {
+func Readable(rec *kvdv1.BlobRecord, namespace uint32, key []byte) bool {
 	return (rec.GetState() == stateStored || rec.GetState() == stateReplaced) && hasKey(rec, namespace, key)
 }
 
 // holdValue delays the garbage collection of an overwritten or deleted large value, so that a
 // reader can finish. Chunks that the value has taken over from other values stay readable too,
 // because the references that protect them are dropped only after this value's deadline.
-func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
-	rec, err := loadUpload(b, auxUpload, op.GetId())
+func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.BlobOp) (WriteResult, error) {
+	rec, err := loadBlob(b, auxBlob, op.GetId())
 	if !Readable(rec, op.GetNamespaceId(), op.GetKey()) {
-		return uploadClosed, err
+		return blobClosed, err
 	}
 	// A large value gets a deadline for garbage collection only when it is overwritten or deleted.
 	// This value is still current, so there is no deadline to extend. Its readers will get a whole
 	// grace period once it is replaced.
 	if rec.DeadlineUnixMs == 0 {
-		return uploadApplied, nil
+		return blobApplied, nil
 	}
 	rec.DeadlineUnixMs = max(rec.DeadlineUnixMs, op.GetDeadlineUnixMs())
 	rec.Held = true
-	return uploadApplied, s.saveUpload(b, op.GetId(), rec)
+	return blobApplied, s.saveBlob(b, op.GetId(), rec)
 }
 
 // applyPut stores a small value, one chunk of a large value, or the manifest that lists a large
@@ -345,27 +343,27 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 		return s.putFromSource(b, index, now, op)
 	}
 	if op.GetManifest() {
-		return s.commitUpload(b, index, now, op)
+		return s.commitBlob(b, index, now, op)
 	}
 	return s.put(b, index, now, op)
 }
 
-// commitUpload stores a manifest and closes its upload in the same entry, so a commit and an abort
+// commitBlob stores a manifest and closes its blob in the same entry, so a commit and an abort
 // cannot both succeed.
-func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
+func (s *Shard) commitBlob(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	m, err := decodeManifest(op.GetValue())
 	if err != nil {
 		return WriteResult{}, err
 	}
-	rec, err := openUpload(b, m.ID[:], op)
+	rec, err := openBlob(b, m.ID[:], op)
 	if rec == nil {
-		return uploadClosed, err
+		return blobClosed, err
 	}
 	if ok, err := s.hasLocalReferences(b, m); err != nil || !ok {
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED}, err
 	}
 	if c, err := coverage(b, m); err != nil || c != Covered {
-		return uploadIncomplete, err
+		return blobIncomplete, err
 	}
 	r, err := s.put(b, index, now, op)
 	switch {
@@ -375,8 +373,8 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 		return r, nil // keep the parts, so that the client can try again
 	case r.Version != index:
 		// The put stored nothing, because its precondition failed or an immutable key already has
-		// these contents. Close the upload, so that its chunks can be garbage collected.
-		return r, s.retireUpload(b, m.ID[:], rec)
+		// these contents. Close the blob, so that its chunks can be garbage collected.
+		return r, s.retireBlob(b, m.ID[:], rec)
 	}
 	if err := s.closeMultipart(b, m.ID[:], rec, m.Shared()); err != nil {
 		return r, err
@@ -389,7 +387,7 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 	rec.Size = m.Size
 	rec.OwnBytes = m.OwnBytes()
 	rec.Queued = layout.IsWriteBackKey(op.GetKey())
-	return r, s.saveUpload(b, m.ID[:], rec)
+	return r, s.saveBlob(b, m.ID[:], rec)
 }
 
 func decodeManifest(value []byte) (layout.Manifest, error) {
@@ -401,7 +399,7 @@ func decodeManifest(value []byte) (layout.Manifest, error) {
 }
 
 // releaseValue prepares for a key to be overwritten or deleted. It subtracts the key's current
-// value, if any, from the namespace's usage. If that is a large value, it marks the value's upload
+// value, if any, from the namespace's usage. If that is a large value, it marks the value's blob
 // as replaced, so that its chunks are collected later.
 func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) error {
 	v, size, ok, err := statWithManifest(b, namespace, key)
@@ -409,17 +407,17 @@ func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) erro
 		return err
 	}
 	s.usage.add(namespace, key, chargedSize(v, size), -1)
-	id, rec, err := uploadOf(b, v)
+	id, rec, err := blobOf(b, v)
 	if rec.GetState() != stateStored {
 		return err
 	}
 	rec.State = stateReplaced
-	return s.saveUpload(b, id[:], rec)
+	return s.saveBlob(b, id[:], rec)
 }
 
-// uploadOf returns the ID and record of the client's upload that committed v. The record is nil for
-// a small value, which needs no upload.
-func uploadOf(r stateReader, v engine.Value) (layout.ValueID, *kvdv1.UploadRecord, error) {
+// blobOf returns the ID and record of the blob that committed v. The record is nil for
+// a small value, which needs no blob.
+func blobOf(r stateReader, v engine.Value) (layout.ValueID, *kvdv1.BlobRecord, error) {
 	if v.Flags&layout.FlagManifest == 0 {
 		return layout.ValueID{}, nil, nil
 	}
@@ -427,7 +425,7 @@ func uploadOf(r stateReader, v engine.Value) (layout.ValueID, *kvdv1.UploadRecor
 	if err != nil {
 		return layout.ValueID{}, nil, err
 	}
-	rec, err := loadUpload(r, auxUpload, m.ID[:])
+	rec, err := loadBlob(r, auxBlob, m.ID[:])
 	return m.ID, rec, err
 }
 
@@ -457,18 +455,18 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 }
 
 // ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks and
-// the keys that are uploaded to an origin. hasUploads reports whether the snapshot may contain
+// the keys that are uploaded to an origin. hasBlobs reports whether the snapshot may contain
 // large values.
-func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
+func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasBlobs bool, err error) {
 	m = snap.Meta()
 	err = errors.Join(subtractWriteBackKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
 		m.Keys--
 		m.Bytes -= size
 		return true, nil
-	}), snap.Aux(auxUpload, func(_, _ []byte) (bool, error) {
-		hasUploads = true
+	}), snap.Aux(auxBlob, func(_, _ []byte) (bool, error) {
+		hasBlobs = true
 		return false, nil
 	}))
-	return m, hasUploads, err
+	return m, hasBlobs, err
 }

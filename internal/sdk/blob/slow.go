@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"context"
@@ -13,7 +13,7 @@ import (
 // # Slow holders
 //
 // A node with a degraded link answers every ping and fails no request, so only the writer notices
-// it. If none of an upload's flights succeeds for slowAfter, the writer asks the first holder whether
+// it. If none of a Writer's flights succeeds for slowAfter, the writer asks the first holder whether
 // other writers' have, since all ranks of a host queue for one link. Leaving a healthy partner has a
 // cost: once copies are outside their pairs, more failures of two hosts lose data. Only if the holders
 // have made no progress for anyone does the writer leave the piece, as it does after a failure, and
@@ -39,7 +39,7 @@ const (
 func (s *pieceSink) checkHolders(oldest *flight) error {
 	ctx, cancel := context.WithTimeout(s.ctx, progressTimeout)
 	defer cancel()
-	stalled, err := s.up.holders.stalled(ctx, s.target.GetNamespaceId(), oldest.piece.GetCopies()[0])
+	stalled, err := s.client.holders.stalled(ctx, s.target.GetNamespaceId(), oldest.piece.GetCopies()[0])
 	if err == nil && stalled < slowAfter {
 		s.slowTimer.Reset(slowAfter - stalled)
 		return nil
@@ -49,7 +49,7 @@ func (s *pieceSink) checkHolders(oldest *flight) error {
 		return nil
 	default:
 	}
-	s.up.slow.add(oldest.piece.suspects)
+	s.client.slow.add(oldest.piece.suspects)
 	return s.goBack()
 }
 
@@ -88,7 +88,7 @@ func (sets slowSets) mayImprove(chosen suspects) bool {
 	return chosen != suspects{} && len(sets) < maxSlowSets && !slices.Contains(sets, chosen)
 }
 
-// slowHolders is shared by a client's uploads, so that not every file has to wait for slowAfter.
+// slowHolders is shared by a Client's Writers, so that not every file has to wait for slowAfter.
 // The zero value is empty. It is safe for concurrent use.
 type slowHolders struct {
 	mu     sync.Mutex

@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"bytes"
@@ -26,9 +26,9 @@ import (
 
 const testChunkSize = 3
 
-// A pieceCluster models the leader and the holders of one upload. Requests are reordered, and holders fail.
+// A pieceCluster models the leader and the holders of one blob. Requests are reordered, and holders fail.
 type pieceCluster struct {
-	kvdv1.UploadsClient
+	kvdv1.BlobsClient
 	kvdv1.PiecesClient
 	t           *testing.T
 	pieceChunks int64
@@ -49,15 +49,15 @@ type modelPiece struct {
 	sealed []byte
 }
 
-func (c *pieceCluster) uploader() *Uploader {
-	return &Uploader{
+func (c *pieceCluster) client() *Client {
+	return &Client{
 		MaxInline:   testChunkSize,
 		CallTimeout: 10 * time.Second,
 		Window:      write.NewWindow(machine.Size{}),
 		DirectoryOf: func([]byte) []byte { return nil },
 		ShardOf:     func([]byte) uint32 { return 1 },
 		CallLeader: func(ctx context.Context, _ uint32, rpc RPC) error {
-			return rpc(ctx, &conn.Remote{Uploads: c, Pieces: c})
+			return rpc(ctx, &conn.Remote{Blobs: c, Pieces: c})
 		},
 		holders: c,
 	}
@@ -74,14 +74,14 @@ func (c *pieceCluster) arrive(ctx context.Context) float64 {
 }
 
 func (*pieceCluster) Begin(
-	context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption,
-) (*kvdv1.UploadResponse, error) {
+	context.Context, *kvdv1.BeginBlobRequest, ...grpc.CallOption,
+) (*kvdv1.BlobResponse, error) {
 	id := layout.ValueID{}.WithPieces()
-	return &kvdv1.UploadResponse{Id: id[:], TtlMs: 60_000}, nil
+	return &kvdv1.BlobResponse{Id: id[:], TtlMs: 60_000}, nil
 }
 
-func (*pieceCluster) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
-	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
+func (*pieceCluster) Renew(context.Context, *kvdv1.BlobRequest, ...grpc.CallOption) (*kvdv1.BlobResponse, error) {
+	return &kvdv1.BlobResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
 }
 
 var conflict = &kvdv1.PieceResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
@@ -192,19 +192,19 @@ func (c *pieceCluster) requireValue(m layout.Manifest, want []byte) {
 	require.Equal(c.t, string(want), string(got))
 }
 
-// withPieces calls f with an upload, and checks that it frees all buffers.
-func withPieces(t *testing.T, seed uint64, failureRate float64, f func(*pieceCluster, *Upload)) {
+// withPieces calls f with a Writer, and checks that it frees all buffers.
+func withPieces(t *testing.T, seed uint64, failureRate float64, f func(*pieceCluster, *Writer)) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := &pieceCluster{t: t, failureRate: failureRate, pieces: map[int64]*modelPiece{}}
 		c.link = make(chan struct{}, 1)
 		c.rng = rand.New(rand.NewPCG(seed, 1))
 		c.pieceChunks = []int64{1, 3, 8, layout.PieceChunks}[seed%4]
-		up := c.uploader()
-		u, err := up.Begin(t.Context(), nil, nil)
+		client := c.client()
+		w, err := client.Begin(t.Context(), nil, nil)
 		require.NoError(t, err)
-		f(c, u)
-		u.Close()
-		up.Close()
+		f(c, w)
+		w.Close()
+		client.Close()
 		require.Len(t, c.loan.free, c.loan.buffers())
 	})
 }
@@ -212,7 +212,7 @@ func withPieces(t *testing.T, seed uint64, failureRate float64, f func(*pieceClu
 func TestPiecesCoverTheValue(t *testing.T) {
 	first := testutil.Seed(t)
 	for seed := first; seed < first+12; seed++ {
-		withPieces(t, seed, 0.05*float64(seed%3), func(c *pieceCluster, u *Upload) {
+		withPieces(t, seed, 0.05*float64(seed%3), func(c *pieceCluster, w *Writer) {
 			rng := rand.New(rand.NewPCG(seed, 2))
 			var value []byte
 			for range 30 {
@@ -220,86 +220,86 @@ func TestPiecesCoverTheValue(t *testing.T) {
 				for i := range data {
 					data[i] = byte('a' + rng.IntN(26))
 				}
-				_, err := u.Write(data)
+				_, err := w.Write(data)
 				require.NoError(c.t, err)
 				value = append(value, data...)
 				switch rng.IntN(10) {
 				case 0:
-					m, err := u.Rewind()
+					m, err := w.Rewind()
 					require.NoError(c.t, err)
 					c.requireValue(m, value)
 					value = nil
 				case 1:
 					time.Sleep(2 * idleTime)
 					_, unsealed := c.contents()
-					require.Zero(c.t, unsealed, "an idle upload has open pieces")
+					require.Zero(c.t, unsealed, "an idle Writer has open pieces")
 				}
 			}
-			m, err := u.Finish()
+			m, err := w.Finish()
 			require.NoError(c.t, err)
 			c.requireValue(m, value)
 		})
 	}
 }
 
-func TestUploadGivesUpOnHolders(t *testing.T) {
-	withPieces(t, 3, 2, func(c *pieceCluster, u *Upload) {
-		_, _ = u.Write(make([]byte, 100*testChunkSize)) // Finish returns the error too
-		_, err := u.Finish()
+func TestWriterGivesUpOnHolders(t *testing.T) {
+	withPieces(t, 3, 2, func(c *pieceCluster, w *Writer) {
+		_, _ = w.Write(make([]byte, 100*testChunkSize)) // Finish returns the error too
+		_, err := w.Finish()
 		require.ErrorIs(c.t, err, kvd.ErrUnavailable)
 		require.ErrorContains(c.t, err, "node 2 failed last: its disk is full")
 	})
 }
 
-// save uploads a value and checks the result. It returns the time taken, in whole seconds.
-func (c *pieceCluster) save(u *Upload, value []byte) time.Duration {
+// save writes a value and checks the result. It returns the time taken, in whole seconds.
+func (c *pieceCluster) save(w *Writer, value []byte) time.Duration {
 	began := time.Now()
-	_, err := u.Write(value)
+	_, err := w.Write(value)
 	require.NoError(c.t, err)
-	m, err := u.Finish()
+	m, err := w.Finish()
 	require.NoError(c.t, err)
 	c.requireValue(m, value)
 	return time.Since(began).Round(time.Second)
 }
 
 func TestWriterStaysIfAllHoldersAreSlow(t *testing.T) {
-	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+	withPieces(t, 3, 0, func(c *pieceCluster, w *Writer) {
 		c.writeTime = 10 * slowAfter
 		value := []byte("weights")
-		took := c.save(u, value)
+		took := c.save(w, value)
 		require.Equal(c.t, maxSlowSets*slowAfter+c.writeTime, took)
 
-		require.Equal(c.t, []uint64{1, 2, 3}, u.up.slow.recent().nodes())
+		require.Equal(c.t, []uint64{1, 2, 3}, w.client.slow.recent().nodes())
 		time.Sleep(slowMemory)
-		require.Empty(c.t, u.up.slow.recent())
+		require.Empty(c.t, w.client.slow.recent())
 	})
 }
 
 func TestWriterStaysWhileItsBatchesQueue(t *testing.T) {
 	const largePieces = 3 // a seed with which all batches fit in one piece
-	withPieces(t, largePieces, 0, func(c *pieceCluster, u *Upload) {
+	withPieces(t, largePieces, 0, func(c *pieceCluster, w *Writer) {
 		c.writeTime = slowAfter - time.Second
 		value := bytes.Repeat([]byte("w"), maxBatches*layout.RunChunks*testChunkSize)
-		took := c.save(u, value)
-		require.Empty(c.t, u.up.slow.recent())
+		took := c.save(w, value)
+		require.Empty(c.t, w.client.slow.recent())
 		require.Equal(c.t, maxBatches*c.writeTime, took)
 	})
 }
 
 func TestWriterStaysWhileOthersMakeProgress(t *testing.T) {
-	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+	withPieces(t, 3, 0, func(c *pieceCluster, w *Writer) {
 		c.writeTime = 10 * slowAfter
 		c.othersUntil = time.Now().Add(c.writeTime)
-		require.Equal(c.t, c.writeTime, c.save(u, []byte("weights")))
-		require.Empty(c.t, u.up.slow.recent())
+		require.Equal(c.t, c.writeTime, c.save(w, []byte("weights")))
+		require.Empty(c.t, w.client.slow.recent())
 	})
 }
 
 func TestWriterLeavesOnceOthersStallToo(t *testing.T) {
-	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+	withPieces(t, 3, 0, func(c *pieceCluster, w *Writer) {
 		const healthy = 7 * time.Second
 		c.writeTime = 10 * slowAfter
 		c.othersUntil = time.Now().Add(healthy)
-		require.Equal(c.t, healthy+maxSlowSets*slowAfter+c.writeTime, c.save(u, []byte("weights")))
+		require.Equal(c.t, healthy+maxSlowSets*slowAfter+c.writeTime, c.save(w, []byte("weights")))
 	})
 }

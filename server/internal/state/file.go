@@ -21,10 +21,10 @@ import (
 )
 
 const (
-	// segmentSize is the size of the segments into which a blob is split. They are read and
+	// segmentSize is the size of the segments into which a file is split. They are read and
 	// verified as a whole.
 	segmentSize = 4 << 20
-	// writeWindow is the number of segments of one blob that are written at once.
+	// writeWindow is the number of segments of one file that are written at once.
 	writeWindow = 4
 	// writeAttempts is how many times a segment is sent if the outcome of the request stays
 	// unknown.
@@ -34,53 +34,53 @@ const (
 	cachedSegments = 4
 )
 
-// newBlobName returns a name that has never been used. It begins with the number of the newest
-// record, so that a listing can start at the blobs that were written since then.
-func newBlobName(newest uint64) string {
+// newFileName returns a name that has never been used. It begins with the number of the newest
+// record, so that a listing can start at the files that were written since then.
+func newFileName(newest uint64) string {
 	return numberPath(newest) + "-" + strings.ToLower(rand.Text())
 }
 
-// blobNumber returns the record number with which a blob's name begins.
-func blobNumber(name string) uint64 {
+// fileNumber returns the record number with which a file's name begins.
+func fileNumber(name string) uint64 {
 	path, _, _ := strings.Cut(name, "-")
 	number, _ := parseNumberPath(path)
 	return number
 }
 
-func segmentKey(b *kvdv1.StateBlob, i int) string {
-	return fmt.Sprintf("%s%s.%d", blobDir, b.GetName(), i)
+func segmentKey(f *kvdv1.StateFile, i int) string {
+	return fmt.Sprintf("%s%s.%d", fileDir, f.GetName(), i)
 }
 
-// blobNameOf returns the name of the blob that an object belongs to.
-func blobNameOf(key string) (name string, ok bool) {
-	rest, inDir := strings.CutPrefix(key, blobDir)
+// fileNameOf returns the name of the file that an object belongs to.
+func fileNameOf(key string) (name string, ok bool) {
+	rest, inDir := strings.CutPrefix(key, fileDir)
 	name, _, isSegment := strings.Cut(rest, ".")
 	return name, inDir && isSegment
 }
 
-func segmentLength(b *kvdv1.StateBlob, i int) int64 {
-	return min(segmentSize, b.GetSize()-int64(i)*segmentSize)
+func segmentLength(f *kvdv1.StateFile, i int) int64 {
+	return min(segmentSize, f.GetSize()-int64(i)*segmentSize)
 }
 
-// writeBlob stores the contents of a file in the bucket, split into segments, under a new name.
-func (s *store) writeBlob(ctx context.Context, name string, file index.File) (*kvdv1.StateBlob, error) {
-	size, err := file.Size(ctx)
+// writeFile stores the contents of src in the bucket, split into segments, under a new name.
+func (s *store) writeFile(ctx context.Context, name string, src index.File) (*kvdv1.StateFile, error) {
+	size, err := src.Size(ctx)
 	if err != nil {
 		return nil, err
 	}
-	blob := &kvdv1.StateBlob{Name: name, Size: size, Checksums: make([]uint64, (size+segmentSize-1)/segmentSize)}
+	file := &kvdv1.StateFile{Name: name, Size: size, Checksums: make([]uint64, (size+segmentSize-1)/segmentSize)}
 	window, ctx := errgroup.WithContext(ctx)
 	window.SetLimit(writeWindow)
-	for i := range blob.Checksums {
-		data := make([]byte, segmentLength(blob, i))
-		err := file.Read(ctx, []index.Read{{Offset: int64(i) * segmentSize, Dst: data}})
+	for i := range file.Checksums {
+		data := make([]byte, segmentLength(file, i))
+		err := src.Read(ctx, []index.Read{{Offset: int64(i) * segmentSize, Dst: data}})
 		if err = cmp.Or(err, ctx.Err()); err != nil {
 			return nil, cmp.Or(window.Wait(), err)
 		}
-		blob.Checksums[i] = xxh3.Hash(data)
-		window.Go(func() error { return s.writeSegment(ctx, segmentKey(blob, i), data) })
+		file.Checksums[i] = xxh3.Hash(data)
+		window.Go(func() error { return s.writeSegment(ctx, segmentKey(file, i), data) })
 	}
-	return blob, window.Wait()
+	return file, window.Wait()
 }
 
 func (s *store) writeSegment(ctx context.Context, key string, data []byte) (err error) {
@@ -99,28 +99,28 @@ func (s *store) writeSegment(ctx context.Context, key string, data []byte) (err 
 	return err
 }
 
-func (s *store) readSegment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]byte, error) {
-	key := segmentKey(b, i)
+func (s *store) readSegment(ctx context.Context, f *kvdv1.StateFile, i int) ([]byte, error) {
+	key := segmentKey(f, i)
 	data, err := s.read(ctx, key, segmentSize)
 	switch {
 	case errors.Is(err, origin.ErrNotFound):
 		return nil, s.damaged(key, "is missing")
 	case err != nil:
 		return nil, err
-	case int64(len(data)) != segmentLength(b, i) || xxh3.Hash(data) != b.GetChecksums()[i]:
+	case int64(len(data)) != segmentLength(f, i) || xxh3.Hash(data) != f.GetChecksums()[i]:
 		return nil, s.damaged(key, "is damaged")
 	}
 	return data, nil
 }
 
-// listSegments returns the objects of each of the blobs with the given names.
+// listSegments returns the objects of each of the files with the given names.
 func (s *store) listSegments(ctx context.Context, names []string) ([]origin.Object, error) {
 	segments := make([][]origin.Object, len(names))
 	listings, ctx := errgroup.WithContext(ctx)
 	listings.SetLimit(parallelRequests)
 	for i, name := range names {
 		listings.Go(func() (err error) {
-			segments[i], err = s.list(ctx, blobDir+name+".", "")
+			segments[i], err = s.list(ctx, fileDir+name+".", "")
 			return err
 		})
 	}
@@ -128,12 +128,12 @@ func (s *store) listSegments(ctx context.Context, names []string) ([]origin.Obje
 	return slices.Concat(segments...), err
 }
 
-// findMissing returns those of the blobs that have a segment which is absent or has the wrong size.
+// findMissing returns those of the files that have a segment which is absent or has the wrong size.
 // The result maps the name of each to the key of such a segment.
-func (s *store) findMissing(ctx context.Context, blobs []*kvdv1.StateBlob) (map[string]string, error) {
+func (s *store) findMissing(ctx context.Context, files []*kvdv1.StateFile) (map[string]string, error) {
 	var names []string
-	for _, b := range blobs {
-		names = append(names, b.GetName())
+	for _, f := range files {
+		names = append(names, f.GetName())
 	}
 	objects, err := s.listSegments(ctx, names)
 	if err != nil {
@@ -144,17 +144,17 @@ func (s *store) findMissing(ctx context.Context, blobs []*kvdv1.StateBlob) (map[
 		sizes[obj.Key] = obj.Size
 	}
 	missing := map[string]string{}
-	for _, b := range blobs {
-		for i := range b.GetChecksums() {
-			if key := segmentKey(b, i); sizes[key] != segmentLength(b, i) {
-				missing[b.GetName()] = key
+	for _, f := range files {
+		for i := range f.GetChecksums() {
+			if key := segmentKey(f, i); sizes[key] != segmentLength(f, i) {
+				missing[f.GetName()] = key
 			}
 		}
 	}
 	return missing, nil
 }
 
-// segmentCache reads blobs, and keeps the segments that it has read last. It is safe for concurrent
+// segmentCache reads files, and keeps the segments that it has read last. It is safe for concurrent
 // use.
 type segmentCache struct {
 	store *store
@@ -169,13 +169,13 @@ func newSegmentCache(s *store) *segmentCache {
 	return &segmentCache{store: s, loading: semaphore.NewWeighted(1), recent: recent}
 }
 
-// readAt fills dst with the bytes of a blob at an offset.
-func (c *segmentCache) readAt(ctx context.Context, b *kvdv1.StateBlob, dst []byte, offset int64) error {
-	if offset < 0 || offset+int64(len(dst)) > b.GetSize() {
+// readAt fills dst with the bytes of a file at an offset.
+func (c *segmentCache) readAt(ctx context.Context, f *kvdv1.StateFile, dst []byte, offset int64) error {
+	if offset < 0 || offset+int64(len(dst)) > f.GetSize() {
 		return io.ErrUnexpectedEOF
 	}
 	for len(dst) > 0 {
-		data, err := c.segment(ctx, b, int(offset/segmentSize))
+		data, err := c.segment(ctx, f, int(offset/segmentSize))
 		if err != nil {
 			return err
 		}
@@ -186,8 +186,8 @@ func (c *segmentCache) readAt(ctx context.Context, b *kvdv1.StateBlob, dst []byt
 	return nil
 }
 
-func (c *segmentCache) segment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]byte, error) {
-	key := segmentKey(b, i)
+func (c *segmentCache) segment(ctx context.Context, f *kvdv1.StateFile, i int) ([]byte, error) {
+	key := segmentKey(f, i)
 	if data, ok := c.recent.Get(key); ok {
 		return data, nil
 	}
@@ -198,7 +198,7 @@ func (c *segmentCache) segment(ctx context.Context, b *kvdv1.StateBlob, i int) (
 	if data, ok := c.recent.Get(key); ok {
 		return data, nil
 	}
-	data, err := c.store.readSegment(ctx, b, i)
+	data, err := c.store.readSegment(ctx, f, i)
 	if err != nil {
 		return nil, err
 	}
@@ -206,10 +206,10 @@ func (c *segmentCache) segment(ctx context.Context, b *kvdv1.StateBlob, i int) (
 	return data, nil
 }
 
-// open returns a reader of a blob that works until ctx is done.
-func (c *segmentCache) open(ctx context.Context, b *kvdv1.StateBlob) *io.SectionReader {
-	read := func(dst []byte, offset int64) error { return c.readAt(ctx, b, dst, offset) }
-	return io.NewSectionReader(readerAt(read), 0, b.GetSize())
+// open returns a reader of a file that works until ctx is done.
+func (c *segmentCache) open(ctx context.Context, f *kvdv1.StateFile) *io.SectionReader {
+	read := func(dst []byte, offset int64) error { return c.readAt(ctx, f, dst, offset) }
+	return io.NewSectionReader(readerAt(read), 0, f.GetSize())
 }
 
 // readerAt adapts a function that either fills its whole buffer or fails to io.ReaderAt.

@@ -1,4 +1,4 @@
-package upload
+package blob
 
 import (
 	"context"
@@ -18,21 +18,21 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// stalledNode never acknowledges a chunk, and reports the upload as closed when it is renewed.
+// stalledNode never acknowledges a chunk, and reports the blob as closed when it is renewed.
 type stalledNode struct {
-	kvdv1.UploadsClient
+	kvdv1.BlobsClient
 	chunks atomic.Int32
 }
 
-// newUploader returns an Uploader whose requests all go to node. Its chunks have one byte.
-func newUploader(node kvdv1.UploadsClient) *Uploader {
-	return &Uploader{
+// newClient returns a Client whose requests all go to node. Its chunks have one byte.
+func newClient(node kvdv1.BlobsClient) *Client {
+	return &Client{
 		MaxInline:   1,
 		CallTimeout: 10 * time.Second,
 		Window:      write.NewWindow(machine.Size{}),
 		ShardOf:     func([]byte) uint32 { return 1 },
 		CallLeader: func(ctx context.Context, _ uint32, rpc RPC) error {
-			return rpc(ctx, &conn.Remote{Uploads: node})
+			return rpc(ctx, &conn.Remote{Blobs: node})
 		},
 	}
 }
@@ -41,13 +41,13 @@ func newUploader(node kvdv1.UploadsClient) *Uploader {
 const window = 4 << 20 / minChunkCost
 
 func (*stalledNode) Begin(
-	context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption,
-) (*kvdv1.UploadResponse, error) {
-	return &kvdv1.UploadResponse{Id: make([]byte, 16), TtlMs: 1000}, nil
+	context.Context, *kvdv1.BeginBlobRequest, ...grpc.CallOption,
+) (*kvdv1.BlobResponse, error) {
+	return &kvdv1.BlobResponse{Id: make([]byte, 16), TtlMs: 1000}, nil
 }
 
-func (*stalledNode) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
-	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}, nil
+func (*stalledNode) Renew(context.Context, *kvdv1.BlobRequest, ...grpc.CallOption) (*kvdv1.BlobResponse, error) {
+	return &kvdv1.BlobResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED}, nil
 }
 
 func (n *stalledNode) PutChunk(
@@ -60,57 +60,57 @@ func (n *stalledNode) PutChunk(
 	return nil, ctx.Err()
 }
 
-// An upload limits its unacknowledged chunks, and cannot commit until all are acknowledged.
-func TestStalledUpload(t *testing.T) {
+// A Writer limits its unacknowledged chunks, and cannot commit until all are acknowledged.
+func TestStalledWriter(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, chunks := range []int{1, 3 * window} {
 			node := &stalledNode{}
-			u, err := newUploader(node).Begin(t.Context(), nil, nil)
+			w, err := newClient(node).Begin(t.Context(), nil, nil)
 			require.NoError(t, err)
-			_, _ = u.Write(make([]byte, chunks))
-			_, err = u.Finish()
+			_, _ = w.Write(make([]byte, chunks))
+			_, err = w.Finish()
 			require.ErrorIs(t, err, ErrExpired)
 			require.EqualValues(t, min(chunks, window), node.chunks.Load())
-			u.Close()
+			w.Close()
 		}
 	})
 }
 
-// All uploads together buffer no more than the window and one chunk each, and return their share of
+// All Writers together buffer no more than the window and one chunk each, and return their share of
 // the window when they fail.
-func TestUploadsShareWindow(t *testing.T) {
+func TestWritersShareWindow(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		const uploads = 5
+		const blobs = 5
 		node := &stalledNode{}
-		up := newUploader(node)
+		client := newClient(node)
 		for range 2 {
 			node.chunks.Store(0)
 			var accepted atomic.Int32
 			var writers sync.WaitGroup
-			for range uploads {
-				u, err := up.Begin(t.Context(), nil, nil)
+			for range blobs {
+				w, err := client.Begin(t.Context(), nil, nil)
 				require.NoError(t, err)
 				writers.Go(func() {
-					defer u.Close()
-					for err == nil { // until the upload expires
+					defer w.Close()
+					for err == nil { // until the blob expires
 						accepted.Add(1)
-						_, err = u.Write([]byte{0})
+						_, err = w.Write([]byte{0})
 					}
 				})
 			}
 			synctest.Wait()
 			require.EqualValues(t, window, node.chunks.Load())
-			require.EqualValues(t, window+uploads, accepted.Load())
+			require.EqualValues(t, window+blobs, accepted.Load())
 			writers.Wait()
 		}
 	})
 }
 
-// electingNode renews uploads, but needs longer than their TTL to store a chunk.
+// electingNode renews blobs, but needs longer than their TTL to store a chunk.
 type electingNode struct{ stalledNode }
 
-func (*electingNode) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
-	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
+func (*electingNode) Renew(context.Context, *kvdv1.BlobRequest, ...grpc.CallOption) (*kvdv1.BlobResponse, error) {
+	return &kvdv1.BlobResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
 }
 
 func (*electingNode) PutChunk(
@@ -126,12 +126,12 @@ func (*electingNode) PutChunk(
 
 func TestChunkOutlastsElection(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		u, err := newUploader(&electingNode{}).Begin(t.Context(), nil, nil)
+		w, err := newClient(&electingNode{}).Begin(t.Context(), nil, nil)
 		require.NoError(t, err)
-		defer u.Close()
-		_, err = u.Write([]byte("x"))
+		defer w.Close()
+		_, err = w.Write([]byte("x"))
 		require.NoError(t, err)
-		_, err = u.Finish()
+		_, err = w.Finish()
 		require.NoError(t, err)
 	})
 }
