@@ -166,6 +166,9 @@ func (h *handle) flush(by fuseconn.Thread) error {
 		return nil
 	}
 	status := by.Status()
+	if err := status.Err(); err != nil {
+		return err // this may be the opener's last close, whose success would promise a commit
+	}
 	closer := status.Process()
 	o, isOpener := h.file.openers.get(closer)
 	switch {

@@ -2,6 +2,7 @@ package fuseconn
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -13,6 +14,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/internal/base/machine"
 )
 
 // inspectTimeout bounds the wait for reading one descriptor from /proc. A process that
@@ -40,11 +43,19 @@ func (p Process) MainThread() Thread { return Thread(p) }
 // procFields holds the "name: value" lines of a file in /proc.
 type procFields string
 
-// readFields returns no fields after an error. The process may have exited, or may be hidden from
-// the mount.
-func readFields(path string) procFields {
-	text, _ := os.ReadFile(path)
-	return procFields(text)
+// readFields returns no fields if the file cannot be read. Its errors are those of ownFailure.
+func readFields(path string) (procFields, error) {
+	text, err := os.ReadFile(path)
+	return procFields(text), ownFailure(err)
+}
+
+// ownFailure returns an error if err means that the mount lacks the descriptors or memory to read /proc.
+// Any other failure is an answer: the process has exited, or is hidden from the mount.
+func ownFailure(err error) error {
+	if machine.IsShortage(err) {
+		return fmt.Errorf("inspect the process: %w", err)
+	}
+	return nil
 }
 
 // get returns the value of a field, or "" if there is none.
@@ -62,10 +73,17 @@ func (f procFields) get(name string) string {
 type Status struct {
 	thread Thread
 	fields procFields
+	err    error
 }
 
 // Status returns the thread's current status.
-func (t Thread) Status() Status { return Status{t, readFields(fmt.Sprintf("/proc/%d/status", t))} }
+func (t Thread) Status() Status {
+	fields, err := readFields(fmt.Sprintf("/proc/%d/status", t))
+	return Status{thread: t, fields: fields, err: err}
+}
+
+// Err returns an error if the status is empty because the mount has run out of descriptors or memory.
+func (s Status) Err() error { return s.err }
 
 // Process returns the thread's process, or UnknownProcess if /proc does not show it.
 func (s Status) Process() Process {
@@ -152,7 +170,8 @@ const (
 // outputDescriptors are the names in /proc/PID/fd of standard output and standard error.
 var outputDescriptors = []string{"1", "2"}
 
-// UseOf reports how the thread's process has f open. Its only error is [ErrInspectTimeout].
+// UseOf reports how the thread's process has f open. It fails with [ErrInspectTimeout], or if the mount
+// has run out of descriptors or memory.
 //
 // Linux does not tell how many descriptors share an open file, and a duplicate can have any number. UseOf
 // therefore costs one system call for each descriptor of the process.
@@ -168,8 +187,7 @@ func (t Thread) UseOf(f File) (Use, error) {
 	})
 }
 
-// HasOutput reports whether f is the thread's standard output or error. Its only error is
-// [ErrInspectTimeout].
+// HasOutput reports whether f is the thread's standard output or error. It fails like [Thread.UseOf].
 func (t Thread) HasOutput(f File) (bool, error) {
 	return inspect(t, func(table *descriptorTable) bool { return table.hasOutput(f) })
 }
@@ -180,6 +198,7 @@ type descriptorTable struct {
 	dir        *os.File           // /proc/PID/fd
 	target     [unix.PathMax]byte // a buffer for reading a link
 	progressed atomic.Bool        // set after each descriptor
+	err        error              // the first ownFailure, which invalidates the result of a query
 }
 
 // inspect returns the result of a query, or the zero value if /proc does not show the thread's
@@ -193,6 +212,7 @@ func inspect[T any](t Thread, query func(*descriptorTable) T) (T, error) {
 		// os.Open would spend several system calls on trying to poll the directory.
 		fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 		if err != nil {
+			table.err = ownFailure(err)
 			done <- zero
 			return
 		}
@@ -205,7 +225,7 @@ func inspect[T any](t Thread, query func(*descriptorTable) T) (T, error) {
 	for idle := 0; idle < steps; {
 		select {
 		case result := <-done:
-			return result, nil
+			return result, table.err
 		case <-time.After(inspectTimeout / steps):
 			idle++
 		}
@@ -258,7 +278,8 @@ func (t *descriptorTable) flagsOf(f File, fd string) uint64 {
 	if string(name) != f.Name && string(bytes.TrimSuffix(name, []byte(" (deleted)"))) != f.Name {
 		return 0
 	}
-	info := readFields(fmt.Sprintf("/proc/%d/fdinfo/%s", t.thread, fd))
+	info, err := readFields(fmt.Sprintf("/proc/%d/fdinfo/%s", t.thread, fd))
+	t.err = cmp.Or(t.err, err)
 	ino := info.get("ino") // Linux reports the inode number only since 5.14.
 	if ino != "" && ino != strconv.FormatUint(f.Number, 10) {
 		return 0

@@ -83,3 +83,19 @@ func TestInspectionTimesOutOnlyWithoutProgress(t *testing.T) {
 		require.ErrorIs(t, inspectSlowly(2*inspectTimeout), ErrInspectTimeout)
 	})
 }
+
+func TestShortageIsNotTakenForAnExit(t *testing.T) {
+	self := Thread(os.Getpid())
+	require.NoError(t, self.Status().Err())
+	require.NoError(t, UnknownThread.Status().Err())
+
+	var limit unix.Rlimit
+	require.NoError(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &limit))
+	require.NoError(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Max: limit.Max}))
+	status := self.Status()
+	_, err := self.UseOf(File{Name: "f"})
+	require.NoError(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &limit))
+
+	require.ErrorIs(t, status.Err(), unix.EMFILE)
+	require.ErrorIs(t, err, unix.EMFILE)
+}
