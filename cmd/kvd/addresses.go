@@ -18,8 +18,11 @@ func (s *startSettings) deriveAddresses() error {
 		return usageError{fmt.Errorf("--listen address %q must be HOST:PORT, such as 10.0.0.1:7400", s.ListenAddr)}
 	}
 	// A listener on all interfaces would otherwise offer every address, and so every network of the host.
-	if tcpHost := hostOf(s.tcpListen); tcpHost == "" || net.ParseIP(tcpHost).IsUnspecified() {
+	if meansAllInterfaces(hostOf(s.tcpListen)) {
 		s.tcpAdvertise = cmp.Or(s.tcpAdvertise, hostOf(s.AdvertiseAddr))
+		if s.tcpListen != "" && !meansAllInterfaces(host) {
+			s.tcpAdvertise = cmp.Or(s.tcpAdvertise, host) // the default of --advertise
+		}
 	}
 	for _, addr := range []*string{&s.tcpListen, &s.Gossip.Listen, &s.httpListen} {
 		if port != 0 { // with port 0, the kernel chooses every listener's port
@@ -39,6 +42,8 @@ func (s *startSettings) deriveAddresses() error {
 	}
 	return nil
 }
+
+func meansAllInterfaces(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
 
 // hostOf returns the host of HOST or HOST:PORT.
 func hostOf(address string) string {

@@ -18,6 +18,8 @@ func TestDeriveAddresses(t *testing.T) {
 		"--listen a:10 --gossip-listen off":  {"a:11", "", "a:13", ""},
 		"--advertise a --tcp-listen :1":      {":1", "127.0.0.1:7402", "127.0.0.1:7403", "a"},
 		"--advertise a --tcp-listen b:1":     {"b:1", "127.0.0.1:7402", "127.0.0.1:7403", ""},
+		"--listen a:10 --tcp-listen :1":      {":1", "a:12", "a:13", "a"},
+		"--listen [::]:10 --tcp-listen :1":   {":1", "[::]:12", "[::]:13", ""},
 		"--listen a:65534":                   nil,
 		"--listen a":                         nil,
 	} {
