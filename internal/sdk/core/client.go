@@ -53,6 +53,27 @@ func (c *Client) Origin() string { return c.objects.Info().Origin }
 // Writable reports whether the Client can write; see Config.Writable.
 func (c *Client) Writable() bool { return c.objects.Writable() }
 
+// Unconfined reports whether the origin is a directory, and the cluster follows symbolic links that
+// leave it. Whoever can create a link there and read through this Client can then read any file
+// that the cluster's user can, so a program must not serve such a namespace to other users.
+func (c *Client) Unconfined() bool { return c.objects.Info().Unconfined }
+
+// Immutable reports whether the namespace lets each key be written only once.
+func (c *Client) Immutable() bool { return c.objects.Info().Immutable }
+
+// Reopen makes c and its views count as dialed now, for a new user of a shared Client. See
+// [Config.TTL].
+func (c *Client) Reopen() { c.objects.Reopen() }
+
+// ClusterID returns the ID of the cluster that the Client is bound to, or "" if there is none.
+func (c *Client) ClusterID() string {
+	layers, err := c.backend.layers()
+	if err != nil {
+		return ""
+	}
+	return layers.Cluster.ID()
+}
+
 // convert applies f to each element. It preserves nil.
 func convert[From, To any](from []From, f func(From) To) []To {
 	if from == nil {

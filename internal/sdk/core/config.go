@@ -66,7 +66,7 @@ func setDefault[T comparable](field *T, value T) {
 	}
 }
 
-// Validate checks the configuration. Any error that it returns matches [ErrInvalid].
+// Validate checks the configuration. Any error that it returns matches [kvd.ErrInvalid].
 func (c Config) Validate() error {
 	if len(c.Endpoints) == 0 && c.Direct == nil {
 		return fmt.Errorf("%w: no endpoints: specify the host:port of at least one kvd node", kvd.ErrInvalid)

@@ -30,7 +30,7 @@ func (c *Client) Add(ctx context.Context, key []byte, delta int64, opts ...Write
 // A LockOption configures [Client.Lock].
 type LockOption struct{ noWait bool }
 
-// NoWait makes [Client.Lock] return [ErrLocked] instead of waiting.
+// NoWait makes [Client.Lock] return [kvd.ErrLocked] instead of waiting.
 func NoWait() LockOption { return LockOption{noWait: true} }
 
 // Lock takes the exclusive, advisory lock of a key, which need not exist.

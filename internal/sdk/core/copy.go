@@ -6,7 +6,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 )
 
-// IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [ErrConflict] unless the source has the given
+// IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [kvd.ErrConflict] unless the source has the given
 // version when it is read.
 func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVersion: version} }
 

@@ -114,3 +114,9 @@ func (c *Client) CancelJob(ctx context.Context, id string) error {
 		return err
 	})
 }
+
+// WithJobTrace returns a context whose calls invoke advanced whenever a job that they wait for, such as
+// a listing of the origin, has made progress. advanced must not block.
+func WithJobTrace(ctx context.Context, advanced func()) context.Context {
+	return revision.WithJobTrace(ctx, advanced)
+}

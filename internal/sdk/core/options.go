@@ -81,10 +81,11 @@ func writeOptions(op string, opts []WriteOption) (object.WriteOptions, error) {
 	return o.WriteOptions, nil
 }
 
-// IfAbsent makes a put fail with [ErrConflict] if the key exists.
+// IfAbsent makes a put fail with [kvd.ErrConflict] if the key exists.
 func IfAbsent() WriteOption { return IfVersion(0) }
 
-// IfVersion makes a write fail with [ErrConflict] unless the key has the given version, or is absent if that is zero.
+// IfVersion makes a write fail with [kvd.ErrConflict] unless the key has the given version, or is absent if that
+// is zero.
 func IfVersion(version uint64) WriteOption {
 	o := IfUnchanged(version)
 	o.explicit = true

@@ -75,3 +75,8 @@ func (c *Client) ownKey(key []byte) []byte { return bytes.TrimPrefix(key, c.pref
 
 // hasNoKey reports whether a listed item is the directory marker of the Client's prefix.
 func hasNoKey(it kvd.Item) bool { return len(it.Key) == 0 }
+
+// NestedURLs returns the directories inside the origin of a Client that was opened by URL, at which another
+// namespace may begin to serve its token's URLs. Only a Client of such a directory sees the dirty changes there.
+// The caller must not modify the result.
+func (c *Client) NestedURLs() []string { return c.objects.Info().NestedURLs }

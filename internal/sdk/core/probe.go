@@ -3,7 +3,6 @@ package core
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
@@ -45,7 +44,3 @@ func (c *Client) OpenConn(ctx context.Context, nodeID uint64) (*Conn, error) {
 	}
 	return layers.Cluster.OpenDiagConn(ctx, nodeID)
 }
-
-// SecretFileWarning returns a warning if a token or private key file is accessible to other users,
-// and "" otherwise.
-func SecretFileWarning(file string) string { return conn.SecretFileWarning(file) }

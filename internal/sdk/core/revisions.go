@@ -447,7 +447,7 @@ func (c *Client) requireInCache(ctx context.Context, origin object.Origin, s *re
 	return err
 }
 
-// DeleteTag removes a tag of the Client's URL, or returns [ErrUnknownRevision].
+// DeleteTag removes a tag of the Client's URL, or returns [kvd.ErrUnknownRevision].
 func (c *Client) DeleteTag(ctx context.Context, name string) error {
 	c, err := c.connect(ctx)
 	if err != nil {

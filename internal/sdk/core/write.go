@@ -89,3 +89,9 @@ func Reserved(r *Reservation) WriteOption {
 	option.reservation = r
 	return option
 }
+
+// CheckKey returns the error with which a put of key would fail because of the key itself, such as
+// [kvd.ErrKeyTooLong] or [kvd.ErrInvalidKey], or because the namespace is read-only. It sends no request.
+func (c *Client) CheckKey(key []byte) error {
+	return c.objects.CheckPut(c.fullKey(key))
+}
