@@ -41,7 +41,7 @@ const cacheRetryInterval = time.Minute
 
 // directBackend is the backend of a direct Client.
 type directBackend struct {
-	objects    *object.Namespace
+	objects    object.DirectNamespace
 	origin     *origin.Direct
 	classifier *origin.Classifier // nil unless the origin has credentials
 	dialCache  func(context.Context) (*Client, error)
@@ -75,15 +75,14 @@ func dialDirect(ctx context.Context, cfg Config) (*Client, error) {
 		log:        cfg.Logger,
 		dialing:    semaphore.NewWeighted(1),
 	}
-	c := &Client{cfg: cfg, backend: d}
-	c.objects = object.NewDirect(o, d.cachedObjects, chunk.NewBudget(cfg.ReadAheadBytes))
-	d.objects = c.objects
+	d.objects = object.NewDirect(o, d.cachedObjects, chunk.NewBudget(cfg.ReadAheadBytes))
+	c := &Client{cfg: cfg, objects: d.objects.Namespace, backend: d}
 	if !params.Check {
 		return c, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, cfg.DialTimeout)
 	defer cancel()
-	if err := c.objects.CheckWritable(ctx); err != nil {
+	if err := d.objects.CheckWritable(ctx); err != nil {
 		_ = c.Close()
 		return nil, fmt.Errorf("write a test object: %w", err)
 	}
@@ -140,7 +139,7 @@ func (d *directBackend) stats() kvd.Stats {
 	if cache := d.cache.Load(); cache != nil {
 		s = cache.Stats()
 	}
-	s.Writes = d.objects.DirectWrites()
+	s.Writes = d.objects.Writes()
 	return s
 }
 
@@ -166,7 +165,7 @@ func (d *directBackend) cachedObjects(ctx context.Context) (*object.Namespace, e
 }
 
 func (d *directBackend) close() (err error) {
-	d.objects.CloseDirect()
+	d.objects.Close()
 	_ = d.dialing.Acquire(context.Background(), 1) // only the context could make it fail
 	defer d.dialing.Release(1)
 	d.closed = true

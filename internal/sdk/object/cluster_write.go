@@ -23,6 +23,8 @@ import (
 // to the leader of its shard. A condition may need a lookup first, so each view has a destination of its own.
 type clusterDestination struct{ ns *Namespace }
 
+func (clusterDestination) requireCluster() error { return nil }
+
 func (d clusterDestination) create(ctx context.Context, p *put) (draft, error) {
 	p.bulk = true
 	p.lockLosses = new(d.ns.layers.Locks.State().Losses)
@@ -140,8 +142,8 @@ func (ns *Namespace) outcome(op string, resp *kvdv1.WriteResponse, o *WriteOptio
 
 // Reserve reserves a key that is absent. It returns kvd.ErrConflict if the key exists or is reserved.
 func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation, error) {
-	if ns.direct != nil {
-		return nil, ErrNeedsCluster
+	if err := ns.destination.requireCluster(); err != nil {
+		return nil, err
 	}
 	if err := ns.CheckPut(key); err != nil {
 		return nil, err

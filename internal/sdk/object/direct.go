@@ -61,22 +61,27 @@ type suffixDigest struct {
 // ErrNoCache means that the local cache cannot start, so a direct namespace must read without it.
 var ErrNoCache = errors.New("the local cache cannot start")
 
+// A DirectNamespace is a direct namespace, with the methods that other kinds do not have.
+type DirectNamespace struct{ *Namespace }
+
 // NewDirect returns a direct namespace. cache returns the same URL's namespace in the local cache.
-func NewDirect(o *origin.Direct, cache func(context.Context) (*Namespace, error), readAhead *chunk.Budget) *Namespace {
+func NewDirect(
+	o *origin.Direct, cache func(context.Context) (*Namespace, error), readAhead *chunk.Budget,
+) DirectNamespace {
 	own, _ := lru.New[string, ownWrite](maxOwnWrites) // the size is valid
 	f := &directFinder{info: session.DirectNamespace(o.URL(), o.MaxNameSize()), origin: o, own: own}
 	chunks := &cacheReader{origin: o, connect: cache}
 	ns := &Namespace{layers: Layers{ReadAhead: readAhead}, finder: f, direct: f, chunks: chunks}
 	ns.destination = directDestination{f, ns}
-	return ns
+	return DirectNamespace{ns}
 }
 
-// DirectWrites returns the number of changes that a direct namespace has made.
-func (ns *Namespace) DirectWrites() uint64 { return ns.direct.writes.Load() }
+// Writes returns the number of changes that a direct namespace has made.
+func (ns DirectNamespace) Writes() uint64 { return ns.direct.writes.Load() }
 
-// CloseDirect makes the lookups of a direct namespace fail, which ends its waits. A bucket's driver would
+// Close makes the lookups of a direct namespace fail, which ends its waits. A bucket's driver would
 // go on answering after it is closed.
-func (ns *Namespace) CloseDirect() { ns.direct.closed.Store(true) }
+func (ns DirectNamespace) Close() { ns.direct.closed.Store(true) }
 
 func versionOf(obj origin.Object) uint64 {
 	if obj.Version == "" {

@@ -23,7 +23,7 @@ import (
 var ErrNeedsCluster = fmt.Errorf("%w: this needs a cluster; start one with kvd dev", kvd.ErrInvalid)
 
 // CheckWritable verifies that the origin of a direct namespace accepts writes.
-func (ns *Namespace) CheckWritable(ctx context.Context) error {
+func (ns DirectNamespace) CheckWritable(ctx context.Context) error {
 	return fromOrigin(ns.direct.origin.CheckWritable(ctx))
 }
 
@@ -79,6 +79,8 @@ type directDestination struct {
 	*directFinder
 	ns *Namespace
 }
+
+func (directDestination) requireCluster() error { return ErrNeedsCluster }
 
 func (d directDestination) put(ctx context.Context, p put, value []byte) (uint64, error) {
 	return d.ns.putStreamed(ctx, p, value)

@@ -57,8 +57,8 @@ func (ns *Namespace) Multipart(key []byte, id string) *Multipart {
 }
 
 func (ns *Namespace) checkMultipart(key []byte) error {
-	if ns.direct != nil {
-		return ErrNeedsCluster
+	if err := ns.destination.requireCluster(); err != nil {
+		return err
 	}
 	return ns.CheckPut(key)
 }
@@ -71,8 +71,8 @@ func (ns *Namespace) newMultipart(key []byte) *Multipart {
 
 // ListMultiparts returns the open multipart blobs whose keys start with prefix.
 func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]kvd.MultipartInfo, error) {
-	if ns.direct != nil {
-		return nil, fmt.Errorf("list multipart blobs: %w", ErrNeedsCluster)
+	if err := ns.destination.requireCluster(); err != nil {
+		return nil, fmt.Errorf("list multipart blobs: %w", err)
 	}
 	cluster := ns.layers.Cluster
 	blobs, err := ns.layers.Blobs.ListMultiparts(ctx, cluster.Namespace().Shards,

@@ -35,6 +35,10 @@ type destination interface {
 	// openBase opens the value that an append extends, and appendBackoff paces its attempts.
 	openBase(ctx context.Context, key []byte) (*Reader, error)
 	appendBackoff() *backoff.Backoff
+
+	// requireCluster returns ErrNeedsCluster unless there are shards, which hold reservations, multipart
+	// blobs and the queue of dirty changes.
+	requireCluster() error
 }
 
 // A draft holds the bytes of a value that nobody else can see yet. After an error, it must be aborted.

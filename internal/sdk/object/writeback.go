@@ -228,8 +228,8 @@ func (ns *Namespace) callQueue(
 func (ns *Namespace) callQueueOf(
 	ctx context.Context, namespace uint32, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
 ) error {
-	if ns.direct != nil {
-		return fmt.Errorf("%s: %w", op, ErrNeedsCluster)
+	if err := ns.destination.requireCluster(); err != nil {
+		return fmt.Errorf("%s: %w", op, err)
 	}
 	cluster := ns.layers.Cluster
 	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(namespace))
