@@ -87,7 +87,9 @@ func (o *setupObserver) interceptUnary(
 	ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
-	var server peer.Peer // gRPC fills it in if the call has had a stream
+	// gRPC fills in the peer if the call's last attempt had a stream. An earlier attempt cannot have had an
+	// effect: with grpc.WithDisableRetry, gRPC repeats only one that the server is known not to have processed.
+	var server peer.Peer
 	err := invoke(ctx, method, req, reply, cc, append(slices.Clip(opts), grpc.Peer(&server))...)
 	if server.Addr != nil || server.AuthInfo != nil {
 		return err

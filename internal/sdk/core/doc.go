@@ -7,5 +7,6 @@
 // and calls the Namespace. A view, such as a result of [Client.At], is a copy of the Client with another
 // Namespace and the same backend.
 //
-// To follow a save, start at [Client.Create], and go on to object/write.go. client/DESIGN.md lists all layers.
+// To follow a read or a save, start at [Client.Get] or [Client.Create], and go on to the overview of package
+// [object]. client/DESIGN.md lists all layers.
 package core

@@ -37,8 +37,21 @@
 //
 // # Writing a value
 //
-// Writes go through one interface, which has one implementation for a cluster and another for a
-// direct namespace.
+// [Namespace.Create] returns a [Writer], which fills a draft that nobody else can see until
+// [Writer.Close] commits it. The Namespace's destination supplies the draft (write.go).
+//
+// With a cluster, a save takes these steps (cluster_draft.go):
+//
+//  1. clusterDraft.Write keeps a small value in memory. It passes a large one to package blob, which
+//     stores its chunks on the nodes while the caller writes.
+//  2. clusterDraft.send waits until all chunks are stored, and receives their manifest.
+//  3. Namespace.commit sends the key's record, with the small value or the manifest, to the leader
+//     of its shard. Close returns once the shard has applied it.
+//  4. If there is an origin, the value is dirty until the cluster has uploaded it. The client takes
+//     no part in that, but [Namespace.Flush] waits for it.
+//
+// In a direct namespace, the draft is an origin.Stream, which uploads a large value in parts while the
+// caller writes. Close returns once the origin has the object, so nothing is ever dirty (direct_write.go).
 //
 // # Other protocols
 //
