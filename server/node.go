@@ -112,9 +112,8 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
 		return err
 	}
-	// The next steps move and delete files, which another format may use differently. Members.Load
-	// reports any other error.
-	if _, err := n.dir.LoadIdentity(); errors.Is(err, compat.ErrVersion) {
+	// The next steps move and delete files, which another format may use differently.
+	if err := n.checkVersions(); err != nil {
 		return err
 	}
 	if err := n.drives.Lock(); err != nil {
@@ -145,6 +144,21 @@ func (n *Node) load(ctx context.Context) (err error) {
 		return err
 	}
 	return n.recordRootToken()
+}
+
+// checkVersions returns an error if the data directory has an unsupported format. It reads each file that
+// states the format, because an upgrade does not rewrite them all. It ignores damage, since the damaged
+// files may be about to move to the quarantine.
+func (n *Node) checkVersions() error {
+	_, identityErr := n.dir.LoadIdentity()
+	inventoryErr := replica.CheckFormat(n.cfg.FS, n.cfg.DataDir)
+	engineErr := engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
+	for _, err := range []error{identityErr, inventoryErr, engineErr} {
+		if errors.Is(err, compat.ErrVersion) {
+			return err
+		}
+	}
+	return nil
 }
 
 // enterCluster establishes the node's identity. It first checks that all listen addresses and
