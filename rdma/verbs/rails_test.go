@@ -391,7 +391,7 @@ func testRelaxedOrdering(t *testing.T, fake *fakeState) {
 	require.NoError(t, old.read(c, make([]byte, 64), 0))
 }
 
-// A client of 256 nodes with eight devices stays within the figures of the sizing guide, even while
+// A client of 256 nodes with eight devices stays within the figures of docs/reference/limits.md, even while
 // it reads from all nodes at once into unregistered memory. One target plays all the nodes.
 func test256Nodes(t *testing.T, fake *fakeState) {
 	const nodes, size = 256, 1 << 20
