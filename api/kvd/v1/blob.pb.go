@@ -1039,7 +1039,7 @@ func (x *BlobSet) GetIds() [][]byte {
 	return nil
 }
 
-// ReleasedBlobs lists the blobs of an BlobSet that have reached a final state.
+// ReleasedBlobs lists the blobs of a BlobSet that have reached a final state.
 type ReleasedBlobs struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Retired       [][]byte               `protobuf:"bytes,1,rep,name=retired,proto3" json:"retired,omitempty"` // Their references have ended.
