@@ -2,7 +2,8 @@ package client
 
 import "github.com/kvd-io/kvd/api/kvd"
 
-// The arguments and results of calls. Package [kvd] documents each.
+// The arguments and results of calls.
+// Package [github.com/kvd-io/kvd/api/kvd] documents each.
 type (
 	Backlog           = kvd.Backlog
 	Change            = kvd.Change
@@ -32,7 +33,8 @@ type (
 	WriteResult       = kvd.WriteResult
 )
 
-// Settings, limits and the names of headers. Package [kvd] documents each.
+// Settings, limits and the names of headers.
+// Package [github.com/kvd-io/kvd/api/kvd] documents each.
 const (
 	DefaultConsistency       = kvd.DefaultConsistency
 	Linearizable             = kvd.Linearizable
@@ -59,7 +61,8 @@ const (
 	MaxTimelineSize          = kvd.MaxTimelineSize
 )
 
-// The errors of this package and of package admin, for [errors.Is]. Package [kvd] documents each.
+// The errors of this package and of package admin, for [errors.Is].
+// Package [github.com/kvd-io/kvd/api/kvd] documents each.
 var (
 	ErrAlreadyExists     = kvd.ErrAlreadyExists
 	ErrAwaitingLease     = kvd.ErrAwaitingLease

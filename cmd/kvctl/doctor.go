@@ -15,6 +15,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
@@ -66,7 +67,7 @@ if there are problems. Notices do not affect it.`,
   kvctl -o json doctor | jq '.findings[] | select(.level == "problem")'`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := f.check(); err != nil {
+			if err := f.check(s.transport); err != nil {
 				return err
 			}
 			arenaBytes, err := humanize.ParseBytes(cmp.Or(f.arena, "0"))
@@ -97,7 +98,7 @@ if there are problems. Notices do not affect it.`,
 	return cmd
 }
 
-func (f doctorFlags) check() error {
+func (f doctorFlags) check(transport string) error {
 	switch {
 	case f.reads < 1 || f.reads > 1_000_000:
 		return usagef("--reads %d: must be between 1 and 1000000", f.reads)
@@ -107,6 +108,8 @@ func (f doctorFlags) check() error {
 		return usagef("--launcher must name a program, such as ssh")
 	case f.local && (f.loadTest || len(f.hosts) > 0):
 		return usagef("--local cannot be used with --load-test or --hosts")
+	case transport == kvd.TransportGRPC && (f.loadTest || len(f.hosts) > 0):
+		return usagef("the load test measures one-sided reads, which --transport grpc turns off; omit that flag")
 	case len(f.nodes) > 0 && (!f.loadTest || len(f.hosts) > 0):
 		return usagef("--nodes needs --load-test, and cannot be used with --hosts")
 	}

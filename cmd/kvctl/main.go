@@ -181,7 +181,7 @@ Exit codes:
   6   permission denied or wrong cluster
   7   outcome unknown: the write may have been applied
   8   out of memory, disk space or queue capacity
-  9   doctor, bench or report found problems
+  9   doctor found problems
   10  cluster is degraded`,
 		Example: `  # Cache a dataset, and name its current version.
   kvctl warm s3://bucket/imagenet

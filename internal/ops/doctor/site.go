@@ -208,7 +208,7 @@ func (s Site) run(ctx context.Context, host, script string) ([]byte, error) {
 	_, _ = io.WriteString(stdin, fmt.Sprintf(prelude, quote(s.BinDir))+script) // Wait reports a launcher that failed
 	if err := cmd.Wait(); err != nil {
 		messages := stderr.Bytes()[max(stderr.Len()-logTail, 0):]
-		return stdout.Bytes(), fmt.Errorf("%w: %s", err, bytes.TrimSpace(messages))
+		return stdout.Bytes(), fmt.Errorf("%s: %w: %s", quote(cmd.Args...), err, bytes.TrimSpace(messages))
 	}
 	return stdout.Bytes(), nil
 }

@@ -88,7 +88,8 @@ TMPDIR=%s KVD_CREDENTIALS=/missing KVD_TOKEN_FILE=/missing exec "$@"
 
 	out = examine(nodeAddress(t), "unreachable")
 	require.Equal(t, 9, out.code)
-	require.Contains(t, out.stdout, "run a node on unreachable: exit status 255: no route to host")
+	require.Contains(t, out.stdout,
+		"run a node on unreachable: "+launcher+" unreachable sh: exit status 255: no route to host")
 }
 
 func TestLoadTestWithoutRDMA(t *testing.T) {
