@@ -17,7 +17,7 @@ import (
 
 func numberedEntries(n, keys int) (entries []kvd.Entry) {
 	for i := range n {
-		entries = append(entries, kvd.Entry{fmt.Append(nil, "k", i%keys), fmt.Append(nil, i)})
+		entries = append(entries, kvd.Entry{Key: fmt.Append(nil, "k", i%keys), Value: fmt.Append(nil, i)})
 	}
 	return entries
 }

@@ -12,10 +12,11 @@ import (
 	"net/http/httptest"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // A writeHookConn replaces the Write method of a connection.
@@ -60,7 +61,7 @@ func TestBodyIsSentInBatches(t *testing.T) {
 }
 
 func TestBatchesShrinkOnASlowLink(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		var sizes []int
 		write := func(p []byte) (int, error) {
 			sizes = append(sizes, len(p)/minBatchBytes)

@@ -5,11 +5,12 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func startProcess(t *testing.T, cmd *exec.Cmd) Thread {
@@ -66,7 +67,7 @@ func TestUseOf(t *testing.T) {
 }
 
 func TestInspectionTimesOutOnlyWithoutProgress(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		const descriptors = 5
 		inspectSlowly := func(delay time.Duration) error {
 			_, err := inspect(Thread(os.Getpid()), func(table *descriptorTable) bool {
