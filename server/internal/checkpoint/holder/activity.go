@@ -10,8 +10,9 @@ import (
 
 const (
 	// maxPause is the longest pause that counts as part of a save. It covers the time that a writer
-	// takes to send its next batch, or to commit its value.
-	maxPause = 200 * time.Millisecond
+	// takes to send its next batch, and that the last ranks of a job take to sync and commit their
+	// values. Their requests cross this node's link even if their chunks do not.
+	maxPause = 500 * time.Millisecond
 	// saveWeight is the number of bytes that a busy node receives for each byte that it uploads.
 	saveWeight = 10
 	// yieldInterval is how often a waiting upload checks whether it may start. Waking all of them
