@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -12,8 +13,10 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -101,6 +104,31 @@ func TestCheckCluster(t *testing.T) {
 		err := s.checkCluster(t.Context(), cfg)
 		require.ErrorContains(t, err, "127.0.0.1:1")
 	})
+}
+
+// An unversionedNode states no protocol version.
+type unversionedNode struct {
+	kvdv1.UnimplementedClusterServer
+}
+
+func (unversionedNode) Status(context.Context, *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
+	return &kvdv1.StatusResponse{}, nil
+}
+
+func TestIncompatibleCluster(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	node := grpc.NewServer()
+	kvdv1.RegisterClusterServer(node, unversionedNode{})
+	go func() { _ = node.Serve(listener) }()
+	defer node.Stop()
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	root := newRoot()
+	root.SetArgs([]string{"--listen=127.0.0.1:0", "--endpoints", listener.Addr().String()})
+	root.SetOut(io.Discard)
+	require.ErrorIs(t, root.ExecuteContext(ctx), kvd.ErrIncompatible)
 }
 
 func TestReference(t *testing.T) {

@@ -26,6 +26,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/cmd/internal/ownuser"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/frontend/s3gateway"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -113,15 +114,18 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	}
 
 	gateway := s3gateway.New(cfg)
-	failed := make(chan error, 2)
+	failed := make(chan error, 3)
 	go func() { failed <- gateway.Serve(listener) }()
 	if metricsListener != nil {
 		go func() { failed <- serveMetrics(metricsListener, registry) }()
 	}
 	log.Info("serving S3", "url", url, "endpoints", cfg.Client.Endpoints, "authenticated", !cfg.Keyring.Open())
 	go func() {
-		// Only a warning, because a sidecar may start before the cluster does.
-		if err := s.checkCluster(ctx, cfg.Client); err != nil && ctx.Err() == nil {
+		switch err := s.checkCluster(ctx, cfg.Client); {
+		case errors.Is(err, compat.ErrVersion):
+			failed <- err
+		case err != nil && ctx.Err() == nil:
+			// This is only a warning, because a sidecar may start before the cluster does.
 			log.Warn("cannot list the namespaces; if this lasts, check --endpoints, --ca and --token-file, "+
 				"and run kvctl cluster health", "error", err)
 		}

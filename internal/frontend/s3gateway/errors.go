@@ -9,6 +9,7 @@ import (
 	"github.com/versity/versitygw/s3err"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
 var (
@@ -43,6 +44,7 @@ var s3Errors = []struct {
 	{kvd.ErrFenced, apiError(http.StatusConflict, "ClientFenced", "")},
 	{kvd.ErrQuotaExceeded, apiError(http.StatusForbidden, "QuotaExceeded", "")},
 	{kvd.ErrOutcomeUnknown, apiError(http.StatusInternalServerError, "InternalError", "")},
+	{compat.ErrVersion, apiError(http.StatusBadRequest, "IncompatibleVersion", "")},
 	{kvd.ErrExhausted, apiError(http.StatusServiceUnavailable, "SlowDown", "")},
 	{kvd.ErrUnavailable, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},
 	{kvd.ErrClosed, apiError(http.StatusServiceUnavailable, "ServiceUnavailable", "")},

@@ -12,6 +12,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
@@ -36,6 +37,14 @@ func TestOriginFaultStatus(t *testing.T) {
 	}
 	c.origin.SetFaults(s3test.Faults{})
 	requireStatus(patient, http.StatusOK)
+}
+
+// A cluster can be replaced by an incompatible one while the gateway runs.
+func TestVersionErrorIsNotRetried(t *testing.T) {
+	err := compat.CheckProtocol("the client", compat.Only(1), "the cluster", compat.Only(2))
+	response := toS3Error(err).BaseError()
+	require.Equal(t, http.StatusBadRequest, response.HTTPStatusCode)
+	require.Equal(t, err.Error(), response.Description)
 }
 
 func TestSkippedNamesAreReported(t *testing.T) {
