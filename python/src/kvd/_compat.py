@@ -16,10 +16,10 @@ class Versions(NamedTuple):
 
     def check(self, name: str, version: int, remedy: str) -> None:
         """Raise `IncompatibleError` unless `version` is supported. Zero stands for none."""
-        if not self.oldest <= version <= self.newest:
+        if version not in range(self.oldest, self.newest + 1):
             supported = " to ".join(map(str, sorted(set(self))))
             raise IncompatibleError(
-                f"{name} has format {version}, but this kvd supports {supported}; {remedy}"
+                f"{name} has format {version!r}, but this kvd supports {supported}; {remedy}"
             )
 
 

@@ -144,6 +144,6 @@ def test_unsupported_states(tmp_path):
     for stateful in DataLoader(range(5)), Dataset(URL):
         unversioned = stateful.state_dict()
         del unversioned["format"]
-        for version, state in (0, unversioned), (99, {"format": 99}):
+        for version, state in (0, unversioned), (99, {"format": 99}), (None, {"format": None}):
             with pytest.raises(kvd.IncompatibleError, match=f"format {version}, but"):
                 stateful.load_state_dict(state)
