@@ -174,7 +174,7 @@ clean: ## remove binaries and test artifacts
 
 .PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos jepsen-controls jobsim replay model-check model
 test-full: ## run fast and slow tests with random seeds
-	@$(GOTEST) -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
+	@$(GOTEST) -count=1 $(TEST_LINKER) $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
 # kvd-csi is tested as a real process, so it is the program that needs the detector, and not its tests.
 race: build ## run the fast tests of the core and the front ends under the race detector (needs root and fuse3)
@@ -185,7 +185,7 @@ race: build ## run the fast tests of the core and the front ends under the race 
 	@KVD_BIN=$(CURDIR)/bin/race/kvd $(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./cmd/kvd-csi
 
 race-full: ## run fast and slow tests under the race detector
-	@CGO_ENABLED=1 $(GOTEST) -race $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
+	@CGO_ENABLED=1 $(GOTEST) -race $(TEST_LINKER) $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
 nocgo: ## build and test without cgo
 	CGO_ENABLED=0 $(GO) build work
