@@ -230,7 +230,8 @@ func printResidency(out io.Writer, origin string, r *core.Residency) {
 			_, _ = fmt.Fprintf(out, "  node %d owns %s: %d in memory, %d on disk, %d only in the bucket\n",
 				o.NodeID, plural(uint64(o.Memory+o.Disk+o.Origin), "chunk"), o.Memory, o.Disk, o.Origin)
 		}
-		_, _ = fmt.Fprintln(out, "\nThe following lines describe the object's manifest, which is replicated.")
+		_, _ = fmt.Fprintln(out,
+			"\nThe following lines describe the replicated store, which need not have a cached object.")
 	case origin != "":
 		_, _ = fmt.Fprintf(out, "origin: %s has no such object\n", origin)
 	}
