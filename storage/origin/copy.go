@@ -75,15 +75,11 @@ func (o *Origin) copyPart(ctx context.Context, u Upload, source Object, p *sized
 		return err
 	}
 	r := Range{Key: source.Key, Version: source.Version, Offset: p.Offset, Length: p.size}
-	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
+	return o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
 		watchdogOf(ctx).transferred = p.size
 		p.Tag, err = o.driver.CopyPart(ctx, u, p.Part, r)
 		return err
 	})
-	if err == nil {
-		progressTimerOf(ctx).restart()
-	}
-	return err
 }
 
 func (o *Origin) checkUnchanged(ctx context.Context, obj Object) error {

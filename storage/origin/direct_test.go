@@ -255,6 +255,24 @@ func TestDirectWaitsForASilentCompletion(t *testing.T) {
 	}
 }
 
+func TestDirectCountsTheProgressOfEachRequest(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		d := openDirect(t, Store{URL: "s3://b/", Open: func(string) (Driver, error) { return &lossyBucket{}, nil }}, 1)
+		slowRequest := func(ctx context.Context) error {
+			for range 2 * d.cfg.Timeout / time.Second {
+				syncutil.Sleep(ctx, time.Second)
+				Progress(ctx)
+			}
+			return ctx.Err()
+		}
+		err := d.step(t.Context(), func(ctx context.Context) error {
+			require.NoError(t, d.origin.invisibleWrite(ctx, "first", slowRequest))
+			return d.origin.invisibleWrite(ctx, "second", slowRequest)
+		})
+		require.NoError(t, err)
+	})
+}
+
 // A slowSink is an empty store that takes one byte of a put after each pause, and then returns err.
 type slowSink struct {
 	Driver

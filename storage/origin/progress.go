@@ -36,12 +36,15 @@ func progressTimerOf(ctx context.Context) *progressTimer {
 func (t *progressTimer) reach(n int64) {
 	if t != nil && n > t.furthest.Load() {
 		t.furthest.Store(n)
-		t.restart()
+		t.timer.Reset(t.timeout)
 	}
 }
 
+// restart records that a request has ended and will not be repeated. The attempts of the next one
+// need not get further than it did.
 func (t *progressTimer) restart() {
 	if t != nil {
+		t.furthest.Store(0)
 		t.timer.Reset(t.timeout)
 	}
 }

@@ -483,6 +483,7 @@ func (o *Origin) invisibleWrite(ctx context.Context, key string, call func(conte
 	if err := o.checkMark(ctx, key); err != nil {
 		return err
 	}
+	defer progressTimerOf(ctx).restart()
 	op := o.writeOperation(call)
 	attempt := func() error { return o.attemptWrite(ctx, key, op) }
 	return repeat(ctx, attempt, o.monitor.inOutage)
