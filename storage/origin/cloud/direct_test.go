@@ -389,6 +389,13 @@ func TestDirectTakesBlanksForProgress(t *testing.T) {
 	require.NoError(t, changeKey(t.Context(), d, bucket, "copy"))
 }
 
+// The first conditional completion tests the bucket with others, which it must refuse.
+func TestDirectSeesARefusalAfterBlanks(t *testing.T) {
+	d, server, bucket := startDirect(t, time.Minute)
+	server.SetFaults(s3test.Faults{CompletionBlanks: time.Millisecond})
+	require.NoError(t, change(t.Context(), d, bucket, "large put", origin.Write{Key: "key", RequireCondition: true}))
+}
+
 func TestDirectCopyRepeatsOnlyTheFailedParts(t *testing.T) {
 	const size = 14 << 30
 	parts := size / origin.PartSize(size)

@@ -25,6 +25,17 @@ var s3ThrottlingCodes = []string{"RequestLimitExceeded", "RequestThrottled", "Sl
 // errInvalidRequest is how some services reject a header that they do not know.
 var errInvalidRequest = fmt.Errorf("%w", origin.ErrMisconfigured)
 
+// s3RefusalStatuses has the usual statuses of refusals, by their codes. S3 may send status 200 before it
+// knows the outcome of a copy or a completion, and the SDK gives any error that follows status 500.
+var s3RefusalStatuses = map[string]int{
+	"AccessDenied":       http.StatusForbidden,
+	"EntityTooLarge":     http.StatusBadRequest,
+	"EntityTooSmall":     http.StatusBadRequest,
+	"InvalidRequest":     http.StatusBadRequest,
+	"NoSuchKey":          http.StatusNotFound,
+	"PreconditionFailed": http.StatusPreconditionFailed,
+}
+
 // convertError converts an error of the SDK, which may be nil.
 func (o s3Options) convertError(err error) error {
 	if err == nil {
@@ -42,6 +53,9 @@ func (o s3Options) convertError(err error) error {
 	if e, ok := errors.AsType[smithy.APIError](err); ok {
 		code = e.ErrorCode()
 		message = e.ErrorMessage()
+	}
+	if usual, ok := s3RefusalStatuses[code]; ok && status == http.StatusInternalServerError {
+		status = usual
 	}
 	// The SDK makes up a code for a response that has none.
 	hasCode := code != "" && code != "NotFound" && code != "UnknownError"
