@@ -81,6 +81,8 @@ func (a *actor) run(ctx context.Context) {
 	}
 	if a.s.run.Writable {
 		cfg.Namespace = writableName
+		// This also limits each request of a large write, which may have to outlast several split votes.
+		cfg.CallTimeout = patientTimeout
 		if i := a.id - clientIDBase; i <= localWriters {
 			cfg.HostID = a.s.nodes[len(a.s.nodes)-i].host() // of a cache node, if there are any
 		}
