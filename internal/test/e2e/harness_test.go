@@ -153,14 +153,9 @@ func startCluster(dir string, creds *testcreds.Set, cfg devcluster.Config) (*clu
 // must not otherwise disturb it.
 func sharedNodes(t testing.TB) *cluster {
 	t.Helper()
-	return startShared(t, devcluster.Config{})
-}
-
-func startShared(t testing.TB, cfg devcluster.Config) *cluster {
-	t.Helper()
 	shared.once.Do(func() {
 		if shared.dir, shared.err = os.MkdirTemp("", "kvd-e2e-"); shared.err == nil {
-			shared.c, shared.err = startCluster(shared.dir, creds, cfg)
+			shared.c, shared.err = startCluster(shared.dir, creds, devcluster.Config{})
 		}
 	})
 	require.NoError(t, shared.err)

@@ -68,10 +68,11 @@ func overAuto(cfg *core.Config) {
 	cfg.Transport = kvd.TransportAuto
 }
 
-// rdmaNodes is like sharedNodes, but the cluster uses rdmaConfig.
+// rdmaNodes starts a cluster with rdmaConfig. Tests do not share one, because even idle nodes take
+// much of the emulated CPUs from a test that starts others.
 func rdmaNodes(t testing.TB) *cluster {
 	t.Helper()
-	return startShared(t, rdmaConfig(t))
+	return newCluster(t, rdmaConfig(t))
 }
 
 func runTool(t testing.TB, name string, args ...string) string {
@@ -358,7 +359,7 @@ func TestRDMAStoppedLeader(t *testing.T) {
 
 func TestRDMAFaults(t *testing.T) {
 	testutil.Slow(t)
-	c := newCluster(t, rdmaConfig(t))
+	c := rdmaNodes(t)
 	t.Run("kill", func(t *testing.T) { rdmaKill(t, c) })
 	t.Run("device lost", func(t *testing.T) { rdmaDeviceLost(t, c) })
 }
