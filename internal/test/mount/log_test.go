@@ -99,12 +99,14 @@ func TestReaderOfALogAfterARestart(t *testing.T) {
 	idle := &follower{File: m.open("idle", os.O_RDONLY)}
 	busy := m.open("busy", os.O_RDONLY)
 	require.Equal(t, "1", readRest(t, busy))
+	// This must precede the crash. The next process may repeat the reader's last request, and could
+	// follow the file if it still found the old version then.
+	ns.put("busy", "12")
 	m.crash()
 	idle.await(t, "1")
 	const uncached = unix.AT_EMPTY_PATH | unix.AT_STATX_FORCE_SYNC
 	require.NoError(t, unix.Statx(int(idle.Fd()), "", uncached, unix.STATX_SIZE, &unix.Statx_t{}))
 	ns.put("idle", "12")
-	ns.put("busy", "12")
 	idle.await(t, "12")
 	testutil.Eventually(t, "the reader learns that it cannot follow", func() bool {
 		_, err := io.ReadAll(busy)
