@@ -59,8 +59,10 @@ def test_timeout(s3, key, write, call, failure):
 
 
 def test_listing_outlasts_the_timeout_while_it_makes_progress(s3, key, write):
-    write({f"{i:04}": b"" for i in range(7000)})
+    # Ten pages take 7 s. The client may learn of the first one only after 2.5 s, because a node
+    # records its progress once a second and reports it by polling.
+    write({f"{i:04}": b"" for i in range(10_000)})
     s3.set_faults(Latency=700_000_000)
-    client = kvd.Client("s3", timeout=3)
+    client = kvd.Client("s3", timeout=5)
     for reader in client, client.at(prefix=key + "/"):
-        assert len(list(reader.list(key + "/"))) == 7000
+        assert len(list(reader.list(key + "/"))) == 10_000
