@@ -208,9 +208,9 @@ func refuse(c *net.UnixConn, code uint16, text string) {
 }
 
 // hangUp drains c until EOF or its read deadline, then closes it. Closing with unread data would
-// reset the socket before the client could read the refusal.
+// reset the socket before the client could read the refusal. Even a shutdown must wait: Linux checks
+// for one after it has found no message, and so may report EOF ahead of a refusal sent just before.
 func hangUp(c *net.UnixConn) {
-	_ = c.CloseWrite()
 	var buf [maxMessage]byte
 	for {
 		if _, err := c.Read(buf[:]); err != nil {
@@ -256,7 +256,9 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 	var buf [maxMessage]byte
 	msg, _, err := receive(c, buf[:], 0)
 	if err != nil {
-		return nil // the client disconnected, or this was a probe by isListening
+		// The client disconnected, or this was a probe by isListening. No refusal remains to be read.
+		_ = c.Close()
+		return nil
 	}
 	h, err := decodeHello(msg)
 	if err != nil {
