@@ -196,9 +196,9 @@ func testRollingUpgrade(t *testing.T, old, next release, packages string) {
 	awaitActive(t, c, 4)
 	awaitProgress()
 
-	job.finish(t)
 	r.requireNoErrors(t)
 	l.pause()
+	job.finish(t) // Beside the load, unloading PyTorch can take half a minute.
 	require.Empty(t, l.errors(), "puts failed or had an unknown outcome")
 	l.verify(t, c.dial(t, nil))
 	checkValues(t, c.dial(t, nil), values)
