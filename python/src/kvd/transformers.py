@@ -216,11 +216,13 @@ class _EvaluationLoader:
         self.batch_size = batch_size
         self._samples = 0  # in the latest batch, or none if it is padding
         # This loader makes the ranks agree on the samples, and shows that they can be read.
-        samples = DataLoader(dataset, batch_size, group=group, collate_fn=collate)
+        samples = DataLoader(
+            dataset, batch_size, group=group, allow_padding=True, collate_fn=collate
+        )
         next(iter(samples), None)
         batches = _EvaluationBatches(dataset, batch_size, collate, samples.state_dict()["dataset"])
         options = options | {"collate_fn": operator.itemgetter(0)}
-        self._loader = DataLoader(batches, group=group, **options)
+        self._loader = DataLoader(batches, group=group, allow_padding=True, **options)
 
     def __len__(self) -> int:
         return len(self._loader)

@@ -7,6 +7,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import Subset
 
+from kvd import InvalidError
 from kvd.torch import DataLoader, Dataset
 from ranks import run_ranks
 
@@ -30,11 +31,27 @@ def classifier():
 
 def check_accuracy(evaluate):
     def run():
-        group = dist.group.WORLD
-        return [float(evaluate(DataLoader(labeled(n), BATCH_SIZE, group=group))) for n in SIZES]
+        options = {"group": dist.group.WORLD, "allow_padding": True}
+        return [float(evaluate(DataLoader(labeled(n), BATCH_SIZE, **options))) for n in SIZES]
 
     expected = [len(range(0, size, 3)) / size for size in SIZES]
     assert run_ranks(RANKS, run) == [pytest.approx(expected)] * RANKS
+
+
+def test_padding_must_be_allowed_on_every_rank():
+    def run():
+        group = dist.group.WORLD
+        for size in SIZES:
+            for allowed in False, dist.get_rank() == 0:
+                with pytest.raises(InvalidError, match="pass allow_padding=True"):
+                    DataLoader(range(size), BATCH_SIZE, group=group, allow_padding=allowed)
+        for option, total in ("allow_padding", 34), ("shuffle", 34), ("drop_last", 32):
+            loader = DataLoader(range(33), BATCH_SIZE, group=group, **{option: True})
+            assert sum(map(len, loader)) == total // RANKS
+        alone, _ = dist.new_subgroups(1)
+        assert sum(map(len, DataLoader(range(33), BATCH_SIZE, group=alone))) == 33
+
+    run_ranks(RANKS, run)
 
 
 def test_plain_loop_with_fsdp(monkeypatch):
@@ -96,10 +113,10 @@ def test_lightning():
     def evaluate(loader):
         class Data(DataModule):
             def val_dataloader(self):
-                return DataLoader(loader.dataset, BATCH_SIZE, group=self.group)
+                return DataLoader(loader.dataset, BATCH_SIZE, group=self.group, allow_padding=True)
 
         trainer = quiet_trainer(devices=RANKS, max_epochs=2)
-        trainer.fit(Module(), Data(range(RANKS)))
+        trainer.fit(Module(), Data(range(RANKS), shuffle=True))
         return trainer.callback_metrics["accuracy"]
 
     check_accuracy(evaluate)
@@ -147,7 +164,7 @@ def test_trainer(origin, key, write, tmp_path):
             trainer = transformers.Trainer(train_dataset=training, data_collator=collate, **options)
         else:
             group = dist.group.WORLD
-            loader = DataLoader(training, 8, group=group, collate_fn=collate, num_workers=1)
+            loader = DataLoader(training, 8, True, group=group, collate_fn=collate, num_workers=1)
             trainer = Trainer(train_loader=loader, **options)
         trainer.train()
         logged = {name: value for log in trainer.state.log_history for name, value in log.items()}

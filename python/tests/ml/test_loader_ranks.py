@@ -93,7 +93,7 @@ def check_resumptions(corpus, seed, layouts, alone):
         while left:
             layout, groups = rng.choice(layouts)
             ranks, batch_size, steps = len(layout[0]), rng.randint(1, 9), rng.randint(1, 20)
-            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), **order}
+            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), "allow_padding": True, **order}
             batches = None
             if groups:
                 dataset = draw_dataset(corpus, seed)
@@ -200,13 +200,14 @@ def test_the_last_step():
         for size, drop_last in itertools.product([1, 12, 13, 17, 23], [False, True]):
             if drop_last and size < 12:
                 continue
-            ours = DataLoader(range(size), 4, group=dist.group.WORLD, drop_last=drop_last)
+            options = {"group": dist.group.WORLD, "allow_padding": True}
+            ours = DataLoader(range(size), 4, drop_last=drop_last, **options)
             sampler = torch.utils.data.DistributedSampler(
                 range(size), shuffle=False, drop_last=drop_last
             )
             theirs = torch.utils.data.BatchSampler(sampler, 4, drop_last)
             assert (len(ours), flatten(ours), ours.epoch) == (len(theirs), flatten(theirs), 1)
-            evaluation = DataLoader(range(size), 4, group=dist.group.WORLD)
+            evaluation = DataLoader(range(size), 4, **options)
             assert sorted(flatten(gather(flatten(unpadded(evaluation))))) == list(range(size))
 
     run_ranks(3, run)
@@ -251,16 +252,16 @@ def test_splits_that_differ_among_ranks_are_an_error(corpus):
     dataset = corpus.tokens("web", revision=corpus.tokens("web").revision)
 
     def run():
-        group = dist.group.WORLD
+        options = {"group": dist.group.WORLD, "allow_padding": True}
         split, _ = random_split(dataset, [100, 30], torch.Generator().manual_seed(dist.get_rank()))
         with pytest.raises(kvd.InvalidError, match="disagree about dataset"):
-            DataLoader(Subset(dataset.with_transform(len), split.indices), group=group)
+            DataLoader(Subset(dataset.with_transform(len), split.indices), **options)
         for workers in 0, 1:
             with pytest.raises(kvd.InvalidError, match=r"Wrapper.*with_transform"):
-                next(iter(DataLoader(Wrapper(split), group=group, num_workers=workers)))
+                next(iter(DataLoader(Wrapper(split), num_workers=workers, **options)))
         identified = Wrapper(dataset)
         identified.digest = dataset.digest
-        return flatten(DataLoader(identified, 50, group=group))
+        return flatten(DataLoader(identified, 50, **options))
 
     assert sorted(flatten(run_ranks(2, run))) == list(range(130))
 
@@ -274,8 +275,8 @@ def test_ranks_of_a_cluster_move_to_one_revision(corpus):
         dataset = [old, new][dist.get_rank()]
         for unmovable in Subset(dataset, range(9)), [old, corpus.objects()][dist.get_rank()]:
             with pytest.raises(kvd.RevisionMismatchError):
-                DataLoader(unmovable, group=dist.group.WORLD)
-        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD)
+                DataLoader(unmovable, group=dist.group.WORLD, allow_padding=True)
+        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD, allow_padding=True)
         assert dataset.revision == old.revision
         return flatten(unpadded(loader))
 
@@ -289,7 +290,7 @@ def test_ranks_without_a_cluster_must_list_one_revision(no_cluster, corpus):
 
     def run():
         with pytest.raises(kvd.RevisionMismatchError, match=new.revision):
-            DataLoader([old, new][dist.get_rank()], group=dist.group.WORLD)
+            DataLoader([old, new][dist.get_rank()], group=dist.group.WORLD, allow_padding=True)
 
     run_ranks(2, run)
 
@@ -306,7 +307,7 @@ def test_one_tag_with_two_meanings_on_hosts_without_a_cluster(corpus, tmp_path):
             dist.barrier()
         dataset = corpus.tokens("web", revision="v1")
         with pytest.raises(kvd.RevisionMismatchError):
-            DataLoader(dataset, group=dist.group.WORLD)
+            DataLoader(dataset, group=dist.group.WORLD, allow_padding=True)
         with pytest.raises(kvd.InvalidError, match=dataset.revision):
             list(torch.utils.data.DataLoader(dataset, 50))
         list(torch.utils.data.DataLoader(corpus.tokens("web", revision=dataset.revision), 50))

@@ -70,13 +70,16 @@ class DataLoader:
             another length, or only the first of these datasets. Each dataset continues where it
             was, and so does the epoch, up to its new length. A dataset keeps its share of `window`,
             so that of a new one is additional. A mixture inside the mixture cannot change.
+        allow_padding: Accept repeated samples in the last step, because the loop leaves `padding`
+            out of its results, or only trains. A group of several ranks needs this, `shuffle` or
+            `drop_last`.
         num_workers, options: As for PyTorch's loader, such as `collate_fn`, `pin_memory` and
             `persistent_workers`. Those that would change the order are refused.
 
     Raises:
         RevisionMismatchError: The peers have different samples, and cannot move to one revision.
-        InvalidError: They differ in anything else that determines the batches, `group` is missing,
-            or an option cannot be used with the dataset.
+        InvalidError: They differ in anything else that determines the batches, `group` or
+            `allow_padding` is missing, or an option cannot be used with the dataset.
     """
 
     def __init__(
@@ -93,6 +96,7 @@ class DataLoader:
         local: bool = False,
         allow_batch_change: bool = False,
         allow_mixture_change: bool = False,
+        allow_padding: bool = False,
         num_workers: int = 0,
         **options: Any,
     ) -> None:
@@ -115,6 +119,8 @@ class DataLoader:
 
         def describe_sources() -> tuple[list[str | None], list[str]]:
             _check_options(self._options, options)
+            if not (allow_padding or shuffle):
+                _refuse_padding(self._options)
             layout = Layout(dataset)
             if allow_mixture_change and not (shuffle and components_of(layout.root, None)):
                 raise InvalidError(
@@ -363,6 +369,17 @@ def _check_options(options: Options, torch_options: Mapping[str, Any]) -> None:
         raise InvalidError("window must be a positive number of bytes, and needs shuffle=True")
     if options.window < CHUNK_SIZE:
         log.warning("window=%d hardly shuffles, because it counts bytes", options.window)
+
+
+def _refuse_padding(options: Options) -> None:
+    # The dataset's length does not matter, or a job could begin to fail once a file is added.
+    if options.ranks > 1 and not options.drop_last:
+        raise InvalidError(
+            f"cannot divide the samples among {options.ranks} ranks: the last step may repeat "
+            "some, which Lightning's self.log and accelerate's gather_for_metrics would count; "
+            "pass allow_padding=True and, to evaluate, add up results[~loader.padding] over all "
+            "batches and ranks, as torchmetrics.MeanMetric does, instead of averaging each batch"
+        )
 
 
 class _Pipeline:
