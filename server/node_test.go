@@ -13,8 +13,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -139,7 +141,6 @@ func TestStopDuringWrites(t *testing.T) {
 		require.NoError(t, err)
 		_, err = watch.Recv()
 		require.NoError(t, err)
-		var stopping atomic.Bool
 		var written atomic.Int64
 		var writers errgroup.Group
 		warmedUp := make(chan struct{})
@@ -147,16 +148,18 @@ func TestStopDuringWrites(t *testing.T) {
 		for w := range 4 {
 			writers.Go(func() error {
 				for i := 0; ; i++ {
-					early := !stopping.Load()
-					_, err := kv.Put(context.Background(),
-						&kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: fmt.Appendf(nil, "%d/%d", w, i)})
+					request := &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: fmt.Appendf(nil, "%d/%d", w, i)}
+					var receiver peer.Peer
+					_, err := kv.Put(context.Background(), request, grpc.Peer(&receiver))
 					if err == nil {
 						if written.Add(1) == 50 {
 							close(warmedUp)
 						}
 						continue
 					}
-					if status.Code(err) != codes.Unavailable || (early && len(status.Convert(err).Details()) == 0) {
+					// A request that found no connection has no receiver, and only a node adds details.
+					unanswered := receiver.Addr != nil && len(status.Convert(err).Details()) == 0
+					if status.Code(err) != codes.Unavailable || unanswered {
 						return fmt.Errorf("put %d: %w", i, err)
 					}
 					return nil
@@ -164,12 +167,12 @@ func TestStopDuringWrites(t *testing.T) {
 			})
 		}
 		<-warmedUp
-		stopping.Store(true)
 		began := time.Now()
-		c.stopNode(leader)
+		require.NoError(t, n.Stop(testContext(t)))
 		require.Less(t, time.Since(began), 2*time.Second)
 		require.NoError(t, writers.Wait())
-		require.NoError(t, n.Stop(context.Background()), "Stop is idempotent")
+		// This closes the writers' connection, and checks that Stop is idempotent.
+		c.stopNode(leader)
 		g, err := c.get("key")
 		require.NoError(t, err)
 
