@@ -69,6 +69,11 @@ func openFiles() int {
 
 func testAllocations(t *testing.T, f Factory) {
 	l := newFixture(t, f, 64<<10)
+	if conn, ok := l.conn.(rdma.Multirail); ok { // Opening rails in the background allocates too.
+		if err := conn.AwaitRails(t.Context()); err != nil {
+			t.Logf("some rails did not open: %v", err)
+		}
+	}
 	for _, n := range []int{1, 8} {
 		reads := make([]rdma.Read, n)
 		for i := range reads {
