@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/fakeverbs"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
@@ -20,7 +21,7 @@ import (
 // fakeTests are the subtests of TestFakeDevices.
 var fakeTests = []struct {
 	name string
-	run  func(*testing.T, *fakeState)
+	run  func(*testing.T, *fakeverbs.Host)
 }{
 	{"Conformance", testConformance},
 	{"SettingsComeFromNode", testSettingsComeFromNode},
@@ -39,10 +40,11 @@ var fakeTests = []struct {
 	{"Poll", testPoll},
 	{"Spinners", testSpinners},
 	{"RelaxedOrdering", testRelaxedOrdering},
+	{"Bouncing", testBouncing},
 	{"256Nodes", test256Nodes},
 }
 
-const never = int64(time.Minute / time.Millisecond)
+const never = time.Minute
 
 // awaitRails waits until c has n rails, checks that none crosses over, and returns them.
 func awaitRails(t *testing.T, c *conn, n int) []rdma.Rail {
@@ -67,7 +69,7 @@ func queuePairs(side any) (n int64) {
 	return n
 }
 
-func testConformance(t *testing.T, _ *fakeState) {
+func testConformance(t *testing.T, _ *fakeverbs.Host) {
 	testutil.Slow(t)
 	p := Provider{AcceptTimeout: 2 * time.Second, RescanInterval: time.Minute}
 	f := factory(p, p)
@@ -75,16 +77,18 @@ func testConformance(t *testing.T, _ *fakeState) {
 	rdmatest.Run(t, f)
 }
 
-func testSettingsComeFromNode(t *testing.T, fake *fakeState) {
+func testSettingsComeFromNode(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{GRHRequired: true, PKeys: []uint16{0xffff, 0x8001}})
+	latest := &fake.Port(0).Latest
 	p := newPair(t, Provider{PKey: 0x8001, TrafficClass: 104, ServiceLevel: 3}, Provider{}, 4096)
 	c, _ := p.connect()
 	require.NoError(t, p.read(c, make([]byte, 64), 0))
-	require.EqualValues(t, 0x8001, fake.pkey.Load())
-	require.EqualValues(t, 104, fake.trafficClass.Load())
-	require.EqualValues(t, 3, fake.serviceLevel.Load())
+	require.EqualValues(t, 0x8001, latest.PKey.Load())
+	require.EqualValues(t, 104, latest.TrafficClass.Load())
+	require.EqualValues(t, 3, latest.ServiceLevel.Load())
 }
 
-func testChosenDevice(t *testing.T, _ *fakeState) {
+func testChosenDevice(t *testing.T, _ *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{Devices: []string{"fake5"}}, 4096)
 	c, _ := p.connect()
 	require.NoError(t, c.AwaitRails(t.Context()))
@@ -93,7 +97,7 @@ func testChosenDevice(t *testing.T, _ *fakeState) {
 }
 
 // If two cables are swapped, the ports find each other after their first partners have failed.
-func testOtherPartner(t *testing.T, _ *fakeState) {
+func testOtherPartner(t *testing.T, _ *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{}, 4096)
 	ports := p.rig.Target.(*target).devices.ports()
 	ports[2], ports[6] = ports[6], ports[2]
@@ -102,10 +106,10 @@ func testOtherPartner(t *testing.T, _ *fakeState) {
 }
 
 // Connecting does not wait for a rail whose failure takes long to detect.
-func testSilentRail(t *testing.T, fake *fakeState) {
+func testSilentRail(t *testing.T, fake *fakeverbs.Host) {
 	four := Provider{Devices: []string{"fake[0-3]"}}
-	fake.retryMillis.Store(never)
-	fake.device[1].silent.Store(1)
+	fake.SetRetryTime(never)
+	fake.Port(1).Silent.Store(1)
 	p := newPair(t, four, four, 1<<20)
 	for _, p.targets = range []int{1, 256} {
 		for range 20 {
@@ -117,8 +121,8 @@ func testSilentRail(t *testing.T, fake *fakeState) {
 }
 
 // Neither pairing nor failover waits for the device to exhaust its retries.
-func testDeviceKeepsRetrying(t *testing.T, fake *fakeState) {
-	fake.retryMillis.Store(10 * never)
+func testDeviceKeepsRetrying(t *testing.T, fake *fakeverbs.Host) {
+	fake.SetRetryTime(10 * never)
 	p := newPair(t, Provider{}, Provider{}, 4<<20)
 	ports := p.rig.Target.(*target).devices.ports()
 	ports[2], ports[6] = ports[6], ports[2]
@@ -126,65 +130,65 @@ func testDeviceKeepsRetrying(t *testing.T, fake *fakeState) {
 	require.ErrorIs(t, c.AwaitRails(t.Context()), rdma.ErrHandshake)
 	awaitRails(t, c, fakeDevices)
 
-	fake.device[1].silent.Store(1)
+	fake.Port(1).Silent.Store(1)
 	require.NoError(t, p.read(c, make([]byte, 4<<20), 0))
 	awaitRails(t, c, fakeDevices-1)
 }
 
 // A rail whose address resolution hangs holds up only a few handshakes, all on its own device.
-func testUnresolvedRail(t *testing.T, fake *fakeState) {
+func testUnresolvedRail(t *testing.T, fake *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{}, 4096)
-	bad := &fake.device[3]
-	bad.unresolved.Store(1)
-	defer bad.unresolved.Store(0)
+	bad := fake.Device(3)
+	bad.Unresolved.Store(1)
+	defer bad.Unresolved.Store(0)
 	var conns []*conn
 	for range 3 * maxHandshakes {
 		c, _ := p.connect()
 		awaitRails(t, c, fakeDevices-1)
 		conns = append(conns, c)
 	}
-	testutil.Eventually(t, "handshakes at the limit", func() bool { return bad.resolving.Load() == maxHandshakes })
-	bad.unresolved.Store(0)
+	testutil.Eventually(t, "handshakes at the limit", func() bool { return bad.Delayed.Load() == maxHandshakes })
+	bad.Unresolved.Store(0)
 	for _, c := range conns {
 		awaitRails(t, c, fakeDevices)
 	}
 }
 
-func testNoRailWorks(t *testing.T, fake *fakeState) {
+func testNoRailWorks(t *testing.T, fake *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{}, 4096)
-	for i := range fake.device {
-		fake.device[i].silent.Store(1)
+	for i := range fakeDevices {
+		fake.Port(i).Silent.Store(1)
 	}
 	_, _, err := p.dial()
 	require.ErrorIs(t, err, rdma.ErrHandshake)
 	require.ErrorContains(t, err, "port 1 to the node's fake")
 
-	fake.retryMillis.Store(never)
+	fake.SetRetryTime(never)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	_, err = rdma.Connect(ctx, p.rig.Initiator, p.remote(new(rdma.Endpoint)))
 	require.ErrorIs(t, err, rdma.ErrTimeout)
 
 	// After the outage, the first connection finds the right partners again.
-	fake.retryMillis.Store(20)
-	for i := range fake.device {
-		fake.device[i].silent.Store(0)
+	fake.SetRetryTime(20 * time.Millisecond)
+	for i := range fakeDevices {
+		fake.Port(i).Silent.Store(0)
 	}
 	c, _ := p.connect()
 	awaitRails(t, c, fakeDevices)
 }
 
-func testRailLostAndRegained(t *testing.T, fake *fakeState) {
+func testRailLostAndRegained(t *testing.T, fake *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{}, 4<<20)
 	c, _ := p.connect()
 	awaitRails(t, c, fakeDevices)
 	stop := p.load(c, 2)
 	striped := make([]byte, 4<<20)
 	for range 2 {
-		fake.device[2].silent.Store(1)
+		fake.Port(2).Silent.Store(1)
 		require.NoError(t, p.read(c, striped, 0))
 		awaitRails(t, c, fakeDevices-1)
-		fake.device[2].silent.Store(0)
+		fake.Port(2).Silent.Store(0)
 		awaitRails(t, c, fakeDevices)
 		testutil.Eventually(t, "the rail carries data again", func() bool {
 			require.NoError(t, p.read(c, striped, 0))
@@ -197,13 +201,13 @@ func testRailLostAndRegained(t *testing.T, fake *fakeState) {
 }
 
 // A connection with two rails moves to other devices, whose keys it has not kept.
-func testRailReplaced(t *testing.T, fake *fakeState) {
+func testRailReplaced(t *testing.T, fake *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{}, 1<<20)
 	p.targets = 256
 	c, _ := p.connect()
 	buf := make([]byte, 1<<20)
 	for _, lost := range awaitRails(t, c, 2) {
-		fake.device[deviceIndex(lost)].silent.Store(1)
+		fake.Port(deviceIndex(lost)).Silent.Store(1)
 		require.NoError(t, p.read(c, buf, 0))
 		awaitRails(t, c, 2)
 	}
@@ -214,7 +218,7 @@ func testRailReplaced(t *testing.T, fake *fakeState) {
 }
 
 // A client that has no port for another rail does not keep asking the node for its ports.
-func testNoSparePort(t *testing.T, _ *fakeState) {
+func testNoSparePort(t *testing.T, _ *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{Devices: []string{"fake5"}}, 4096)
 	c, _ := p.connect()
 	offers := 0
@@ -232,7 +236,7 @@ func testNoSparePort(t *testing.T, _ *fakeState) {
 }
 
 // A delayed offer cannot displace a newer rail, and a token works only for its own session.
-func testStaleOffers(t *testing.T, _ *fakeState) {
+func testStaleOffers(t *testing.T, _ *fakeverbs.Host) {
 	one := Provider{Devices: []string{"fake0"}}
 	p := newPair(t, one, one, 4096)
 	var last []byte
@@ -256,7 +260,7 @@ func testStaleOffers(t *testing.T, _ *fakeState) {
 	require.ErrorIs(t, err, errNoEndpoint)
 }
 
-func testStriping(t *testing.T, _ *fakeState) {
+func testStriping(t *testing.T, _ *fakeverbs.Host) {
 	const size = 8 << 20
 	p := newPair(t, Provider{}, Provider{}, size)
 	c, _ := p.connect()
@@ -290,7 +294,7 @@ func testStriping(t *testing.T, _ *fakeState) {
 	}), "a fence orders READs only on one rail")
 }
 
-func testNUMA(t *testing.T, _ *fakeState) {
+func testNUMA(t *testing.T, _ *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{}, 4096)
 	in := p.rig.Initiator.(*initiator)
 	in.numaNodes = []int{1}
@@ -310,7 +314,7 @@ func testNUMA(t *testing.T, _ *fakeState) {
 }
 
 // A waiter whose batch is incomplete keeps polling while it has spin time or the rail makes progress.
-func testPoll(t *testing.T, _ *fakeState) {
+func testPoll(t *testing.T, _ *fakeverbs.Host) {
 	for name, c := range map[string]struct {
 		spinLeft      time.Duration
 		otherSpinners bool // the device has maxSpinners already
@@ -345,7 +349,7 @@ func testPoll(t *testing.T, _ *fakeState) {
 }
 
 // Of many goroutines that wait on one device, all but maxSpinners sleep.
-func testSpinners(t *testing.T, fake *fakeState) {
+func testSpinners(t *testing.T, fake *fakeverbs.Host) {
 	one := Provider{Devices: []string{"fake0"}, SpinTime: time.Hour, ReadTimeout: time.Hour}
 	p := newPair(t, one, one, 4096)
 	var rails []*rail
@@ -353,8 +357,8 @@ func testSpinners(t *testing.T, fake *fakeState) {
 		c, _ := p.connect()
 		rails = append(rails, c.firstRail())
 	}
-	fake.retryMillis.Store(never)
-	fake.device[0].silent.Store(1)
+	fake.SetRetryTime(never)
+	fake.Port(0).Silent.Store(1)
 	var wg sync.WaitGroup
 	for _, r := range rails {
 		wg.Go(func() { _ = p.read(r.c, make([]byte, 64), 0) })
@@ -372,46 +376,62 @@ func testSpinners(t *testing.T, fake *fakeState) {
 	wg.Wait()
 }
 
-func testRelaxedOrdering(t *testing.T, fake *fakeState) {
+func testRelaxedOrdering(t *testing.T, fake *fakeverbs.Host) {
 	one := Provider{Devices: []string{"fake0"}}
 	p := newPair(t, one, one, 8192)
 	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(4096)
 	require.NoError(t, err)
 	defer func() { require.NoError(t, sink.Free()) }()
 	p.connect()
-	require.EqualValues(t, 8192+4096+slabBlocks*blockBytes, fake.relaxedBytes.Load())
-	require.Zero(t, fake.strictBytes.Load())
+	require.EqualValues(t, 8192+4096+slabBlocks*blockBytes, fake.Counters().RelaxedBytes)
+	require.Zero(t, fake.Counters().StrictBytes)
 	_, err = p.domain.Register(rdma.ControlRegion, p.mem)
 	require.NoError(t, err)
-	require.EqualValues(t, 8192, fake.strictBytes.Load())
+	require.EqualValues(t, 8192, fake.Counters().StrictBytes)
 
-	fake.rejectRelaxed.Store(1)
+	fake.Device(0).RejectRelaxed.Store(1)
 	old := newPair(t, one, one, 4096)
 	c, _ := old.connect()
 	require.NoError(t, old.read(c, make([]byte, 64), 0))
 }
 
+// READs go directly into a sink, and through bounce blocks into other memory.
+func testBouncing(t *testing.T, fake *fakeverbs.Host) {
+	const size = 1 << 20
+	p := newPair(t, Provider{}, Provider{}, size)
+	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(size)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, sink.Free()) }()
+	c, _ := p.connect()
+	require.NoError(t, p.read(c, sink.Bytes(), 0))
+	require.EqualValues(t, size, fake.Counters().ReadBytes)
+	require.Zero(t, fake.Counters().BouncedBytes)
+
+	require.NoError(t, p.read(c, make([]byte, size), 0))
+	require.EqualValues(t, size, fake.Counters().BouncedBytes)
+}
+
 // A client of 256 nodes with eight devices stays within the figures of docs/reference/limits.md, even while
 // it reads from all nodes at once into unregistered memory. One target plays all the nodes.
-func test256Nodes(t *testing.T, fake *fakeState) {
+func test256Nodes(t *testing.T, fake *fakeverbs.Host) {
 	const nodes, size = 256, 1 << 20
 	p := newPair(t, Provider{}, Provider{ReadTimeout: time.Hour}, size)
 	p.targets = nodes
-	nodeBytes := fake.relaxedBytes.Load()
+	nodeBytes := fake.Counters().RelaxedBytes
 	conns := make([]*conn, nodes)
 	// A handshake expires in real time, so none may have to wait for the CPU behind hundreds of others.
 	for i := range conns {
 		conns[i], _ = p.connect()
 		awaitRails(t, conns[i], 2)
 	}
-	idle := fake.relaxedBytes.Load() - nodeBytes
+	idle := fake.Counters().RelaxedBytes - nodeBytes
 	require.EqualValues(t, 2*nodes, queuePairs(p.rig.Initiator))
 	require.EqualValues(t, 2*2*nodes, ibv.Live().QPs, "counting both ends")
 
 	// Silence keeps every READ in flight, which is the worst case.
-	fake.retryMillis.Store(never)
-	for i := range fake.device {
-		fake.device[i].silent.Store(1)
+	fake.SetRetryTime(never)
+	for i := range fakeDevices {
+		fake.Port(i).Silent.Store(1)
 	}
 	buf := make([]byte, size)
 	for _, c := range conns {
@@ -419,10 +439,10 @@ func test256Nodes(t *testing.T, fake *fakeState) {
 		b.Reset()
 		c.Post(b)
 	}
-	busy := fake.relaxedBytes.Load() - nodeBytes
+	busy := fake.Counters().RelaxedBytes - nodeBytes
 	var inFlight int64
 	for i, s := range p.rig.Initiator.(RailCounter).RailStats() {
-		peak := fake.device[i].peakInFlight.Load()
+		peak := fake.Device(i).PeakInFlight.Load()
 		require.InDelta(t, 2*nodes/fakeDevices, s.QueuePairs, 40, "queue pairs on %s", s.Device)
 		require.GreaterOrEqual(t, peak, s.QueuePairs*ownBytes, "every rail must be able to post")
 		require.LessOrEqual(t, peak, windowBytes+s.QueuePairs*ownBytes)
