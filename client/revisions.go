@@ -59,8 +59,13 @@ type Listing struct{ core *core.Listing }
 
 // Listing returns a revision of a prefix in a cache namespace, from a listing of the origin that began
 // after the call. Concurrent callers share listings, but can get different revisions if the origin is
-// changing. Read permission is enough. Listing logs the progress if it takes long, and a warning if it
-// finds writes that have not reached the origin. During an outage it waits, and names the stored revisions.
+// changing. Read permission is enough. Listing logs the progress if it takes long. During an outage it
+// waits, and names the stored revisions.
+//
+// The revision has every write and delete under the prefix that the cluster acknowledged before the call,
+// under any grant, unless a rollback or the loss of a cluster has discarded it. Listing waits for those
+// uploads, and returns their error if they are stuck. Without a quorum it cannot learn of them, and succeeds
+// only if the origin equals a stored revision.
 //
 // If c is a view of one revision, Listing returns what that has under the prefix, or [ErrNotListed] if it
 // does not list all of the prefix.

@@ -753,26 +753,6 @@ func TestListingSaysWhatItWaitsFor(t *testing.T) {
 	})
 }
 
-func TestListingWarnsOfDirtyFiles(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		log := u.captureLog()
-		warns := func(dir string) bool {
-			before := log.count("kvctl flush")
-			u.count(dir)
-			return log.count("kvctl flush") > before
-		}
-		writer, err := u.open("out/b", true)
-		require.NoError(t, err)
-		_, err = writer.Put(u.ctx, []byte("log"), []byte("step"), core.AsLog(true)) // stays dirty
-		require.NoError(t, err)
-		require.True(t, warns("out/b"))
-		require.True(t, warns("out"))
-		require.False(t, warns("out/a"))
-		require.NoError(t, writer.Flush(u.ctx, nil, nil))
-		require.False(t, warns("out/b"))
-	})
-}
-
 func TestCommitIsListedOnce(t *testing.T) {
 	url := "hf://org/name@" + strings.Repeat("a", 40) + "/"
 	var driver origin.Driver

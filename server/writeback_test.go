@@ -450,8 +450,7 @@ func TestOutsideChangesBlockConditionalWrites(t *testing.T) {
 		w.store("marker", nil)
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
 		_, err := w.runs.Listing(w.ctx, nil)
-		require.NoError(t, err)
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict, "a listing decides nothing")
+		require.ErrorIs(t, err, kvd.ErrOriginConflict)
 		w.requireValue("ours", []byte("written"))
 
 		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("clean"), core.Discard), kvd.ErrNotFound)

@@ -42,6 +42,9 @@ type Job struct {
 	Skipped        int64  `json:"skipped"`
 	SkippedExample string `json:"skipped_example,omitempty"`
 
+	// PendingUploads counts the writes and deletes that must reach the origin before a warm-up lists it.
+	PendingUploads int64 `json:"pending_uploads,omitempty"`
+
 	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
 	TotalObjects int64 `json:"total_objects"`
 	TotalBytes   int64 `json:"total_bytes"`

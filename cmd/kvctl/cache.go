@@ -117,6 +117,10 @@ func (s *settings) warm(
 	var shown int64 // a job that changes nodes starts counting again
 	sized := false
 	opts.Progress = func(j kvd.Job) {
+		if j.PendingUploads > 0 {
+			bar.note("waiting for %s", plural(uint64(j.PendingUploads), "upload"))
+			return
+		}
 		if j.TotalBytes == 0 || opts.MeasureOnly {
 			bar.note("listed %s", plural(uint64(j.TotalObjects), "object"))
 			return

@@ -83,8 +83,8 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 	return cmd
 }
 
-// dumpSource returns the client from which to dump a prefix. Unless clients write there, that
-// is a view of a revision that lists the whole prefix.
+// dumpSource returns the client from which to dump a prefix. That is a view of a revision that lists the
+// whole prefix, unless clients write there: a dump must be able to rescue files that cannot be uploaded.
 func (s *settings) dumpSource(ctx context.Context, c *core.Client, revision, prefix string) (*core.Client, error) {
 	if revision != "" {
 		view, err := s.revisionFiles().At(ctx, c, revision, core.ForPrefix([]byte(prefix)))

@@ -229,7 +229,11 @@ type BacklogRequest struct {
 	// The caller was opened for writing, so Backlog.loss omits the keys that were discarded before that.
 	Writer bool `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
 	// One of Backlog.overlaps, to ask about that namespace's changes of the same objects instead.
-	Overlap       uint32 `protobuf:"varint,90,opt,name=overlap,proto3" json:"overlap,omitempty"`
+	Overlap uint32 `protobuf:"varint,90,opt,name=overlap,proto3" json:"overlap,omitempty"`
+	// The caller is about to list the prefix for a revision, which requires the right to read. The backlog is
+	// then empty as soon as it has no change under the prefix, has only errors that hold up such a change, and
+	// reports no past loss.
+	ForRevision   bool `protobuf:"varint,91,opt,name=for_revision,json=forRevision,proto3" json:"for_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -320,6 +324,13 @@ func (x *BacklogRequest) GetOverlap() uint32 {
 	return 0
 }
 
+func (x *BacklogRequest) GetForRevision() bool {
+	if x != nil {
+		return x.ForRevision
+	}
+	return false
+}
+
 // Backlog describes the oldest changes of a queue.
 type Backlog struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -353,7 +364,7 @@ type Backlog struct {
 	// The changes by the directory that their writers have declared: first those that fail, and then the
 	// oldest. A long list is cut short, and a flush gets none.
 	Directories []*DirectoryBacklog `protobuf:"bytes,70,rep,name=directories,proto3" json:"directories,omitempty"`
-	// For the first request of a flush, the other namespaces that may have changes under its prefix.
+	// For the first request of a flush or for a revision, the other namespaces that may have changes under its prefix.
 	Overlaps      []uint32 `protobuf:"varint,90,rep,packed,name=overlaps,proto3" json:"overlaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3092,7 +3103,7 @@ var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xef\x01\n" +
+	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x92\x02\n" +
 	"\x0eBacklogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
@@ -3101,7 +3112,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x05flush\x18\x05 \x01(\bR\x05flush\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
 	"\x06writer\x18P \x01(\bR\x06writer\x12\x18\n" +
-	"\aoverlap\x18Z \x01(\rR\aoverlap\"\x9d\x06\n" +
+	"\aoverlap\x18Z \x01(\rR\aoverlap\x12!\n" +
+	"\ffor_revision\x18[ \x01(\bR\vforRevision\"\x9d\x06\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +

@@ -133,6 +133,6 @@ func jobFields(j kvd.Job) map[string]any {
 	return map[string]any{
 		"id": j.ID, "revision": j.Revision, "objects": j.Objects, "bytes": j.Bytes, "skipped": j.Skipped,
 		"total_objects": j.TotalObjects, "total_bytes": j.TotalBytes, "failed": j.Failed,
-		"fetched_bytes": j.FetchedBytes, "cached_bytes": j.CachedBytes,
+		"fetched_bytes": j.FetchedBytes, "cached_bytes": j.CachedBytes, "pending_uploads": j.PendingUploads,
 	}
 }

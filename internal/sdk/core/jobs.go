@@ -63,9 +63,14 @@ func (c *Client) Warm(ctx context.Context, prefix []byte, opts kvd.WarmOptions) 
 	if opts.MeasureOnly {
 		want.Kind = kvdv1.Job_KIND_MEASURE
 	}
-	listing, err := c.listing(ctx, prefix, nil, func(j *kvdv1.Job) {
+	listing, err := c.listing(ctx, prefix, nil, func(p revision.Progress) {
 		if opts.Progress != nil {
-			opts.Progress(kvd.Job{Kind: "list", Prefix: string(want.Prefix), TotalObjects: j.GetProgress().GetObjects()})
+			opts.Progress(kvd.Job{
+				Kind:           "list",
+				Prefix:         string(want.Prefix),
+				PendingUploads: p.PendingUploads,
+				TotalObjects:   p.Objects,
+			})
 		}
 	})
 	if err == nil {
@@ -116,7 +121,7 @@ func (c *Client) CancelJob(ctx context.Context, id string) error {
 }
 
 // WithJobTrace returns a context whose calls invoke advanced whenever a job that they wait for, such as
-// a listing of the origin, has made progress. advanced must not block.
+// a listing of the origin or the uploads before it, has made progress. advanced must not block.
 func WithJobTrace(ctx context.Context, advanced func()) context.Context {
 	return revision.WithJobTrace(ctx, advanced)
 }

@@ -131,7 +131,7 @@ type Listing struct {
 	listed   index.Revision
 }
 
-// Listing returns a revision of a prefix in a cache namespace, from a listing of the origin that began after the call.
+// Listing returns a revision of a prefix in a cache namespace, which has every change acknowledged before the call.
 func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption) (*Listing, error) {
 	c, err := c.connect(ctx)
 	if err != nil {
@@ -141,7 +141,7 @@ func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption)
 }
 
 func (c *Client) listing(
-	ctx context.Context, prefix []byte, opts []ReadOption, progress func(*kvdv1.Job),
+	ctx context.Context, prefix []byte, opts []ReadOption, progress func(revision.Progress),
 ) (*Listing, error) {
 	origin, err := c.objects.Origin("list")
 	if err != nil {

@@ -138,8 +138,7 @@ func (c *Client) IsWritten(prefix string) bool {
 	return c.objects.IsWritten(c.Prefix() + prefix)
 }
 
-// CheckWritten is like [Client.IsWritten], but asks the cluster. If it returns true, a revision can lack what
-// [Client.List] shows.
+// CheckWritten is like [Client.IsWritten], but asks the cluster.
 func (c *Client) CheckWritten(ctx context.Context, prefix string) (bool, error) {
 	return c.objects.CheckWritten(ctx, c.Prefix()+prefix)
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"sync/atomic"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
@@ -55,7 +54,7 @@ func (o *immutableOrigin) listed(ctx context.Context) *revisionFinder {
 }
 
 func (o *immutableOrigin) list() {
-	quiet := func(*kvdv1.Job) {}
+	quiet := func(revision.Progress) {}
 	snapshot, err := o.revisions.List(o.layers.Cluster.Context(), "", read.Newest, quiet)
 	if err == nil && snapshot.ID != "" {
 		o.use(snapshot)

@@ -248,3 +248,26 @@ func (ns *Namespace) ResumeFromRecords(ctx context.Context, prefix string) error
 	o.answers.addPage(dir, empty)
 	return nil
 }
+
+// findsDirty reports whether it finds a dirty record under a prefix. It gives up soon, because a job can
+// start without a quorum.
+func (f *liveFinder) findsDirty(ctx context.Context, prefix string) bool {
+	head, err := f.revisions.Head(ctx, read.Newest)
+	if err != nil || !head.Written.Overlaps(prefix) {
+		return false
+	}
+	ctx, cancel := f.cluster.WithFallbackTimeout(ctx)
+	defer cancel()
+	q := Query{Prefix: []byte(prefix)}
+	for {
+		written, err := f.readOverlay(ctx, q)
+		if err != nil {
+			return false
+		}
+		found := slices.ContainsFunc(written.items, func(it overlayItem) bool { return it.Dirty })
+		if found || written.last == nil {
+			return found
+		}
+		q.StartAfter = written.last
+	}
+}

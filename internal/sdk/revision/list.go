@@ -23,15 +23,20 @@ const (
 	maxNamed = 3
 )
 
-// List returns the revision of a prefix from a listing of the origin that began after the call. If the
-// prefix has no objects, the result may have no ID and cover nothing. It passes the states of the job to
-// progress, or logs those of a long one if that is nil.
+// Progress describes a call of [Store.List].
+type Progress struct {
+	PendingUploads int64 // the changes that must reach the origin before the listing begins
+	Objects        int64 // listed so far
+}
+
+// List returns the revision of a prefix from a listing of the origin, which has every change under the prefix
+// that the cluster acknowledged before the call (uploads.go). If the prefix has no objects, the result may have
+// no ID and cover nothing. It reports to progress, or logs what takes long if that is nil.
 //
 // Unless the consistency is linearizable, List needs a quorum only if no stored revision equals the listing.
 func (s *Store) List(
-	ctx context.Context, prefix string, consistency read.Consistency, progress func(*kvdv1.Job),
+	ctx context.Context, prefix string, consistency read.Consistency, progress func(Progress),
 ) (*Snapshot, error) {
-	asked := time.Now()
 	if consistency != read.Linearizable {
 		consistency = read.Newest
 	}
@@ -39,8 +44,7 @@ func (s *Store) List(
 	if err != nil {
 		return nil, err
 	}
-	l := &lister{store: s, prefix: prefix, asked: asked, stored: nameStored(c, prefix), progress: progress}
-	l.nextNotice = asked.Add(firstNotice)
+	l := &lister{store: s, prefix: prefix, stored: nameStored(c, prefix), progress: progress}
 	snapshot, err := l.list(ctx, consistency)
 	if errors.Is(err, kvd.ErrOriginUnavailable) || conn.Retryable(err) || (err != nil && ctx.Err() != nil) {
 		return nil, fmt.Errorf("%w%s", err, l.remedy())
@@ -56,22 +60,38 @@ func (s *Store) List(
 type lister struct {
 	store      *Store
 	prefix     string
-	asked      time.Time
 	stored     []string // from nameStored
-	progress   func(*kvdv1.Job)
+	progress   func(Progress)
 	nextNotice time.Time
 }
 
 func (l *lister) list(ctx context.Context, consistency read.Consistency) (*Snapshot, error) {
 	s := l.store
-	if consistency != read.Linearizable && s.outage.Load() != nil {
-		if found, err := l.matchStored(ctx); found != nil || err != nil {
-			return found, err
+	uploaded := false
+	if consistency != read.Linearizable {
+		var err error
+		uploaded, err = l.tryAwaitUploads(ctx)
+		if err != nil {
+			return nil, err
 		}
-		// Wait here rather than in the job, to be able to say why.
-		l.warn("waiting for a quorum to store a new revision" + l.remedy())
-		if _, err := s.Head(ctx, read.Linearizable); err != nil {
-			return nil, fmt.Errorf("store a new revision of %s, which needs a quorum: %w", s.origin()+l.prefix, err)
+		if !uploaded || s.outage.Load() != nil {
+			if found, err := l.matchStored(ctx); found != nil || err != nil {
+				return found, err
+			}
+			// Wait here rather than in the job, to be able to say why.
+			l.warn("waiting for a quorum to store a new revision" + l.remedy())
+			if _, err := s.Head(ctx, read.Linearizable); err != nil {
+				return nil, fmt.Errorf("store a new revision of %s, which needs a quorum: %w", l.url(), err)
+			}
+		}
+	}
+	if !uploaded {
+		queues, err := l.findUploads(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if err := l.awaitUploads(ctx, queues); err != nil {
+			return nil, err
 		}
 	}
 	id, err := l.run(ctx, &kvdv1.RunJobRequest{})
@@ -96,22 +116,22 @@ func (l *lister) matchStored(ctx context.Context) (*Snapshot, error) {
 	return l.store.search(ctx, id, l.prefix, read.Newest)
 }
 
-// run completes and sends the request for a listing, and returns the ID of the revision.
+// run completes and sends the request for a listing that begins after the call, and returns the ID of the revision.
 func (l *lister) run(ctx context.Context, req *kvdv1.RunJobRequest) (string, error) {
 	req.NamespaceId = l.store.cluster.Namespace().ID
 	req.Job = &kvdv1.Job{Kind: kvdv1.Job_KIND_LIST, Prefix: []byte(l.prefix)}
-	j, err := l.store.runJob(ctx, "list", req, l.asked, l.observe)
+	l.nextNotice = time.Now().Add(firstNotice)
+	j, err := l.store.runJob(ctx, "list", req, l.observe)
 	return j.GetProgress().GetRevision(), err
 }
 
 func (l *lister) observe(j *kvdv1.Job) {
 	if l.progress != nil {
-		l.progress(j)
+		l.progress(Progress{Objects: j.GetProgress().GetObjects()})
 	}
-	if time.Now().Before(l.nextNotice) {
+	if !l.noticeIsDue() {
 		return
 	}
-	l.nextNotice = time.Now().Add(noticeInterval)
 	switch objects := j.GetProgress().GetObjects(); {
 	case objects == 0 || j.GetError() != nil:
 		l.warn("waiting for a listing of the bucket" + l.remedy())
@@ -121,8 +141,19 @@ func (l *lister) observe(j *kvdv1.Job) {
 	}
 }
 
+// noticeIsDue reports whether it is time for a message, and if so schedules the next.
+func (l *lister) noticeIsDue() bool {
+	if time.Now().Before(l.nextNotice) {
+		return false
+	}
+	l.nextNotice = time.Now().Add(noticeInterval)
+	return true
+}
+
+func (l *lister) url() string { return l.store.origin() + l.prefix }
+
 func (l *lister) warn(message string, args ...any) {
-	args = append([]any{"url", l.store.origin() + l.prefix}, args...)
+	args = append([]any{"url", l.url()}, args...)
 	l.store.cluster.Config().Logger.Warn(message, args...)
 }
 

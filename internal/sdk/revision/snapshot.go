@@ -164,13 +164,13 @@ func (s *Store) Versioning(ctx context.Context) (resp *kvdv1.GetVersioningRespon
 // be nil, and returns the last one that it has seen. The job's own failure is returned as an error.
 func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress func(*kvdv1.Job)) (*kvdv1.Job, error) {
 	req := &kvdv1.RunJobRequest{NamespaceId: s.cluster.Namespace().ID, Job: want}
-	return s.runJob(ctx, op, req, time.Now(), progress)
+	return s.runJob(ctx, op, req, progress)
 }
 
-// runJob is like RunJob for a caller that asked at the given time.
 func (s *Store) runJob(
-	ctx context.Context, op string, req *kvdv1.RunJobRequest, asked time.Time, progress func(*kvdv1.Job),
+	ctx context.Context, op string, req *kvdv1.RunJobRequest, progress func(*kvdv1.Job),
 ) (*kvdv1.Job, error) {
+	asked := time.Now()
 	want := req.Job
 	want.Id = rand.Uint64() | 1
 	var latest *kvdv1.Job
@@ -179,7 +179,9 @@ func (s *Store) runJob(
 		err := owner.Call(ctx, s.cluster, op, owner.Wait, want.Prefix, func(call *conn.CacheCall) error {
 			req.MaxAgeMs = time.Since(asked).Milliseconds()
 			_, err := call.RunJob(req, func(j *kvdv1.Job) {
-				traceJob(ctx, latest, j)
+				if j.GetProgress().GetObjects() != latest.GetProgress().GetObjects() {
+					traceProgress(ctx)
+				}
 				latest = j
 				if progress != nil {
 					progress(j)
@@ -217,9 +219,8 @@ func WithJobTrace(ctx context.Context, advanced func()) context.Context {
 	return context.WithValue(ctx, jobTraceKey{}, advanced)
 }
 
-func traceJob(ctx context.Context, before, after *kvdv1.Job) {
-	advanced, ok := ctx.Value(jobTraceKey{}).(func())
-	if ok && after.GetProgress().GetObjects() != before.GetProgress().GetObjects() {
+func traceProgress(ctx context.Context) {
+	if advanced, ok := ctx.Value(jobTraceKey{}).(func()); ok {
 		advanced()
 	}
 }

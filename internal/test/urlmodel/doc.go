@@ -12,8 +12,8 @@
 // whose URLs they open, so each of their sessions is a team of its own, unless the cluster has no
 // tenants. The model allows only these differences from one map:
 //
-//   - Until a flush, a change in the cluster may be missed by other teams, by sessions without the
-//     cluster, and by new revisions.
+//   - A change in the cluster may be missed by other teams, and by sessions without the cluster, until
+//     it is flushed or a new revision in the cluster includes it.
 //   - A session may miss what has reached the bucket by another way since it opened, for at most its
 //     TTL. If it is writable, only its listings may.
 //   - A writer may be refused, and a flush may fail, while another team writes an overlapping URL.

@@ -332,6 +332,10 @@ func (r *run) readNewRevision(ctx context.Context, h *handle) {
 	require.NoError(r.t, err)
 	listed := inBucket(h, sizes)
 	r.requireListing(from, h.dir, listed)
+	if h.inCluster() {
+		require.Equal(r.t, r.model.latest(h.dir), listed, "the revision lacks an acknowledged change")
+		r.model.flush(h.dir)
+	}
 
 	key := r.pickKey(h.dir)
 	if r.oneIn(3) {
@@ -380,14 +384,11 @@ func (r *run) tryFlush(ctx context.Context, h *handle) bool {
 	return true
 }
 
-// tag first flushes, so that the model knows what the revision has.
 func (r *run) tag(ctx context.Context, h *handle) {
-	if !r.tryFlush(ctx, h) {
-		return
-	}
 	created := tag{name: pick(r, tagNames), dir: h.dir, objects: r.model.latest(h.dir)}
 	r.logf("%v tags %s", h, created.name)
 	id, err := h.Tag(ctx, created.name)
+	r.model.flush(h.dir)
 	existing := r.model.tagAt(created.name, h.dir)
 	if existing >= 0 && !maps.Equal(r.model.tags[existing].objects, created.objects) {
 		r.requireFailure(h, err, kvd.ErrAlreadyExists)

@@ -192,15 +192,15 @@ class KeyList(Source):
         """Raise `InvalidError` unless `view` has the versions that a live listing has shown."""
         unmatched = dict(self._live_etags)
         # A file that was written through kvd has another ETag in a revision. A new revision has
-        # that file if the live client still sees the same, and it is uploaded.
-        for reader in view, client:
+        # that file if the live client still sees the same.
+        for reader in [view] if self._listed_in else [view, client]:
             for item in reader.list(self.prefix) if unmatched else ():
-                if not item.dirty and unmatched.get(item.key) == item.etag:
+                if unmatched.get(item.key) == item.etag:
                     del unmatched[item.key]
         for key in unmatched:
             raise InvalidError(
-                f"revision {view.revision} lacks the version of {key!r} that was listed; flush any "
-                "writes, and list the keys at a revision, as with client.at().list()"
+                f"revision {view.revision} lacks the version of {key!r} that was listed; "
+                "list the keys at a revision, as with client.at().list()"
             )
 
     def _check_versions(self) -> None:

@@ -107,6 +107,8 @@ class Job:
     """The part of `bytes` that was not cached already."""
     cached_bytes: int
     """The part of `total_bytes` that was cached at the end."""
+    pending_uploads: int = 0
+    """The writes and deletes that must reach the bucket before it is listed."""
 
 
 @dataclass(frozen=True)

@@ -104,7 +104,6 @@ def test_keys_of_a_live_listing_get_a_revision(origin, key, write, writable):
     with kvd.Client(f"file://{origin}/{key}", writable=writable) as client:
         if writable:
             client.put("b", b"2")
-            client.flush()
         listed = list(client.list())
         dataset = Dataset(client, listed)
         write({"a": b"22"})

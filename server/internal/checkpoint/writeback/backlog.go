@@ -34,6 +34,9 @@ const (
 func (s *Service) ownBacklog(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {
+	if req.GetForRevision() {
+		return s.revisionBacklog(ctx, ns, req)
+	}
 	if ns.GetPossibleLoss() != "" {
 		// The cached record of the namespace may be outdated. Reading the latest one lets a flush
 		// succeed right after an operator has acknowledged a possible loss of writes.
@@ -72,6 +75,38 @@ func (s *Service) ownBacklog(
 		l.uploader.discards.report(b, req.GetPrefix())
 	}
 	return b, nil
+}
+
+// revisionBacklog is like backlog, but leaves out what does not hold up the changes under the prefix, such
+// as a log that the same job writes elsewhere.
+func (s *Service) revisionBacklog(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
+) (*kvdv1.Backlog, error) {
+	all, err := s.backlog(ctx, ns, req)
+	if err != nil {
+		return nil, err
+	}
+	b := &kvdv1.Backlog{Through: all.Through, Changes: all.Changes, Bytes: all.Bytes, SentBytes: all.SentBytes}
+	if b.Changes == 0 {
+		return b, nil
+	}
+	if _, err := s.origin(ns); err != nil {
+		b.Error = rpcerr.Item(err)
+		return b, nil
+	}
+	err = s.asLeader(ctx, ns, func(_ context.Context, l *leader) error {
+		oldest := l.uploader.queue.FirstUnder(string(req.GetPrefix()))
+		switch {
+		case l.replica.Retired(): // its queue may be partly deleted
+			return rpcerr.NoReplica(l.replica.Number)
+		case oldest == 0, oldest > b.Through:
+			b = &kvdv1.Backlog{Through: b.Through}
+		default:
+			l.uploader.addBlocker(b, oldest)
+		}
+		return nil
+	})
+	return b, err
 }
 
 // queueIsEmpty reports whether this node's replica of a namespace's upload queue has no changes.

@@ -2,7 +2,9 @@ package writeback
 
 import (
 	"context"
+	"fmt"
 	"math"
+	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
@@ -16,10 +18,14 @@ import (
 
 // This file has what a queue does for the namespaces that overlap its own. See package ownership.
 
-// GetBacklog implements kvdv1.WriteBackServer. The first response to a flush names the other namespaces that own
-// objects under its prefix, and the client then flushes each of those.
+// GetBacklog implements kvdv1.WriteBackServer. The first response to a flush, or for a revision, names the other
+// namespaces that own objects under its prefix, and the client then waits for each of those.
 func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
-	ns, err := s.authorizeCache(ctx, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
+	want := meta.RightRead | meta.RightWrite
+	if req.GetForRevision() {
+		want = meta.RightRead
+	}
+	ns, err := s.authorizeCache(ctx, want, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}
@@ -27,7 +33,8 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 		return s.overlapBacklog(ctx, ns, req)
 	}
 	b, err := s.ownBacklog(ctx, ns, req)
-	if err != nil || !req.GetFlush() || req.GetWait() {
+	isFirst := (req.GetFlush() || req.GetForRevision()) && !req.GetWait()
+	if err != nil || !isFirst {
 		return b, err
 	}
 	b.Overlaps, err = s.otherOwners(ctx, ns, string(req.GetPrefix()))
@@ -67,19 +74,28 @@ func (s *Service) overlapBacklog(
 		Through:     req.GetThrough(),
 		Wait:        req.GetWait(),
 		Flush:       req.GetFlush(),
+		ForRevision: req.GetForRevision(),
 	})
-	if err != nil || mayResolve(auth.FromContext(ctx), other) {
+	caller := auth.FromContext(ctx)
+	if err != nil || (mayResolve(caller, other) && caller.Allows(meta.RightRead, other)) {
 		return b, err
 	}
 	// The other fields, and the messages, can describe keys that the caller may not read, and remedies
 	// that it cannot apply.
+	problem := "cannot be uploaded at present"
+	blocked := other.GetOrigin() + string(b.GetBlockedKey())
+	if len(b.GetBlockedKey()) > 0 && strings.HasPrefix(blocked, ns.GetOrigin()) && caller.Allows(meta.RightRead, ns) {
+		problem += fmt.Sprintf(", beginning with %q", blocked)
+	}
 	return &kvdv1.Backlog{
-		Through:    b.GetThrough(),
-		Changes:    b.GetChanges(),
-		Bytes:      b.GetBytes(),
-		ErrorAgeMs: b.GetErrorAgeMs(),
-		Error:      redact(b.GetError(), url, "cannot be uploaded at present"),
-		Loss:       redact(b.GetLoss(), url, "may have been lost"),
+		Through:           b.GetThrough(),
+		Changes:           b.GetChanges(),
+		Bytes:             b.GetBytes(),
+		SentBytes:         b.GetSentBytes(),
+		AwaitsLateRequest: b.GetAwaitsLateRequest(),
+		ErrorAgeMs:        b.GetErrorAgeMs(),
+		Error:             redact(b.GetError(), url, problem),
+		Loss:              redact(b.GetLoss(), url, "may have been lost"),
 	}, nil
 }
 

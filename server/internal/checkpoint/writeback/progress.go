@@ -59,6 +59,19 @@ func (u *uploader) addProgress(
 	return blockers
 }
 
+// addBlocker adds to b the failure, if any, of the blocker of the change with a log index.
+func (u *uploader) addBlocker(b *kvdv1.Backlog, index uint64) {
+	c := u.blocker(index)
+	if c == nil {
+		return
+	}
+	if slices.Contains(u.lostIndexes(), c.Index) {
+		u.reportLoss(b, []*kvdv1.Change{c})
+	} else if t := u.dispatcher.taskOf(c); t != nil {
+		u.addFailure(b, []*task{t}, nil)
+	}
+}
+
 // addFailure adds to b the first failure among some tasks and lost changes, both in order.
 func (u *uploader) addFailure(b *kvdv1.Backlog, tasks []*task, lost []*kvdv1.Change) {
 	// A loss makes a waiting flush give up. It is withheld while earlier changes are still being

@@ -225,6 +225,19 @@ func (q Queue) NumDirectories() int {
 	return len(o.namespaces[q.namespace])
 }
 
+// FirstUnder returns the log index of the oldest queued change whose name has a prefix, or zero.
+func (q Queue) FirstUnder(prefix string) (first uint64) {
+	isUnder := func(e outlineEntry) bool { return layout.NameHasPrefix(e.name, prefix) }
+	for d := range q.overlapping(prefix) {
+		for _, list := range d.lists() {
+			if i := slices.IndexFunc(list, isUnder); i >= 0 && (first == 0 || list[i].index < first) {
+				first = list[i].index
+			}
+		}
+	}
+	return first
+}
+
 // LastUnder returns the log index of the last queued change whose name has a prefix, or zero.
 func (q Queue) LastUnder(prefix string) (last uint64) {
 	for d := range q.overlapping(prefix) {

@@ -1,0 +1,147 @@
+package revision
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// # Waiting for uploads
+//
+// A revision lists the origin, which gets a write only after the cluster has acknowledged it. A job that
+// opens what another has just written would thus train on a part of it. So before it lists, a client
+//
+//  1. asks the upload queue of its namespace for the log index of the last change under the prefix, and for
+//     the other namespaces that own objects there, whose queues it asks in turn (findUploads);
+//  2. waits until no queue has a change under the prefix up to its index (awaitUploads);
+//  3. asks for a listing that begins after that.
+//
+// All indexes are fixed before the wait, so a writer that keeps writing cannot delay the revision. Each
+// client waits by itself, because a shared wait would include the writes that precede its last member.
+
+// quorumTimeout outlasts an election. Upload queues that do not answer within it count as having no quorum.
+const quorumTimeout = 5 * time.Second
+
+// tryAwaitUploads finds and awaits the uploads under the prefix. It returns false if there is no quorum to
+// find them.
+func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error) {
+	head := l.store.Known()
+	isWritten := head.Written.Overlaps(l.prefix) || head.External.Overlaps(l.prefix)
+	if l.store.outage.Load() != nil && !isWritten {
+		return false, nil // a dataset that nobody writes does not wait for the quorum a second time
+	}
+	timeout := quorumTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = min(timeout, time.Until(deadline)/2)
+	}
+	finding, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	queues, err := l.findUploads(finding)
+	if err != nil && finding.Err() != nil && ctx.Err() == nil {
+		return false, nil
+	}
+	if err != nil {
+		return false, err
+	}
+	return true, l.awaitUploads(ctx, queues)
+}
+
+// A queue is the part of one namespace's upload queue that a revision waits for.
+type queue struct {
+	overlap uint32 // see kvdv1.BacklogRequest
+	through uint64
+	changes int64 // when it was found
+}
+
+// findUploads returns the queues that have changes under the prefix.
+func (l *lister) findUploads(ctx context.Context) (queues []queue, err error) {
+	for overlaps := []uint32{0}; len(overlaps) > 0; overlaps = overlaps[1:] {
+		b, err := l.getBacklog(ctx, &kvdv1.BacklogRequest{Overlap: overlaps[0]})
+		if err != nil {
+			return nil, err
+		}
+		if b.GetChanges() > 0 {
+			queues = append(queues, queue{overlap: overlaps[0], through: b.GetThrough(), changes: b.GetChanges()})
+		}
+		overlaps = append(overlaps, b.GetOverlaps()...)
+	}
+	return queues, nil
+}
+
+// awaitUploads waits until the origin has the changes of some queues.
+func (l *lister) awaitUploads(ctx context.Context, queues []queue) error {
+	var remaining int64
+	for _, q := range queues {
+		remaining += q.changes
+	}
+	l.nextNotice = time.Now()
+	for _, q := range queues {
+		remaining -= q.changes
+		report := func(changes int64) { l.reportUploads(remaining + changes) }
+		if err := l.awaitQueue(ctx, q, report); err != nil {
+			return fmt.Errorf("list %s, which must include writes that the bucket lacks: %w", l.url(), err)
+		}
+	}
+	return nil
+}
+
+// awaitQueue fails if an upload needs an operator. Like any call, it waits through other failures until the
+// deadline or, if there is none, for CallTimeout without progress.
+func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes int64)) error {
+	_, hasDeadline := ctx.Deadline()
+	began := time.Now()
+	progressed := began
+	var last *kvdv1.Backlog
+	for {
+		elapsed := time.Since(began)
+		b, err := l.getBacklog(ctx, &kvdv1.BacklogRequest{Overlap: q.overlap, Through: q.through, Wait: true})
+		if err != nil && ctx.Err() != nil && last.GetError() != nil {
+			return fmt.Errorf("%w: %w", ctx.Err(), conn.BacklogOf(last).Err)
+		}
+		if err != nil || b.GetChanges() == 0 {
+			return err
+		}
+		report(b.GetChanges())
+		failure := conn.BacklogOf(b).Err
+		advanced := b.GetChanges() < last.GetChanges() || b.GetSentBytes() > last.GetSentBytes()
+		isCurrent := b.GetErrorAgeMs() < elapsed.Milliseconds() // an earlier error may have been remedied
+		switch {
+		case failure != nil && isCurrent && !conn.Retryable(failure):
+			return failure
+		case failure == nil, advanced, b.GetAwaitsLateRequest():
+			progressed = time.Now()
+			traceProgress(ctx)
+		case !hasDeadline && time.Since(progressed) > l.store.cluster.Config().CallTimeout:
+			return failure
+		}
+		last = b
+	}
+}
+
+func (l *lister) reportUploads(pending int64) {
+	if l.progress != nil {
+		l.progress(Progress{PendingUploads: pending})
+	} else if l.noticeIsDue() {
+		l.warn("waiting for earlier writes to reach the bucket", "uploads", pending)
+	}
+}
+
+// getBacklog completes a request, and sends it to the leader of its queue.
+func (l *lister) getBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (b *kvdv1.Backlog, err error) {
+	cluster := l.store.cluster
+	req.NamespaceId = cluster.Namespace().ID
+	req.Prefix = []byte(l.prefix)
+	req.ForRevision = true
+	owner := cmp.Or(req.Overlap, req.NamespaceId)
+	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(owner))
+	err = cluster.CallLeader(ctx, "look for uploads", shard, func(ctx context.Context, r *conn.Remote) (err error) {
+		b, err = r.WriteBack.GetBacklog(ctx, req)
+		return err
+	})
+	return b, err
+}
