@@ -22,12 +22,15 @@ import (
 // one. A change may therefore replace it if it is known to precede the change. What uploader.learn
 // has recorded does not show that, because it looks only after the change. These do:
 //
-//   - The client had seen the object when it made the change.
 //   - The origin dates the object before the change. The uploader measures the offset of the
 //     origin's clock, so the two need not be synchronized.
 //   - The origin's time is too coarse to tell, and the time in the write ID is before the change.
 //     That time counts only if the origin's confirms it, so a wrong clock can misorder only writes
 //     that are less than maxTie apart.
+//
+// If the change's client had seen the object's version, or has relied on it, the object counts as
+// earlier unless the same evidence shows it to be later. The version alone proves nothing, because a
+// bucket derives it from the bytes: it stays the same if the other writer stores those again.
 //
 // A change is dated by the leader that accepted it. If another uploads it, the difference between
 // their clocks adds to the error. S3 dates a multipart upload by its start, so a file that was open
@@ -46,25 +49,28 @@ const (
 )
 
 // checkPrecedence returns an error that wraps origin.ErrConflict if the object is another kvd
-// writer's, and is not known to precede the change.
+// writer's, and does not count as preceding the change. conflict must have returned nil.
 func (o observedObject) checkPrecedence(ctx context.Context, originClock *originClock) error {
-	// Any other condition names the version to replace, or is an operator's decision.
-	replacesAny := o.change.Condition == kvdv1.Change_CONDITION_UNTIL_STALE
 	_, related := o.relatedWrite()
-	seenByClient := o.known.GetSeen() != 0 && o.isKnown()
-	if !replacesAny || o.writeID == "" || related || seenByClient {
+	if o.change.Condition == kvdv1.Change_CONDITION_NONE || o.writeID == "" || related {
 		return nil
 	}
+	// Any other condition names the version to replace.
+	replacesAny := o.change.Condition == kvdv1.Change_CONDITION_UNTIL_STALE
+	isEarlier := !replacesAny || (o.known.GetSeen() != 0 && o.isKnown())
 	if !o.current.ModTime.IsZero() {
 		modified, err := originClock.toLocal(ctx, o.current.ModTime)
 		if err != nil {
 			return fmt.Errorf("read the origin's clock: %w", err)
 		}
-		if precedes(modified, writeTimeOf(o.writeID), time.UnixMilli(o.change.UnixMs)) {
-			return nil
-		}
+		claimed := writeTimeOf(o.writeID)
+		changed := time.UnixMilli(o.change.UnixMs)
+		isEarlier = precedes(modified, claimed, changed) || (isEarlier && !follows(modified, claimed, changed))
 	}
-	return otherWriterError{}
+	if !isEarlier {
+		return otherWriterError{}
+	}
+	return nil
 }
 
 type otherWriterError struct{}
@@ -78,11 +84,12 @@ func (otherWriterError) Unwrap() error { return origin.ErrConflict }
 // precedes reports whether an object is known to be older than a change. modified is its time
 // according to the origin, and claimed according to its writer.
 func precedes(modified interval, claimed, changed time.Time) bool {
-	if modified.latest.Before(changed) {
-		return true
-	}
-	confirmed := modified.latest.Sub(modified.earliest) <= maxTie && !claimed.Before(modified.earliest)
-	return confirmed && claimed.Before(changed)
+	return modified.latest.Before(changed) || (modified.confirms(claimed) && claimed.Before(changed))
+}
+
+// follows is like precedes, but reports whether the object is known to be newer.
+func follows(modified interval, claimed, changed time.Time) bool {
+	return modified.earliest.After(changed) || (modified.confirms(claimed) && claimed.UnixMilli() > changed.UnixMilli())
 }
 
 // writeTimeOf returns the time in a write ID, by its writer's clock, or zero if it has none.
@@ -96,6 +103,11 @@ func writeTimeOf(writeID string) time.Time {
 
 // An interval bounds the time of an event, by this node's clock.
 type interval struct{ earliest, latest time.Time }
+
+// confirms reports whether the interval is short, and contains t.
+func (i interval) confirms(t time.Time) bool {
+	return i.latest.Sub(i.earliest) <= maxTie && !t.Before(i.earliest) && !t.After(i.latest)
+}
 
 // An originClock converts an origin's times to this node's. It is safe for concurrent use.
 type originClock struct {

@@ -84,7 +84,41 @@ func TestDeleteKeepsALaterDirectWrite(t *testing.T) {
 	})
 }
 
-func TestObjectThatTheClientSawNeedsNoClock(t *testing.T) {
+// The version of an object depends only on its bytes, so the client has seen that of both writes.
+func TestChangeKeepsALaterWriteOfTheSameBytes(t *testing.T) {
+	for name, test := range map[string]struct {
+		change    func(*world)
+		conflicts bool
+	}{
+		"delete":          {change: func(w *world) { w.delete("k") }, conflicts: true},
+		"conditional put": {change: func(w *world) { w.put("k", "ours", w.ifCurrent) }, conflicts: true},
+		"append":          {change: func(w *world) { w.put("k", "ours", w.appending) }, conflicts: true},
+		"end of a rename": {change: func(w *world) {
+			moved := &kvdv1.Precondition{IfVersion: w.seen("k"), UnwrittenVersion: w.seen("k"), Implicit: true}
+			op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written("k"), Precondition: moved}
+			w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}})
+		}},
+	} {
+		for _, delay := range []time.Duration{10 * time.Millisecond, time.Minute} {
+			t.Run(fmt.Sprint(name, " ", delay), func(t *testing.T) {
+				inWorld(t, func(w *world) {
+					w.otherWriter(directID(time.Now()))
+					test.change(w)
+					pass(delay)
+					w.otherWriter(directID(time.Now()))
+					w.elect()
+					w.settle()
+					require.Equal(w.t, "theirs", w.contents()["k"])
+					reason := w.backlog().GetError().GetDetail().GetReason()
+					require.Equal(w.t, test.conflicts, reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT)
+					require.Equal(w.t, test.conflicts, w.backlog().Changes > 0)
+				})
+			})
+		}
+	}
+}
+
+func TestObjectThatTheClientSawCountsAsEarlier(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.otherWriter(directID(time.Now().Add(time.Hour)))
 		w.delete("k")

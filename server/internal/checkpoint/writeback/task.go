@@ -551,7 +551,8 @@ func (t *task) publish(ctx context.Context) error {
 func (t *task) delete(ctx context.Context) error {
 	err := t.attempt(ctx, func(w origin.Write) error { return t.origin.Delete(ctx, w) })
 	_, replaced := errors.AsType[*origin.ConflictError](err)
-	if replaced && t.change.Condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE {
+	rewritten := errors.Is(err, otherWriterError{})
+	if (replaced || rewritten) && t.change.Condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE {
 		t.log.Warn("keeping an object that another program has replaced since kvd renamed the earlier version",
 			"key", t.key())
 		return t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Origin: &kvdv1.OriginState{}})
