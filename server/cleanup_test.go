@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -371,5 +372,99 @@ func TestCleanupReachesTheSuccessor(t *testing.T) {
 		require.Greater(t, s.namespace("job/").GetId(), collected)
 		s.requireFile(c, "model", "weights")
 		require.NoError(t, c.Flush(s.ctx, nil, nil))
+	})
+}
+
+// marks returns the marks in a directory.
+func (b *MemBucket) marks(dir string) (keys []string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for key := range b.objects {
+		if strings.HasPrefix(key, dir+origin.MarkDir+"/") {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
+func TestNamespacesOfADirectoryLeaveOneMark(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		operator := s.cfg
+		operator.Namespace = labURL + "job/"
+		operator.Writable = true
+		s.runJob(operator, "model", "first")
+		s.awaitCleanup()
+		first := s.bucket.marks("job/")
+		require.NotEmpty(t, first)
+
+		cfg, _ := s.grant("job/")
+		for range 2 {
+			s.runJob(cfg, "model", "weights")
+			s.awaitCleanup()
+			require.Nil(t, s.namespace("job/"))
+			require.ElementsMatch(t, first, s.bucket.marks("job/"))
+		}
+	})
+}
+
+func TestSuccessorUploadsToADeletedDirectory(t *testing.T) {
+	for _, nodes := range []int{1, 3} {
+		withSharedCluster(t, nodes, func(t *testing.T, s *sharedCluster) {
+			cfg, _ := s.grant("job/")
+			saveAndFlush := func(model string) {
+				c := s.open(cfg)
+				defer c.Close()
+				s.save(c, "model", model)
+				require.NoError(t, c.Flush(s.ctx, nil, nil))
+			}
+			saveAndFlush("first")
+			marks := s.bucket.marks("job/")
+			id := s.namespace("job/").GetId()
+			var stops sync.WaitGroup
+			for i := range nodes {
+				stops.Go(func() { s.stopNode(i) })
+			}
+			stops.Wait()
+			for _, key := range append(marks, "job/model") {
+				require.NoError(t, s.bucket.Remove(key))
+			}
+
+			all := make([]int, nodes)
+			for i := range nodes {
+				all[i] = i
+				s.cfgs[i].DataDir = t.TempDir()
+			}
+			s.mustStart(all...)
+			saveAndFlush("second")
+			require.Equal(t, id, s.namespace("job/").GetId(), "a new namespace would have made the mark")
+			require.Equal(t, "second", string(s.bucket.Contents("job/model")))
+			require.Len(t, s.bucket.marks("job/"), 1)
+		})
+	}
+}
+
+func TestMarkThatAnotherNodeSeesIsNotRecreated(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		virtualNet.BufferBytes = 8 << 10 // There are many short connections.
+		var buckets [3]*MemBucket        // The same URL leads to another on each node.
+		for i := range buckets {
+			buckets[i] = NewMemBucket(false, func(string, []byte, bool) {})
+		}
+		direct := func(_ context.Context, _ string, _ int, serve func() error) error { return serve() }
+		s := &sharedCluster{cacheFixture: startWritable(t, len(buckets), 0, func(cfg *Config) {
+			cfg.Stores = append(cfg.Stores, buckets[max(founderID(cfg), 1)-1].Store("lab", direct))
+			cfg.ArenaBytes = 256 << 20
+		}).cacheFixture}
+		for job := range 4 { // so that some queues are led by nodes that have not made their marks
+			dir := fmt.Sprintf("job%d/", job)
+			cfg, _ := s.grant(dir)
+			s.runJob(cfg, "model", "weights")
+			time.Sleep(time.Second)
+			marked := 0
+			for _, b := range buckets {
+				marked += len(b.marks(dir))
+			}
+			require.Equal(t, 1, marked)
+		}
 	})
 }

@@ -19,10 +19,10 @@ import (
 const (
 	// MarkDir is the directory of an origin that holds its marks. Listings omit it.
 	//
-	// A mark is an object whose name is unique to a namespace. Each node defines its own stores, so one
+	// A mark is an object whose name is unique to a cluster and a URL. Each node defines its own stores, so one
 	// name can lead to different places. The nodes that see the mark write to the same one.
 	//
-	// Lifecycle rules delete marks, so a node recreates one in a bucket where it has seen it. It never
+	// Lifecycle rules delete marks, so a node may recreate one in a bucket (see [SeenMarks]). It never
 	// does in a directory, whose path leads elsewhere as soon as a file system is not mounted.
 	MarkDir = layout.MarkDir
 
@@ -34,16 +34,18 @@ const (
 	markContents = "kvd recognizes this location by this object.\n"
 )
 
-// SeenMarks is a node's durable set of the marks that it has seen in buckets. An element stands for a
-// mark and its location. Implementations are safe for concurrent use.
+// SeenMarks knows in which buckets an origin's marks have been seen. A location identifies a place in a
+// bucket. Implementations are safe for concurrent use.
 type SeenMarks interface {
-	Contains(mark string) bool
-	Add(mark string)
+	// Add records that this node has seen a mark at a location.
+	Add(location string)
+	// MayRecreate reports whether a mark that is missing at a location belongs there.
+	MayRecreate(ctx context.Context, location string) bool
 }
 
 // A mark is the object that an Origin must see before it writes.
 type mark struct {
-	id        string // empty if none is required
+	idOf      func(dir string) string // nil if none is required
 	seenMarks SeenMarks
 	dirs      func() []string               // see SetMarkedDirs; may be nil
 	seen      sync.Map                      // the time.Time at which the mark was last seen, by directory
@@ -85,10 +87,10 @@ func (o *Origin) putMark(ctx context.Context, dir, id string) error {
 	return err
 }
 
-// RequireMark makes Inspect and all writes call [Origin.CheckMark] for the mark with the given ID. Call
-// it before any other method.
-func (o *Origin) RequireMark(id string, seenMarks SeenMarks) {
-	o.mark.id = id
+// RequireMark makes Inspect and all writes call [Origin.CheckMark]. idOf returns the ID of the mark in a
+// directory. Call RequireMark before any other method.
+func (o *Origin) RequireMark(idOf func(dir string) string, seenMarks SeenMarks) {
+	o.mark.idOf = idOf
 	o.mark.seenMarks = seenMarks
 }
 
@@ -122,7 +124,7 @@ func (o *Origin) markedDir(key string) string {
 func (o *Origin) CheckMark(ctx context.Context) error {
 	var errs []error
 	for _, dir := range slices.Backward(o.markedDirs()) {
-		errs = append(errs, o.wrap("stat", dir+markKey(o.mark.id), o.checkMark(ctx, dir)))
+		errs = append(errs, o.wrap("stat", dir+markKey(o.mark.idOf(dir)), o.checkMark(ctx, dir)))
 	}
 	return cmp.Or(errs...)
 }
@@ -131,11 +133,12 @@ func (o *Origin) CheckMark(ctx context.Context) error {
 func (o *Origin) checkMark(ctx context.Context, name string) error {
 	dir := o.markedDir(name)
 	seen, ok := o.mark.seen.Load(dir)
-	if o.mark.id == "" || (ok && time.Since(seen.(time.Time)) < markInterval) {
+	if o.mark.idOf == nil || (ok && time.Since(seen.(time.Time)) < markInterval) {
 		return nil
 	}
 	began := time.Now()
-	key := dir + markKey(o.mark.id)
+	id := o.mark.idOf(dir)
+	key := dir + markKey(id)
 	err := o.request(ctx, key, func(ctx context.Context) error {
 		_, err := o.driver.Stat(ctx, key)
 		return err
@@ -143,9 +146,9 @@ func (o *Origin) checkMark(ctx context.Context, name string) error {
 	inBucket := o.location.Bucket != ""
 	switch {
 	case err == nil && inBucket:
-		o.mark.seenMarks.Add(o.markAtLocation())
-	case errors.Is(err, ErrNotFound) && inBucket && o.mark.seenMarks.Contains(o.markAtLocation()):
-		err = o.putMark(ctx, dir, o.mark.id)
+		o.mark.seenMarks.Add(o.locationID())
+	case errors.Is(err, ErrNotFound) && inBucket && o.mark.seenMarks.MayRecreate(ctx, o.locationID()):
+		err = o.putMark(ctx, dir, id)
 	case errors.Is(err, ErrNotFound):
 		return fmt.Errorf("%w: this node does not see %s, which marks the namespace's origin; give every node the "+
 			"same directory or bucket, or, if no node sees it, create an empty file of that name in the origin",
@@ -162,10 +165,10 @@ func (o *Origin) checkMark(ctx context.Context, name string) error {
 func (o *Origin) refusesOverwrites(ctx context.Context, key string) bool {
 	last := o.mark.overwrite.Load()
 	// Without a mark, the test that a Direct has made cannot be repeated.
-	if last != nil && (o.mark.id == "" || time.Since(last.began) < overwriteInterval) {
+	if last != nil && (o.mark.idOf == nil || time.Since(last.began) < overwriteInterval) {
 		return last.refused
 	}
-	if o.mark.id == "" || o.location.Bucket == "" || o.checkMark(ctx, key) != nil {
+	if o.mark.idOf == nil || o.location.Bucket == "" || o.checkMark(ctx, key) != nil {
 		return false
 	}
 	// Until the test has a result, concurrent writes take the safe way instead of waiting.
@@ -176,7 +179,9 @@ func (o *Origin) refusesOverwrites(ctx context.Context, key string) bool {
 	create := func(ctx context.Context) error {
 		payload := newPayload(ctx, []byte(markContents))
 		defer payload.revoke()
-		w := Write{Key: o.markedDir(key) + markKey(o.mark.id), ID: o.mark.id, Exclusive: true}
+		dir := o.markedDir(key)
+		id := o.mark.idOf(dir)
+		w := Write{Key: dir + markKey(id), ID: id, Exclusive: true}
 		_, err := o.driver.Put(ctx, w, payload)
 		return err
 	}
@@ -185,8 +190,8 @@ func (o *Origin) refusesOverwrites(ctx context.Context, key string) bool {
 	return refused
 }
 
-// markAtLocation identifies the required mark at the origin's location.
-func (o *Origin) markAtLocation() string {
+// locationID identifies the origin's location without showing it.
+func (o *Origin) locationID() string {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q", o.location.Bucket, o.location.Prefix))
-	return fmt.Sprintf("%s %x", o.mark.id, sum[:16])
+	return fmt.Sprintf("%x", sum[:16])
 }

@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"testing"
@@ -8,6 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 )
+
+func fixedID(string) string { return "id" }
 
 func TestWritesRequireTheMark(t *testing.T) {
 	ctx := t.Context()
@@ -20,7 +23,7 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.ErrorIs(t, CheckWriteKey(MarkDir+"/id"), ErrInvalidKey)
 
 	wrong, _ := tree(t, MarkDir+"/another")
-	wrong.RequireMark("id", nil)
+	wrong.RequireMark(fixedID, nil)
 	_, err := wrong.Put(ctx, Write{Key: "shard", ID: "1"}, nil)
 	require.ErrorIs(t, err, ErrMisconfigured)
 	require.ErrorContains(t, err, MarkDir+"/id")
@@ -32,7 +35,7 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.ErrorIs(t, wrong.ProbeWrite(ctx), ErrMisconfigured)
 
 	right := open(t, DirStore(dir), "")
-	right.RequireMark("id", nil)
+	right.RequireMark(fixedID, nil)
 	require.NoError(t, right.ProbeWrite(ctx))
 	name := filepath.Join(dir, MarkDir, "id")
 	require.NoError(t, os.Remove(name))
@@ -44,33 +47,32 @@ func TestWritesRequireTheMark(t *testing.T) {
 
 type markSet map[string]bool
 
-func (s markSet) Contains(mark string) bool { return s[mark] }
-func (s markSet) Add(mark string)           { s[mark] = true }
+func (s markSet) MayRecreate(_ context.Context, location string) bool { return s[location] }
+func (s markSet) Add(location string)                                 { s[location] = true }
 
 func TestMarkIsRecreatedOnlyWhereItWasSeen(t *testing.T) {
 	ctx := t.Context()
 	creator, dir := tree(t, "old")
 	require.NoError(t, creator.Mark(ctx, "id"))
-	check := func(at Location, id string, seen SeenMarks) error {
+	check := func(at Location, seen SeenMarks) error {
 		store := DirStore(dir)
 		store.Locate = func(string) Location { return at }
 		o := open(t, store, "")
-		o.RequireMark(id, seen)
+		o.RequireMark(fixedID, seen)
 		return o.CheckMark(ctx)
 	}
 	seen := markSet{}
 	bucket := Location{Bucket: "a", Prefix: "runs/"}
-	require.NoError(t, check(bucket, "id", seen))
-	require.NoError(t, check(Location{}, "id", seen))
+	require.NoError(t, check(bucket, seen))
+	require.NoError(t, check(Location{}, seen))
 	name := filepath.Join(dir, MarkDir, "id")
 	require.NoError(t, os.Remove(name))
 
 	for _, other := range []Location{{}, {Bucket: "b", Prefix: "runs/"}, {Bucket: "a"}} {
-		require.ErrorIs(t, check(other, "id", seen), ErrMisconfigured)
+		require.ErrorIs(t, check(other, seen), ErrMisconfigured)
 	}
-	require.ErrorIs(t, check(bucket, "another", seen), ErrMisconfigured)
-	require.ErrorIs(t, check(bucket, "id", markSet{}), ErrMisconfigured)
+	require.ErrorIs(t, check(bucket, markSet{}), ErrMisconfigured)
 	require.NoFileExists(t, name)
-	require.NoError(t, check(bucket, "id", seen))
+	require.NoError(t, check(bucket, seen))
 	require.FileExists(t, name)
 }

@@ -2024,6 +2024,7 @@ func (x *ProbeOriginRequest) GetMarkOnly() bool {
 
 type ProbeOriginResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	MarkUnknown   bool                   `protobuf:"varint,1,opt,name=mark_unknown,json=markUnknown,proto3" json:"mark_unknown,omitempty"` // For mark_only: the node sees no mark of the namespace, and never has.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2056,6 +2057,13 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *ProbeOriginResponse) GetMarkUnknown() bool {
+	if x != nil {
+		return x.MarkUnknown
+	}
+	return false
 }
 
 // Change is a write or delete in an upload queue.
@@ -3275,8 +3283,9 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03tag\x18\x01 \x01(\tR\x03tag\"T\n" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
-	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"\x15\n" +
-	"\x13ProbeOriginResponse\"\xd0\a\n" +
+	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"8\n" +
+	"\x13ProbeOriginResponse\x12!\n" +
+	"\fmark_unknown\x18\x01 \x01(\bR\vmarkUnknown\"\xd0\a\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +

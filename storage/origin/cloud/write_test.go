@@ -115,8 +115,8 @@ func TestWriteIsRepeatedAfterAnInternalError(t *testing.T) {
 
 type noMarks struct{}
 
-func (noMarks) Contains(string) bool { return false }
-func (noMarks) Add(string)           {}
+func (noMarks) MayRecreate(context.Context, string) bool { return false }
+func (noMarks) Add(string)                               {}
 
 func TestNewKeyIsInspectedUnlessTheStoreEnforcesConditions(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -132,7 +132,7 @@ func TestNewKeyIsInspectedUnlessTheStoreEnforcesConditions(t *testing.T) {
 			s.SetFaults(c.faults)
 			o := openWritable(t, s.BucketURL("bucket"))
 			require.NoError(t, o.Mark(t.Context(), "id"))
-			o.RequireMark("id", noMarks{})
+			o.RequireMark(func(string) string { return "id" }, noMarks{})
 			bucket.Put("runs/taken", []byte("theirs"))
 			_, err := o.Put(t.Context(), origin.Write{Key: "taken", ID: "1", ProbablyNew: true}, []byte("ours"))
 			require.ErrorIs(t, err, origin.ErrConflict)

@@ -184,10 +184,11 @@ func (s *Service) PrepareDir(
 		return rpcerr.Invalid("%s is already written under another URL, such as through a symbolic link, "+
 			"and neither would see the other's writes; use that URL", part.GetOrigin())
 	}
-	return s.check(ctx, part, func(ctx context.Context, o *origin.Origin) error { return o.Mark(ctx, s.MarkID(ns)) })
+	id := s.MarkID(part.GetOrigin())
+	return s.check(ctx, part, func(ctx context.Context, o *origin.Origin) error { return o.Mark(ctx, id) })
 }
 
-// writablePart describes a directory of ns as a writable namespace with the same mark.
+// writablePart describes a directory of ns as a writable namespace.
 func writablePart(ns *kvdv1.NamespaceInfo, dir string) *kvdv1.NamespaceInfo {
 	part := proto.CloneOf(ns)
 	part.Origin += dir
@@ -264,7 +265,7 @@ func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error
 	// caller has canceled the request.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTime(ctx, ns))
 	defer cancel()
-	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {
+	if err := o.Mark(ctx, s.MarkID(ns.GetOrigin())); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
 			"node %d: %v; %s exists but may be unable to upload, so drop it and create it again",
 			s.cfg.NodeID, err, objecturl.Describe(ns.GetName()))
@@ -272,10 +273,11 @@ func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error
 	return nil
 }
 
-// MarkID returns the ID of the hidden object that marks the origin of a writable namespace. The ID
-// is derived from the cluster's hash seed, and is hashed so that it does not reveal the seed.
-func (s *Service) MarkID(ns *kvdv1.NamespaceInfo) string {
-	sum := sha256.Sum256(fmt.Append(nil, "mark ", s.cfg.Cluster.GetHashSeed(), ns.GetId()))
+// MarkID returns the ID of the hidden object that marks the directory with a URL. It is the same in all
+// namespaces of the cluster and its successors, so that they leave only one. It is derived from the
+// cluster's hash seed, and is hashed so that it does not reveal the seed.
+func (s *Service) MarkID(url string) string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "mark %d %s", s.cfg.Cluster.GetHashSeed(), url))
 	return fmt.Sprintf("%x", sum[:8])
 }
 

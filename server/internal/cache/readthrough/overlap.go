@@ -84,7 +84,7 @@ func (s *Service) overlaps(
 	deadline, _ := ctx.Deadline() // check sets one, and needs time to report the result
 	searching, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
 	defer cancel()
-	marked, markErr := o.Contains(searching, other.MarkOf(s.MarkID(ns)))
+	marked, markErr := o.Contains(searching, other.MarkOf(s.MarkID(ns.GetOrigin())))
 	if !marked {
 		inside, err := other.Contains(searching, probe)
 		if err := cmp.Or(markErr, err); err != nil && !inside {

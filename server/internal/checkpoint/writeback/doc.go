@@ -60,8 +60,8 @@
 //  6. A key's record is removed only if reads that do not find it see the same state of the origin
 //     or a newer one. Otherwise an acknowledged write would appear to be undone.
 //  7. A node inspects and changes an origin only if it has just seen the namespace's mark there, or
-//     has recreated the mark in a bucket where it saw it before. A misconfigured node would
-//     otherwise upload to the wrong place.
+//     has recreated the mark in a bucket, having seen it there or found that no live node knows it. A
+//     misconfigured node would otherwise upload to the wrong place.
 //  8. While a change is known to lack data, no later change of its job sends a visible request,
 //     even if the two were concurrent, so that the origin keeps its last complete checkpoint. That
 //     knowledge is not stored, so it ends when a holder returns.

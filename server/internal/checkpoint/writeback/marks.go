@@ -2,11 +2,13 @@ package writeback
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"maps"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -26,6 +28,11 @@ import (
 // would not say where a URL leads on this node. Any node may come to lead a queue, so all nodes
 // look for a mark when it is created, when they start, and periodically. If a leader has missed the
 // mark anyway, transferBlockedQueues probes the other voters, and one of them recreates it.
+//
+// A successor's nodes have no such records, so a mark that was deleted before they started is
+// orphaned: no node sees it, or has ever seen it. Nothing then suggests that one node's bucket is
+// more right than another's, so the leader creates the mark when it has something to upload, as it
+// would for a new namespace.
 
 const (
 	// A node checks for each namespace's mark every markCheckInterval, or every markRetryInterval
@@ -50,7 +57,7 @@ func (s *Service) AnnounceMark(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 			if node == s.cfg.NodeID {
 				_ = s.checkMark(ctx, ns)
 			} else {
-				_ = s.probeAt(ctx, node, req)
+				_, _ = s.probeAt(ctx, node, req)
 			}
 		})
 	}
@@ -64,7 +71,7 @@ func (s *Service) watchMarks(ctx context.Context) {
 		for id := range seen {
 			if s.cfg.Namespaces.Dropped(id) {
 				delete(seen, id)
-				s.cfg.SeenMarks.forget(s.cfg.Cache.MarkID(&kvdv1.NamespaceInfo{Id: id}))
+				s.cfg.SeenMarks.forget(s.marksName(id))
 			}
 		}
 		for _, ns := range s.cfg.Namespaces.List() {
@@ -91,8 +98,46 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 	return o.CheckMark(ctx)
 }
 
-// SeenMarks implements origin.SeenMarks with a file in the data directory. It remembers in which
-// buckets this node has seen a mark.
+// isMarkOrphaned reports whether this node must upload to a namespace's bucket, and no live node has
+// ever seen one of the namespace's marks. It is called when this node has just missed one.
+func (s *Service) isMarkOrphaned(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
+	if s.leaderOf(ns.GetId()) == nil || s.queueIsEmpty(ns) || s.cfg.SeenMarks.hasAny(s.marksName(ns.GetId())) {
+		return false
+	}
+	req := &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId(), MarkOnly: true}
+	var mayBeKnown atomic.Bool
+	var probes sync.WaitGroup
+	for _, node := range s.cfg.Members.LivePeers() {
+		probes.Go(func() {
+			if resp, _ := s.probeAt(ctx, node, req); !resp.GetMarkUnknown() {
+				mayBeKnown.Store(true)
+			}
+		})
+	}
+	probes.Wait()
+	return !mayBeKnown.Load()
+}
+
+// marksName returns the name under which SeenMarks has the locations of a namespace's marks. It
+// includes the seed, because the file can outlive a cluster.
+func (s *Service) marksName(namespace uint32) string {
+	return s.cfg.Cache.MarkID(fmt.Sprint(namespace)) + " "
+}
+
+// namespaceMarks implements origin.SeenMarks for one namespace.
+type namespaceMarks struct {
+	seen       *SeenMarks
+	name       string // see Service.marksName
+	isOrphaned func(context.Context) bool
+}
+
+func (m namespaceMarks) Add(location string) { m.seen.add(m.name + location) }
+
+func (m namespaceMarks) MayRecreate(ctx context.Context, location string) bool {
+	return m.seen.contains(m.name+location) || m.isOrphaned(ctx)
+}
+
+// SeenMarks remembers in which buckets this node has seen marks, in a file in the data directory.
 type SeenMarks struct {
 	fs   vfs.FS
 	path string
@@ -118,15 +163,25 @@ func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) *SeenMarks {
 	return s
 }
 
-// Contains implements origin.SeenMarks.
-func (s *SeenMarks) Contains(mark string) bool {
+func (s *SeenMarks) contains(mark string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.set[mark]
 }
 
-// Add implements origin.SeenMarks.
-func (s *SeenMarks) Add(mark string) {
+// hasAny reports whether the marks with a name have been seen in any location.
+func (s *SeenMarks) hasAny(name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for mark := range s.set {
+		if strings.HasPrefix(mark, name) {
+			return true
+		}
+	}
+	return false
+}
+
+func (s *SeenMarks) add(mark string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.set[mark] {
@@ -138,9 +193,9 @@ func (s *SeenMarks) Add(mark string) {
 	}
 }
 
-// forget removes the mark with an ID, in all locations. The file follows with the next Add.
-func (s *SeenMarks) forget(id string) {
+// forget removes the marks with a name, in all locations. The file follows with the next add.
+func (s *SeenMarks) forget(name string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	maps.DeleteFunc(s.set, func(mark string, _ bool) bool { return strings.HasPrefix(mark, id) })
+	maps.DeleteFunc(s.set, func(mark string, _ bool) bool { return strings.HasPrefix(mark, name) })
 }

@@ -58,7 +58,7 @@ type Shards interface {
 // Cache gives access to origins. readthrough.Service implements it.
 type Cache interface {
 	OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error)
-	MarkID(ns *kvdv1.NamespaceInfo) string
+	MarkID(url string) string
 	DescribeAtOwner(
 		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, maxAge time.Duration,
 	) (d layout.Description, age time.Duration, err error)
@@ -399,7 +399,9 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	if err != nil {
 		return nil, err
 	}
-	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.SeenMarks)
+	markID := func(dir string) string { return s.cfg.Cache.MarkID(ns.GetOrigin() + dir) }
+	isOrphaned := func(ctx context.Context) bool { return s.isMarkOrphaned(ctx, ns) }
+	o.RequireMark(markID, namespaceMarks{seen: s.cfg.SeenMarks, name: s.marksName(ns.GetId()), isOrphaned: isOrphaned})
 	o.SetMarkedDirs(func() []string { return s.cfg.Namespaces.ByID(ns.GetId()).GetOwnership().GetMarked() })
 	o.RequirePermit(func(ctx context.Context) error { return s.cfg.Permits.AwaitUploadable(ctx, ns.GetId()) })
 	s.mu.origins[ns.GetId()] = o

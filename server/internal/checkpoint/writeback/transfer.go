@@ -2,12 +2,14 @@ package writeback
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -36,7 +38,10 @@ func (s *Service) transferBlockedQueues(ctx context.Context) {
 		}
 		req := &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId()}
 		for _, voter := range r.Raft.Status().Conf.GetVoters() {
-			if voter == s.cfg.NodeID || s.probeAt(ctx, voter, req) != nil {
+			if voter == s.cfg.NodeID {
+				continue
+			}
+			if _, err := s.probeAt(ctx, voter, req); err != nil {
 				continue
 			}
 			if err := r.Raft.TransferLeader(ctx, raft.NodeID(voter)); err == nil {
@@ -48,19 +53,20 @@ func (s *Service) transferBlockedQueues(ctx context.Context) {
 	}
 }
 
-func (s *Service) probeAt(ctx context.Context, node uint64, req *kvdv1.ProbeOriginRequest) error {
+func (s *Service) probeAt(
+	ctx context.Context, node uint64, req *kvdv1.ProbeOriginRequest,
+) (*kvdv1.ProbeOriginResponse, error) {
 	conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
-		return err
+		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	_, err = kvdv1.NewWriteBackClient(conn).Probe(ctx, req)
-	return err
+	return kvdv1.NewWriteBackClient(conn).Probe(ctx, req)
 }
 
 // Probe implements kvdv1.WriteBackServer. It checks that this node can write to a namespace's
-// origin. If req.MarkOnly is set, it checks only that this node can see the origin's mark.
+// origin. If req.MarkOnly is set, it only looks for the origin's marks.
 func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kvdv1.ProbeOriginResponse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
@@ -73,7 +79,11 @@ func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kv
 		if err := s.cfg.Meta.Await(ctx, isKnown); err != nil {
 			return nil, err
 		}
-		return &kvdv1.ProbeOriginResponse{}, readthrough.ToStatus(s.checkMark(ctx, ns))
+		err := s.checkMark(ctx, ns)
+		if errors.Is(err, origin.ErrMisconfigured) && !s.cfg.SeenMarks.hasAny(s.marksName(ns.GetId())) {
+			return &kvdv1.ProbeOriginResponse{MarkUnknown: true}, nil
+		}
+		return &kvdv1.ProbeOriginResponse{}, readthrough.ToStatus(err)
 	}
 	return &kvdv1.ProbeOriginResponse{}, readthrough.ToStatus(s.probe(ctx, ns))
 }
