@@ -141,3 +141,13 @@ def test_fsspec_does_not_take_an_unlisted_directory_for_empty(cache, key, write)
         with pytest.raises(kvd.NotListedError):
             call(f"{root}/val")
     assert fs.find(f"{root}/train/missing") == []
+
+
+def test_revision_waits_for_uploads(origin, key, write):
+    write({"a": b"1"})
+    with kvd.Client(f"file://{origin}/{key}", writable=True) as client:
+        for i in range(50):
+            client.put(f"written/{i}", b"sample")
+        assert client.warm().objects == 51
+        client.delete("a")
+        assert len(list(client.at().list())) == 50
