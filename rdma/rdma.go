@@ -66,6 +66,7 @@ type Target interface {
 type TargetStats struct {
 	Connections int64  // currently open
 	Accepted    uint64 // total connections accepted
+	Refused     uint64 // queue pairs refused because of a configured limit
 	Reads       uint64 // READs served
 	Queries     uint64 // server-side lookups served; see Querier
 	Bytes       uint64 // response bytes for READs and server-side lookups
@@ -211,13 +212,20 @@ type Pinning interface {
 	TryPin(bytes uint64) error
 }
 
-// AttrSource is implemented by domains whose region descriptors change when a device is removed or
-// added. Servers must call Attr for each request instead of caching the result of Register.
-// Existing connections either keep working with the old descriptors or fail.
+// AttrSource is implemented by domains whose region descriptors change when another device registers
+// the regions. Servers must call Attr for each request instead of caching the result of Register.
+// Existing connections keep working with the old descriptors.
 type AttrSource interface {
 	// Attr returns the region's current descriptor. It returns ErrAccess if the region is not
-	// registered and ErrExhausted if no device is available.
+	// registered.
 	Attr(id RegionID) ([]byte, error)
+}
+
+// SelfClosing is implemented by domains that their target closes when it has to reopen its devices.
+// The server then creates a new domain, and registers the regions again.
+type SelfClosing interface {
+	// Done returns a channel that is closed when the domain begins to close, for any reason.
+	Done() <-chan struct{}
 }
 
 // Read describes one READ of a batch. An empty batch or an empty Dst fails with ErrAccess.

@@ -2,6 +2,7 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"net"
 	"time"
 
@@ -225,8 +226,8 @@ func (n *Node) newAPI() *grpcapi.Server {
 	})
 }
 
-func (n *Node) openTransports() error {
-	return configError(n.access.Exporter.Open(n.cluster.Members.NodeID()))
+func (n *Node) openTransports(ctx context.Context) error {
+	return configError(n.access.Exporter.Open(ctx, n.cluster.Members.NodeID()))
 }
 
 // openGroups opens storage and the node's Raft groups, which are its replicas of the shards and of

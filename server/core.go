@@ -88,7 +88,8 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	c := &Core{n: n}
 	openGroups := func() error { return n.openGroups(coreTransport{&cfg}) }
 	loadBoots := func() error { return n.cluster.Members.LoadBoots(n.cfg.FS, n.cfg.DataDir) }
-	for _, step := range []func() error{loadBoots, n.openTransports, openGroups} {
+	openTransports := func() error { return n.openTransports(context.Background()) }
+	for _, step := range []func() error{loadBoots, openTransports, openGroups} {
 		if err := step(); err != nil {
 			_ = n.release() // the original error is more useful
 			return nil, err

@@ -173,14 +173,14 @@ func (n *Node) enterCluster(ctx context.Context) error {
 	if n.cluster.Members.Identity() == nil {
 		// Opening the transports requires a node ID, which the node gets when it joins the cluster.
 		// Until then, only check that the transports can be opened.
-		if err := n.access.Exporter.Preflight(); err != nil {
+		if err := n.access.Exporter.Preflight(ctx); err != nil {
 			return configError(err)
 		}
 		if err := n.join(ctx); err != nil {
 			return err
 		}
 	}
-	if err := n.openTransports(); err != nil {
+	if err := n.openTransports(ctx); err != nil {
 		return err
 	}
 	if err := n.cluster.Members.Verify(ctx); err != nil {

@@ -154,11 +154,11 @@ groups:
           description: The status page lists the clients and their reasons.
 
       - alert: KvdQueuePairLimit
-        expr: sum without (transport) (rate(kvd_transport_evictions_total[5m])) > 0
+        expr: sum without (transport) (rate(kvd_transport_refusals_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} closes RDMA connections to stay within its limit."
+          summary: "{{ $labels.instance }} refuses RDMA connections to stay within its limit."
           description: Raise --rdma-max-queue-pairs above the number of clients.
 
       - alert: KvdFileLimit

@@ -189,7 +189,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'kvd_transport_evictions_total{job="kvd", instance="a", transport="verbs"}', values: 0 1+0x14 2+9x20}
+      - {series: 'kvd_transport_refusals_total{job="kvd", instance="a", transport="verbs"}', values: 0 1+0x14 2+9x20}
     alert_rule_test:
       - {alertname: KvdQueuePairLimit, eval_time: 11m}
       - alertname: KvdQueuePairLimit
@@ -197,7 +197,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvd, instance: a}
             exp_annotations:
-              summary: a closes RDMA connections to stay within its limit.
+              summary: a refuses RDMA connections to stay within its limit.
               description: Raise --rdma-max-queue-pairs above the number of clients.
 
   - interval: 1m

@@ -2,6 +2,7 @@ package verbs
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,19 +28,23 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 	if err != nil {
 		return nil, nil, err
 	}
+	ports := d.t.devices.current.Load()
 	a := answer{
 		nonce:  o.nonce,
 		token:  o.token,
 		node:   d.t.cfg.NodeID,
 		boot:   d.t.cfg.BootID,
 		fabric: d.t.p.fabric(),
-		ports:  infosOf(d.t.devices.ports()),
+		ports:  d.offeredPorts(ports),
 	}
 	if o.token != (nonce{}) {
 		if _, err := d.endpoint(peer, o.token); err != nil {
 			return nil, nil, err
 		}
 		return a.encode(), nil, nil
+	}
+	if !slices.ContainsFunc(a.ports, portInfo.usable) {
+		return nil, nil, cmp.Or(d.checkOpen(), rdma.CheckPorts(portStates(ports, d)), errPortUnavailable)
 	}
 	ep, err := d.newEndpoint(peer)
 	if err != nil {
@@ -49,7 +54,21 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 	return a.encode(), ep, nil
 }
 
-var errNoEndpoint = fmt.Errorf("%w: verbs: the connection has expired or was closed", rdma.ErrHandshake)
+// offeredPorts returns the ports as the domain's clients see them.
+func (d *domain) offeredPorts(ports *portSet) []portInfo {
+	infos := infosOf(ports.ports)
+	for i, p := range ports.ports {
+		if p.usable() && d.checkServing(p.n) != nil {
+			infos[i].state = rdma.PortUnavailable
+		}
+	}
+	return infos
+}
+
+var (
+	errNoEndpoint      = fmt.Errorf("%w: verbs: the connection has expired or was closed", rdma.ErrHandshake)
+	errPortUnavailable = fmt.Errorf("%w: verbs: the node's port or address is no longer available", rdma.ErrConnLost)
+)
 
 // endpoint returns the peer's open endpoint with the given token.
 func (d *domain) endpoint(peer rdma.Peer, token nonce) (*endpoint, error) {
@@ -68,49 +87,51 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 	if err != nil {
 		return railAnswer{}, err
 	}
-	unavailable := fmt.Errorf("%w: verbs: the node's port or address is no longer available", rdma.ErrConnLost)
 	ports := d.t.devices.ports()
 	i := slices.IndexFunc(ports, func(p localPort) bool {
-		return p.usable() && p.instance == o.instance && p.number == int(o.port)
+		return p.usable() && p.deviceIndex == o.deviceIndex && p.number == int(o.port)
 	})
 	if i < 0 {
-		return railAnswer{}, unavailable
+		return railAnswer{}, errPortUnavailable
 	}
 	port := ports[i]
 	gid, ok := port.spec.entry(o.gid)
 	if !ok {
-		return railAnswer{}, unavailable
+		return railAnswer{}, errPortUnavailable
 	}
-	release, err := port.n.beginHandshake(ctx)
+	end, err := port.n.handshakes.beginWith(ctx, o.addr)
 	if err != nil {
 		return railAnswer{}, err
 	}
-	defer release()
+	defer end()
 
-	d.t.topo.RLock()
-	defer d.t.topo.RUnlock()
 	d.life.RLock()
 	defer d.life.RUnlock()
 	ep, err := d.endpoint(peer, o.token)
 	if err != nil {
 		return railAnswer{}, err
 	}
+	if d.checkServing(port.n) != nil {
+		return railAnswer{}, errPortUnavailable
+	}
+	device := d.device(port.n)
 	r := &servedRail{
 		ep:         ep,
-		tn:         d.t.topo.nics[port.n],
-		pd:         d.pds[port.n],
+		tn:         device.tn,
+		pd:         device.pd,
 		byeSent:    make(chan struct{}),
-		pathParams: pathParams{spec: port.spec, gid: gid, fabric: d.t.p.fabric()},
+		pathParams: pathParams{spec: port.spec, gid: gid, fabric: d.t.p.fabric().forLink(port.link)},
 	}
-	if r.tn == nil || r.pd == nil {
-		return railAnswer{}, unavailable
-	}
-	own, err := ep.openRail(r, o)
+	own, err := ep.openRail(ctx, r, o)
 	if noRoute := (noRouteError{}); errors.As(err, &noRoute) {
 		return railAnswer{noRoute: noRoute.Error()}, nil
 	}
 	if err != nil {
 		return railAnswer{}, err
+	}
+	if d.checkServing(port.n) != nil { // it stopped before there was a rail to close
+		r.close()
+		return railAnswer{}, errPortUnavailable
 	}
 	a := railAnswer{side: own}
 	if o.wantKeys {
@@ -122,13 +143,13 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 // noRouteError means that a port cannot reach the client's, which should try another pair.
 type noRouteError struct{ error }
 
-// keysOn returns the regions' remote keys on device n. The caller must hold target.topo.
+// keysOn returns the regions' remote keys on device n.
 func (d *domain) keysOn(n *nic) []regionKey {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	var keys []regionKey
 	for id, r := range d.mu.regions {
-		if !r.busy && r.mrs[n] != nil {
+		if !r.pending && r.mrs[n] != nil {
 			keys = append(keys, regionKey{id: id, rkey: r.mrs[n].RKey()})
 		}
 	}

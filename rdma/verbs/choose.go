@@ -1,12 +1,13 @@
 package verbs
 
 import (
+	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"sort"
 	"strings"
 
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
@@ -18,11 +19,25 @@ type deviceView struct {
 	ports []portView
 }
 
+// markClosed records that the device is no longer open.
+func (v *deviceView) markClosed(why error) {
+	v.err = why
+	for i := range v.ports {
+		v.ports[i].attr.State = ibv.PortDown
+		v.ports[i].gids = nil
+	}
+}
+
+// isRoCE reports whether the device's port uses RoCE.
+func (v deviceView) isRoCE(port portView) bool {
+	return v.info.Transport != ibv.TransportIWARP && port.attr.LinkLayer != ibv.LinkInfiniBand
+}
+
 type portView struct {
 	number int
 	attr   ibv.PortAttr
 	gids   []ibv.GIDEntry // populated entries, in index order
-	pkeys  []uint16
+	pkeys  []uint16       // empty unless the link is InfiniBand
 	err    error
 }
 
@@ -111,20 +126,6 @@ func (p Provider) prefers(e ibv.GIDEntry) bool {
 	return p.PreferAddress.IsValid() && e.GID.Addr().Unmap() == p.PreferAddress.Unmap()
 }
 
-// missingAddresses returns the GIDAddresses that no device has.
-func (p Provider) missingAddresses(views []deviceView) []netip.Addr {
-	return slices.DeleteFunc(slices.Clone(p.GIDAddresses), func(a netip.Addr) bool {
-		for _, v := range views {
-			for _, port := range v.ports {
-				if slices.ContainsFunc(port.gids, func(e ibv.GIDEntry) bool { return e.GID.Addr().Unmap() == a }) {
-					return true
-				}
-			}
-		}
-		return false
-	})
-}
-
 // pkeyIndex finds a partition key in a port's table, preferring full membership (bit 15).
 func pkeyIndex(table []uint16, want uint16) (int, bool) {
 	if want == 0 {
@@ -145,49 +146,125 @@ func pkeyIndex(table []uint16, want uint16) (int, bool) {
 	return limited, limited >= 0
 }
 
-// choice is the result of device selection.
+// choice is the result of port selection.
 type choice struct {
-	rails    []railSpec
-	devices  []Device // in the same order as the input of choose
-	problems []string // settings that cannot be satisfied
+	rails       []railSpec
+	states      []rdma.Port
+	devices     []Device // in the same order as the input of choose
+	missing     []string // describes the entries of Provider.Devices that match no device
+	settingsErr error    // see ErrSettings
 }
 
-// choose selects the device ports (rails) to use. It is a pure function.
+// choose selects the ports to use. It is a pure function.
 func choose(p Provider, views []deviceView, cmErr error) choice {
-	var c choice
-	best := uint64(0)
+	c := choice{settingsErr: p.checkSettings(views)}
+	s := selector{p: p, cmErr: cmErr, onlyLocal: hasLocalGID(views)}
+	// Only a port that works can make another one too slow, so find the fastest first.
+	var fastest uint64
 	for _, v := range views {
-		if ok, _ := p.allows(v.info.Name); !ok || v.info.Unusable != "" {
+		if state, _ := s.deviceState(v); state != rdma.PortUsed {
 			continue
 		}
 		for _, port := range v.ports {
-			if port.attr.State == ibv.PortActive && (p.Port == 0 || p.Port == port.number) {
-				best = max(best, port.attr.BitsPerSecond)
+			if spec, state, _ := s.selectPort(v, port); state == rdma.PortUsed {
+				fastest = max(fastest, spec.speed)
 			}
 		}
 	}
+	s.fastest = fastest
 	for _, v := range views {
-		d := describe(v)
-		c.selectDevice(p, v, &d, best, cmErr)
-		c.devices = append(c.devices, d)
+		c.addDevice(s, v)
 	}
 	for _, pattern := range p.Devices {
 		only := Provider{Devices: []string{pattern}}
-		found := false
-		for _, v := range views {
+		matches := func(v deviceView) bool {
 			ok, _ := only.allows(v.info.Name)
-			found = found || ok
+			return ok
 		}
-		if !found {
-			c.problems = append(c.problems,
-				fmt.Sprintf("device %q does not exist: this host has %s", pattern, deviceNames(views)))
+		if !slices.ContainsFunc(views, matches) {
+			reason := "does not exist: this host has " + deviceNames(views)
+			c.missing = append(c.missing, fmt.Sprintf("device %q %s", pattern, reason))
+			c.states = append(c.states, rdma.Port{Device: pattern, State: rdma.PortUnavailable, Reason: reason})
 		}
-	}
-	for _, a := range p.missingAddresses(views) {
-		c.problems = append(c.problems,
-			fmt.Sprintf("no device has a GID with the address %s; assign it to the network interface of an RDMA device", a))
 	}
 	return c
+}
+
+func (c *choice) addDevice(s selector, v deviceView) {
+	d := describe(v)
+	if state, reason := s.deviceState(v); state != rdma.PortUsed {
+		d.Verdict = reason
+		c.states = append(c.states, rdma.Port{Device: d.Name, State: state, Reason: reason})
+		c.devices = append(c.devices, d)
+		return
+	}
+	d.Verdict = "no port can be used"
+	for i, port := range v.ports {
+		spec, state, reason := s.selectPort(v, port)
+		c.states = append(c.states, rdma.Port{Device: d.Name, Number: port.number, State: state, Reason: reason})
+		if state != rdma.PortUsed {
+			d.Ports[i].Verdict = reason
+			continue
+		}
+		c.rails = append(c.rails, spec)
+		d.Ports[i].mark(spec.gids[0])
+		d.Used = true
+		d.Verdict = "used"
+	}
+	c.devices = append(c.devices, d)
+}
+
+// checkSettings returns ErrSettings if a setting rules out all ports by what cannot change while
+// the process runs. The state of a link, its addresses and its partitions can.
+func (p Provider) checkSettings(views []deviceView) error {
+	if len(views) == 0 {
+		return nil // the same settings may serve hosts with and without devices
+	}
+	listed := Provider{Devices: p.Devices}
+	if len(p.Devices) > 0 && !slices.ContainsFunc(views, func(v deviceView) bool { return listed.wants(v.info) }) {
+		return fmt.Errorf("%w: no suitable device matches %s; this host has %s",
+			ErrSettings, strings.Join(p.Devices, ", "), deviceNames(views))
+	}
+	var wanted, hasPort, hasInfiniBand, hasEthernet bool
+	tableSize := 0 // of the longest GID table of a RoCE port
+	for _, v := range views {
+		if !p.wants(v.info) {
+			continue
+		}
+		if v.err != nil || slices.ContainsFunc(v.ports, func(p portView) bool { return p.err != nil }) {
+			return nil // its ports might match
+		}
+		wanted = true
+		for _, port := range v.ports {
+			if p.Port != 0 && p.Port != port.number {
+				continue
+			}
+			hasPort = true
+			hasInfiniBand = hasInfiniBand || port.attr.LinkLayer == ibv.LinkInfiniBand
+			hasEthernet = hasEthernet || port.attr.LinkLayer != ibv.LinkInfiniBand
+			if v.isRoCE(port) {
+				tableSize = max(tableSize, port.attr.GIDTableLen)
+			}
+		}
+	}
+	var problem string
+	switch {
+	case !wanted:
+		return nil
+	case p.Port != 0 && !hasPort:
+		problem = fmt.Sprintf("no device has a port %d", p.Port)
+	case p.PKey != 0 && !hasInfiniBand:
+		problem = fmt.Sprintf("P_Key %#04x is configured, but no port is InfiniBand", p.PKey)
+	case len(p.GIDAddresses) > 0 && !hasEthernet:
+		problem = fmt.Sprintf("the addresses %v are configured, but no port is RoCE or iWARP", p.GIDAddresses)
+	case len(p.GIDIndexes) > 0 && tableSize == 0:
+		problem = fmt.Sprintf("GID index %d is configured, but no port is RoCE", p.GIDIndexes[0])
+	case len(p.GIDIndexes) > 0 && slices.Min(p.GIDIndexes) >= tableSize:
+		problem = fmt.Sprintf("GID index %d is out of range (table size %d)", p.GIDIndexes[0], tableSize)
+	default:
+		return nil
+	}
+	return fmt.Errorf("%w: %s; correct or remove the setting", ErrSettings, problem)
 }
 
 func deviceNames(views []deviceView) string {
@@ -197,131 +274,126 @@ func deviceNames(views []deviceView) string {
 	names := make([]string, len(views))
 	for i, v := range views {
 		names[i] = v.info.Name
+		if v.info.Unusable != "" {
+			names[i] += " (" + v.info.Unusable + ")"
+		}
 	}
 	return strings.Join(names, ", ")
 }
 
-func (c *choice) selectDevice(p Provider, v deviceView, d *Device, best uint64, cmErr error) {
-	ok, why := p.allows(v.info.Name)
+// hasLocalGID reports whether any RoCE port has an address of this network namespace.
+func hasLocalGID(views []deviceView) bool {
+	for _, v := range views {
+		for _, port := range v.ports {
+			if v.isRoCE(port) && slices.ContainsFunc(port.gids, func(e ibv.GIDEntry) bool { return e.Local }) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// A selector decides on single devices and ports.
+type selector struct {
+	p       Provider
+	cmErr   error  // why rdma_cm is unavailable
+	fastest uint64 // bits per second of the fastest usable port
+	// onlyLocal rules out the GIDs of other network namespaces. A container that shares a device lists
+	// those of its neighbors, whose addresses it must not send from, and which vanish with them.
+	onlyLocal bool
+}
+
+// deviceState returns PortUsed if the device's ports are to be considered.
+func (s selector) deviceState(v deviceView) (state rdma.PortState, reason string) {
+	allowed, why := s.p.allows(v.info.Name)
 	switch {
-	case !ok:
-		d.Verdict = why
+	case !allowed:
+		return rdma.PortExcluded, why
 	case v.info.Unusable != "":
-		d.Verdict = "skipped: " + v.info.Unusable
-		c.problemIfNamed(p, v, d.Verdict)
+		return rdma.PortExcluded, "skipped: " + v.info.Unusable
+	case v.info.Transport == ibv.TransportIWARP && s.cmErr != nil:
+		return rdma.PortUnavailable, "iWARP requires rdma_cm: " + s.cmErr.Error()
 	case v.err != nil:
-		d.Verdict = "cannot be opened: " + v.err.Error()
-		c.problemIfNamed(p, v, d.Verdict)
-	case v.info.Transport == ibv.TransportIWARP && cmErr != nil:
-		d.Verdict = "iWARP requires rdma_cm: " + cmErr.Error()
-		c.problemIfNamed(p, v, d.Verdict)
-	default:
-		if p.Port > len(v.ports) {
-			d.Verdict = fmt.Sprintf("has %d ports, but port %d is configured", len(v.ports), p.Port)
-			c.problemIfNamed(p, v, d.Verdict)
-			return
-		}
-		for i, port := range v.ports {
-			c.selectPort(p, v, port, &d.Ports[i], best)
-			d.Used = d.Used || d.Ports[i].Used
-		}
-		d.Verdict = "no port can be used"
-		if d.Used {
-			d.Verdict = "used"
-		}
+		return rdma.PortUnavailable, "cannot be opened: " + v.err.Error()
 	}
+	return rdma.PortUsed, ""
 }
 
-// problemIfNamed treats an unusable device as an error if it was configured by name.
-func (c *choice) problemIfNamed(p Provider, v deviceView, why string) {
-	if p.listsByName(v.info.Name) {
-		c.problems = append(c.problems, fmt.Sprintf("device %s: %s", v.info.Name, why))
-	}
-}
-
-func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, best uint64) {
-	refuse := func(problem bool, format string, args ...any) {
-		out.Verdict = fmt.Sprintf(format, args...)
-		if problem {
-			c.problems = append(c.problems, fmt.Sprintf("device %s port %d: %s", v.info.Name, port.number, out.Verdict))
-		}
-	}
-	named := p.listsByName(v.info.Name)
-	rate := port.attr.BitsPerSecond
-	pkey, pkeyFound := pkeyIndex(port.pkeys, p.PKey)
-	iwarp := v.info.Transport == ibv.TransportIWARP
-	switch {
-	case p.Port != 0 && p.Port != port.number:
-		refuse(false, "skipped: only port %d is configured", p.Port)
-		return
-	case port.err != nil:
-		refuse(named, "query failed: %v", port.err)
-		return
-	case port.attr.State != ibv.PortActive:
-		refuse(named || p.Port != 0, "state is %s (%s), want active; bring up its link or network interface",
-			port.attr.State, port.attr.PhysState)
-		return
-	case !named && rate > 0 && rate < best/slowFraction:
-		refuse(false, "skipped: %s is much slower than the fastest port (%s); configure the device by name to use it",
-			rateText(rate), rateText(best))
-		return
-	case !iwarp && !pkeyFound:
-		refuse(true, "P_Key %#04x is not in the port's partition key table, which has %s", p.PKey, pkeyList(port.pkeys))
-		return
-	}
-	spec := railSpec{
+// selectPort decides on a port. The spec is valid only if the state is PortUsed.
+func (s selector) selectPort(v deviceView, port portView) (spec railSpec, state rdma.PortState, reason string) {
+	spec = railSpec{
 		device:      v.info.Name,
 		port:        port.number,
 		present:     port.gids,
 		pkeys:       port.pkeys,
-		pkeyIndex:   max(pkey, 0),
 		link:        port.attr.LinkLayer,
-		speed:       rate,
+		speed:       port.attr.BitsPerSecond,
 		grhRequired: port.attr.GRHRequired,
 	}
-	ranked := rankGIDs(port.gids, port.attr.LinkLayer)
-	if port.attr.LinkLayer != ibv.LinkInfiniBand {
-		ranked = p.byAddress(ranked)
+	isSlow := spec.speed > 0 && spec.speed < s.fastest/slowFraction
+	switch {
+	case s.p.Port != 0 && s.p.Port != port.number:
+		return spec, rdma.PortExcluded, fmt.Sprintf("skipped: only port %d is configured", s.p.Port)
+	case port.err != nil:
+		return spec, rdma.PortUnavailable, port.err.Error()
+	case port.attr.State != ibv.PortActive:
+		return spec, rdma.PortUnavailable, fmt.Sprintf(
+			"state is %s (%s), want active; bring up its link or network interface", port.attr.State, port.attr.PhysState)
+	case isSlow && !s.p.listsByName(v.info.Name):
+		return spec, rdma.PortExcluded, fmt.Sprintf(
+			"skipped: %s is much slower than the fastest port (%s); configure the device by name to use it",
+			rateText(spec.speed), rateText(s.fastest))
 	}
-	if iwarp {
-		// An iWARP port has one GID, derived from its MAC address. rdma_cm uses IP addresses
-		// instead.
-		ranked = port.gids
-	}
-	if len(p.GIDIndexes) == 0 || iwarp {
-		switch {
-		case len(ranked) == 0 && len(p.GIDAddresses) > 0 && len(port.gids) > 0:
-			refuse(false, "skipped: no GID matches the configured addresses %v; available GIDs: %s",
-				p.GIDAddresses, gidList(port.gids))
-			return
-		case len(ranked) == 0:
-			refuse(named, "no usable GID; assign an IP address to its network interface")
-			return
-		}
-		spec.gids = ranked[:min(len(ranked), maxGIDChoices)]
-	} else {
-		for _, index := range p.GIDIndexes {
-			e, ok := findGID(ranked, index)
-			if !ok {
-				refuse(true, "GID index %d is unusable or out of range (table size %d); available GIDs: %s",
-					index, port.attr.GIDTableLen, gidList(ranked))
-				return
-			}
-			spec.gids = append(spec.gids, e)
+	if spec.link == ibv.LinkInfiniBand {
+		var found bool
+		if spec.pkeyIndex, found = pkeyIndex(port.pkeys, s.p.PKey); !found {
+			return spec, rdma.PortUnavailable, fmt.Sprintf(
+				"P_Key %#04x is not in the port's partition key table, which has %s", s.p.PKey, pkeyList(port.pkeys))
 		}
 	}
-	c.rails = append(c.rails, spec)
-	out.mark(spec.gids[:1])
-	out.Verdict = "used"
+	gids, err := s.selectGIDs(v, port)
+	if err != nil {
+		return spec, rdma.PortUnavailable, err.Error()
+	}
+	spec.gids = gids[:min(len(gids), maxGIDChoices)]
+	return spec, rdma.PortUsed, ""
 }
 
-func findGID(gids []ibv.GIDEntry, index int) (ibv.GIDEntry, bool) {
-	for _, e := range gids {
-		if e.Index == index {
-			return e, true
+// selectGIDs returns the GIDs that a port may use, best first. There is at least one.
+func (s selector) selectGIDs(v deviceView, port portView) ([]ibv.GIDEntry, error) {
+	ranked := rankGIDs(port.gids, port.attr.LinkLayer)
+	if v.info.Transport == ibv.TransportIWARP {
+		ranked = port.gids // derived from the MAC address; rdma_cm uses IP addresses instead
+	}
+	// A GID that the settings name is used whichever namespace it belongs to.
+	isConfigured := len(s.p.GIDIndexes) > 0 || len(s.p.GIDAddresses) > 0
+	if v.isRoCE(port) && s.onlyLocal && !isConfigured {
+		ranked = slices.DeleteFunc(ranked, func(e ibv.GIDEntry) bool { return !e.Local })
+	}
+	if len(ranked) == 0 {
+		return nil, errors.New("no usable GID; assign an IP address to its network interface")
+	}
+	if !v.isRoCE(port) {
+		return ranked, nil
+	}
+	gids := s.p.byAddress(ranked)
+	if len(gids) == 0 {
+		return nil, fmt.Errorf("no GID matches the configured addresses %v; available GIDs: %s",
+			s.p.GIDAddresses, gidList(ranked))
+	}
+	if len(s.p.GIDIndexes) == 0 {
+		return gids, nil
+	}
+	var listed []ibv.GIDEntry
+	for _, index := range s.p.GIDIndexes {
+		if i := slices.IndexFunc(gids, func(e ibv.GIDEntry) bool { return e.Index == index }); i >= 0 {
+			listed = append(listed, gids[i])
 		}
 	}
-	return ibv.GIDEntry{}, false
+	if len(listed) == 0 {
+		return nil, fmt.Errorf("GID index %d is not usable; available GIDs: %s", s.p.GIDIndexes[0], gidList(gids))
+	}
+	return listed, nil
 }
 
 func gidList(gids []ibv.GIDEntry) string {

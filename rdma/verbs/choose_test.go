@@ -85,7 +85,6 @@ func roce(name string, change ...func(*deviceView)) deviceView {
 			},
 			gids: []ibv.GIDEntry{entry(0, ibv.GIDTypeRoCEv1, "fe80::1"), entry(1, ibv.GIDTypeRoCEv2, "fe80::1"),
 				entry(2, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.1"), entry(3, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.2")},
-			pkeys: []uint16{0xffff, 0x8001, 0x0002},
 		}},
 	}
 	for _, c := range change {
@@ -101,6 +100,13 @@ func TestChoose(t *testing.T) {
 	iwarp := func(v *deviceView) { v.info.Transport = ibv.TransportIWARP }
 	noGID := func(v *deviceView) { v.ports[0].gids = nil }
 	broken := func(v *deviceView) { v.err, v.ports = fmt.Errorf("permission denied"), nil }
+	infiniBand := func(v *deviceView) {
+		v.ports[0].attr.LinkLayer = ibv.LinkInfiniBand
+		v.ports[0].gids = []ibv.GIDEntry{entry(0, ibv.GIDTypeIB, "fe80::2")}
+		v.ports[0].pkeys = []uint16{0xffff, 0x8001, 0x0002}
+	}
+	inNamespace := func(v *deviceView) { v.ports[0].gids[3].Local = true }
+	address := []netip.Addr{netip.MustParseAddr("10.0.0.2")}
 	twoPorts := func(v *deviceView) {
 		second := v.ports[0]
 		second.number = 2
@@ -112,8 +118,8 @@ func TestChoose(t *testing.T) {
 		views   []deviceView
 		noCM    bool
 		want    []string // device/port/GID indexes of each selected port
-		problem string   // substring of the startup error, if any
-		verdict string   // substring of the first device's verdict
+		problem string   // substring of ErrSettings, if that is expected
+		verdict string   // substring of the reason why the first port or device is not used
 	}{
 		{name: "best GID first", views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}},
 		{
@@ -132,7 +138,7 @@ func TestChoose(t *testing.T) {
 			views: []deviceView{roce("mlx5_0", twoPorts)},
 			want:  []string{"mlx5_0/2/2,3,1,0"},
 		},
-		{name: "nonexistent port", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0")}, verdict: "port 2"},
+		{name: "nonexistent port", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0")}, problem: "port 2"},
 		{
 			name:    "EFA skipped",
 			views:   []deviceView{roce("rdmap0", efa), roce("mlx5_0")},
@@ -143,7 +149,7 @@ func TestChoose(t *testing.T) {
 			name:    "EFA named",
 			p:       Provider{Devices: []string{"rdmap0"}},
 			views:   []deviceView{roce("rdmap0", efa)},
-			problem: "device rdmap0: skipped: EFA",
+			problem: "this host has rdmap0 (EFA",
 		},
 		{
 			name:    "denied",
@@ -169,15 +175,27 @@ func TestChoose(t *testing.T) {
 			name:    "named and missing",
 			p:       Provider{Devices: []string{"mlx5_7"}},
 			views:   []deviceView{roce("mlx5_0")},
-			problem: `device "mlx5_7" does not exist: this host has mlx5_0`,
+			problem: "no suitable device matches mlx5_7; this host has mlx5_0",
 		},
-		{name: "named, no device at all", p: Provider{Devices: []string{"mlx5_7"}}, problem: "this host has no RDMA device"},
+		{
+			name:  "one of the named is missing",
+			p:     Provider{Devices: []string{"mlx5_0", "mlx5_7"}},
+			views: []deviceView{roce("mlx5_0")},
+			want:  []string{"mlx5_0/1/2,3,1,0"},
+		},
+		{name: "named, no device at all", p: Provider{Devices: []string{"mlx5_7"}}, verdict: "this host has no RDMA device"},
 		{name: "port down", views: []deviceView{roce("mlx5_0", down), roce("mlx5_1")}, want: []string{"mlx5_1/1/2,3,1,0"}},
 		{
 			name:    "port down, named",
-			p:       Provider{Devices: []string{"mlx5_0"}},
-			views:   []deviceView{roce("mlx5_0", down)},
-			problem: "device mlx5_0 port 1: state is down (polling)",
+			p:       Provider{Devices: []string{"mlx5_0", "mlx5_1"}},
+			views:   []deviceView{roce("mlx5_0", down), roce("mlx5_1")},
+			want:    []string{"mlx5_1/1/2,3,1,0"},
+			verdict: "state is down (polling)",
+		},
+		{
+			name:  "unusable port does not affect the speed threshold",
+			views: []deviceView{roce("mlx5_0", noGID), roce("rxe0", slow)},
+			want:  []string{"rxe0/1/2,3,1,0"},
 		},
 		{
 			name:  "slow port skipped",
@@ -207,21 +225,62 @@ func TestChoose(t *testing.T) {
 			name:    "GID index out of range",
 			p:       Provider{GIDIndexes: []int{40}},
 			views:   []deviceView{roce("mlx5_0")},
-			problem: "GID index 40 is unusable or out of range (table size 16); available GIDs: 2 (10.0.0.1, RoCE v2)",
+			problem: "GID index 40 is out of range (table size 16)",
+		},
+		{
+			name:    "GID index not filled yet",
+			p:       Provider{GIDIndexes: []int{5}},
+			views:   []deviceView{roce("mlx5_0")},
+			verdict: "GID index 5 is not usable; available GIDs: 2 (10.0.0.1, RoCE v2)",
+		},
+		{
+			name:  "one of the GID indexes",
+			p:     Provider{GIDIndexes: []int{5, 3}},
+			views: []deviceView{roce("mlx5_0")},
+			want:  []string{"mlx5_0/1/3"},
+		},
+		{
+			name:  "settings apply to their link types",
+			p:     Provider{PKey: 0x8001, GIDIndexes: []int{3}, GIDAddresses: address},
+			views: []deviceView{roce("mlx5_0"), roce("mlx5_1", infiniBand)},
+			want:  []string{"mlx5_0/1/3", "mlx5_1/1/0"},
+		},
+		{
+			name:    "GID index without RoCE",
+			p:       Provider{GIDIndexes: []int{3}},
+			views:   []deviceView{roce("mlx5_0", infiniBand)},
+			problem: "no port is RoCE",
+		},
+		{
+			name:    "address without Ethernet",
+			p:       Provider{GIDAddresses: address},
+			views:   []deviceView{roce("mlx5_0", infiniBand)},
+			problem: "no port is RoCE or iWARP",
+		},
+		{
+			name:    "GIDs of other network namespaces",
+			views:   []deviceView{roce("mlx5_0"), roce("mlx5_1", inNamespace), roce("mlx5_2", infiniBand)},
+			want:    []string{"mlx5_1/1/3", "mlx5_2/1/0"},
+			verdict: "no usable GID",
 		},
 		{name: "no GID", views: []deviceView{roce("mlx5_0", noGID)}},
 		{
 			name:    "no GID, named",
 			p:       Provider{Devices: []string{"mlx5_0"}},
 			views:   []deviceView{roce("mlx5_0", noGID)},
-			problem: "no usable GID",
+			verdict: "no usable GID",
 		},
-		{name: "P_Key", p: Provider{PKey: 0x8001}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}},
+		{
+			name:    "P_Key without InfiniBand",
+			p:       Provider{PKey: 0x8001},
+			views:   []deviceView{roce("mlx5_0")},
+			problem: "no port is InfiniBand",
+		},
 		{
 			name:    "P_Key absent",
 			p:       Provider{PKey: 0x8123},
-			views:   []deviceView{roce("mlx5_0")},
-			problem: "P_Key 0x8123 is not in the port's partition key table, which has 0xffff, 0x8001, 0x0002",
+			views:   []deviceView{roce("mlx5_0", infiniBand)},
+			verdict: "P_Key 0x8123 is not in the port's partition key table, which has 0xffff, 0x8001, 0x0002",
 		},
 		{
 			name:    "cannot be opened",
@@ -245,18 +304,17 @@ func TestChoose(t *testing.T) {
 				}
 				rails = append(rails, fmt.Sprintf("%s/%d/%s", r.device, r.port, strings.Join(gids, ",")))
 			}
-			require.Equal(t, c.want, rails)
-			require.Len(t, got.devices, len(c.views))
-			problems := strings.Join(got.problems, "; ")
 			if c.problem == "" {
-				require.Empty(t, problems)
+				require.Equal(t, c.want, rails)
+			}
+			require.Len(t, got.devices, len(c.views))
+			if c.problem == "" {
+				require.NoError(t, got.settingsErr)
 			} else {
-				require.Contains(t, problems, c.problem)
+				require.ErrorIs(t, got.err(), ErrSettings)
 				require.ErrorContains(t, got.err(), c.problem)
 			}
-			if c.verdict != "" {
-				require.Contains(t, got.devices[0].Verdict, c.verdict)
-			}
+			require.Contains(t, got.states[0].Reason, c.verdict)
 			if len(c.want) == 0 {
 				require.Error(t, got.err(), "having no usable rail must be an error")
 			}
@@ -333,7 +391,7 @@ func TestGIDByAddress(t *testing.T) {
 	require.NoError(t, chosen.err())
 	require.Equal(t, 4, chosen.rails[0].gids[0].Index)
 	chosen = choose(Provider{GIDAddresses: []netip.Addr{addr("10.0.0.2"), addr("192.0.2.1")}}, []deviceView{view}, nil)
-	require.ErrorContains(t, chosen.err(), "no device has a GID with the address 192.0.2.1")
+	require.NoError(t, chosen.err(), "a missing address must not affect the others")
 	other := view
 	other.info.Name, other.ports = "rxe1", []portView{view.ports[0]}
 	other.ports[0].gids = ranked[:1]

@@ -12,7 +12,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 	"github.com/kvd-io/kvd/rdma/wire"
 )
@@ -56,9 +55,15 @@ type cmConnector struct {
 // connect request.
 type cmToken [16]byte
 
-// openCM opens an iWARP device. Queue pairs use the device context opened by this package rather
-// than the one opened by rdma_cm, so one registration of a region serves all connections.
-func openCM(n *nic, p Provider, log *slog.Logger) error {
+// openCM gives an iWARP device its connector. Queue pairs use the device context opened by this package
+// rather than rdma_cm's, so one registration of a region serves all connections.
+func openCM(n *nic, p Provider, log *slog.Logger) (err error) {
+	if err := cmAvailable(); err != nil {
+		return err
+	}
+	if n.padding, err = reserveInvalidOffset(n); err != nil {
+		return err
+	}
 	ch, err := ibv.NewCMChannel()
 	if err != nil {
 		return err
@@ -66,18 +71,7 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 	l := &cmConnector{n: n, p: p, log: log, ch: ch, quit: make(chan struct{})}
 	l.mu.tokens = make(map[cmToken]*servedRail)
 	l.mu.owners = make(map[*ibv.CMID]any)
-	if n.ctx, err = ibv.Open(n.name); err != nil {
-		return errors.Join(err, ch.Close())
-	}
-	if _, err := l.addresses(); err != nil {
-		return errors.Join(err, n.ctx.Close(), ch.Close())
-	}
-	if n.padding, err = reserveInvalidOffset(n.ctx); err != nil {
-		return errors.Join(err, n.ctx.Close(), ch.Close())
-	}
-	n.events = n.ctx
 	n.connector = l
-	n.release = l.close
 	l.running.Go(l.run)
 	return nil
 }
@@ -86,13 +80,12 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 // free mmap offset. The library mistakes offset 0x90000 for its error marker (SIW_INVAL_UOBJ_KEY)
 // and fails to create any queue that gets it. Creating a large, unused completion queue first
 // occupies that offset, so that no other queue gets it.
-func reserveInvalidOffset(ctx *ibv.Context) (*ibv.CQ, error) {
+func reserveInvalidOffset(n *nic) (*ibv.CQ, error) {
 	const softIWARP, refused, entryBytes = 0x626d74, 0x90000, 32
-	attr, err := ctx.QueryDevice()
-	if err != nil || attr.VendorID != softIWARP {
-		return nil, err
+	if n.attr.VendorID != softIWARP {
+		return nil, nil
 	}
-	return ctx.NewCQ(ibv.CQConfig{Depth: refused/entryBytes + 1})
+	return n.ctx.NewCQ(ibv.CQConfig{Depth: refused/entryBytes + 1})
 }
 
 func (l *cmConnector) kind() kind { return kindCM }
@@ -130,7 +123,7 @@ func (l *cmConnector) run() {
 		}
 		if err != nil {
 			l.log.Error("verbs: failed to read rdma_cm event", "device", l.n.name, "err", err)
-			l.n.fatal.Store(true) // the next rescan removes the device
+			l.n.fatal.Store(true) // the next rescan reopens the device
 			return
 		}
 		if ev.Type == ibv.CMConnectRequest {
@@ -206,8 +199,7 @@ func (l *cmConnector) addresses() ([]netip.Addr, error) {
 		}
 	}
 	if len(addrs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: %s has no IP address, which rdma_cm requires; assign one to its network interface",
-			rdma.ErrUnsupported, l.n.name)
+		return nil, errors.New("no usable IP address, which rdma_cm requires; assign one to its network interface")
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -219,16 +211,12 @@ func (l *cmConnector) addresses() ([]netip.Addr, error) {
 // or all local addresses if none matches. Binding another device's address would make librdmacm
 // keep that device open until the process exits, which blocks its removal.
 func (l *cmConnector) hostAddresses() ([]net.Addr, error) {
-	attr, err := l.n.ctx.QueryDevice()
-	if err != nil {
-		return nil, err
-	}
 	interfaces, err := net.Interfaces()
 	if err != nil {
 		return nil, err
 	}
 	var own []net.Addr
-	for port := 1; port <= attr.Ports; port++ {
+	for port := 1; port <= l.n.attr.Ports; port++ {
 		gids, err := l.n.ctx.GIDs(port)
 		if err != nil {
 			return nil, err

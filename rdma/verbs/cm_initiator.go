@@ -72,7 +72,7 @@ func (l *cmConnector) createQP(r *rail, c *cmRail) (err error) {
 	c.recvBuf = b[size:]
 	r.pd = c.pd
 	r.post.bounce = bounce{idle: splitBlocks(b[:size], c.mr.LKey())}
-	qp, err := r.newQP(c.pd.NewQP)
+	qp, err := r.newQP()
 	if err != nil {
 		return err
 	}
@@ -111,7 +111,7 @@ func (l *cmConnector) readMessage(r *rail, wc *ibv.Completion) uint32 {
 }
 
 // sendMessage sends an empty message, because iWARP has no immediate data to carry the type. The
-// target treats every such message as both msgHello and msgUsed.
+// target treats every such message as msgHello.
 func (l *cmConnector) sendMessage(r *rail, id uint64, _ uint32) error {
 	return r.qp.PostInline(id, nil)
 }

@@ -76,9 +76,6 @@ func (l *cmConnector) accept(r *servedRail, own, client side) (side, error) {
 	if err != nil {
 		return side{}, err
 	}
-	if _, err := r.newQP(r.pd.NewQP); err != nil {
-		return side{}, err
-	}
 	s := &cmServed{depth: int(own.depth)}
 	_, _ = rand.Read(s.token[:]) // never returns an error
 	at = l.nearest(at, from)

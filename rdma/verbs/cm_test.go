@@ -63,7 +63,7 @@ func TestCMPrivateData(t *testing.T) {
 	}
 	b[len(cmPrivateMagic)]++
 	_, err = parseCMPrivate(b)
-	require.ErrorContains(t, err, "protocol version 3, want 2")
+	require.ErrorContains(t, err, "protocol version 4, want 3")
 }
 
 func TestCMNearest(t *testing.T) {

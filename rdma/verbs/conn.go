@@ -34,10 +34,10 @@ type conn struct {
 	done        chan struct{}
 	mu          struct {
 		sync.Mutex
-		cause      error   // first reason for closing
-		err        error   // set before done is closed
-		rails      []*rail // all queue pairs that are not yet destroyed
-		keys       map[uint32]*keyTable
+		cause      error                // first reason for closing
+		err        error                // set before done is closed
+		rails      []*rail              // all queue pairs that are not yet destroyed
+		keys       map[uint32]*keyTable // by nic.index
 		hasRegions bool
 	}
 }
@@ -57,7 +57,7 @@ type remote struct {
 // only for the devices that it has tried to use. conn.mu serializes changes.
 type keyTable struct {
 	rdma.RegionTable[uint32]
-	complete bool // no region was added before the table existed, or its key has been fetched
+	complete bool // the table has a key for each of the connection's regions
 }
 
 func newConn(in *initiator, a answer) *conn {
@@ -183,13 +183,13 @@ func (c *conn) AwaitRails(ctx context.Context) error {
 
 // keysFor returns the key table of one of the node's devices. If it is not complete, the caller
 // must fetch the keys and pass them to addKeys.
-func (c *conn) keysFor(instance uint32) (t *keyTable, complete bool) {
+func (c *conn) keysFor(device uint32) (t *keyTable, complete bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	t = c.mu.keys[instance]
+	t = c.mu.keys[device]
 	if t == nil {
 		t = &keyTable{complete: !c.mu.hasRegions}
-		c.mu.keys[instance] = t
+		c.mu.keys[device] = t
 	}
 	return t, t.complete
 }
@@ -242,6 +242,9 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 		return fmt.Errorf("%w: verbs: region %d has no remote key for any device of this "+
 			"connection; the client must fetch the region table again", rdma.ErrAccess, id)
 	}
+	for _, t := range c.mu.keys {
+		t.complete = t.complete && t.Get(id) != nil
+	}
 	c.mu.hasRegions = true
 	return c.regions.Add(id, remote{addr: a.addr, length: length})
 }
@@ -264,17 +267,21 @@ func (c *conn) Err() error {
 
 // Close implements rdma.Conn.
 func (c *conn) Close() error {
-	closed := fmt.Errorf("%w: verbs: connection is closed", rdma.ErrClosed)
-	if c.setCause(closed) {
+	c.leave(fmt.Errorf("%w: verbs: connection is closed", rdma.ErrClosed))
+	return nil
+}
+
+// leave tells the node that the connection ends, and waits until it is released.
+func (c *conn) leave(why error) {
+	if c.setCause(why) {
 		for _, r := range *c.alive.Load() {
 			if r.sendBye(byeLeft) { // the node then closes all rails
 				break
 			}
 		}
 	}
-	c.finish(closed)
+	c.finish(why)
 	<-c.done
-	return nil
 }
 
 // setCause records why the connection ends and reports whether it is the first reason.

@@ -15,7 +15,7 @@ import (
 type connector interface {
 	kind() kind
 
-	// accept creates the target's queue pair and completes own, its parameters for the client.
+	// accept readies the target's new queue pair and completes own, its parameters for the client.
 	accept(r *servedRail, own, client side) (side, error)
 	// serverBye posts a disconnect message (msgBye) to the client and reports whether it was
 	// posted. When the send completes, servedRail.byeDone is called.
@@ -62,13 +62,9 @@ func randomPSN() uint32 {
 }
 
 func (exchange) accept(r *servedRail, own, client side) (side, error) {
-	qp, err := r.newQP(r.pd.NewQP)
-	if err != nil {
-		return side{}, err
-	}
-	own.qpn = qp.Num()
 	own.psn = randomPSN()
-	err = r.withQP(func(qp *ibv.QP) error {
+	err := r.withQP(func(qp *ibv.QP) error {
+		own.qpn = qp.Num()
 		// Grant read access only.
 		err := qp.ToInit(ibv.InitParams{Port: r.spec.port, PKeyIndex: r.spec.pkeyIndex, Access: ibv.AccessRemoteRead})
 		if err != nil {
@@ -133,7 +129,7 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 	if r.post.bounce, err = r.device.blocks.newBounce(); err != nil {
 		return side{}, err
 	}
-	qp, err := r.newQP(r.pd.NewQP)
+	qp, err := r.newQP()
 	if err != nil {
 		return side{}, err
 	}
@@ -150,7 +146,12 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 	return own, nil
 }
 
-func (exchange) connect(_ context.Context, r *rail, node side) error {
+func (exchange) connect(ctx context.Context, r *rail, node side) error {
+	end, err := r.n.handshakes.beginWith(ctx, node.addr)
+	if err != nil {
+		return err
+	}
+	defer end()
 	if err := r.qp.ToRTR(r.rtrParams(node, node.mtu, 1)); err != nil {
 		return fmt.Errorf("%w: verbs: no route from %s port %d to %s: %w",
 			rdma.ErrUnsupported, r.n.name, r.spec.port, node.addr, err)

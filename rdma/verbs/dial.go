@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
 // dial implements rdma.Dial. It holds no resources: the first offer only asks for the node's ports
@@ -279,9 +280,9 @@ func (d *railDialer) fill(ctx context.Context) error {
 	}
 }
 
-// potential counts the ports that are usable or may become so when their link comes up.
+// potential counts the ports that are usable or may become so.
 func potential(ports []portInfo) int {
-	return len(indexesOf(ports, func(p portInfo) bool { return p.usable() || !p.active }))
+	return len(indexesOf(ports, func(p portInfo) bool { return p.state != rdma.PortExcluded }))
 }
 
 // next assigns a free slot to the best available pair. It returns nil if either is lacking. tries
@@ -364,8 +365,8 @@ func (a *attempt) open(ctx context.Context, c *conn, remote rdma.Remote) {
 // pair even on error, if it got as far as creating one.
 func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*rail, error) {
 	gid, _ := a.local.spec.entry(a.gids.client) // the pair was made from these entries
-	params := pathParams{spec: a.local.spec, gid: gid, fabric: a.fabric}
-	if a.local.kind == kindExchange {
+	params := pathParams{spec: a.local.spec, gid: gid, fabric: a.fabric.forLink(a.local.link)}
+	if a.local.link == ibv.LinkInfiniBand {
 		index, ok := pkeyIndex(params.spec.pkeys, a.remote.pkey)
 		if !ok {
 			a.unreachable = true
@@ -376,12 +377,11 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 	}
 	// Create the key table before waiting. Once another rail works and a region has been added, a new
 	// table needs the keys of all the node's regions.
-	keys, complete := c.keysFor(a.remote.instance)
-	release, err := a.local.n.beginHandshake(ctx)
+	keys, complete := c.keysFor(a.remote.deviceIndex)
+	endCreation, err := a.local.n.handshakes.beginCreation(ctx)
 	if err != nil {
 		return nil, err
 	}
-	defer release()
 	r, own, err := c.newRail(a.local.n, params, keys, rdma.Rail{
 		Device:        a.local.device,
 		Port:          a.local.number,
@@ -389,18 +389,19 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 		RemotePort:    a.remote.number,
 		BitsPerSecond: a.speed,
 	})
+	endCreation()
 	if err != nil {
 		return nil, err
 	}
 	b, err := remote.Accept(ctx, railOffer{
-		token:    a.token,
-		slot:     uint8(a.slot),
-		serial:   a.serial,
-		instance: a.remote.instance,
-		port:     uint8(a.remote.number),
-		gid:      a.gids.node,
-		wantKeys: !complete,
-		side:     own,
+		token:       a.token,
+		slot:        uint8(a.slot),
+		serial:      a.serial,
+		deviceIndex: a.remote.deviceIndex,
+		port:        uint8(a.remote.number),
+		gid:         a.gids.node,
+		wantKeys:    !complete,
+		side:        own,
 	}.encode())
 	if err != nil {
 		return r, err
@@ -414,8 +415,10 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 		return r, fmt.Errorf("%w: verbs: the node has no route to %s: %s",
 			rdma.ErrUnsupported, params.gid.GID, answer.noRoute)
 	}
-	if err := c.addKeys(keys, answer.keys); err != nil {
-		return r, err
+	if !complete {
+		if err := c.addKeys(keys, answer.keys); err != nil {
+			return r, err
+		}
 	}
 	err = r.connect(ctx, answer.side)
 	a.unreachable = err != nil

@@ -1,6 +1,7 @@
 package verbs
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 
@@ -14,8 +15,8 @@ type Report struct {
 	Devices   []Device  `json:"devices"`
 	// Rails describes the ports that these settings would use.
 	Rails []string `json:"rails"`
-	// Problems lists settings that this host cannot satisfy. Any problem prevents the transport
-	// from starting.
+	// Problems lists settings that this host cannot satisfy. Some ports may be usable
+	// nevertheless.
 	Problems []string `json:"problems,omitempty"`
 	// Verdict summarizes which ports would be used, or why none can be.
 	Verdict string  `json:"verdict"`
@@ -89,12 +90,12 @@ type GID struct {
 	Verdict string `json:"verdict"`
 }
 
-func (p *Port) mark(used []ibv.GIDEntry) {
+// mark records that the port is used, preferably with the given GID.
+func (p *Port) mark(best ibv.GIDEntry) {
 	p.Used = true
+	p.Verdict = "used"
 	for i := range p.GIDs {
-		for _, e := range used {
-			p.GIDs[i].Used = p.GIDs[i].Used || p.GIDs[i].Index == e.Index
-		}
+		p.GIDs[i].Used = p.GIDs[i].Index == best.Index
 	}
 }
 
@@ -113,10 +114,6 @@ func (p Provider) Discover() Report {
 		r.Verdict = "not used: " + err.Error()
 		return r
 	}
-	if err := ibv.Available(); err != nil {
-		r.Verdict = "not used: " + err.Error()
-		return r
-	}
 	views, err := inspectDevices()
 	if err != nil {
 		r.Verdict = "not used: " + err.Error()
@@ -124,7 +121,10 @@ func (p Provider) Discover() Report {
 	}
 	c := choose(p, views, cmAvailable())
 	r.Devices = c.devices
-	r.Problems = c.problems
+	r.Problems = c.missing
+	if c.settingsErr != nil {
+		r.Problems = []string{c.settingsErr.Error()}
+	}
 	for _, s := range c.rails {
 		r.Rails = append(r.Rails, s.String())
 	}
@@ -145,20 +145,16 @@ func (s railSpec) String() string {
 // err returns an error if a setting cannot be satisfied or no device port is usable.
 func (c choice) err() error {
 	switch {
-	case len(c.problems) > 0:
-		return fmt.Errorf("%s", strings.Join(c.problems, "; "))
+	case c.settingsErr != nil:
+		return c.settingsErr
+	case len(c.devices) == 0 && len(c.missing) > 0:
+		return errors.New(c.missing[0])
 	case len(c.devices) == 0:
 		return fmt.Errorf("this host has no RDMA device (to add a software device: rdma link add rxe0 type rxe netdev eth0)")
 	case len(c.rails) == 0:
 		var why []string
-		for _, d := range c.devices {
-			line := d.Name + ": " + d.Verdict
-			for _, p := range d.Ports {
-				if p.Verdict != "" {
-					line += fmt.Sprintf(", port %d %s", p.Number, p.Verdict)
-				}
-			}
-			why = append(why, line)
+		for _, p := range c.states {
+			why = append(why, p.String())
 		}
 		return fmt.Errorf("no device can be used: %s", strings.Join(why, "; "))
 	}
@@ -185,26 +181,23 @@ func inspectDevice(info ibv.DeviceInfo) deviceView {
 		v.err = err
 		return v
 	}
-	v.query(ctx)
+	v.attr, v.err = ctx.QueryDevice()
+	v.ports = inspectPorts(ctx, v.attr.Ports)
 	if err := ctx.Close(); err != nil && v.err == nil {
 		v.err = err
 	}
 	return v
 }
 
-// query fills in v from an open device.
-func (v *deviceView) query(ctx *ibv.Context) {
-	v.attr, v.err = ctx.QueryDevice()
-	if v.err != nil {
-		return
+func inspectPorts(ctx *ibv.Context, count int) []portView {
+	var ports []portView
+	for n := 1; n <= count; n++ {
+		ports = append(ports, inspectPort(ctx, n))
 	}
-	v.ports = nil
-	for n := 1; n <= v.attr.Ports; n++ {
-		v.ports = append(v.ports, inspectPort(ctx, n, v.info))
-	}
+	return ports
 }
 
-func inspectPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
+func inspectPort(ctx *ibv.Context, n int) portView {
 	p := portView{number: n}
 	p.attr, p.err = ctx.QueryPort(n)
 	if p.err != nil {
@@ -214,7 +207,7 @@ func inspectPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
 	if p.err != nil {
 		return p
 	}
-	if info.Transport != ibv.TransportIWARP {
+	if p.attr.LinkLayer == ibv.LinkInfiniBand {
 		p.pkeys, p.err = ctx.PKeys(n)
 	}
 	return p

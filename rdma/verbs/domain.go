@@ -3,6 +3,8 @@ package verbs
 import (
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -10,112 +12,279 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
+// # Regions and devices
+//
+// A device serves a domain only while it has all of the domain's regions, so that any rail can read
+// any of them. Clients see the ports of the other devices as unavailable.
+//
+// Register adds a region to the devices that serve the domain. If only some accept it, the others
+// stop serving. Such a device, like one whose port has come up late, catches up in the background and
+// then starts to serve. Registering a large arena takes minutes, so no handshake waits for that.
+//
+// At least one device serves each open domain, although its ports may be down.
+
 // domain implements rdma.Domain: a protection domain on each device of the target.
 type domain struct {
 	t    *target
 	name string
+	done chan struct{} // closed when mu.closed is set
 
-	// pds holds the protection domain on each device. To change it, write-lock target.topo. Close
-	// is the exception: it write-locks domain.life instead.
-	pds map[*nic]*ibv.PD
-
-	// The life lock keeps the domain open during Register, Deregister and Accept, which take the
-	// read lock. Close takes the write lock.
+	// life is read-locked to create or release objects on a device, and write-locked by close.
 	life sync.RWMutex
 	mu   struct {
 		sync.Mutex
 		closed    bool
+		devices   map[*nic]*domainNIC
 		regions   map[rdma.RegionID]*region
 		endpoints map[nonce]*endpoint // by token
 	}
 }
 
 var (
-	_ rdma.Domain     = (*domain)(nil)
-	_ rdma.AttrSource = (*domain)(nil)
+	_ rdma.Domain      = (*domain)(nil)
+	_ rdma.AttrSource  = (*domain)(nil)
+	_ rdma.SelfClosing = (*domain)(nil)
 )
 
-// region is a block of registered memory. To modify region.mrs, a goroutine must either hold the
-// target.topo write lock or be the one that set region.busy.
+// domainNIC is a domain's state on one device.
+type domainNIC struct {
+	tn    *targetNIC
+	pd    *ibv.PD
+	fault error // why the device does not serve the domain, or nil if it does; guarded by domain.mu
+}
+
+var errCatchingUp = errors.New("the device is still registering the node's memory")
+
+// region is a block of registered memory.
 type region struct {
 	id    rdma.RegionID
 	bytes []byte
-	busy  bool // being registered or deregistered; guarded by domain.mu
-	mrs   map[*nic]*ibv.MR
+	// catchingUp counts the devices that are registering the region in the background.
+	catchingUp sync.WaitGroup
+
+	// Guarded by domain.mu.
+	pending bool // Register has not returned yet
+	mrs     map[*nic]*ibv.MR
+}
+
+func newDomain(t *target, name string) *domain {
+	d := &domain{t: t, name: name, done: make(chan struct{})}
+	d.mu.devices = make(map[*nic]*domainNIC)
+	d.mu.regions = make(map[rdma.RegionID]*region)
+	d.mu.endpoints = make(map[nonce]*endpoint)
+	return d
 }
 
 func (d *domain) closedErr() error {
 	return fmt.Errorf("%w: verbs: domain %q is closed", rdma.ErrClosed, d.name)
 }
 
-// Register implements rdma.Domain. Concurrent calls run in parallel.
+// checkOpen returns ErrClosed once the domain has begun to close.
+func (d *domain) checkOpen() error {
+	select {
+	case <-d.done:
+		return d.closedErr()
+	default:
+		return nil
+	}
+}
+
+// Done implements rdma.SelfClosing.
+func (d *domain) Done() <-chan struct{} { return d.done }
+
+// device returns the domain's state on a device, or nil if it has none.
+func (d *domain) device(n *nic) *domainNIC {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.mu.devices[n]
+}
+
+// checkServing returns why a device does not serve the domain, or nil if it does.
+func (d *domain) checkServing(n *nic) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if device := d.mu.devices[n]; device != nil {
+		return device.fault
+	}
+	return errCatchingUp
+}
+
+// Register implements rdma.Domain. It fails if no device that serves the domain accepts the region.
+// Concurrent calls run in parallel.
 func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
-	d.t.topo.RLock()
-	defer d.t.topo.RUnlock()
 	d.life.RLock()
 	defer d.life.RUnlock()
-	r := &region{id: id, bytes: m.Bytes(), busy: true, mrs: make(map[*nic]*ibv.MR)}
+	r := &region{id: id, bytes: m.Bytes(), pending: true, mrs: make(map[*nic]*ibv.MR)}
 	if len(r.bytes) == 0 {
 		return nil, fmt.Errorf("verbs: region %d of domain %q: memory %q has been freed", id, d.name, m.Name())
 	}
-	d.mu.Lock()
-	switch _, taken := d.mu.regions[id]; {
-	case d.mu.closed:
-		d.mu.Unlock()
-		return nil, d.closedErr()
-	case taken:
-		d.mu.Unlock()
-		return nil, fmt.Errorf("verbs: region %d of domain %q is already registered", id, d.name)
-	}
-	d.mu.regions[id] = r
-	count := len(d.mu.regions)
-	d.mu.Unlock()
-
-	m.Populate(0, m.Size())
-	err := d.registerOnAll(r, count)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	r.busy = false
-	if len(d.pds) > 0 && len(r.mrs) == 0 {
-		delete(d.mu.regions, id)
+	if err := d.reserve(r); err != nil {
 		return nil, err
 	}
-	if err != nil {
-		d.t.log.Warn("verbs: failed to register region on some devices", "domain", d.name, "region", id, "err", err)
-	}
-	return d.attrLocked(r), nil
-}
+	m.Populate(0, m.Size())
 
-// registerOnAll registers r with all devices in parallel.
-func (d *domain) registerOnAll(r *region, count int) error {
-	type outcome struct {
-		n   *nic
-		mr  *ibv.MR
-		err error
-	}
-	results := make(chan outcome, len(d.pds))
-	for n, pd := range d.pds {
-		go func() {
-			mr, err := d.registerAt(n, pd, r, count)
-			results <- outcome{n, mr, err}
-		}()
-	}
-	var errs []error
-	for range d.pds {
-		o := <-results
-		if o.err != nil {
-			errs = append(errs, o.err)
-			continue
+	// Another device may start to serve at any time, so repeat until none is left to try.
+	results := make(map[*domainNIC]error)
+	d.mu.Lock()
+	for untried := d.untriedLocked(results); len(untried) > 0; untried = d.untriedLocked(results) {
+		d.mu.Unlock()
+		errs := make([]error, len(untried))
+		var wg sync.WaitGroup
+		for i, device := range untried {
+			wg.Go(func() { errs[i] = d.registerOn(device, r) })
 		}
-		r.mrs[o.n] = o.mr
+		wg.Wait()
+		for i, device := range untried {
+			results[device] = errs[i]
+		}
+		d.mu.Lock()
 	}
-	return errors.Join(errs...)
+	stopped, err := d.commitLocked(r, results)
+	attr := d.attrLocked(r)
+	d.mu.Unlock()
+	if err != nil {
+		return nil, errors.Join(err, r.release())
+	}
+	for _, tn := range stopped {
+		tn.dropRails(func(r *servedRail) bool { return r.ep.d == d }, errRegionRefused)
+		tn.behind.Notify()
+	}
+	return attr, nil
 }
 
-func (d *domain) registerAt(n *nic, pd *ibv.PD, r *region, count int) (*ibv.MR, error) {
+var errRegionRefused = fmt.Errorf("%w: verbs: the device failed to register a region", rdma.ErrConnLost)
+
+// reserve adds a pending region.
+func (d *domain) reserve(r *region) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.mu.closed {
+		return d.closedErr()
+	}
+	if d.mu.regions[r.id] != nil {
+		return fmt.Errorf("verbs: region %d of domain %q is already registered", r.id, d.name)
+	}
+	d.mu.regions[r.id] = r
+	return nil
+}
+
+// untriedLocked returns the devices that serve the domain and have no result yet.
+func (d *domain) untriedLocked(results map[*domainNIC]error) []*domainNIC {
+	var untried []*domainNIC
+	for _, device := range d.mu.devices {
+		if _, tried := results[device]; !tried && device.fault == nil {
+			untried = append(untried, device)
+		}
+	}
+	return untried
+}
+
+// commitLocked ends a pending registration, given the result of each device that serves the domain.
+// It returns the devices that have stopped serving. If all would, it removes the region instead.
+func (d *domain) commitLocked(r *region, results map[*domainNIC]error) (stopped []*targetNIC, err error) {
+	maps.DeleteFunc(results, func(device *domainNIC, _ error) bool { return device.fault != nil })
+	errs := slices.Collect(maps.Values(results))
+	if !slices.Contains(errs, nil) {
+		delete(d.mu.regions, r.id)
+		return nil, errs[0] // the others most likely have the same cause
+	}
+	r.pending = false
+	for device, err := range results {
+		if err != nil {
+			device.fault = err
+			stopped = append(stopped, device.tn)
+		}
+	}
+	return stopped, nil
+}
+
+// catchUp registers the regions that a device lacks, and then lets it serve the domain. It keeps
+// what it has registered even if it fails. Calls for one device must not overlap.
+func (d *domain) catchUp(tn *targetNIC) error {
+	device, err := d.addDevice(tn)
+	if device == nil {
+		return err
+	}
+	for missing := d.serveIfComplete(device); len(missing) > 0; missing = d.serveIfComplete(device) {
+		for _, r := range missing {
+			if err := d.registerMissing(device, r); err != nil {
+				d.mu.Lock()
+				device.fault = err
+				d.mu.Unlock()
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// addDevice returns the domain's state on a device, creating it if necessary. It returns nil and no
+// error if the domain is closed.
+func (d *domain) addDevice(tn *targetNIC) (*domainNIC, error) {
+	d.life.RLock()
+	defer d.life.RUnlock()
+	if device := d.device(tn.n); device != nil || d.checkOpen() != nil {
+		return device, nil
+	}
+	pd, err := newPD(tn.n)
+	if err != nil {
+		return nil, err
+	}
+	device := &domainNIC{tn: tn, pd: pd, fault: errCatchingUp}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.mu.devices[tn.n] = device
+	return device, nil
+}
+
+func newPD(n *nic) (*ibv.PD, error) {
+	pd, err := n.ctx.NewPD()
+	if err != nil {
+		return nil, fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w",
+			rdma.ErrExhausted, n.name, n.attr.MaxPD, err)
+	}
+	return pd, nil
+}
+
+// serveIfComplete lets the device serve the domain, unless it lacks regions, which it returns.
+// Pending regions are left to Register.
+func (d *domain) serveIfComplete(device *domainNIC) (missing []*region) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if device.fault == nil || d.mu.closed {
+		return nil
+	}
+	for _, r := range d.mu.regions {
+		if !r.pending && r.mrs[device.tn.n] == nil {
+			missing = append(missing, r)
+		}
+	}
+	if len(missing) == 0 {
+		device.fault = nil
+	}
+	return missing
+}
+
+// registerMissing registers r with a device, unless it has been deregistered.
+func (d *domain) registerMissing(device *domainNIC, r *region) error {
+	d.life.RLock()
+	defer d.life.RUnlock()
+	d.mu.Lock()
+	if d.mu.closed || d.mu.regions[r.id] != r {
+		d.mu.Unlock()
+		return nil
+	}
+	r.catchingUp.Add(1)
+	defer r.catchingUp.Done()
+	d.mu.Unlock()
+	return d.registerOn(device, r)
+}
+
+func (d *domain) registerOn(device *domainNIC, r *region) error {
+	n := device.tn.n
 	size := uint64(len(r.bytes))
 	if n.attr.MaxMRSize > 0 && size > n.attr.MaxMRSize {
-		return nil, fmt.Errorf("%w: verbs: region %d (%s) is too large for %s (limit %s); lower --max-region-size",
+		return fmt.Errorf("%w: verbs: region %d (%s) is too large for %s (limit %s); lower --max-region-size",
 			rdma.ErrExhausted, r.id, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
 	// Grant read access only. Data is validated by checksums and by control records that are read
@@ -124,34 +293,40 @@ func (d *domain) registerAt(n *nic, pd *ibv.PD, r *region, count int) (*ibv.MR, 
 	if r.id == rdma.ControlRegion {
 		register = (*ibv.PD).RegMR
 	}
-	mr, err := register(pd, r.bytes, ibv.AccessRemoteRead)
-	if err != nil {
-		return nil, registrationError(err, n.name, size, count, n.attr)
+	mr, err := register(device.pd, r.bytes, ibv.AccessRemoteRead)
+	d.mu.Lock()
+	count := len(d.mu.regions)
+	if err == nil {
+		r.mrs[n] = mr
 	}
-	return mr, nil
+	d.mu.Unlock()
+	if err != nil {
+		return registrationError(err, n.name, size, count, n.attr)
+	}
+	return nil
 }
 
 // Deregister implements rdma.Domain.
 func (d *domain) Deregister(id rdma.RegionID) error {
-	d.t.topo.RLock()
-	defer d.t.topo.RUnlock()
 	d.life.RLock()
 	defer d.life.RUnlock()
 	d.mu.Lock()
 	r := d.mu.regions[id]
-	if r == nil || r.busy {
+	switch {
+	case r == nil && d.mu.closed: // the domain may have closed itself
+		d.mu.Unlock()
+		return nil
+	case r == nil || r.pending:
 		d.mu.Unlock()
 		return fmt.Errorf("verbs: region %d of domain %q is not registered", id, d.name)
 	}
-	r.busy = true
-	d.mu.Unlock()
-	err := r.release()
-	d.mu.Lock()
-	defer d.mu.Unlock()
 	delete(d.mu.regions, id)
-	return err
+	d.mu.Unlock()
+	r.catchingUp.Wait()
+	return r.release()
 }
 
+// release deregisters a region that has left domain.mu.regions.
 func (r *region) release() error {
 	var errs []error
 	for n, mr := range r.mrs {
@@ -163,13 +338,12 @@ func (r *region) release() error {
 	return errors.Join(errs...)
 }
 
-// attrLocked encodes the region's descriptor for clients. The caller must hold d.mu and
-// target.topo.
+// attrLocked encodes the region's descriptor for clients.
 func (d *domain) attrLocked(r *region) []byte {
 	a := attr{id: r.id, boot: d.t.cfg.BootID, addr: addressOf(r.bytes), length: uint64(len(r.bytes))}
 	for n, mr := range r.mrs {
 		if len(a.keys) < maxAttrKeys {
-			a.keys = append(a.keys, attrKey{device: n.instance, rkey: mr.RKey()})
+			a.keys = append(a.keys, attrKey{device: n.index, rkey: mr.RKey()})
 		}
 	}
 	return a.encode()
@@ -177,89 +351,13 @@ func (d *domain) attrLocked(r *region) []byte {
 
 // Attr implements rdma.AttrSource.
 func (d *domain) Attr(id rdma.RegionID) ([]byte, error) {
-	d.t.topo.RLock()
-	defer d.t.topo.RUnlock()
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	r := d.mu.regions[id]
-	if r == nil || r.busy {
+	if r == nil || r.pending {
 		return nil, fmt.Errorf("%w: verbs: region %d of domain %q is not registered", rdma.ErrAccess, id, d.name)
 	}
-	if len(r.mrs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: region %d of domain %q is not registered with any device",
-			rdma.ErrExhausted, id, d.name)
-	}
 	return d.attrLocked(r), nil
-}
-
-// addDevice registers the domain's regions with a new device. The caller must hold target.topo.
-func (d *domain) addDevice(n *nic) error {
-	d.mu.Lock()
-	if d.mu.closed {
-		d.mu.Unlock()
-		return nil
-	}
-	regions := make([]*region, 0, len(d.mu.regions))
-	for _, r := range d.mu.regions {
-		regions = append(regions, r)
-	}
-	d.mu.Unlock()
-	pd, err := n.ctx.NewPD()
-	if err != nil {
-		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w",
-			rdma.ErrExhausted, n.name, n.attr.MaxPD, err)
-	}
-	d.pds[n] = pd
-	errs := make([]error, len(regions))
-	mrs := make([]*ibv.MR, len(regions))
-	parallel(len(regions), func(i int) { mrs[i], errs[i] = d.registerAt(n, pd, regions[i], len(regions)) })
-	for i, r := range regions {
-		if mrs[i] != nil {
-			r.mrs[n] = mrs[i]
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// parallel calls fn concurrently with each index from 0 to n-1. Concurrency is limited because
-// registration is CPU-bound.
-func parallel(n int, fn func(int)) {
-	const workers = 8
-	next := make(chan int)
-	var wg sync.WaitGroup
-	for range min(workers, n) {
-		wg.Go(func() {
-			for i := range next {
-				fn(i)
-			}
-		})
-	}
-	for i := range n {
-		next <- i
-	}
-	close(next)
-	wg.Wait()
-}
-
-// removeDevice releases the domain's memory registrations and protection domain on device n. All
-// queue pairs on the device must already be closed. The caller must hold the target.topo lock.
-func (d *domain) removeDevice(n *nic) {
-	d.mu.Lock()
-	var errs []error
-	for _, r := range d.mu.regions {
-		if mr := r.mrs[n]; mr != nil {
-			errs = append(errs, mr.Close())
-			delete(r.mrs, n)
-		}
-	}
-	d.mu.Unlock()
-	if pd := d.pds[n]; pd != nil {
-		errs = append(errs, pd.Close())
-		delete(d.pds, n)
-	}
-	if err := errors.Join(errs...); err != nil {
-		d.t.log.Error("verbs: failed to release protection domain", "domain", d.name, "device", n.name, "err", err)
-	}
 }
 
 func (d *domain) forget(ep *endpoint) {
@@ -269,42 +367,40 @@ func (d *domain) forget(ep *endpoint) {
 }
 
 // Close implements rdma.Domain.
-func (d *domain) Close() error {
-	d.t.topo.RLock()
-	defer d.t.topo.RUnlock()
+func (d *domain) Close() error { return d.close(byeRevoked) }
+
+func (d *domain) close(why bye) error {
+	d.mu.Lock()
+	if !d.mu.closed {
+		d.mu.closed = true
+		close(d.done)
+	}
+	d.mu.Unlock()
+
 	d.life.Lock()
 	defer d.life.Unlock()
 	d.mu.Lock()
-	d.mu.closed = true
-	endpoints := make([]*endpoint, 0, len(d.mu.endpoints))
-	for _, ep := range d.mu.endpoints {
-		endpoints = append(endpoints, ep)
-	}
+	endpoints := slices.Collect(maps.Values(d.mu.endpoints))
+	regions := d.mu.regions
+	devices := d.mu.devices
+	d.mu.regions = nil
+	d.mu.devices = nil
 	d.mu.Unlock()
 	var wg sync.WaitGroup
 	for _, ep := range endpoints {
-		wg.Go(func() { ep.end(byeRevoked, true) })
+		wg.Go(func() { ep.end(why, true) })
 	}
 	wg.Wait()
 	var errs []error
-	d.mu.Lock()
-	for id, r := range d.mu.regions {
+	for _, r := range regions {
 		errs = append(errs, r.release())
-		delete(d.mu.regions, id)
 	}
-	d.mu.Unlock()
-	for n, pd := range d.pds {
-		errs = append(errs, pd.Close())
-		delete(d.pds, n)
+	for _, device := range devices {
+		errs = append(errs, device.pd.Close())
 	}
 	d.t.forget(d)
 	return errors.Join(errs...)
 }
-
-// nowNanos returns a monotonic timestamp for LRU eviction.
-func nowNanos() int64 { return int64(time.Since(processStart)) }
-
-var processStart = time.Now()
 
 // past is an expired deadline, used to interrupt a wait.
 var past = time.Unix(1, 0)

@@ -1,6 +1,7 @@
 package verbs
 
 import (
+	"context"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -16,11 +17,10 @@ const goodbyeTimeout = 100 * time.Millisecond
 
 // endpoint implements rdma.Endpoint. It has one queue pair for each rail of the connection.
 type endpoint struct {
-	d        *domain
-	peer     rdma.Peer
-	token    nonce
-	done     chan struct{}
-	lastUsed atomic.Int64 // time of the client's last activity, from nowNanos
+	d     *domain
+	peer  rdma.Peer
+	token nonce
+	done  chan struct{}
 
 	mu struct {
 		sync.Mutex
@@ -39,7 +39,6 @@ type railSlot struct {
 // newEndpoint registers an endpoint without rails and starts its accept timeout.
 func (d *domain) newEndpoint(peer rdma.Peer) (*endpoint, error) {
 	ep := &endpoint{d: d, peer: peer, token: newNonce(), done: make(chan struct{})}
-	ep.lastUsed.Store(nowNanos())
 	ep.mu.Lock()
 	defer ep.mu.Unlock()
 	d.mu.Lock()
@@ -65,7 +64,7 @@ func (ep *endpoint) Close() error {
 
 // openRail connects r to the client's queue pair and puts it in the offer's slot. It returns the
 // parameters for the client, and leaves r closed on error.
-func (ep *endpoint) openRail(r *servedRail, o railOffer) (side, error) {
+func (ep *endpoint) openRail(ctx context.Context, r *servedRail, o railOffer) (side, error) {
 	ep.mu.Lock()
 	slot := &ep.mu.slots[o.slot]
 	old := *slot
@@ -79,7 +78,7 @@ func (ep *endpoint) openRail(r *servedRail, o railOffer) (side, error) {
 		old.rail.close()
 	}
 
-	own, err := r.open(o.side)
+	own, err := r.open(ctx, o.side)
 	ep.mu.Lock()
 	switch {
 	case err != nil:
@@ -89,7 +88,6 @@ func (ep *endpoint) openRail(r *servedRail, o railOffer) (side, error) {
 		err = errSuperseded
 	default:
 		slot.rail = r
-		r.inSlot.Store(true)
 		ep.mu.expiry.Reset(ep.d.t.p.AcceptTimeout)
 	}
 	ep.mu.Unlock()
@@ -171,19 +169,7 @@ func (ep *endpoint) end(why bye, notify bool) {
 	if notify {
 		// Send the bye message even if the client's hello has not been processed. The device may
 		// already have acknowledged the hello, in which case the client considers itself connected.
-		limit := time.NewTimer(goodbyeTimeout)
-		for _, r := range rails {
-			r.sendBye(why)
-		}
-		for _, r := range rails {
-			select {
-			case <-r.byeSent:
-				continue
-			case <-limit.C:
-			}
-			break
-		}
-		limit.Stop()
+		sayBye(rails, why)
 	}
 	for _, r := range rails {
 		r.close()
@@ -191,6 +177,22 @@ func (ep *endpoint) end(why bye, notify bool) {
 	ep.d.forget(ep)
 	ep.d.t.connections.Add(-1)
 	close(ep.done)
+}
+
+// sayBye sends a bye message on each rail, and waits up to goodbyeTimeout for the acknowledgments.
+func sayBye(rails []*servedRail, why bye) {
+	limit := time.NewTimer(goodbyeTimeout)
+	defer limit.Stop()
+	for _, r := range rails {
+		r.sendBye(why)
+	}
+	for _, r := range rails {
+		select {
+		case <-r.byeSent:
+		case <-limit.C:
+			return
+		}
+	}
 }
 
 // servedRail is the target's end of one queue pair.
@@ -202,7 +204,6 @@ type servedRail struct {
 	id    uint64 // identifies the queue pair in work request IDs
 	extra any    // *cmServed if the queue pair connects through rdma_cm
 
-	inSlot   atomic.Bool // ending the endpoint closes the rail
 	gotHello atomic.Bool // the client's first message has arrived
 
 	byeOnce sync.Once
@@ -215,37 +216,38 @@ type servedRail struct {
 	}
 }
 
-// open creates the queue pair and counts it against MaxQueuePairs.
-func (r *servedRail) open(client side) (side, error) {
-	n := r.tn.n
-	own, _, err := n.side(r.pathParams, n.attr.MaxQPRdAtomic, r.tn.t.p)
+// open creates the queue pair and connects it to the client's.
+func (r *servedRail) open(ctx context.Context, client side) (side, error) {
+	own, err := r.create(ctx)
 	if err != nil {
 		return side{}, err
 	}
 	own.mtu = min(own.mtu, client.mtu)
 	own.depth = min(own.depth, client.depth)
+	return r.tn.n.connector.accept(r, own, client)
+}
+
+// create creates the queue pair and counts it against MaxQueuePairs. Its queues are only large enough
+// for control messages.
+func (r *servedRail) create(ctx context.Context) (side, error) {
+	n := r.tn.n
+	end, err := n.handshakes.beginCreation(ctx)
+	if err != nil {
+		return side{}, err
+	}
+	defer end()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	if err := r.tn.enter(r); err != nil {
 		return side{}, err
 	}
-	return n.connector.accept(r, own, client)
-}
-
-// newQP creates the queue pair with the given function. Its queues are only large enough for
-// control messages.
-func (r *servedRail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.mu.closed {
-		return nil, fmt.Errorf("%w: verbs: endpoint is closed", rdma.ErrClosed)
-	}
-	qp, err := create(ibv.QPConfig{SendCQ: r.tn.cq, RecvCQ: r.tn.cq, MaxSendWR: byeSlots, MaxRecvWR: recvSlots})
+	r.mu.qp, err = r.pd.NewQP(ibv.QPConfig{SendCQ: r.tn.cq, RecvCQ: r.tn.cq, MaxSendWR: byeSlots, MaxRecvWR: recvSlots})
 	if err != nil {
-		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w",
-			rdma.ErrExhausted, r.tn.n.name, r.tn.n.attr.MaxQP, err)
+		return side{}, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w",
+			rdma.ErrExhausted, n.name, n.attr.MaxQP, err)
 	}
-	r.mu.qp = qp
-	r.tn.t.counters.of(r.tn.n.name, r.spec.port).queuePairs.Add(1)
-	return qp, nil
+	own, _, err := n.side(r.pathParams, n.attr.MaxQPRdAtomic, r.tn.t.p)
+	return own, err
 }
 
 // withQP calls fn while preventing the queue pair from being destroyed.
@@ -258,7 +260,7 @@ func (r *servedRail) withQP(fn func(*ibv.QP) error) error {
 	return fn(r.mu.qp)
 }
 
-// postRecvs posts the initial receive requests for control messages.
+// postRecvs posts the receive requests for control messages.
 func (r *servedRail) postRecvs(qp *ibv.QP) error {
 	for range recvSlots {
 		if err := qp.PostRecv(idRecv | r.id); err != nil {
@@ -266,12 +268,6 @@ func (r *servedRail) postRecvs(qp *ibv.QP) error {
 		}
 	}
 	return nil
-}
-
-// repost posts a new receive request after a control message has consumed one. A failure surfaces
-// later as a connection error.
-func (r *servedRail) repost() {
-	_ = r.withQP(func(qp *ibv.QP) error { return qp.PostRecv(idRecv | r.id) })
 }
 
 // sendBye posts the message that tells the client why the connection is closing. If the client is
@@ -302,7 +298,6 @@ func (r *servedRail) close() bool {
 	r.mu.closed = true
 	r.byeDone()
 	if r.mu.qp != nil {
-		r.tn.t.counters.of(r.tn.n.name, r.spec.port).queuePairs.Add(-1)
 		if err := r.mu.qp.Close(); err != nil {
 			r.ep.d.t.log.Error("verbs: failed to destroy queue pair", "device", r.tn.n.name, "err", err)
 		}

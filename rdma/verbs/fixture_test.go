@@ -40,22 +40,36 @@ const pairRegion = 1
 func newPair(t *testing.T, server, client Provider, size uint64) *pair {
 	t.Helper()
 	p := &pair{t: t, rig: newRig(t, server, client)}
+	p.expose(size)
+	return p
+}
+
+// expose registers memory of the given size in a new domain, and closes everything after the test.
+func (p *pair) expose(size uint64) {
+	t := p.t
+	t.Helper()
 	var err error
 	p.mem, err = rdma.AllocMemory("verbs-test", size, rdma.MemoryOptions{Shareable: true})
 	require.NoError(t, err)
 	for i := 0; i < len(p.mem.Bytes()); i += 8 {
 		binary.LittleEndian.PutUint64(p.mem.Bytes()[i:], uint64(i)*0x9e3779b97f4a7c15)
 	}
-	p.domain, err = p.rig.Target.NewDomain("d")
-	require.NoError(t, err)
-	p.attr, err = p.domain.Register(pairRegion, p.mem)
-	require.NoError(t, err)
+	p.newDomain()
 	t.Cleanup(func() {
 		require.NoError(t, p.rig.Initiator.Close())
 		require.NoError(t, p.rig.Target.Close())
 		require.NoError(t, p.mem.Free())
 	})
-	return p
+}
+
+// newDomain registers the memory in a new domain, which replaces the current one.
+func (p *pair) newDomain() {
+	p.t.Helper()
+	var err error
+	p.domain, err = p.rig.Target.NewDomain("d")
+	require.NoError(p.t, err)
+	p.attr, err = p.domain.Register(pairRegion, p.mem)
+	require.NoError(p.t, err)
 }
 
 func (p *pair) dial() (*conn, rdma.Endpoint, error) {

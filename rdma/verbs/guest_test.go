@@ -75,48 +75,14 @@ func TestAttacksRefused(t *testing.T) {
 
 type sinkAlias = sink
 
-// At MaxQueuePairs, the least recently used connection is evicted and its client gets ErrExhausted.
-func TestQueuePairEviction(t *testing.T) {
-	server := rxe()
-	server.MaxQueuePairs = 2
-	p := newPair(t, server, rxe(), 64<<10)
-	first, _ := p.connect()
-	second, _ := p.connect()
-	// Mark the first connection as recently used.
-	require.NoError(t, first.firstRail().send(msgUsed, 0))
-	r := second.firstRail()
-	tn := func() *targetNIC {
-		tt := p.rig.Target.(*target)
-		tt.topo.RLock()
-		defer tt.topo.RUnlock()
-		for _, tn := range tt.topo.nics {
-			return tn
-		}
-		return nil
-	}()
-	testutil.Eventually(t, "activity message received", func() bool {
-		tn.mu.Lock()
-		defer tn.mu.Unlock()
-		return tn.mu.rails[1].ep.lastUsed.Load() > tn.mu.rails[2].ep.lastUsed.Load()
-	})
-	third, _ := p.connect()
-	<-second.Done()
-	require.ErrorIs(t, second.Err(), rdma.ErrExhausted)
-	require.ErrorContains(t, second.Err(), "evicted")
-	<-r.gone
-	require.NoError(t, p.read(first, make([]byte, 64), 0))
-	require.NoError(t, p.read(third, make([]byte, 64), 0))
-	require.EqualValues(t, 2, p.rig.Target.Stats().Connections)
-	require.EqualValues(t, 1, p.rig.Target.(RailCounter).RailStats()[0].Evicted)
-	require.EqualValues(t, 2, p.rig.Target.(RailCounter).RailStats()[0].QueuePairs)
-}
-
 // A target that vanishes is detected by the retry limit or by ReadTimeout, whichever comes first.
 func TestPeerDies(t *testing.T) {
 	impatient := rxe()
 	impatient.Timeout = 14
 	impatient.ReadTimeout = time.Hour
-	for name, provider := range map[string]Provider{"retries": impatient, "ReadTimeout": rxe()} {
+	patient := rxe()
+	patient.Timeout = infiniBandTimeout
+	for name, provider := range map[string]Provider{"retries": impatient, "ReadTimeout": patient} {
 		t.Run(name, func(t *testing.T) {
 			p := newPair(t, provider, provider, 64<<10)
 			c, ep := p.connect()
@@ -191,9 +157,9 @@ func TestMemlockPreflight(t *testing.T) {
 	require.NoError(t, pin.TryPin(64<<20), "pinning must succeed with CAP_IPC_LOCK")
 }
 
-// Removing a device ends its connections. When the device comes back, regions and destination
-// buffers are registered again with new keys.
-func TestDeviceHotplug(t *testing.T) {
+// Removing a device ends its connections and domains. When the device comes back, new ones work, and
+// destination buffers are registered again.
+func TestDeviceVanishes(t *testing.T) {
 	before := ibv.Live()
 	p := newPair(t, rxe(), rxe(), 1<<20)
 	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(8192)
@@ -212,11 +178,9 @@ func TestDeviceHotplug(t *testing.T) {
 		for _, err := range errs {
 			require.ErrorIs(t, err, rdma.ErrConnLost)
 		}
-		var err error
-		testutil.Eventually(t, "target removed the device", func() bool {
-			_, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
-			return errors.Is(err, rdma.ErrExhausted)
-		})
+		<-p.domain.(rdma.SelfClosing).Done()
+		_, err := p.rig.Target.NewDomain("without a device")
+		require.ErrorIs(t, err, rdma.ErrUnsupported)
 		testutil.Eventually(t, "initiator removed the device", func() bool {
 			dial, err := p.rig.Initiator.Prepare(context.Background())
 			if err == nil {
@@ -226,21 +190,21 @@ func TestDeviceHotplug(t *testing.T) {
 		})
 
 		run(t, "rdma", "link", "add", "rxe0", "type", "rxe", "netdev", "roce0")
-		old := p.attr
 		testutil.Eventually(t, "the target reopens the device", func() bool {
-			p.attr, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
-			return err == nil
+			return rdma.CheckPorts(p.rig.Target.(rdma.PortReporter).Ports()) == nil
 		})
-		require.NotEqual(t, old, p.attr)
+		p.newDomain()
 		var again *conn
 		testutil.Eventually(t, "connected again", func() bool {
 			again, _, err = p.dial()
 			return err == nil
 		})
 		require.NoError(t, p.read(again, make([]byte, 5000), 3))
-		require.NoError(t, p.read(again, sink.Bytes(), 3), "the sink must be registered again")
-		_, direct := again.firstRail().direct(sink.Bytes())
-		require.True(t, direct)
+		require.NoError(t, p.read(again, sink.Bytes(), 3))
+		testutil.Eventually(t, "the sink is registered again", func() bool {
+			_, direct := again.firstRail().direct(sink.Bytes())
+			return direct
+		})
 		require.NoError(t, again.Close())
 	}
 	require.NoError(t, sink.Free())

@@ -24,23 +24,22 @@ type initiator struct {
 	ids     atomic.Uint64
 	closing sync.Once
 
-	// topo is read-locked to create objects on a device and write-locked to add or remove devices.
-	topo struct {
-		sync.RWMutex
-		nics map[*nic]*initiatorNIC
-	}
-	sinks     atomic.Pointer[[]*sink] // sorted by address; copy-on-write
-	noHuge    sync.Once
-	history   pathHistory
-	numaNodes []int // the NUMA nodes that the process runs on
+	// registering is read-locked to register or deregister a sink, and write-locked to detach the
+	// devices.
+	registering sync.RWMutex
+	sinks       atomic.Pointer[[]*sink] // sorted by address; copy-on-write
+	noHuge      sync.Once
+	spins       spinBudget
+	history     pathHistory
+	numaNodes   []int // the NUMA nodes that the process runs on
 
 	mu struct {
 		sync.Mutex
 		closed bool
 		conns  map[*conn]struct{}
+		nics   map[*nic]*initiatorNIC
 	}
-	counters counterTable
-	held     atomic.Bool // set by tests to keep READs from being posted to the device
+	held atomic.Bool // set by tests to keep READs from being posted to the device
 }
 
 // initiatorNIC is the client's per-device state. Connections share its protection domain, which
@@ -53,18 +52,19 @@ type initiatorNIC struct {
 }
 
 var (
-	_ rdma.Initiator = (*initiator)(nil)
-	_ rdma.Allocator = (*initiator)(nil)
-	_ RailCounter    = (*initiator)(nil)
+	_ rdma.Initiator    = (*initiator)(nil)
+	_ rdma.Allocator    = (*initiator)(nil)
+	_ rdma.PortReporter = (*initiator)(nil)
 )
 
-// NewInitiator implements rdma.Provider. It returns ErrUnsupported if no device is usable.
+// NewInitiator implements rdma.Provider. It returns ErrUnsupported if no device opens, and
+// ErrSettings if no port could ever be used.
 func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error) {
 	in := &initiator{p: p.withDefaults(), log: orDiscard(cfg.Logger), timeout: cfg.ConnectTimeout}
 	if in.timeout <= 0 {
 		in.timeout = defaultConnectTimeout
 	}
-	in.topo.nics = make(map[*nic]*initiatorNIC)
+	in.mu.nics = make(map[*nic]*initiatorNIC)
 	in.sinks.Store(&[]*sink{})
 	in.mu.conns = make(map[*conn]struct{})
 	in.numaNodes = localNUMANodes()
@@ -75,55 +75,69 @@ func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error)
 	return in, nil
 }
 
-func (in *initiator) nicAdded(n *nic) error {
-	in.topo.Lock()
-	defer in.topo.Unlock()
-	pd, err := n.ctx.NewPD()
+// Ports implements rdma.PortReporter.
+func (in *initiator) Ports() []rdma.Port { return slices.Clone(in.devices.current.Load().states) }
+
+// attach implements nicOwner.
+func (in *initiator) attach(n *nic) error {
+	pd, err := newPD(n)
 	if err != nil {
-		return fmt.Errorf("%w: verbs: allocate protection domain: %w", rdma.ErrExhausted, err)
+		return err
 	}
-	in.topo.nics[n] = &initiatorNIC{pd: pd, blocks: blockPool{n: n, pd: pd}}
-	for _, s := range *in.sinks.Load() {
-		if err := s.register(n, pd); err != nil {
-			in.log.Warn("verbs: failed to register buffer with new device; "+
-				"READs into the buffer through this device need an extra copy", "device", n.name, "err", err)
-		}
-	}
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.mu.nics[n] = &initiatorNIC{pd: pd, blocks: blockPool{n: n, pd: pd}}
 	return nil
 }
 
-func (in *initiator) nicRemoved(n *nic, why error) {
-	in.topo.Lock()
-	defer in.topo.Unlock()
-	part := in.topo.nics[n]
-	if part == nil {
-		return
+// device returns the state of an attached device. The caller must have found n among the usable
+// ports, either on behalf of a remembered connection or while holding in.registering.
+func (in *initiator) device(n *nic) *initiatorNIC {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return in.mu.nics[n]
+}
+
+// detachAll implements nicOwner. Sinks stay mapped, and portsChanged registers them again.
+func (in *initiator) detachAll(why error) {
+	var wg sync.WaitGroup
+	for _, c := range in.allConns() {
+		wg.Go(func() { c.leave(why) })
 	}
-	delete(in.topo.nics, n)
-	in.dropRails(func(r *rail) bool { return r.n == n }, why)
+	wg.Wait()
+	in.registering.Lock()
+	defer in.registering.Unlock()
 	var errs []error
 	for _, s := range *in.sinks.Load() {
-		errs = append(errs, s.removeDevice(n))
+		errs = append(errs, s.deregister())
 	}
-	errs = append(errs, part.blocks.close(), part.pd.Close())
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	for _, device := range in.mu.nics {
+		errs = append(errs, device.blocks.close(), device.pd.Close())
+	}
+	clear(in.mu.nics)
 	if err := errors.Join(errs...); err != nil {
-		in.log.Error("verbs: failed to release device resources", "device", n.name, "err", err)
+		in.log.Error("verbs: failed to release device resources", "err", err)
 	}
 }
 
-func (in *initiator) nicChanged(n *nic) {
-	specs := n.specs()
-	in.dropRails(func(r *rail) bool { return r.n == n && !stillUsable(specs, r.spec.port, r.gid) },
-		fmt.Errorf("%w: verbs: port of %s went down or lost its address", rdma.ErrConnLost, n.name))
-}
-
-// dropRails shuts down the selected queue pairs and waits until they are destroyed.
-func (in *initiator) dropRails(chosen func(*rail) bool, why error) {
+// portsChanged implements nicOwner. Until a sink is registered with a new port's device, READs into
+// it go through bounce blocks.
+func (in *initiator) portsChanged(ports *portSet) {
 	var rails []*rail
 	for _, c := range in.allConns() {
 		rails = append(rails, c.allRails()...)
 	}
-	destroyRails(slices.DeleteFunc(rails, func(r *rail) bool { return !chosen(r) }), why)
+	destroyRails(slices.DeleteFunc(rails, func(r *rail) bool { return ports.allows(r.pathParams) }), errPortLost)
+
+	in.registering.RLock()
+	defer in.registering.RUnlock()
+	for _, s := range *in.sinks.Load() {
+		if _, err := s.register(ports); err != nil {
+			in.warnUnregistered(err)
+		}
+	}
 }
 
 // Close implements rdma.Initiator. Concurrent calls wait for the first. Destination buffers (sinks)
@@ -133,11 +147,6 @@ func (in *initiator) Close() error {
 		in.mu.Lock()
 		in.mu.closed = true
 		in.mu.Unlock()
-		var wg sync.WaitGroup
-		for _, c := range in.allConns() {
-			wg.Go(func() { _ = c.Close() })
-		}
-		wg.Wait()
 		in.devices.close()
 	})
 	return nil
@@ -155,9 +164,8 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	if in.mu.closed {
 		return nil, errInitiatorClosed
 	}
-	if !slices.ContainsFunc(in.devices.ports(), localPort.usable) {
-		in.devices.requestRescan()
-		return nil, fmt.Errorf("%w: verbs: no device has an active port", rdma.ErrUnsupported)
+	if err := rdma.CheckPorts(in.devices.current.Load().states); err != nil {
+		return nil, err
 	}
 	return &dial{in: in, nonce: newNonce()}, nil
 }

@@ -103,23 +103,16 @@ func TestIWARPRefusesWrites(t *testing.T) {
 
 // The client receives the target's reason for closing a connection.
 func TestIWARPGoodbye(t *testing.T) {
-	server := siw()
-	server.MaxQueuePairs = 1
-	p := newPair(t, server, siw(), 64<<10)
+	p := newPair(t, siw(), siw(), 64<<10)
 	first, ep := p.connect()
 	require.NoError(t, p.read(first, make([]byte, 64), 0))
-	second, ep2 := p.connect()
+	require.NoError(t, ep.Close())
 	<-first.Done()
-	require.ErrorIs(t, first.Err(), rdma.ErrExhausted)
-	<-ep.Done()
-	require.NoError(t, p.read(second, make([]byte, 64), 0))
-	require.NoError(t, ep2.Close())
-	<-second.Done()
-	require.ErrorIs(t, second.Err(), rdma.ErrRevoked)
+	require.ErrorIs(t, first.Err(), rdma.ErrRevoked)
 	// The target also notices when the client closes.
-	third, ep3 := p.connect()
-	require.NoError(t, third.Close())
-	<-ep3.Done()
+	second, ep2 := p.connect()
+	require.NoError(t, second.Close())
+	<-ep2.Done()
 }
 
 // The client detects a destroyed queue pair without relying on a timeout.
@@ -199,11 +192,11 @@ func TestIWARPTokens(t *testing.T) {
 		require.NoError(t, err)
 		port := a.ports[slices.IndexFunc(a.ports, portInfo.usable)]
 		b, _, err = p.domain.Accept(t.Context(), rdma.Peer{Name: "test"}, railOffer{
-			token:    a.token,
-			serial:   1,
-			instance: port.instance,
-			port:     1,
-			side:     side{mtu: ibv.MTU1024, depth: 1, extra: encodeCMOffer(nil)},
+			token:       a.token,
+			serial:      1,
+			deviceIndex: port.deviceIndex,
+			port:        1,
+			side:        side{mtu: ibv.MTU1024, depth: 1, extra: encodeCMOffer(nil)},
 		}.encode())
 		require.NoError(t, err)
 		rail, err := decodeRailAnswer(b)

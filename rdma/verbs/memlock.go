@@ -95,12 +95,12 @@ func (t *target) TryPin(size uint64) error {
 	defer func() { _ = trial.Free() }()
 	t.topo.RLock()
 	defer t.topo.RUnlock()
-	if len(t.topo.nics) == 0 {
-		return fmt.Errorf("%w: verbs: no RDMA device available", rdma.ErrExhausted)
-	}
 	limit := memlock()
 	pinned := uint64(limit.Pinned)
 	for n := range t.topo.nics {
+		if !t.devices.current.Load().uses(n) {
+			continue
+		}
 		pinned += size // each device's registration counts separately
 		if limit.Soft >= 0 && !limit.Exempt && pinned > uint64(limit.Soft) {
 			return registrationError(syscall.ENOMEM, n.name, size, 1, n.attr)

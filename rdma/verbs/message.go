@@ -1,15 +1,12 @@
 package verbs
 
-import "fmt"
-
 // message is the type of a control message, sent as the immediate data of an empty SEND. READs are
-// invisible to the target, so the client announces its connection (msgHello) and periodically its
-// activity (msgUsed). Either side sends msgBye before closing.
+// invisible to the target, so the client announces its connection (msgHello). Either side sends
+// msgBye before closing.
 type message uint32
 
 const (
 	msgHello message = 1 + iota
-	msgUsed
 	msgBye
 )
 
@@ -18,24 +15,9 @@ type bye uint32
 
 const (
 	byeRevoked bye = 1 + iota // the target revoked the connection
-	byeEvicted                // the server evicted the connection to stay within MaxQueuePairs
 	byeRail                   // only this queue pair closes; its port or device is unavailable
 	byeLeft                   // the client closed the connection
 )
-
-func (b bye) String() string {
-	switch b {
-	case byeRevoked:
-		return "revoked"
-	case byeEvicted:
-		return "evicted: the limit of queue pairs was reached"
-	case byeRail:
-		return "port or device unavailable"
-	case byeLeft:
-		return "closed by the client"
-	}
-	return fmt.Sprintf("reason %d", uint32(b))
-}
 
 func (m message) with(value uint32) uint32 { return uint32(m)<<24 | value&maxNumber24 }
 
@@ -55,7 +37,7 @@ const (
 	// byeSlots is the size of a target's send queue. It sends at most one msgBye for the rail and
 	// one for the connection.
 	byeSlots = 2
-	// recvSlots is the number of receive requests kept posted. Few are needed, because a peer sends
-	// only one msgHello, one msgBye, and a msgUsed every few seconds.
+	// recvSlots is the number of receive requests. They are posted once, because a peer sends at most
+	// one msgHello and two msgBye.
 	recvSlots = 4
 )

@@ -6,25 +6,26 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
 // portInfo describes one of a host's ports. Hosts list all their ports in PCI order, including
 // those that they do not use, so that a port keeps its position when another is down or excluded.
 type portInfo struct {
-	device string
-	number int
-	// instance is the device's nic.instance, or zero if the host does not use the port.
-	instance uint32
-	active   bool
-	kind     kind
-	link     ibv.LinkLayer
-	speed    uint64    // bits per second; 0 if unknown
-	pkey     uint16    // partition key of a node's queue pairs
-	gids     []wireGID // best first; empty for rdma_cm
+	device      string
+	number      int
+	deviceIndex uint32 // see nic.index; valid only if the port is usable
+	state       rdma.PortState
+	active      bool // the link is up
+	kind        kind
+	link        ibv.LinkLayer
+	speed       uint64    // bits per second; 0 if unknown
+	pkey        uint16    // partition key of a node's queue pairs; 0 unless the link is InfiniBand
+	gids        []wireGID // best first; empty for rdma_cm
 }
 
-func (p portInfo) usable() bool { return p.instance != 0 }
+func (p portInfo) usable() bool { return p.state == rdma.PortUsed }
 
 func (p portInfo) String() string { return fmt.Sprintf("%s port %d", p.device, p.number) }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
@@ -28,17 +29,18 @@ func testPort(cable string, speed uint64, gid wireGID) portInfo {
 		link = ibv.LinkInfiniBand
 	}
 	return portInfo{
-		device:   cable,
-		instance: 1,
-		active:   true,
-		kind:     kindExchange,
-		link:     link,
-		speed:    speed,
-		gids:     []wireGID{gid},
+		device: cable,
+		active: true,
+		kind:   kindExchange,
+		link:   link,
+		speed:  speed,
+		gids:   []wireGID{gid},
 	}
 }
 
-func portDown(p *portInfo) { *p = portInfo{device: p.device, kind: p.kind, link: p.link, speed: 10e9} }
+func portDown(p *portInfo) {
+	*p = portInfo{device: p.device, state: rdma.PortUnavailable, kind: p.kind, link: p.link, speed: 10e9}
+}
 
 func inOrder(c, n int) uint64 { return uint64(c*maxPorts + n) }
 
@@ -94,8 +96,8 @@ func TestPairPortsAddressingSchemes(t *testing.T) {
 		},
 		"devices excluded": func(c, n []portInfo) (_, _ []portInfo) {
 			for range 3 {
-				c[rnd.IntN(rails)].instance = 0
-				n[rnd.IntN(rails)].instance = 0
+				c[rnd.IntN(rails)].state = rdma.PortExcluded
+				n[rnd.IntN(rails)].state = rdma.PortExcluded
 			}
 			return c, n
 		},
@@ -153,7 +155,7 @@ func TestPairPorts(t *testing.T) {
 	slowX := port("x", 200e9, "10.1.0.1/31")
 	y := port("y", 400e9, "10.1.1.1/31")
 	storage := port("storage", 100e9, "192.168.0.1/24")
-	iwarp := portInfo{device: "iwarp", instance: 1, active: true, kind: kindCM, link: ibv.LinkEthernet}
+	iwarp := portInfo{device: "iwarp", active: true, kind: kindCM, link: ibv.LinkEthernet}
 	infiniBand := testPort("ib", 400e9, prefixGID(ibv.GIDTypeIB, "fe80::1/64"))
 	for _, c := range []struct {
 		name         string
@@ -278,8 +280,9 @@ func TestListPortsInPCIOrder(t *testing.T) {
 	views := []deviceView{
 		roce("mlx5_0", at("0000:c0:00.0")), roce("rxe10"), roce("mlx5_1", at("0000:1a:00.0")), roce("rxe2"),
 	}
+	c := choose(Provider{DenyDevices: []string{"*"}}, views, nil)
 	var names []string
-	for _, p := range listPorts(views, func(string) *nic { return nil }) {
+	for _, p := range newPortSet(c, views, make([]*nic, len(views))).ports {
 		names = append(names, p.device)
 	}
 	require.Equal(t, []string{"rxe2", "rxe10", "mlx5_1", "mlx5_0"}, names)

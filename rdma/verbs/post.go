@@ -203,7 +203,6 @@ func (r *rail) enqueue(w *work) bool {
 	w.rail.Store(r)
 	r.load.Add(w.bytes + batchLoad)
 	r.batches.Add(1)
-	r.count.batches.Add(1)
 	r.post.waiting.push(w)
 	err := r.pumpLocked()
 	r.post.Unlock()
@@ -264,7 +263,6 @@ func (r *rail) postPieceLocked(w *work) (ok bool, err error) {
 	p.nextID = last + 1
 	p.credit.inFlight += bytes
 	w.pieces++
-	r.count.reads.Add(uint64(len(wrs)))
 	if _, err := r.qp.Post(wrs); err != nil {
 		// Teardown cleans up any requests that were posted.
 		return false, fmt.Errorf("%w: verbs: post READs: %w", rdma.ErrConnLost, err)
@@ -323,7 +321,7 @@ func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, o
 func (r *rail) direct(dst []byte) (key uint32, ok bool) {
 	// On iWARP the peer can write to READ destinations, so never expose the caller's memory.
 	if s := r.in.sinkOf(dst); s != nil && r.n.connector.kind() == kindExchange {
-		return s.lkey(r.n.instance)
+		return s.lkey(r.n.index)
 	}
 	return 0, false
 }
@@ -404,7 +402,6 @@ func (r *rail) retirePolled(done uint64) {
 		r.fail(err)
 	}
 	r.bytes.Add(uint64(bytes))
-	r.count.bytes.Add(uint64(bytes))
 	for i, w := range finished {
 		r.c.complete(w, nil)
 		finished[i] = nil
@@ -455,27 +452,14 @@ func remoteAccessError(s ibv.WCStatus) error {
 
 // handleMessage processes a control message from the target.
 func (r *rail) handleMessage(wc *ibv.Completion) {
-	imm := r.n.connector.readMessage(r, wc)
-	r.post.Lock()
-	if !r.post.closed {
-		_ = r.n.connector.postRecv(r, wc.ID&idNumber) // a failure later shows up as a queue pair error
-	}
-	r.post.Unlock()
-	m, value := parseMessage(imm)
-	if m != msgBye {
-		return
-	}
-	var why error
-	switch bye(value) {
-	case byeRail:
+	m, value := parseMessage(r.n.connector.readMessage(r, wc))
+	switch {
+	case m != msgBye:
+	case bye(value) == byeRail:
 		r.fail(fmt.Errorf("%w: verbs: server's port or device became unavailable", rdma.ErrConnLost))
-		return
-	case byeEvicted:
-		why = fmt.Errorf("%w: verbs: connection evicted because the server reached its queue pair limit", rdma.ErrExhausted)
 	default:
-		why = fmt.Errorf("%w: verbs: server closed the connection", rdma.ErrRevoked)
+		r.c.finish(fmt.Errorf("%w: verbs: server closed the connection", rdma.ErrRevoked))
 	}
-	r.c.finish(why)
 }
 
 // errStalled means that in-flight READs made no progress within ReadTimeout.

@@ -18,25 +18,26 @@ import (
 //
 // PKey, TrafficClass, ServiceLevel, Timeout and Retry are set on the target, which passes them to
 // its clients. An initiator ignores them.
+//
+// A setting applies only to the link types that its comment names. A port that does not match it is
+// not used, and it is an error if no port ever could; see ErrSettings.
 type Provider struct {
 	// Devices lists the allowed devices as path.Match patterns, such as "mlx5_*". The default is
-	// all. A pattern without a match is an error. A device listed by its exact name is opened even
-	// if others are much faster.
+	// all. A device listed by its exact name is used even if others are much faster.
 	Devices []string
 	// DenyDevices lists patterns of devices to exclude. It takes precedence over Devices.
 	DenyDevices []string
 	// Port selects one port, numbered from 1, on every device. Zero selects all active ports.
 	Port int
-	// GIDIndexes, if set, restricts the GIDs of every port to these indexes, in order of preference.
+	// GIDIndexes, if set, restricts the GIDs of RoCE ports to these indexes, in order of preference.
 	GIDIndexes []int
-	// GIDAddresses, if set, restricts GIDs to these IP addresses. RoCE ports without a match are
-	// skipped.
+	// GIDAddresses, if set, restricts RoCE and iWARP ports to these IP addresses.
 	GIDAddresses []netip.Addr
 	// PreferAddress, if set, is the local IP address to try first when an RDMA port has several. It
 	// is typically the address that the node advertises.
 	PreferAddress netip.Addr
-	// PKey is the partition key, such as 0x8001, ignoring the membership bit. Zero selects the
-	// first entry of the port's table.
+	// PKey is the partition key of InfiniBand ports, such as 0x8001, ignoring the membership bit.
+	// Zero selects the first entry of the port's table.
 	PKey uint16
 	// MaxMTU limits the negotiated path MTU to 256, 512, 1024, 2048 or 4096 bytes. Zero means no
 	// limit.
@@ -49,9 +50,7 @@ type Provider struct {
 	// ServiceLevel is the InfiniBand service level or RoCE v1 priority, from 0 to 15.
 	ServiceLevel int
 	// Timeout sets the acknowledgment timeout to 4.096us * 2^Timeout, for values from 1 to 31. The
-	// default is 20 (4.3s), as in NCCL, so that a device neither retransmits into a congested
-	// lossless network nor gives up on it. ReadTimeout then detects a dead peer, and also has to
-	// recover from the loss of a READ's last packet. A lossy network needs a lower value.
+	// default depends on the link type; see infiniBandTimeout and ethernetTimeout.
 	Timeout int
 	// Retry is the number of retransmissions, from 1 to 7. The default is 6. Some software devices
 	// treat 7 as infinite.
@@ -61,8 +60,7 @@ type Provider struct {
 	CMPort int
 
 	// MaxQueuePairs limits a target's queue pairs per device. Each connection needs at most one per
-	// port. At the limit, the least recently used connection is evicted and its client falls back
-	// to another transport. The default is 16384.
+	// port. At the limit, further clients fall back to another transport. The default is 16384.
 	MaxQueuePairs int
 	// SpinTime is how long a waiter busy-polls before it sleeps, trading CPU for latency. The
 	// default is 200us; a negative value disables polling.
@@ -73,9 +71,19 @@ type Provider struct {
 	ReadTimeout time.Duration
 	// AcceptTimeout is how long a client has to connect after Accept. The default is 10s.
 	AcceptTimeout time.Duration
-	// RescanInterval is the time between checks for added or removed devices. The default is 1s.
+	// RescanInterval is the time between checks for devices that have vanished or returned. The default is 1s.
 	RescanInterval time.Duration
 }
+
+// The defaults of Provider.Timeout.
+const (
+	// infiniBandTimeout is 4.3s, as in NCCL. InfiniBand is lossless, so a late answer means congestion,
+	// which a retransmission would add to. ReadTimeout detects a dead peer.
+	infiniBandTimeout = 20
+	// ethernetTimeout is 268ms, so that the default retries cover about ReadTimeout. With a higher
+	// value a lost packet would cost the rail, and with a lower one a short outage would.
+	ethernetTimeout = 16
+)
 
 const (
 	defaultConnectTimeout = 5 * time.Second
@@ -92,7 +100,6 @@ var _ rdma.Provider = Provider{}
 func (p Provider) Name() string { return "verbs" }
 
 func (p Provider) withDefaults() Provider {
-	setDefault(&p.Timeout, 20)
 	setDefault(&p.Retry, 6)
 	setDefault(&p.MaxQueuePairs, 16384)
 	setDefault(&p.SpinTime, 200*time.Microsecond)
@@ -115,6 +122,29 @@ func (p Provider) fabric() fabric {
 		trafficClass: uint8(p.TrafficClass), serviceLevel: uint8(p.ServiceLevel),
 		timeout: uint8(p.Timeout), retry: uint8(p.Retry),
 	}
+}
+
+// forLink returns the settings that apply to a rail of the given link type.
+func (f fabric) forLink(link ibv.LinkLayer) fabric {
+	if link == ibv.LinkInfiniBand {
+		f.trafficClass = 0
+		setDefault(&f.timeout, infiniBandTimeout)
+	}
+	setDefault(&f.timeout, ethernetTimeout)
+	return f
+}
+
+// ErrSettings means that the host has devices, but none of their ports could ever match a setting.
+var ErrSettings = errors.New("verbs: no port can match the settings")
+
+// CheckHost returns ErrSettings if NewTarget and NewInitiator would.
+func (p Provider) CheckHost() error {
+	selects := len(p.Devices) > 0 || p.Port != 0 || p.PKey != 0 || len(p.GIDIndexes) > 0 || len(p.GIDAddresses) > 0
+	if !selects {
+		return nil // without opening a device
+	}
+	views, _ := inspectDevices() // a host without the library has no devices
+	return p.checkSettings(views)
 }
 
 // FieldError describes an invalid Provider field. Callers may replace Field with a flag name.
@@ -169,7 +199,9 @@ func (p Provider) Validate() error {
 	between("MaxReadDepth", p.MaxReadDepth, 0, 255)
 	between("TrafficClass", p.TrafficClass, 0, 255)
 	between("ServiceLevel", p.ServiceLevel, 0, 15)
-	between("Timeout", p.Timeout, 1, 31)
+	if p.Timeout != 0 {
+		between("Timeout", p.Timeout, 1, 31)
+	}
 	between("Retry", p.Retry, 1, 7)
 	between("CMPort", p.CMPort, 0, 65535)
 	between("MaxQueuePairs", p.MaxQueuePairs, 1, 1<<20)
@@ -200,6 +232,12 @@ func (p Provider) allows(device string) (ok bool, why string) {
 		}
 	}
 	return false, fmt.Sprintf("not in the configured device list (%s)", strings.Join(p.Devices, ", "))
+}
+
+// wants reports whether a device should be opened.
+func (p Provider) wants(device ibv.DeviceInfo) bool {
+	allowed, _ := p.allows(device.Name)
+	return allowed && device.Unusable == ""
 }
 
 // listsByName reports whether Devices contains the device's exact name.

@@ -15,7 +15,6 @@ import (
 func TestDefaults(t *testing.T) {
 	require.NoError(t, Provider{}.Validate())
 	p := Provider{}.withDefaults()
-	require.Equal(t, 20, p.Timeout)
 	require.Equal(t, 6, p.Retry)
 	require.Equal(t, p, p.withDefaults(), "withDefaults must be idempotent")
 }
@@ -49,7 +48,7 @@ func TestValidate(t *testing.T) {
 }
 
 // With or without RDMA devices, Discover must correctly predict whether NewTarget and NewInitiator
-// succeed.
+// get a usable port.
 func TestDiscoverAnywhere(t *testing.T) {
 	r := Provider{}.Discover()
 	require.NotEmpty(t, r.Build)
@@ -60,8 +59,9 @@ func TestDiscoverAnywhere(t *testing.T) {
 	require.NoError(t, err)
 	target, terr := Provider{}.NewTarget(rdma.TargetConfig{})
 	in, ierr := Provider{}.NewInitiator(rdma.InitiatorConfig{})
-	if r.Usable {
+	if r.Usable || terr == nil {
 		require.NoError(t, terr)
+		require.Equal(t, r.Usable, rdma.CheckPorts(target.(rdma.PortReporter).Ports()) == nil)
 		require.NoError(t, ierr)
 		require.NoError(t, target.Close())
 		require.NoError(t, in.Close())
@@ -84,9 +84,14 @@ func TestDiscoverBadSettings(t *testing.T) {
 
 func TestUnknownDevice(t *testing.T) {
 	_, err := Provider{Devices: []string{"no_such_device"}}.NewTarget(rdma.TargetConfig{})
-	require.ErrorIs(t, err, rdma.ErrUnsupported)
-	if ibv.Available() == nil {
-		require.ErrorContains(t, err, `device "no_such_device" does not exist: this host has`)
+	devices, listErr := ibv.Devices()
+	if len(devices) > 0 {
+		require.ErrorIs(t, err, ErrSettings)
+	} else {
+		require.ErrorIs(t, err, rdma.ErrUnsupported)
+	}
+	if listErr == nil {
+		require.ErrorContains(t, err, "no_such_device")
 	}
 }
 

@@ -33,8 +33,7 @@ type rail struct {
 	psn     uint32
 	// maxMessage is the port's maximum READ size in bytes.
 	maxMessage int
-	extra      any // *cmRail if the queue pair connects through rdma_cm
-	count      *railCounters
+	extra      any           // *cmRail if the queue pair connects through rdma_cm
 	bytes      atomic.Uint64 // received
 
 	helloSent chan struct{} // closed when msgHello is acknowledged
@@ -87,9 +86,8 @@ type rail struct {
 	timer   *time.Timer
 	ticks   struct { // state of the tick method
 		sync.Mutex
-		seen     uint64 // completion count at the previous tick
-		stalled  time.Time
-		lastUsed time.Time // when msgUsed was last sent
+		seen    uint64 // completion count at the previous tick
+		stalled time.Time
 	}
 }
 
@@ -115,12 +113,7 @@ type piece struct {
 // parameters for the node.
 func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) (*rail, side, error) {
 	in := c.in
-	in.topo.RLock()
-	defer in.topo.RUnlock()
-	device := in.topo.nics[n]
-	if device == nil {
-		return nil, side{}, fmt.Errorf("%w: verbs: device %s was removed", rdma.ErrConnLost, n.name)
-	}
+	device := in.device(n)
 	own, port, err := n.side(path, n.attr.MaxQPInitRdAtomic, in.p)
 	if err != nil {
 		return nil, side{}, err
@@ -135,7 +128,6 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 		created:    time.Now(),
 		keys:       keys,
 		pd:         device.pd,
-		count:      in.counters.of(n.name, path.spec.port),
 		helloSent:  make(chan struct{}),
 		byeSent:    make(chan struct{}),
 		dying:      make(chan struct{}),
@@ -181,7 +173,6 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 	r.maxMessage = int(min(max(port.MaxMsgSize, blockBytes), 1<<30))
 	r.timer = time.AfterFunc(time.Hour, r.tick)
 	r.timer.Stop()
-	r.count.queuePairs.Add(1)
 	c.mu.Lock()
 	c.mu.rails = append(c.mu.rails, r)
 	c.mu.Unlock()
@@ -189,10 +180,9 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 	return r, own, nil
 }
 
-// newQP creates the queue pair with the given function. Its queues are sized for both READs and
-// control messages.
-func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error) {
-	qp, err := create(ibv.QPConfig{
+// newQP creates the queue pair. Its queues are sized for both READs and control messages.
+func (r *rail) newQP() (*ibv.QP, error) {
+	qp, err := r.pd.NewQP(ibv.QPConfig{
 		SendCQ:    r.cq,
 		RecvCQ:    r.cq,
 		MaxSendWR: int(r.post.depth) + messageSlots,
@@ -206,7 +196,7 @@ func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error
 	return qp, nil
 }
 
-// postRecvs posts the initial receive requests for control messages.
+// postRecvs posts the receive requests for control messages.
 func (r *rail) postRecvs() error {
 	for slot := range uint64(recvSlots) {
 		if err := r.n.connector.postRecv(r, slot); err != nil {
@@ -440,9 +430,6 @@ func (r *rail) fail(why error) {
 		r.post.Lock()
 		r.post.closed = true
 		r.post.Unlock()
-		if !errors.Is(why, rdma.ErrClosed) {
-			r.count.failures.Add(1)
-		}
 		_ = r.cq.SetDeadline(past) // an expired deadline wakes rail.run
 	})
 }
@@ -481,7 +468,6 @@ func (r *rail) teardown() {
 	if err := r.cq.Close(); err != nil {
 		r.in.log.Error("verbs: failed to destroy completion queue", "device", r.n.name, "err", err)
 	}
-	r.count.queuePairs.Add(-1)
 	r.setup.Unlock()
 	r.c.railGone(r, r.collect())
 	close(r.gone)

@@ -35,6 +35,14 @@ var fakeTests = []struct {
 	{"RailReplaced", testRailReplaced},
 	{"NoSparePort", testNoSparePort},
 	{"StaleOffers", testStaleOffers},
+	{"LatePorts", testLatePorts},
+	{"SlowRegistration", testSlowRegistration},
+	{"RefusedRegion", testRefusedRegion},
+	{"DeviceVanishes", testDeviceVanishes},
+	{"ImpossibleSettings", testImpossibleSettings},
+	{"UnreachableClients", testUnreachableClients},
+	{"QueuePairLimit", testQueuePairLimit},
+	{"SlowBatches", testSlowBatches},
 	{"Striping", testStriping},
 	{"NUMA", testNUMA},
 	{"Poll", testPoll},
@@ -62,9 +70,15 @@ func awaitRails(t *testing.T, c *conn, n int) []rdma.Rail {
 
 func deviceIndex(r rdma.Rail) int { return int(r.Device[len("fake")] - '0') }
 
-func queuePairs(side any) (n int64) {
-	for _, s := range side.(RailCounter).RailStats() {
-		n += s.QueuePairs
+// servedRails returns the number of the target's queue pairs.
+func (p *pair) servedRails() (n int) {
+	target := p.rig.Target.(*target)
+	target.topo.RLock()
+	defer target.topo.RUnlock()
+	for _, tn := range target.topo.nics {
+		tn.mu.Lock()
+		n += len(tn.mu.rails)
+		tn.mu.Unlock()
 	}
 	return n
 }
@@ -77,15 +91,22 @@ func testConformance(t *testing.T, _ *fakeverbs.Host) {
 	rdmatest.Run(t, f)
 }
 
+// Clients get the settings from the node, and each applies only to the link types that have it.
 func testSettingsComeFromNode(t *testing.T, fake *fakeverbs.Host) {
-	fake.Reset(fakeverbs.Port{GRHRequired: true, PKeys: []uint16{0xffff, 0x8001}})
-	latest := &fake.Port(0).Latest
-	p := newPair(t, Provider{PKey: 0x8001, TrafficClass: 104, ServiceLevel: 3}, Provider{}, 4096)
+	fake.Reset(fakeverbs.Port{GRHRequired: true, PKeys: []uint16{0xffff, 0x8001}}, fakeverbs.Port{Ethernet: true})
+	p := newPair(t, Provider{PKey: 0x8001, GIDIndexes: []int{2}, TrafficClass: 104, ServiceLevel: 3}, Provider{}, 1<<20)
 	c, _ := p.connect()
-	require.NoError(t, p.read(c, make([]byte, 64), 0))
-	require.EqualValues(t, 0x8001, latest.PKey.Load())
-	require.EqualValues(t, 104, latest.TrafficClass.Load())
-	require.EqualValues(t, 3, latest.ServiceLevel.Load())
+	awaitRails(t, c, 2)
+	require.NoError(t, p.read(c, make([]byte, 1<<20), 0))
+	infiniBand := &fake.Port(0).Latest
+	require.EqualValues(t, 0x8001, infiniBand.PKey.Load())
+	require.EqualValues(t, 3, infiniBand.ServiceLevel.Load())
+	require.EqualValues(t, infiniBandTimeout, infiniBand.Timeout.Load())
+	require.Zero(t, infiniBand.TrafficClass.Load())
+	ethernet := &fake.Port(1).Latest
+	require.EqualValues(t, 2, ethernet.GIDIndex.Load())
+	require.EqualValues(t, 104, ethernet.TrafficClass.Load())
+	require.EqualValues(t, ethernetTimeout, ethernet.Timeout.Load())
 }
 
 func testChosenDevice(t *testing.T, _ *fakeverbs.Host) {
@@ -135,19 +156,19 @@ func testDeviceKeepsRetrying(t *testing.T, fake *fakeverbs.Host) {
 	awaitRails(t, c, fakeDevices-1)
 }
 
-// A rail whose address resolution hangs holds up only a few handshakes, all on its own device.
+// A rail whose address resolution hangs holds up only the handshakes with that address.
 func testUnresolvedRail(t *testing.T, fake *fakeverbs.Host) {
 	p := newPair(t, Provider{}, Provider{}, 4096)
 	bad := fake.Device(3)
 	bad.Unresolved.Store(1)
 	defer bad.Unresolved.Store(0)
 	var conns []*conn
-	for range 3 * maxHandshakes {
+	for range 3 * maxCreations {
 		c, _ := p.connect()
 		awaitRails(t, c, fakeDevices-1)
 		conns = append(conns, c)
 	}
-	testutil.Eventually(t, "handshakes at the limit", func() bool { return bad.Delayed.Load() == maxHandshakes })
+	testutil.Eventually(t, "one blocked thread", func() bool { return bad.Delayed.Load() == 1 })
 	bad.Unresolved.Store(0)
 	for _, c := range conns {
 		awaitRails(t, c, fakeDevices)
@@ -197,7 +218,7 @@ func testRailLostAndRegained(t *testing.T, fake *fakeverbs.Host) {
 	}
 	_, errs := stop()
 	require.Empty(t, errs)
-	require.EqualValues(t, fakeDevices, queuePairs(p.rig.Target), "the node must release the lost queue pairs")
+	require.EqualValues(t, fakeDevices, p.servedRails(), "the node must release the lost queue pairs")
 }
 
 // A connection with two rails moves to other devices, whose keys it has not kept.
@@ -318,6 +339,7 @@ func testPoll(t *testing.T, _ *fakeverbs.Host) {
 	for name, c := range map[string]struct {
 		spinLeft      time.Duration
 		otherSpinners bool // the device has maxSpinners already
+		budgetSpent   bool
 		completion    bool // something other than the batch completes
 		wantPolling   bool
 	}{
@@ -325,6 +347,7 @@ func testPoll(t *testing.T, _ *fakeverbs.Host) {
 		"idle until the time is up":       {},
 		"progress renews the spin time":   {completion: true, wantPolling: true},
 		"too many spinners":               {spinLeft: time.Hour, otherSpinners: true},
+		"budget spent":                    {spinLeft: time.Hour, budgetSpent: true},
 		"progress with too many spinners": {otherSpinners: true, completion: true, wantPolling: true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -338,9 +361,13 @@ func testPoll(t *testing.T, _ *fakeverbs.Host) {
 				r.device.spinners.Add(maxSpinners)
 			}
 			if c.completion {
-				require.NoError(t, r.send(msgUsed, 0))
+				require.NoError(t, r.send(msgHello, 0))
 			}
-			w := waiter{rail: r, spinTime: time.Hour, spinEnd: time.Now().Add(c.spinLeft)}
+			now := time.Now()
+			if c.budgetSpent {
+				r.in.spins.charge(now, time.Hour)
+			}
+			w := waiter{rail: r, spinTime: time.Hour, start: now, now: now, spinEnd: now.Add(c.spinLeft)}
 			w.batch, w.work = newBatchOn(r)
 			w.poll(time.Microsecond)
 			require.Equal(t, c.wantPolling, w.spinLeft() > 0)
@@ -425,7 +452,7 @@ func test256Nodes(t *testing.T, fake *fakeverbs.Host) {
 		awaitRails(t, conns[i], 2)
 	}
 	idle := fake.Counters().RelaxedBytes - nodeBytes
-	require.EqualValues(t, 2*nodes, queuePairs(p.rig.Initiator))
+	require.EqualValues(t, 2*nodes, p.servedRails())
 	require.EqualValues(t, 2*2*nodes, ibv.Live().QPs, "counting both ends")
 
 	// Silence keeps every READ in flight, which is the worst case.
@@ -441,11 +468,17 @@ func test256Nodes(t *testing.T, fake *fakeverbs.Host) {
 	}
 	busy := fake.Counters().RelaxedBytes - nodeBytes
 	var inFlight int64
-	for i, s := range p.rig.Initiator.(RailCounter).RailStats() {
+	var queuePairs [fakeDevices]int64
+	for _, c := range conns {
+		for _, r := range c.Rails() {
+			queuePairs[deviceIndex(r)]++
+		}
+	}
+	for i, n := range queuePairs {
 		peak := fake.Device(i).PeakInFlight.Load()
-		require.InDelta(t, 2*nodes/fakeDevices, s.QueuePairs, 40, "queue pairs on %s", s.Device)
-		require.GreaterOrEqual(t, peak, s.QueuePairs*ownBytes, "every rail must be able to post")
-		require.LessOrEqual(t, peak, windowBytes+s.QueuePairs*ownBytes)
+		require.InDelta(t, 2*nodes/fakeDevices, n, 40, "queue pairs on device %d", i)
+		require.GreaterOrEqual(t, peak, n*ownBytes, "every rail must be able to post")
+		require.LessOrEqual(t, peak, windowBytes+n*ownBytes)
 		inFlight = max(inFlight, peak)
 	}
 	t.Logf("registered: %s idle, %s busy; most in flight on a device: %s",

@@ -19,14 +19,14 @@ type lkey struct {
 	valid bool
 }
 
-// sink implements rdma.Sink: memory registered on every device of the initiator.
+// sink implements rdma.Sink: memory registered on every device that has a usable port.
 type sink struct {
 	in         *initiator
 	unmap      func() error
 	bytes      []byte
 	start, end uintptr
 
-	// keys is indexed by nic.instance. It is copy-on-write so that Post needs no lock.
+	// keys is indexed by nic.index. It is copy-on-write so that Post needs no lock.
 	keys atomic.Pointer[[]lkey]
 	mu   struct {
 		sync.Mutex
@@ -35,21 +35,20 @@ type sink struct {
 	}
 }
 
-func (s *sink) lkey(instance uint32) (uint32, bool) {
+func (s *sink) lkey(device uint32) (uint32, bool) {
 	keys := *s.keys.Load()
-	if int(instance) >= len(keys) {
+	if int(device) >= len(keys) {
 		return 0, false
 	}
-	return keys[instance].key, keys[instance].valid
+	return keys[device].key, keys[device].valid
 }
 
-// newSink allocates memory and registers it with every device. It fails only if all devices reject
-// it. The caller must hold in.topo.
-func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
+// AllocSink implements rdma.Allocator. It returns ErrClosed if the initiator is closed.
+func (in *initiator) AllocSink(size int) (rdma.Sink, error) {
 	if size <= 0 {
 		return nil, fmt.Errorf("verbs: buffer size must be positive, got %d", size)
 	}
-	mem, err := rdma.AllocMemory(name, uint64(size), rdma.MemoryOptions{HugePages: huge})
+	mem, err := rdma.AllocMemory("kvd-sink", uint64(size), rdma.MemoryOptions{HugePages: size >= 1<<20})
 	if err != nil {
 		return nil, fmt.Errorf("%w: verbs: allocate READ buffer: %w", rdma.ErrExhausted, err)
 	}
@@ -58,75 +57,95 @@ func (in *initiator) newSink(name string, size int, huge bool) (*sink, error) {
 			in.log.Info("verbs: huge pages unavailable; using regular pages for registered buffers", "err", err)
 		})
 	}
-	return in.registerSink(mem.Bytes(), mem.Free)
+	return in.newSink(mem.Bytes(), mem.Free)
 }
 
-// registerSink registers b with every device. The unmap function is called if registration fails,
-// or later when the buffer is freed. The caller must hold in.topo.
-func (in *initiator) registerSink(b []byte, unmap func() error) (*sink, error) {
+// RegisterSink implements rdma.Allocator.
+func (in *initiator) RegisterSink(mem []byte) (rdma.Sink, error) {
+	return in.newSink(mem, func() error { return nil })
+}
+
+// newSink registers b, and fails only if all usable devices reject it. The unmap function is called
+// then, or later when the buffer is freed.
+func (in *initiator) newSink(b []byte, unmap func() error) (rdma.Sink, error) {
 	s := &sink{in: in, unmap: unmap, bytes: b}
 	s.start = uintptr(unsafe.Pointer(unsafe.SliceData(s.bytes)))
 	s.end = s.start + uintptr(len(s.bytes))
 	s.keys.Store(&[]lkey{})
 	s.mu.mrs = make(map[*nic]*ibv.MR)
 	populate(s.bytes)
-	var errs []error
-	for n, in := range in.topo.nics {
-		if err := s.register(n, in.pd); err != nil {
-			errs = append(errs, err)
-		}
+	// Remember the sink first, so that a port that becomes usable meanwhile finds it.
+	if err := in.rememberSink(s); err != nil {
+		return nil, errors.Join(err, unmap())
 	}
-	if len(s.mu.mrs) == 0 && len(errs) > 0 {
-		return nil, errors.Join(append(errs, unmap())...)
+	in.registering.RLock()
+	devices, err := s.register(in.devices.current.Load())
+	in.registering.RUnlock()
+	if err != nil && devices == 0 {
+		return nil, errors.Join(err, s.Free())
 	}
-	for _, err := range errs {
-		in.log.Warn("verbs: failed to register buffer with a device; "+
-			"READs into the buffer through that device need an extra copy", "err", err)
+	if err != nil {
+		in.warnUnregistered(err)
 	}
 	return s, nil
 }
 
-func (s *sink) register(n *nic, pd *ibv.PD) error {
-	if n.connector.kind() == kindCM {
-		return nil // iWARP always uses bounce blocks; see cmRail
+func (in *initiator) warnUnregistered(err error) {
+	in.log.Warn("verbs: failed to register buffer with a device; "+
+		"READs into the buffer through that device need an extra copy", "err", err)
+}
+
+// register registers the buffer with the usable devices that lack it, and returns how many have it.
+// The caller must hold initiator.registering.
+func (s *sink) register(ports *portSet) (devices int, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var errs []error
+	for _, p := range ports.ports {
+		// iWARP always uses bounce blocks; see cmRail.
+		if p.usable() && p.kind == kindExchange && s.mu.mrs[p.n] == nil && !s.mu.freed {
+			errs = append(errs, s.registerLocked(p.n))
+		}
 	}
+	return len(s.mu.mrs), errors.Join(errs...)
+}
+
+func (s *sink) registerLocked(n *nic) error {
 	size := uint64(len(s.bytes))
 	if n.attr.MaxMRSize > 0 && size > n.attr.MaxMRSize {
 		return fmt.Errorf("%w: verbs: buffer of %s is too large for %s (limit %s)",
 			rdma.ErrExhausted, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
 	// The local device writes READ responses, so no remote access is needed.
-	mr, err := registerRelaxed(pd, s.bytes, ibv.AccessLocalWrite)
+	mr, err := registerRelaxed(s.in.device(n).pd, s.bytes, ibv.AccessLocalWrite)
 	if err != nil {
 		return registrationError(err, n.name, size, 1, n.attr)
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.mu.mrs[n] = mr
-	s.setKeyLocked(n.instance, lkey{key: mr.LKey(), valid: true})
+	keys := slices.Clone(*s.keys.Load())
+	for int(n.index) >= len(keys) {
+		keys = append(keys, lkey{})
+	}
+	keys[n.index] = lkey{key: mr.LKey(), valid: true}
+	s.keys.Store(&keys)
 	return nil
 }
 
-func (s *sink) setKeyLocked(instance uint32, k lkey) {
-	keys := slices.Clone(*s.keys.Load())
-	for int(instance) >= len(keys) {
-		keys = append(keys, lkey{})
-	}
-	keys[instance] = k
-	s.keys.Store(&keys)
-}
-
-// removeDevice deregisters the buffer from device n, which must have no READs in flight.
-func (s *sink) removeDevice(n *nic) error {
+// deregister deregisters the buffer from all devices, which must have no READs into it in flight.
+func (s *sink) deregister() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	mr := s.mu.mrs[n]
-	if mr == nil {
-		return nil
+	return s.deregisterLocked()
+}
+
+func (s *sink) deregisterLocked() error {
+	s.keys.Store(&[]lkey{})
+	var errs []error
+	for _, mr := range s.mu.mrs {
+		errs = append(errs, mr.Close())
 	}
-	delete(s.mu.mrs, n)
-	s.setKeyLocked(n.instance, lkey{})
-	return mr.Close()
+	clear(s.mu.mrs)
+	return errors.Join(errs...)
 }
 
 // Bytes implements rdma.Sink.
@@ -134,53 +153,16 @@ func (s *sink) Bytes() []byte { return s.bytes }
 
 // Free implements rdma.Sink.
 func (s *sink) Free() error {
-	s.in.topo.RLock()
-	defer s.in.topo.RUnlock()
+	s.in.registering.RLock()
+	defer s.in.registering.RUnlock()
 	s.in.forgetSink(s)
-	return s.free()
-}
-
-func (s *sink) free() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.freed {
 		return nil
 	}
 	s.mu.freed = true
-	var errs []error
-	for n, mr := range s.mu.mrs {
-		errs = append(errs, mr.Close())
-		delete(s.mu.mrs, n)
-	}
-	return errors.Join(append(errs, s.unmap())...)
-}
-
-// AllocSink implements rdma.Allocator. It returns ErrClosed if the initiator is closed.
-func (in *initiator) AllocSink(size int) (rdma.Sink, error) {
-	in.topo.RLock()
-	defer in.topo.RUnlock()
-	s, err := in.newSink("kvd-sink", size, size >= 1<<20)
-	if err != nil {
-		return nil, err
-	}
-	if err := in.rememberSink(s); err != nil {
-		return nil, errors.Join(err, s.free())
-	}
-	return s, nil
-}
-
-// RegisterSink implements rdma.Allocator.
-func (in *initiator) RegisterSink(mem []byte) (rdma.Sink, error) {
-	in.topo.RLock()
-	defer in.topo.RUnlock()
-	s, err := in.registerSink(mem, func() error { return nil })
-	if err != nil {
-		return nil, err
-	}
-	if err := in.rememberSink(s); err != nil {
-		return nil, errors.Join(err, s.free())
-	}
-	return s, nil
+	return errors.Join(s.deregisterLocked(), s.unmap())
 }
 
 func (in *initiator) rememberSink(s *sink) error {

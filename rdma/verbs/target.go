@@ -1,12 +1,19 @@
 package verbs
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
+	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
@@ -20,13 +27,12 @@ type target struct {
 
 	connections atomic.Int64
 	accepted    atomic.Uint64
-	evicted     atomic.Uint64
-	counters    counterTable
+	refused     atomic.Uint64
 	closing     sync.Once
 	work        sync.WaitGroup // asynchronous endpoint teardowns
 
-	// topo is read-locked to create or release objects on a device and write-locked to add or
-	// remove devices. It must be locked before domain.life.
+	// topo is read-locked to use the devices from outside a domain, and write-locked to attach or
+	// detach them. It must be locked before domain.life.
 	topo struct {
 		sync.RWMutex
 		nics map[*nic]*targetNIC
@@ -39,12 +45,13 @@ type target struct {
 }
 
 var (
-	_ rdma.Target  = (*target)(nil)
-	_ rdma.Pinning = (*target)(nil)
-	_ RailCounter  = (*target)(nil)
+	_ rdma.Target       = (*target)(nil)
+	_ rdma.Pinning      = (*target)(nil)
+	_ rdma.PortReporter = (*target)(nil)
 )
 
-// NewTarget implements rdma.Provider. It returns ErrUnsupported if no device is usable.
+// NewTarget implements rdma.Provider. It returns ErrUnsupported if no device opens, and ErrSettings
+// if no port could ever be used.
 func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	t := &target{p: p.withDefaults(), cfg: cfg, log: orDiscard(cfg.Logger)}
 	t.topo.nics = make(map[*nic]*targetNIC)
@@ -58,46 +65,65 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 
 var errTargetClosed = fmt.Errorf("%w: verbs: target is closed", rdma.ErrClosed)
 
-// NewDomain implements rdma.Target. It allocates a protection domain on each device.
+// NewDomain implements rdma.Target. It returns ErrUnsupported while no port is usable.
 func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	t.topo.RLock()
 	defer t.topo.RUnlock()
-	d := &domain{t: t, name: name, pds: make(map[*nic]*ibv.PD)}
-	d.mu.regions = make(map[rdma.RegionID]*region)
-	d.mu.endpoints = make(map[nonce]*endpoint)
+	d := newDomain(t, name)
+	ports := t.devices.current.Load()
+	isServed := false
 	var errs []error
-	for n := range t.topo.nics {
-		pd, err := n.ctx.NewPD()
-		if err != nil {
-			errs = append(errs, fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w",
-				rdma.ErrExhausted, n.name, n.attr.MaxPD, err))
-			continue
+	for n, tn := range t.topo.nics {
+		if ports.uses(n) {
+			err := d.catchUp(tn)
+			isServed = isServed || err == nil
+			errs = append(errs, err)
 		}
-		d.pds[n] = pd
-	}
-	if len(d.pds) == 0 && len(errs) > 0 {
-		return nil, errors.Join(errs...)
-	}
-	for _, err := range errs {
-		t.log.Warn("verbs: failed to create protection domain on a device", "domain", name, "err", err)
 	}
 	t.mu.Lock()
-	if !t.mu.closed {
+	closed := t.mu.closed
+	if isServed && !closed {
 		t.mu.domains[d] = struct{}{}
-		t.mu.Unlock()
-		return d, nil
 	}
 	t.mu.Unlock()
-	for _, pd := range d.pds {
-		_ = pd.Close()
+	switch {
+	case closed:
+		return nil, errors.Join(errTargetClosed, d.Close())
+	case !isServed:
+		return nil, cmp.Or(errors.Join(errs...), rdma.CheckPorts(ports.states), errPortUnavailable)
 	}
-	return nil, errTargetClosed
+	for _, tn := range t.topo.nics {
+		tn.behind.Notify() // a device may have failed, or become usable meanwhile
+	}
+	return d, nil
+}
+
+// Ports implements rdma.PortReporter.
+func (t *target) Ports() []rdma.Port { return portStates(t.devices.current.Load(), t.allDomains()...) }
+
+// portStates returns the states of the ports. One whose device does not serve all of the given
+// domains is unavailable.
+func portStates(ports *portSet, domains ...*domain) []rdma.Port {
+	states := slices.Clone(ports.states)
+	for _, p := range ports.ports {
+		if !p.usable() {
+			continue
+		}
+		i := slices.IndexFunc(states, func(s rdma.Port) bool { return s.Device == p.device && s.Number == p.number })
+		for _, d := range domains {
+			if err := d.checkServing(p.n); err != nil {
+				states[i].State = rdma.PortUnavailable
+				states[i].Reason = err.Error()
+			}
+		}
+	}
+	return states
 }
 
 // Stats implements rdma.Target. READs bypass the CPU and are not counted. A connection is counted
 // as soon as Accept returns, because it can serve READs from then on.
 func (t *target) Stats() rdma.TargetStats {
-	return rdma.TargetStats{Connections: t.connections.Load(), Accepted: t.accepted.Load()}
+	return rdma.TargetStats{Connections: t.connections.Load(), Accepted: t.accepted.Load(), Refused: t.refused.Load()}
 }
 
 // Close implements rdma.Target. Concurrent calls wait for the first.
@@ -109,19 +135,21 @@ func (t *target) Close() (err error) {
 func (t *target) close() error {
 	t.mu.Lock()
 	t.mu.closed = true
-	domains := make([]*domain, 0, len(t.mu.domains))
-	for d := range t.mu.domains {
-		domains = append(domains, d)
-	}
 	t.mu.Unlock()
-	var wg sync.WaitGroup
-	errs := make([]error, len(domains))
-	for i, d := range domains {
-		wg.Go(func() { errs[i] = d.Close() })
-	}
-	wg.Wait()
+	err := t.closeDomains(byeRevoked)
 	t.devices.close()
 	t.work.Wait()
+	return err
+}
+
+func (t *target) closeDomains(why bye) error {
+	domains := t.allDomains()
+	errs := make([]error, len(domains))
+	var wg sync.WaitGroup
+	for i, d := range domains {
+		wg.Go(func() { errs[i] = d.close(why) })
+	}
+	wg.Wait()
 	return errors.Join(errs...)
 }
 
@@ -134,82 +162,56 @@ func (t *target) forget(d *domain) {
 func (t *target) allDomains() []*domain {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	out := make([]*domain, 0, len(t.mu.domains))
-	for d := range t.mu.domains {
-		out = append(out, d)
-	}
-	return out
+	return slices.Collect(maps.Keys(t.mu.domains))
 }
 
-// nicAdded registers the memory regions of every domain with a newly detected device.
-func (t *target) nicAdded(n *nic) error {
-	t.topo.Lock()
-	defer t.topo.Unlock()
+// attach implements nicOwner.
+func (t *target) attach(n *nic) error {
 	tn, err := newTargetNIC(t, n)
 	if err != nil {
 		return err
 	}
-	for _, d := range t.allDomains() {
-		if err := d.addDevice(n); err != nil {
-			t.log.Error("verbs: failed to register regions with new device", "domain", d.name, "device", n.name, "err", err)
-		}
-	}
+	t.topo.Lock()
+	defer t.topo.Unlock()
 	t.topo.nics[n] = tn
 	return nil
 }
 
-// nicRemoved handles the removal of device n. It closes the device's queue pairs and releases every
-// domain's memory registrations on that device.
-func (t *target) nicRemoved(n *nic, why error) {
+// detachAll implements nicOwner. It closes all domains; see rdma.SelfClosing.
+func (t *target) detachAll(error) {
 	t.topo.Lock()
 	defer t.topo.Unlock()
-	tn := t.topo.nics[n]
-	if tn == nil {
-		return
+	if err := t.closeDomains(byeRail); err != nil {
+		t.log.Error("verbs: failed to release device resources", "err", err)
 	}
-	delete(t.topo.nics, n)
-	tn.dropRails(func(*servedRail) bool { return true }, why)
-	for _, d := range t.allDomains() {
-		d.removeDevice(n)
+	for _, tn := range t.topo.nics {
+		tn.close()
 	}
-	tn.close()
+	clear(t.topo.nics)
 }
 
-// nicChanged closes the queue pairs whose port or GID is no longer usable.
-func (t *target) nicChanged(n *nic) {
+// portsChanged implements nicOwner.
+func (t *target) portsChanged(ports *portSet) {
 	t.topo.RLock()
 	defer t.topo.RUnlock()
-	if tn := t.topo.nics[n]; tn != nil {
-		specs := n.specs()
-		tn.dropRails(func(r *servedRail) bool { return !stillUsable(specs, r.spec.port, r.gid) },
-			fmt.Errorf("%w: verbs: port of %s went down or lost its address", rdma.ErrConnLost, n.name))
+	for n, tn := range t.topo.nics {
+		tn.usable.Store(ports.uses(n))
+		tn.behind.Notify()
+		tn.dropRails(func(r *servedRail) bool { return !ports.allows(r.pathParams) }, errPortLost)
 	}
 }
 
-// stillUsable reports whether specs still include the given port and GID.
-func stillUsable(specs []railSpec, port int, gid ibv.GIDEntry) bool {
-	for _, s := range specs {
-		if s.port != port {
-			continue
-		}
-		for _, g := range s.present {
-			if g.Index == gid.Index && g.GID == gid.GID {
-				return true
-			}
-		}
-	}
-	return false
-}
-
-// targetNIC is the server's per-device state. It receives control messages and enforces
-// MaxQueuePairs.
+// targetNIC is the server's per-device state. It receives control messages, enforces MaxQueuePairs,
+// and registers the regions that the device lacks.
 type targetNIC struct {
 	t  *target
 	n  *nic
 	cq *ibv.CQ
 
-	listening sync.WaitGroup
-	quit      atomic.Bool
+	usable  atomic.Bool     // a port of the device is usable
+	behind  syncutil.Signal // the device may have to catch up with a domain
+	quit    context.CancelFunc
+	running sync.WaitGroup
 
 	mu struct {
 		sync.Mutex
@@ -229,9 +231,11 @@ func newTargetNIC(t *target, n *nic) (*targetNIC, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: verbs: create completion queue: %w", rdma.ErrExhausted, err)
 	}
-	tn := &targetNIC{t: t, n: n, cq: cq}
+	ctx, cancel := context.WithCancel(context.Background())
+	tn := &targetNIC{t: t, n: n, cq: cq, behind: syncutil.NewSignal(), quit: cancel}
 	tn.mu.rails = make(map[uint64]*servedRail)
-	tn.listening.Go(tn.listen)
+	tn.running.Go(func() { tn.listen(ctx) })
+	tn.running.Go(func() { tn.catchUp(ctx) })
 	return tn, nil
 }
 
@@ -241,23 +245,57 @@ func (tn *targetNIC) limit() int {
 }
 
 func (tn *targetNIC) close() {
-	tn.quit.Store(true)
+	tn.quit()
 	if err := tn.cq.SetDeadline(past); err != nil {
 		tn.t.log.Error("verbs: failed to interrupt the completion loop", "device", tn.n.name, "err", err)
 	}
-	tn.listening.Wait()
+	tn.running.Wait()
 	if err := tn.cq.Close(); err != nil {
 		tn.t.log.Error("verbs: failed to destroy completion queue", "device", tn.n.name, "err", err)
 	}
 }
 
+// maxCatchUpDelay limits the time between attempts to register what a device has refused.
+const maxCatchUpDelay = 30 * time.Second
+
+// catchUp makes the device serve every domain while it has a usable port, until ctx is done.
+func (tn *targetNIC) catchUp(ctx context.Context) {
+	delay := backoff.Backoff{Min: tn.t.p.RescanInterval, Max: maxCatchUpDelay}
+	var retry <-chan time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tn.behind:
+		case <-retry:
+		}
+		var errs []error
+		for _, d := range tn.t.allDomains() {
+			if tn.usable.Load() {
+				errs = append(errs, d.catchUp(tn))
+			}
+		}
+		err := errors.Join(errs...)
+		if err == nil {
+			delay.Reset()
+			retry = nil
+			continue
+		}
+		if retry == nil {
+			tn.t.log.Warn("verbs: a device cannot register memory, and is not used until a retry succeeds",
+				"device", tn.n.name, "err", err)
+		}
+		retry = time.After(delay.Next())
+	}
+}
+
 // listen processes control messages. READs generate no completions on the target.
-func (tn *targetNIC) listen() {
+func (tn *targetNIC) listen(ctx context.Context) {
 	wcs := make([]ibv.Completion, 64)
-	for !tn.quit.Load() {
+	for ctx.Err() == nil {
 		if err := tn.cq.Arm(); err != nil {
 			tn.t.log.Error("verbs: failed to wait for completions", "device", tn.n.name, "err", err)
-			tn.n.fatal.Store(true) // the next rescan removes the device
+			tn.n.fatal.Store(true) // the next rescan reopens the device
 			return
 		}
 		for {
@@ -270,7 +308,7 @@ func (tn *targetNIC) listen() {
 			}
 		}
 		if err := tn.cq.WaitEvent(); err != nil {
-			if !tn.quit.Load() && !errors.Is(err, ibv.ErrClosed) {
+			if ctx.Err() == nil && !errors.Is(err, ibv.ErrClosed) {
 				tn.t.log.Error("verbs: failed to wait for completions", "device", tn.n.name, "err", err)
 			}
 			return
@@ -294,8 +332,6 @@ func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 	case wc.ID&idMessage != 0:
 		r.byeDone()
 	case wc.ID&idRecv != 0:
-		r.repost()
-		r.ep.lastUsed.Store(nowNanos())
 		switch m, value := parseMessage(wc.Imm); m {
 		case msgHello, 0: // iWARP messages carry no type, so they parse as 0 and count as msgHello
 			r.gotHello.Store(true)
@@ -305,35 +341,21 @@ func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 	}
 }
 
-// enter registers a queue pair and assigns its ID. If the device has reached its queue pair limit,
-// enter evicts the least recently used connection.
+// enter counts a queue pair against the limit and assigns its ID.
 func (tn *targetNIC) enter(r *servedRail) error {
-	for {
-		tn.mu.Lock()
-		if len(tn.mu.rails) < tn.limit() {
-			tn.mu.lastID++
-			r.id = tn.mu.lastID
-			tn.mu.rails[r.id] = r
-			tn.mu.Unlock()
-			return nil
-		}
-		var victim *servedRail
-		for _, o := range tn.mu.rails {
-			if o.ep != r.ep && o.inSlot.Load() && (victim == nil || o.ep.lastUsed.Load() < victim.ep.lastUsed.Load()) {
-				victim = o
-			}
-		}
-		tn.mu.Unlock()
-		if victim == nil {
-			return fmt.Errorf("%w: verbs: %s: queue pair limit of %d reached, and all connections are still being set up",
-				rdma.ErrExhausted, tn.n.name, tn.limit())
-		}
-		tn.t.evicted.Add(1)
-		tn.t.log.Warn("verbs: limit of queue pairs reached; evicting the least recently used connection",
-			"device", tn.n.name, "limit", tn.limit(), "evicted_client", victim.ep.peer.Name,
-			"session", victim.ep.peer.Session, "new_client", r.ep.peer.Name)
-		victim.ep.end(byeEvicted, true)
+	tn.mu.Lock()
+	defer tn.mu.Unlock()
+	if len(tn.mu.rails) >= tn.limit() {
+		tn.t.refused.Add(1)
+		tn.t.log.Warn("verbs: limit of queue pairs reached; refusing a client",
+			"device", tn.n.name, "limit", tn.limit(), "client", r.ep.peer.Name)
+		return fmt.Errorf("%w: verbs: the node's %s has reached its limit of %d queue pairs; raise --rdma-max-queue-pairs",
+			rdma.ErrExhausted, tn.n.name, tn.limit())
 	}
+	tn.mu.lastID++
+	r.id = tn.mu.lastID
+	tn.mu.rails[r.id] = r
+	return nil
 }
 
 func (tn *targetNIC) leave(r *servedRail) {
@@ -352,9 +374,7 @@ func (tn *targetNIC) dropRails(chosen func(*servedRail) bool, why error) {
 		}
 	}
 	tn.mu.Unlock()
-	for _, r := range drop {
-		r.sendBye(byeRail)
-	}
+	sayBye(drop, byeRail)
 	for _, r := range drop {
 		r.ep.railEnded(r, why)
 	}

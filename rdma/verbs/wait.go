@@ -3,6 +3,7 @@ package verbs
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -15,8 +16,8 @@ import (
 // and a wakeup. So a waiter, a goroutine in conn.wait, alternates between two states:
 //
 //   - Polling. It holds rail.poll, spins, and completes the batches of all waiters on the rail. If
-//     nothing completes for SpinTime, or the device has maxSpinners already, it requests an event
-//     and goes to sleep.
+//     nothing completes for SpinTime, or spinning is refused (see maxSpinners and spinBudget), it
+//     requests an event and goes to sleep.
 //   - Sleeping. Another waiter is polling, or this one has used up its SpinTime. A wakeup
 //     (rail.wakeSleeper) gives it a new SpinTime, and it tries to poll again.
 //
@@ -37,10 +38,6 @@ const tick = time.Millisecond
 // timer then only has to enforce ReadTimeout.
 const slowTick = 20 * time.Millisecond
 
-// usedEvery is how often an active client sends msgUsed. The server uses these messages to find the
-// least recently used connection when it must evict one.
-const usedEvery = 5 * time.Second
-
 // A waiter is the state of one call of conn.wait. It stays on the stack.
 type waiter struct {
 	batch    *rdma.Batch
@@ -49,6 +46,7 @@ type waiter struct {
 	spinTime time.Duration
 
 	now      time.Time        // the latest reading of the clock, which is costly next to a small READ
+	start    time.Time        // of the wait
 	spinEnd  time.Time        // when to stop polling
 	deadline time.Time        // when to stop waiting; zero for never
 	timeout  <-chan time.Time // fires at the deadline; nil unless work.timer is running
@@ -69,6 +67,7 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		spinTime: c.in.p.SpinTime,
 		now:      time.Now(),
 	}
+	w.start = w.now
 	w.renewSpin()
 	if limit > 0 {
 		w.deadline = w.now.Add(limit)
@@ -123,11 +122,15 @@ func (w *waiter) poll(spin time.Duration) {
 	if w.batch.Completed() || w.work.currentRail() != w.rail {
 		return // the previous lock holder made progress
 	}
-	result := w.rail.spinPolled(spin)
+	result := w.rail.spinPolled(spin, w.now)
 	if w.batch.Completed() {
 		return // without reading the clock
 	}
+	before := w.now
 	w.now = time.Now()
+	if result != spinRefused && w.now.Sub(w.start) >= w.spinTime {
+		w.rail.in.spins.charge(w.now, min(w.now.Sub(before), spin))
+	}
 	switch {
 	case result == spinProgressed:
 		w.renewSpin()
@@ -191,20 +194,52 @@ func (r *rail) wakeSleeper() bool {
 // of nodes, and a spinning thread for each would take the cores from the training job.
 const maxSpinners = 2
 
+const (
+	// spinShare is the share of one core, as a divisor, that an initiator may spend spinning for slow
+	// batches.
+	spinShare = 32
+	// spinBurst is how much of that time it may spend at once.
+	spinBurst = 2 * time.Millisecond
+)
+
+// A spinBudget limits the spinning for slow batches, which are those that take longer than SpinTime.
+// Spinning gains them nothing, and on a congested fabric every process of a host would do it at once.
+// Once the budget is spent, all waiters sleep until it has recovered.
+type spinBudget struct {
+	repaid atomic.Int64 // when all charges will have been earned back, in nanoseconds since processStart
+}
+
+var processStart = time.Now()
+
+// charge counts a spin of the given duration.
+func (b *spinBudget) charge(now time.Time, spun time.Duration) {
+	for {
+		repaid := b.repaid.Load()
+		from := max(time.Duration(repaid), now.Sub(processStart))
+		if b.repaid.CompareAndSwap(repaid, int64(from+spun*spinShare)) {
+			return
+		}
+	}
+}
+
+func (b *spinBudget) spent(now time.Time) bool {
+	return time.Duration(b.repaid.Load())-now.Sub(processStart) > spinBurst*spinShare
+}
+
 // A spinResult says why spinPolled returned.
 type spinResult int
 
 const (
 	spinProgressed spinResult = iota // it handled completions, of any batch
 	spinIdle                         // it spun and found none
-	spinRefused                      // it found none, and the device has maxSpinners already
+	spinRefused                      // it was not allowed to spin, and found none
 )
 
 // spinPolled polls for completions for at most the given duration, or just once if the device has
-// enough spinners already.
-func (r *rail) spinPolled(spin time.Duration) spinResult {
+// enough spinners already or the budget is spent.
+func (r *rail) spinPolled(spin time.Duration, now time.Time) spinResult {
 	spinners := &r.device.spinners
-	if spinners.Add(1) > maxSpinners {
+	if spinners.Add(1) > maxSpinners || r.in.spins.spent(now) {
 		spinners.Add(-1)
 		if r.processPolled(0) > 0 {
 			return spinProgressed
@@ -237,10 +272,6 @@ func (r *rail) tick() {
 		return
 	}
 	now := time.Now()
-	if now.Sub(r.ticks.lastUsed) > usedEvery {
-		r.ticks.lastUsed = now
-		_ = r.send(msgUsed, 0) // best effort; sent again after usedEvery
-	}
 	if r.batches.Load() == 0 {
 		r.ticks.stalled = time.Time{}
 		r.stopTicking()

@@ -137,6 +137,23 @@ func TestWaiterSpinLeft(t *testing.T) {
 	}
 }
 
+// A waiter that spins in vain whenever it may gets only its share of a core.
+func TestSpinBudget(t *testing.T) {
+	const spin, total = 200 * time.Microsecond, 10 * time.Second
+	var budget spinBudget
+	var spun time.Duration
+	now := time.Now()
+	for range total / spin {
+		if !budget.spent(now) {
+			budget.charge(now.Add(spin), spin)
+			spun += spin
+		}
+		now = now.Add(spin)
+	}
+	require.InDelta(t, total/spinShare+spinBurst, spun, float64(2*spin))
+	require.False(t, budget.spent(now.Add(spin*spinShare)), "the budget must recover")
+}
+
 func TestWaitDoesNotAllocate(t *testing.T) {
 	r := newBusyRail()
 	b, _ := newBatchOn(r)

@@ -21,17 +21,17 @@ func someAnswer() answer {
 		fabric: fabric{104, 3, 14, 6},
 		ports: []portInfo{
 			{
-				device:   "mlx5_0",
-				number:   1,
-				instance: 3,
-				active:   true,
-				kind:     kindExchange,
-				link:     ibv.LinkEthernet,
-				speed:    400e9,
-				pkey:     0x8001,
-				gids:     []wireGID{v2("10.0.0.1/24"), v2("fe80::9/64")},
+				device:      "mlx5_0",
+				number:      1,
+				deviceIndex: 3,
+				active:      true,
+				kind:        kindExchange,
+				link:        ibv.LinkEthernet,
+				speed:       400e9,
+				pkey:        0x8001,
+				gids:        []wireGID{v2("10.0.0.1/24"), v2("fe80::9/64")},
 			},
-			{device: "siw0", number: 2, kind: kindCM},
+			{device: "siw0", number: 2, state: rdma.PortUnavailable, kind: kindCM},
 		},
 	}
 }
@@ -50,14 +50,14 @@ func someSide() side {
 
 func someRailOffer() railOffer {
 	return railOffer{
-		token:    nonce{4},
-		slot:     1,
-		serial:   2,
-		instance: 3,
-		port:     1,
-		gid:      v2("10.0.0.1/24"),
-		wantKeys: true,
-		side:     someSide(),
+		token:       nonce{4},
+		slot:        1,
+		serial:      2,
+		deviceIndex: 3,
+		port:        1,
+		gid:         v2("10.0.0.1/24"),
+		wantKeys:    true,
+		side:        someSide(),
 	}
 }
 
@@ -108,17 +108,17 @@ func TestWireInvalidMessages(t *testing.T) {
 		{
 			name: "version",
 			err:  second(decodeOffer(version(someOffer().encode(), offerMagic))),
-			want: "protocol version 3, want 2",
+			want: "protocol version 4, want 3",
 		},
 		{
 			name: "version of an answer",
 			err:  second(decodeAnswer(version(someAnswer().encode(), answerMagic))),
-			want: "protocol version 3, want 2",
+			want: "protocol version 4, want 3",
 		},
 		{
 			name: "version of an attr",
 			err:  second(decodeAttr(version(someAttr().encode(), attrMagic))),
-			want: "protocol version 3, want 2",
+			want: "protocol version 4, want 3",
 		},
 		{
 			name: "queue pair number",
@@ -188,9 +188,9 @@ func roundTrip[M interface{ encode() []byte }](t *testing.T, b []byte, decode fu
 }
 
 func TestMessages(t *testing.T) {
-	for _, m := range []message{msgHello, msgUsed, msgBye} {
-		got, value := parseMessage(m.with(uint32(byeEvicted)))
+	for _, m := range []message{msgHello, msgBye} {
+		got, value := parseMessage(m.with(uint32(byeRail)))
 		require.Equal(t, m, got)
-		require.Equal(t, byeEvicted, bye(value))
+		require.Equal(t, byeRail, bye(value))
 	}
 }

@@ -24,26 +24,26 @@ func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
 
 	Group(fs, "RDMA", func() {
 		fs.StringSliceVar(&p.Devices, RDMAPrefix+"devices", nil,
-			"devices to use, as names or patterns such as mlx5_*; named devices must exist (default: all)")
+			"devices to use, as names or patterns such as mlx5_* (default: all)")
 		fs.StringSliceVar(&p.DenyDevices, RDMAPrefix+"deny-devices", nil, "devices to exclude, as names or patterns")
 		fs.IntSliceVar(&p.GIDIndexes, RDMAPrefix+"gid-index", nil,
-			"GID indexes to use on each port, best first (default: the best ranked; see kvctl doctor)")
+			"GID indexes to use on RoCE ports, best first (default: the best ranked; see kvctl doctor)")
 		v((*partition)(&p.PKey), "pkey",
-			"partition key for the node and its clients, such as 0x8001 (default: the port's first key)")
+			"InfiniBand partition key for the node and its clients, such as 0x8001 (default: the port's first key)")
 		number(&p.TrafficClass, "traffic-class", "RoCE traffic class (DSCP times 4) for the node and its clients")
 		number(&p.ServiceLevel, "service-level", "InfiniBand service level for the node and its clients, 0 to 15")
 		v((*addresses)(&p.GIDAddresses), "gid-address",
-			"use only GIDs with these IP addresses (default: any, preferring the advertised address)")
+			"IP addresses to use on RoCE and iWARP ports (default: any, preferring the advertised address)")
 		number(&p.CMPort, "cm-port", "TCP listen port for iWARP connections (default: any free port)")
 		number(&p.MaxQueuePairs, "max-queue-pairs",
-			"maximum queue pairs per device; the longest idle connection is closed at the limit (default 16384)")
+			"maximum queue pairs per device; further clients use the next transport (default 16384)")
 	})
 	Hidden(fs, func() {
 		number(&p.Port, "port", "port number to use on each device (default: all active ports)")
 		number(&p.MaxMTU, "max-mtu", "maximum path MTU: 256, 512, 1024, 2048 or 4096 (default: no limit)")
 		number(&p.MaxReadDepth, "max-read-depth", "maximum in-flight READs per queue pair (default: the device limit)")
 		number(&p.Timeout, "timeout",
-			"ACK timeout exponent N for the node and its clients, for 4.096 us * 2^N (default 20: 4.3 s)")
+			"ACK timeout exponent N for the node and its clients, for 4.096 us * 2^N (default 16; 20 on InfiniBand)")
 		number(&p.Retry, "retry",
 			"retransmission count for the node and its clients, 1 to 7; some devices treat 7 as unlimited (default 6)")
 	})

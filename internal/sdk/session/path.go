@@ -115,9 +115,8 @@ const (
 	// retryPathMin and retryPathMax bound the backoff for a failed transport.
 	retryPathMin = 100 * time.Millisecond
 	retryPathMax = 30 * time.Second
-	// stableAfter is how long a connection must last to reset the backoff. A node at its queue pair
-	// limit revokes connections that it has accepted. If connecting were enough to reset the
-	// backoff, clients would reconnect to such a node constantly.
+	// stableAfter is how long a connection must last to reset the backoff. If connecting were enough,
+	// clients would constantly reconnect over a link that flaps.
 	stableAfter = 30 * time.Second
 	// retryOnlyPath caps the backoff when a node's only one-sided transport fails after having
 	// worked. Reads use gRPC in the meantime, so the cap is low.

@@ -16,7 +16,8 @@ import (
 )
 
 // transport wraps an rdma.Provider. It creates the initiator lazily and retries on failure, since a
-// device may appear while the process is running. The initiator itself handles later device resets.
+// device may appear while the process is running. The initiator itself follows its ports, and reopens
+// its devices if one vanishes.
 type transport struct {
 	name     string
 	provider rdma.Provider
@@ -142,7 +143,10 @@ func (ts *Transports) checkDevices() error {
 			reasons = append(reasons, t.name+": "+plaintextReason)
 			continue
 		}
-		_, err := t.start()
+		initiator, err := t.start()
+		if reporter, ok := initiator.(rdma.PortReporter); ok {
+			err = rdma.CheckPorts(reporter.Ports())
+		}
 		if err == nil {
 			return nil
 		}
@@ -189,6 +193,11 @@ const (
 // defaultProviders returns the default for Config.Providers.
 func defaultProviders(cfg *Config) ([]rdma.Provider, error) {
 	devices, err := verbs.FromEnv()
+	if err == nil && (cfg.Transport == TransportAuto || cfg.Transport == devices.Name()) {
+		if err = devices.CheckHost(); err != nil {
+			err = fmt.Errorf("check the KVD_RDMA_* variables: %w", err)
+		}
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}

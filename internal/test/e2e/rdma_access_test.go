@@ -166,7 +166,6 @@ func TestRDMAAccess(t *testing.T) {
 			clients[i] = s.dial(t, in("trusted", s.jobToken))
 			checkValues(t, clients[i], values["trusted"])
 		}
-		// Poll, because a client does not immediately notice that a node evicted its queue pair.
 		await(t, "some clients use verbs and others tcp", func() error {
 			transports := map[string]int{}
 			for _, c := range clients {
@@ -180,8 +179,6 @@ func TestRDMAAccess(t *testing.T) {
 			}
 			return nil
 		})
-		// Evicted clients keep reconnecting, and the kernel's list is not a snapshot: it may show
-		// both an evicted queue pair and its replacement.
 		awaitQueuePairs(t, s, budget)
 		for _, n := range s.Nodes() {
 			require.Contains(t, s.logOf(t, n.ID), "limit of queue pairs reached")

@@ -38,11 +38,10 @@ func TestRDMABadInput(t *testing.T) {
 		args  []string
 		words []string
 	}{
-		"no such device":         {[]string{"--rdma-devices", "mlx5_7"}, []string{"mlx5_7", "rxe0"}},
-		"GID index out of range": {[]string{"--rdma-devices", "rxe0", "--rdma-gid-index", "4095"}, []string{"4095", "1024"}},
-		"unused GID index":       {[]string{"--rdma-devices", "rxe0", "--rdma-gid-index", "900"}, []string{"900"}},
-		"no such port":           {[]string{"--rdma-devices", "rxe0", "--rdma-port", "7"}, []string{"7"}},
-		"unknown GID address":    {[]string{"--rdma-gid-address", "192.0.2.1"}, []string{"192.0.2.1"}},
+		"no such device":           {[]string{"--rdma-devices", "mlx5_7"}, []string{"mlx5_7", "rxe0"}},
+		"GID index out of range":   {[]string{"--rdma-gid-index", "4095"}, []string{"4095", "1024"}},
+		"P_Key without InfiniBand": {[]string{"--rdma-pkey", "0x8001"}, []string{"0x8001", "InfiniBand"}},
+		"no such port":             {[]string{"--rdma-devices", "rxe0", "--rdma-port", "7"}, []string{"7"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := start(tc.args...)
@@ -54,14 +53,6 @@ func TestRDMABadInput(t *testing.T) {
 			require.Less(t, len(last), 700, "the error is too long")
 		})
 	}
-	t.Run("port down", func(t *testing.T) {
-		netdev := guestEnv(t, "KVD_GUEST_SIW_NETDEV")
-		runTool(t, "/usr/sbin/ip", "link", "set", netdev, "down")
-		defer runTool(t, "/usr/sbin/ip", "link", "set", netdev, "up")
-		r := start("--rdma-devices", guestEnv(t, "KVD_GUEST_SIW"))
-		require.NotZero(t, r.code, r.text())
-		require.Contains(t, lastLine(r.stderr), guestEnv(t, "KVD_GUEST_SIW"))
-	})
 	t.Run("memlock limit too low", func(t *testing.T) {
 		limitMemlock(t, 8<<20) // The iWARP driver enforces the limit even for root.
 		r := start("--rdma-devices", guestEnv(t, "KVD_GUEST_SIW"))

@@ -18,7 +18,7 @@ import (
 )
 
 // cacheVersion is part of the kernel cache key. Increment it when the cached files change.
-const cacheVersion = "3"
+const cacheVersion = "4"
 
 // kernel describes a cached guest kernel.
 type kernel struct {

@@ -14,7 +14,7 @@ import (
 // wantModules lists the modules that the guest loads. The CRC modules are listed explicitly because
 // other modules request them only at run time, so dependency resolution would miss them.
 var wantModules = []string{
-	"virtio_pci", "virtio_console", "crc32_generic", "crc32c_generic", "veth", "dummy",
+	"virtio_pci", "virtio_console", "crc32_generic", "crc32c_generic", "veth", "dummy", "macvlan",
 	"ib_uverbs", "rdma_ucm", "rdma_rxe", "siw",
 }
 

@@ -273,6 +273,9 @@ type GIDEntry struct {
 	// PrefixBits is the length of the subnet prefix within the 128-bit GID, such as 120 for an IPv4
 	// /24, or 0 if unknown. Only Context.GIDs sets it.
 	PrefixBits int
+	// Local reports whether the GID is an IP address of this network namespace. A shared device also
+	// lists those of other namespaces. Only Context.GIDs sets it.
+	Local bool
 }
 
 // GIDs returns the non-zero entries of a port's GID table.
@@ -296,7 +299,7 @@ func (c *Context) GIDs(port int) ([]GIDEntry, error) {
 	return out, nil
 }
 
-// setPrefixes fills in PrefixBits. On RoCE, it is the netmask of the matching IP address.
+// setPrefixes fills in PrefixBits and Local. On RoCE, they come from the matching IP address.
 func setPrefixes(gids []GIDEntry, link LinkLayer) {
 	if link == LinkInfiniBand {
 		for i := range gids {
@@ -313,6 +316,7 @@ func setPrefixes(gids []GIDEntry, link LinkLayer) {
 		for i := range gids {
 			if gids[i].GID.Addr() == prefix.Addr() {
 				gids[i].PrefixBits = prefix.Bits() + 128 - prefix.Addr().BitLen()
+				gids[i].Local = true
 			}
 		}
 	}

@@ -93,7 +93,7 @@ func NewExporter(cfg ExporterConfig) *Exporter {
 
 // Open starts the transports without exposing any memory. It logs and skips those that the host
 // does not support. The caller must call Close even if Open fails.
-func (e *Exporter) Open(nodeID uint64) error {
+func (e *Exporter) Open(ctx context.Context, nodeID uint64) error {
 	cfg := &e.cfg
 	var unsupported []error
 	// Remote peers can make a transport log messages, so limit the rate to keep them from flooding
@@ -107,7 +107,7 @@ func (e *Exporter) Open(nodeID uint64) error {
 			if cfg.TransportsByDefault {
 				level = slog.LevelInfo
 			}
-			e.cfg.Logger.Log(context.Background(), level, "transport is unavailable on this host",
+			e.cfg.Logger.Log(ctx, level, "transport is unavailable on this host",
 				"transport", p.Name(), "reason", err)
 			unsupported = append(unsupported, fmt.Errorf("%s: %w", p.Name(), err))
 			continue
@@ -117,7 +117,52 @@ func (e *Exporter) Open(nodeID uint64) error {
 		}
 		e.targets = append(e.targets, newTarget(p.Name(), t))
 	}
+	if cfg.RequireRDMA {
+		if err := e.awaitPorts(ctx); err != nil {
+			return err
+		}
+	}
 	return e.checkRDMA(unsupported)
+}
+
+const (
+	// linkTimeout is how long Open waits for a port if RDMA is required. After a host boots, links have
+	// to train, and a subnet manager has to find them.
+	linkTimeout      = time.Minute
+	linkPollInterval = 100 * time.Millisecond
+)
+
+// awaitPorts waits up to linkTimeout until each RDMA transport has a usable port.
+func (e *Exporter) awaitPorts(ctx context.Context) error {
+	err := e.checkPorts()
+	if err == nil {
+		return nil
+	}
+	e.cfg.Logger.Info("waiting for an RDMA port", "timeout", linkTimeout, "reason", err)
+	tick := e.cfg.Clock.NewTicker(linkPollInterval)
+	defer tick.Stop()
+	for range linkTimeout / linkPollInterval {
+		select {
+		case <-tick.C():
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		if err = e.checkPorts(); err == nil {
+			return nil
+		}
+	}
+	return fmt.Errorf("RDMA is required, but no port became usable within %v: %w", linkTimeout, err)
+}
+
+func (e *Exporter) checkPorts() error {
+	for _, t := range e.targets {
+		if reporter, ok := t.Target.(rdma.PortReporter); ok {
+			if err := rdma.CheckPorts(reporter.Ports()); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
@@ -152,14 +197,14 @@ func (e *Exporter) checkRDMA(unsupported []error) error {
 }
 
 // Preflight checks that Open would succeed, without leaving anything open.
-func (e *Exporter) Preflight() error {
+func (e *Exporter) Preflight(ctx context.Context) error {
 	cfg := e.cfg
 	cfg.Logger = slog.New(slog.DiscardHandler) // avoid duplicates: the real Open logs the same messages
 	trial := NewExporter(cfg)
 	// Open names its sockets after a node ID, but Preflight runs before the node has been assigned
 	// one. Substitute the top bits of the random boot ID, so that nodes that share a socket
 	// directory are unlikely to choose the same names.
-	return errors.Join(trial.Open(cfg.BootID>>52), trial.Close())
+	return errors.Join(trial.Open(ctx, cfg.BootID>>52), trial.Close())
 }
 
 // SetControl sets the memory of the control table, in which clients read the state of each replica.
@@ -280,7 +325,25 @@ func (e *Exporter) domain(namespace uint32, transport string) (*domain, error) {
 		e.retire(d)
 		return d, errors.Join(err, d.close())
 	}
+	if closer, ok := d.Domain.(rdma.SelfClosing); ok {
+		e.spawn(func() { e.retireWhenDone(d, closer.Done()) }, func() {})
+	}
 	return d, nil
+}
+
+// retireWhenDone takes a protection domain out of use once its transport has closed it. The next
+// client gets a new one, as after a key rotation.
+func (e *Exporter) retireWhenDone(d *domain, done <-chan struct{}) {
+	select {
+	case <-done:
+	case <-e.closing:
+		return
+	}
+	e.retire(d)
+	if err := d.close(); err != nil {
+		e.cfg.Logger.Error("failed to close a protection domain",
+			"namespace", d.key.namespace, "transport", d.target.name, "err", err)
+	}
 }
 
 func (e *Exporter) domainKeys() []domainKey {

@@ -13,9 +13,11 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -467,7 +469,7 @@ func TestExporterOpen(t *testing.T) {
 				ArenaBytes: 64 << 20, Providers: tc.providers,
 				TransportsByDefault: tc.byDefault, RequireRDMA: tc.require,
 			})
-			err := e.Open(1)
+			err := e.Open(t.Context(), 1)
 			if tc.err != "" {
 				require.ErrorContains(t, err, tc.err)
 			} else {
@@ -480,6 +482,101 @@ func TestExporterOpen(t *testing.T) {
 	}
 }
 
+// lateTarget is an RDMA transport whose only port comes up at the given time.
+type lateTarget struct {
+	*pinningTarget
+	up time.Time
+}
+
+func (t lateTarget) Ports() []rdma.Port {
+	if time.Now().Before(t.up) {
+		return []rdma.Port{{Device: "nic0", Number: 1, State: rdma.PortUnavailable, Reason: "down"}}
+	}
+	return []rdma.Port{{Device: "nic0", Number: 1}}
+}
+
+func TestOpenWaitsForLink(t *testing.T) {
+	const soon, late = 10 * time.Second, time.Hour
+	for name, tc := range map[string]struct {
+		require              bool
+		upAfter, cancelAfter time.Duration
+		wantWait             time.Duration
+		wantErr              string
+	}{
+		"not required":  {upAfter: late, cancelAfter: late},
+		"link comes up": {require: true, upAfter: soon, cancelAfter: late, wantWait: soon},
+		"link stays down": {
+			require:     true,
+			upAfter:     late,
+			cancelAfter: late,
+			wantWait:    linkTimeout,
+			wantErr:     "nic0 port 1: down",
+		},
+		"node is stopped": {require: true, upAfter: late, cancelAfter: soon, wantWait: soon, wantErr: "deadline"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
+				start := time.Now()
+				nic := lateTarget{pinningTarget: &pinningTarget{fakeTarget: &fakeTarget{}}, up: start.Add(tc.upAfter)}
+				e := NewExporter(ExporterConfig{
+					Providers:   []rdma.Provider{fakeProvider{name: "nic", target: nic}},
+					RequireRDMA: tc.require,
+					Clock:       clock.System,
+					Logger:      slog.New(slog.DiscardHandler),
+				})
+				ctx, cancel := context.WithTimeout(t.Context(), tc.cancelAfter)
+				defer cancel()
+				if err := e.Open(ctx, 1); tc.wantErr == "" {
+					require.NoError(t, err)
+				} else {
+					require.ErrorContains(t, err, tc.wantErr)
+				}
+				require.Equal(t, tc.wantWait, time.Since(start))
+				require.NoError(t, e.Close())
+			})
+		})
+	}
+}
+
+// resettingTarget is a fakeTarget whose domains report that they are closed once done is.
+type resettingTarget struct {
+	*fakeTarget
+	done chan struct{}
+}
+
+func (t *resettingTarget) NewDomain(name string) (rdma.Domain, error) {
+	d, err := t.fakeTarget.NewDomain(name)
+	return selfClosingDomain{d, t.done}, err
+}
+
+type selfClosingDomain struct {
+	rdma.Domain
+	done chan struct{}
+}
+
+func (d selfClosingDomain) Done() <-chan struct{} { return d.done }
+
+// A domain that its transport has closed is replaced by one with the same regions.
+func TestDomainClosedByTransport(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		e, f, memory := newFakeExporter(t)
+		nic := &resettingTarget{fakeTarget: f, done: make(chan struct{})}
+		e.targets = []*target{newTarget("nic", nic)}
+		require.NoError(t, e.AddRegion(1, 1, memory(4096)))
+		before, err := e.domain(1, "nic")
+		require.NoError(t, err)
+
+		close(nic.done)
+		nic.done = make(chan struct{})
+		synctest.Wait()
+		after, err := e.domain(1, "nic")
+		require.NoError(t, err)
+		require.True(t, before.isClosed())
+		require.Len(t, after.regions(nil), 2)
+		require.NoError(t, e.Close())
+	})
+}
+
 // Failed handshakes on the read port cannot flood the log.
 func TestBadHandshakesDoNotFillTheLog(t *testing.T) {
 	out := &syncBuffer{}
@@ -487,7 +584,7 @@ func TestBadHandshakesDoNotFillTheLog(t *testing.T) {
 		Logger:    slog.New(slog.NewTextHandler(out, nil)),
 		Providers: []rdma.Provider{tcp.Provider{ListenAddr: "127.0.0.1:0"}},
 	})
-	require.NoError(t, e.Open(1))
+	require.NoError(t, e.Open(t.Context(), 1))
 	_, addr, ok := strings.Cut(out.String(), "addr=")
 	require.True(t, ok)
 	addr, _, _ = strings.Cut(addr, " ")
@@ -536,7 +633,7 @@ func TestRegionIDReused(t *testing.T) {
 			const small, large = 64 << 10, 128 << 10
 			e := NewExporter(ExporterConfig{Providers: []rdma.Provider{p}, BootID: 1, Logger: slog.New(slog.DiscardHandler)})
 			defer e.Close()
-			require.NoError(t, e.Open(1))
+			require.NoError(t, e.Open(t.Context(), 1))
 			e.SetControl(memory(small, 0))
 			initiator, err := p.NewInitiator(rdma.InitiatorConfig{})
 			require.NoError(t, err)

@@ -2,8 +2,6 @@ package session
 
 import (
 	"github.com/prometheus/client_golang/prometheus"
-
-	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
 var (
@@ -15,8 +13,8 @@ var (
 		"Key lookups served by the node's CPU.", []string{"transport"}, nil)
 	regionsDesc = prometheus.NewDesc("kvd_transport_regions",
 		"Memory regions by registration state: registered, pending or failed.", []string{"transport", "state"}, nil)
-	evictionsDesc = prometheus.NewDesc("kvd_transport_evictions_total",
-		"Connections closed to stay within the queue pair limit.", []string{"transport"}, nil)
+	refusalsDesc = prometheus.NewDesc("kvd_transport_refusals_total",
+		"Queue pairs refused because a device had reached --rdma-max-queue-pairs.", []string{"transport"}, nil)
 )
 
 // Describe implements prometheus.Collector.
@@ -25,7 +23,7 @@ func (m *Manager) Describe(ch chan<- *prometheus.Desc) {
 	m.loaders.Describe(ch)
 	for _, d := range []*prometheus.Desc{
 		sessionsDesc, readsDesc, queriesDesc,
-		regionsDesc, evictionsDesc, clientsDesc,
+		regionsDesc, refusalsDesc, clientsDesc,
 	} {
 		ch <- d
 	}
@@ -50,21 +48,11 @@ func (m *Manager) Collect(ch chan<- prometheus.Metric) {
 	for name, st := range e.Stats() {
 		counter(readsDesc, st.Reads, name)
 		counter(queriesDesc, st.Queries, name)
+		counter(refusalsDesc, st.Refused, name)
 	}
 	for name, c := range e.regionCounts() {
 		gauge(regionsDesc, c.registered, name, "registered")
 		gauge(regionsDesc, c.pending, name, "pending")
 		gauge(regionsDesc, c.failed, name, "failed")
-	}
-	for _, t := range e.targets {
-		rails, ok := t.Target.(verbs.RailCounter)
-		if !ok {
-			continue
-		}
-		var evicted uint64
-		for _, r := range rails.RailStats() {
-			evicted = r.Evicted // every RDMA port reports the same transport-wide total
-		}
-		counter(evictionsDesc, evicted, t.name)
 	}
 }

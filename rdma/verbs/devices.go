@@ -1,0 +1,257 @@
+package verbs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/verbs/ibv"
+)
+
+// # Devices and ports
+//
+// A target or initiator has the devices that exist when it starts. It opens all that the settings
+// allow, whatever the state of their ports, and then follows the ports through the devices' events.
+//
+// No device is ever closed on its own. If one fails or vanishes, all connections and domains are
+// closed, and the devices that remain are opened again. A key or a queue pair therefore never
+// outlives its device, and a device's position in the list is enough to identify it.
+
+// nicOwner is the target or initiator that uses the devices. Calls are serialized.
+type nicOwner interface {
+	// attach creates the owner's resources on a device. It must not register memory.
+	attach(n *nic) error
+	// detachAll ends all connections and releases all resources on the devices.
+	detachAll(why error)
+	// portsChanged reports that a port or one of its addresses has become usable or unusable.
+	portsChanged(s *portSet)
+}
+
+// deviceManager keeps the devices of one target or initiator open, and tracks their ports.
+type deviceManager struct {
+	p     Provider
+	log   *slog.Logger
+	owner nicOwner
+
+	current atomic.Pointer[portSet]
+	event   syncutil.Signal // a device has reported a change
+	quit    context.CancelFunc
+	// watching tracks the watch goroutine, and eventLoops the per-device event goroutines.
+	watching, eventLoops sync.WaitGroup
+
+	// The watch goroutine owns these fields. Both are indexed by nic.index.
+	views []deviceView
+	nics  []*nic // nil unless the device is open
+}
+
+// pollEvery is how often, counted in RescanIntervals, unavailable ports are queried. Not everything
+// that they may wait for raises an event, for example an IP address for iWARP.
+const pollEvery = 10
+
+// newDeviceManager opens the devices. It returns ErrUnsupported if none opens, and ErrSettings if no
+// port could ever match the settings.
+func newDeviceManager(p Provider, log *slog.Logger, owner nicOwner) (*deviceManager, error) {
+	if err := p.Validate(); err != nil {
+		return nil, err
+	}
+	infos, err := ibv.Devices()
+	if err != nil {
+		return nil, unsupported(err)
+	}
+	m := &deviceManager{
+		p:     p.withDefaults(),
+		log:   log,
+		owner: owner,
+		event: syncutil.NewSignal(),
+		nics:  make([]*nic, len(infos)),
+	}
+	m.current.Store(&portSet{})
+	for _, info := range infos {
+		view := deviceView{info: info}
+		if !p.wants(info) {
+			view = inspectDevice(info) // only the positions of its ports matter
+		}
+		m.views = append(m.views, view)
+	}
+	m.openMissing()
+	m.queryPorts()
+	c := choose(m.p, m.views, cmAvailable())
+	err = c.settingsErr
+	if err == nil && !slices.ContainsFunc(m.nics, func(n *nic) bool { return n != nil }) {
+		err = unsupported(c.err())
+	}
+	if err != nil {
+		m.closeAll(errDevicesClosed)
+		return nil, err
+	}
+	m.publish(c)
+	ctx, cancel := context.WithCancel(context.Background())
+	m.quit = cancel
+	m.watching.Go(func() { m.watch(ctx) })
+	return m, nil
+}
+
+var errDevicesClosed = fmt.Errorf("%w: verbs: device is closed", rdma.ErrClosed)
+
+// ports returns all ports of the host; see portInfo. The result must not be modified.
+func (m *deviceManager) ports() []localPort { return m.current.Load().ports }
+
+// close stops watching and closes all devices.
+func (m *deviceManager) close() {
+	m.quit()
+	m.watching.Wait()
+	m.closeAll(errDevicesClosed)
+}
+
+// watch follows the devices until ctx is done.
+func (m *deviceManager) watch(ctx context.Context) {
+	tick := time.NewTicker(m.p.RescanInterval)
+	defer tick.Stop()
+	for ticks := 0; ; {
+		changed := false
+		select {
+		case <-ctx.Done():
+			return
+		case <-m.event:
+			changed = true
+		case <-tick.C:
+			ticks++
+			changed = ticks%pollEvery == 0 && m.current.Load().hasUnavailable()
+		}
+		if err := m.lostDevice(); err != nil {
+			m.log.Warn("verbs: reopening all devices", "err", err)
+			m.closeAll(err)
+			changed = true
+		}
+		if m.openMissing() || changed {
+			m.queryPorts()
+			m.publish(choose(m.p, m.views, cmAvailable()))
+		}
+	}
+}
+
+// lostDevice returns an error if an open device has failed or vanished.
+func (m *deviceManager) lostDevice() error {
+	for _, n := range m.nics {
+		switch {
+		case n == nil:
+		case n.fatal.Load():
+			return fmt.Errorf("%w: verbs: device %s reported a fatal error", rdma.ErrConnLost, n.name)
+		case n.removed():
+			return fmt.Errorf("%w: verbs: device %s was removed", rdma.ErrConnLost, n.name)
+		}
+	}
+	return nil
+}
+
+// openMissing tries to open the devices that should be open, and reports whether it opened any.
+func (m *deviceManager) openMissing() (opened bool) {
+	for i := range m.views {
+		v := &m.views[i]
+		if m.nics[i] == nil && m.p.wants(v.info) {
+			m.nics[i], v.err = m.open(uint32(i), v.info)
+			opened = opened || v.err == nil
+		}
+	}
+	return opened
+}
+
+func (m *deviceManager) open(index uint32, info ibv.DeviceInfo) (*nic, error) {
+	n, err := openNIC(index, info, m.p, m.log)
+	if err != nil {
+		return nil, err
+	}
+	if err := m.owner.attach(n); err != nil {
+		m.closeNIC(n)
+		return nil, err
+	}
+	m.log.Info("verbs: opened device", "device", n.name, "driver", info.Driver, "numa_node", info.NUMANode)
+	m.eventLoops.Go(func() { m.handleEvents(n) })
+	return n, nil
+}
+
+// closeAll closes all devices. Their ports keep their positions, as if they were down.
+func (m *deviceManager) closeAll(why error) {
+	open := slices.Clone(m.nics)
+	clear(m.nics)
+	for i, n := range open {
+		if n != nil {
+			m.views[i].markClosed(why)
+		}
+	}
+	// New handshakes must find no port before the owner ends the existing ones.
+	m.current.Store(newPortSet(choose(m.p, m.views, cmAvailable()), m.views, m.nics))
+	m.owner.detachAll(why)
+	for _, n := range open {
+		if n != nil {
+			m.closeNIC(n)
+		}
+	}
+	m.eventLoops.Wait()
+}
+
+func (m *deviceManager) closeNIC(n *nic) {
+	if err := n.close(); err != nil {
+		m.log.Error("verbs: failed to close device", "device", n.name, "err", err)
+	}
+}
+
+func (m *deviceManager) queryPorts() {
+	for i, n := range m.nics {
+		if n != nil {
+			m.views[i].ports = n.queryPorts()
+		}
+	}
+}
+
+// publish makes c the current choice of ports.
+func (m *deviceManager) publish(c choice) {
+	next := newPortSet(c, m.views, m.nics)
+	last := m.current.Swap(next)
+	for _, p := range next.states {
+		switch {
+		case slices.Contains(last.states, p):
+		case p.State == rdma.PortUsed:
+			m.log.Info("verbs: using port", "device", p.Device, "port", p.Number)
+		case p.State == rdma.PortUnavailable:
+			m.log.Warn("verbs: port is unavailable", "device", p.Device, "port", p.Number, "reason", p.Reason)
+		}
+	}
+	if !reflect.DeepEqual(last.rails, next.rails) {
+		m.owner.portsChanged(next)
+	}
+}
+
+// handleEvents processes a device's async events until it is closed.
+func (m *deviceManager) handleEvents(n *nic) {
+	for {
+		ev, err := n.ctx.NextAsyncEvent()
+		if errors.Is(err, ibv.ErrClosed) {
+			return
+		}
+		if err != nil {
+			m.log.Warn("verbs: failed to read device event", "device", n.name, "err", err)
+			n.fatal.Store(true)
+			m.event.Notify()
+			return
+		}
+		m.log.Debug("verbs: device event", "device", n.name, "event", ev.Type.String(), "port", ev.Port, "qpn", ev.QPN)
+		switch ev.Type {
+		case ibv.AsyncDeviceFatal, ibv.AsyncCQErr: // completion queues are sized so that they cannot overflow
+			n.fatal.Store(true)
+			m.event.Notify()
+		case ibv.AsyncPortActive, ibv.AsyncPortErr, ibv.AsyncLIDChange, ibv.AsyncPKeyChange,
+			ibv.AsyncGIDChange, ibv.AsyncClientReregister, ibv.AsyncSMChange:
+			m.event.Notify()
+		default: // queue pair errors are handled through their completions
+		}
+	}
+}

@@ -1,0 +1,242 @@
+//go:build cgo && !rdmaguest
+
+package verbs
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/fakeverbs"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/verbs/ibv"
+)
+
+// prompt notices changes and retries without noticeable delay.
+var prompt = Provider{RescanInterval: 5 * time.Millisecond}
+
+// awaitPort waits until the port of a target or initiator is unavailable for the given reason, or is
+// used if that is empty.
+func awaitPort(t *testing.T, side any, port int, reason string) {
+	t.Helper()
+	testutil.Eventually(t, "state of the port: "+reason, func() bool {
+		p := side.(rdma.PortReporter).Ports()[port]
+		if reason == "" {
+			return p.State == rdma.PortUsed
+		}
+		return p.State == rdma.PortUnavailable && strings.Contains(p.Reason, reason)
+	})
+}
+
+// requireAllRailsCarry checks that a large read of the region uses every rail.
+func requireAllRailsCarry(t *testing.T, c *conn, id rdma.RegionID, dst []byte) {
+	t.Helper()
+	before := c.Rails()
+	b := &rdma.Batch{Reads: []rdma.Read{{Region: id, Dst: dst}}}
+	testutil.Eventually(t, "every rail to carry data", func() bool {
+		b.Reset()
+		c.Post(b)
+		require.True(t, b.Wait(t.Context(), waitTimeout))
+		require.NoError(t, b.Err())
+		for i, r := range c.Rails() {
+			if r.Bytes == before[i].Bytes {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// Both sides start before any link is up, and use each port once it is.
+func testLatePorts(t *testing.T, fake *fakeverbs.Host) {
+	const size = 1 << 20
+	fake.Reset(fakeverbs.Port{Down: true, PKeys: []uint16{0xffff, 0x8001}}, fakeverbs.Port{Ethernet: true, Down: true})
+	p := &pair{t: t, rig: newRig(t, Provider{Devices: []string{"fake0", "fake1"}, PKey: 0x8001}, Provider{})}
+	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(size)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, sink.Free()) }()
+	_, err = p.rig.Target.NewDomain("early")
+	require.ErrorIs(t, err, rdma.ErrUnsupported)
+	require.ErrorContains(t, err, "fake1 port 1: state is down")
+	_, err = p.rig.Initiator.Prepare(t.Context())
+	require.ErrorIs(t, err, rdma.ErrUnsupported)
+
+	fake.SetActive(1, true)
+	awaitPort(t, p.rig.Target, 1, "")
+	awaitPort(t, p.rig.Initiator, 1, "")
+	p.expose(size)
+	c, _ := p.connect()
+	require.NoError(t, p.read(c, sink.Bytes(), 0))
+	require.Zero(t, fake.Device(0).Pages.Load(), "a device without a link must not take locked memory")
+
+	fake.SetActive(0, true)
+	awaitRails(t, c, 2)
+	testutil.Eventually(t, "direct READs on both rails", func() bool {
+		before := fake.Counters().BouncedBytes
+		requireAllRailsCarry(t, c, pairRegion, sink.Bytes())
+		return fake.Counters().BouncedBytes == before
+	})
+}
+
+// Nothing waits while a late device registers the node's memory.
+func testSlowRegistration(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{}, fakeverbs.Port{Network: 1, Down: true})
+	p := newPair(t, Provider{}, Provider{}, 1<<20)
+	late := fake.Device(1)
+	late.RegisterNanosPerMiB.Store(int64(time.Hour))
+	defer late.RegisterNanosPerMiB.Store(0)
+	fake.SetActive(1, true)
+	testutil.Eventually(t, "the registration to start", func() bool { return late.Delayed.Load() > 0 })
+	awaitPort(t, p.rig.Target, 1, "still registering")
+
+	c, _ := p.connect()
+	const added = pairRegion + 1
+	attr, err := p.domain.Register(added, p.mem)
+	require.NoError(t, err)
+	require.NoError(t, c.AddRegion(added, p.mem.Size(), attr))
+	require.NoError(t, p.read(c, make([]byte, 64), 0))
+
+	late.RegisterNanosPerMiB.Store(0)
+	awaitRails(t, c, 2)
+	requireAllRailsCarry(t, c, added, make([]byte, 1<<20))
+}
+
+// A device that refuses a region is left out until a retry succeeds.
+func testRefusedRegion(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Rails(2)...)
+	p := newPair(t, prompt, prompt, 1<<20)
+	c, _ := p.connect()
+	awaitRails(t, c, 2)
+	fill := func(device int) { fake.Device(device).MaxPages.Store(fake.Device(device).Pages.Load()) }
+
+	fill(1)
+	const added = pairRegion + 1
+	attr, err := p.domain.Register(added, p.mem)
+	require.NoError(t, err)
+	awaitPort(t, p.rig.Target, 1, "failed to register")
+	require.NoError(t, c.AddRegion(added, p.mem.Size(), attr))
+	require.Equal(t, "fake0", awaitRails(t, c, 1)[0].Device)
+
+	fill(0)
+	_, err = p.domain.Register(added+1, p.mem)
+	require.ErrorIs(t, err, rdma.ErrExhausted)
+	awaitPort(t, p.rig.Target, 0, "")
+
+	fake.Device(0).MaxPages.Store(0)
+	fake.Device(1).MaxPages.Store(0)
+	awaitPort(t, p.rig.Target, 1, "")
+	awaitRails(t, c, 2)
+	requireAllRailsCarry(t, c, added, make([]byte, 1<<20))
+}
+
+// The loss of a device closes everything, after which the others work again. Its return closes nothing.
+func testDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
+	const size = 1 << 20
+	fake.Reset(fakeverbs.Rails(2)...)
+	p := newPair(t, prompt, prompt, size)
+	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(size)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, sink.Free()) }()
+	c, ep := p.connect()
+	awaitRails(t, c, 2)
+	stop := p.load(c, 2)
+
+	fake.RemoveDevice(0)
+	<-c.Done()
+	<-ep.Done()
+	<-p.domain.(rdma.SelfClosing).Done()
+	_, errs := stop()
+	for _, err := range append(errs, c.Err()) {
+		require.ErrorIs(t, err, rdma.ErrConnLost)
+	}
+	require.NoError(t, p.domain.Deregister(pairRegion))
+	for _, side := range []any{p.rig.Target, p.rig.Initiator} {
+		awaitPort(t, side, 0, "cannot be opened")
+		awaitPort(t, side, 1, "")
+	}
+
+	p.newDomain()
+	c, _ = p.connect()
+	require.Equal(t, "fake1", awaitRails(t, c, 1)[0].Device)
+	fake.RestoreDevice(0)
+	awaitRails(t, c, 2)
+	testutil.Eventually(t, "direct READs on both rails", func() bool {
+		before := fake.Counters().BouncedBytes
+		requireAllRailsCarry(t, c, pairRegion, sink.Bytes())
+		return fake.Counters().BouncedBytes == before
+	})
+}
+
+func testImpossibleSettings(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{Ethernet: true, Down: true})
+	require.NoError(t, Provider{GIDIndexes: []int{5}}.CheckHost())
+	for _, p := range []Provider{{Devices: []string{"mlx5_0"}}, {PKey: 0x8001}, {GIDIndexes: []int{4095}}, {Port: 2}} {
+		require.ErrorIs(t, p.CheckHost(), ErrSettings)
+		_, err := p.NewTarget(rdma.TargetConfig{})
+		require.ErrorIs(t, err, ErrSettings)
+		require.NotErrorIs(t, err, rdma.ErrUnsupported, "the node would start without RDMA")
+	}
+	_, err := Provider{DenyDevices: []string{"*"}}.NewTarget(rdma.TargetConfig{})
+	require.ErrorIs(t, err, rdma.ErrUnsupported)
+}
+
+// Offers from addresses that cannot be resolved do not hold up other clients.
+func testUnreachableClients(t *testing.T, fake *fakeverbs.Host) {
+	const offers = 4 * maxCreations
+	fake.Reset(fakeverbs.Port{Ethernet: true})
+	p := newPair(t, Provider{AcceptTimeout: time.Hour}, Provider{}, 4096)
+	device := fake.Device(0)
+	device.Unresolved.Store(1)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer device.Unresolved.Store(0)
+	for i := range byte(offers) {
+		b, _, err := p.domain.Accept(t.Context(), rdma.Peer{}, offer{}.encode())
+		require.NoError(t, err)
+		a, err := decodeAnswer(b)
+		require.NoError(t, err)
+		o := railOffer{token: a.token, serial: 1, port: 1, side: side{mtu: ibv.MTU1024, depth: 1, addr: ibv.GID{1, i}}}
+		wg.Go(func() { _, _, _ = p.domain.Accept(context.Background(), rdma.Peer{}, o.encode()) })
+	}
+	// The fault affects every address, so the test can show only that no offer waits for another.
+	testutil.Eventually(t, "all offers to be resolving", func() bool { return device.Delayed.Load() == offers })
+}
+
+// At MaxQueuePairs, newcomers are refused, and existing connections are not affected.
+func testQueuePairLimit(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{})
+	p := newPair(t, Provider{MaxQueuePairs: 1}, Provider{}, 4096)
+	first, ep := p.connect()
+	_, _, err := p.dial()
+	require.ErrorIs(t, err, rdma.ErrExhausted)
+	require.EqualValues(t, 1, p.rig.Target.Stats().Refused)
+	require.NoError(t, p.read(first, make([]byte, 64), 0))
+
+	require.NoError(t, first.Close())
+	<-ep.Done()
+	second, _ := p.connect()
+	require.NoError(t, p.read(second, make([]byte, 64), 0))
+}
+
+// Spinning for a batch that does not arrive uses up the budget.
+func testSlowBatches(t *testing.T, fake *fakeverbs.Host) {
+	const spin = 50 * spinBurst
+	fake.Reset(fakeverbs.Port{})
+	p := newPair(t, Provider{}, Provider{SpinTime: spin}, 4096)
+	c, _ := p.connect()
+	fake.SetRetryTime(never)
+	fake.Port(0).Silent.Store(1)
+	b := &rdma.Batch{Reads: []rdma.Read{{Region: pairRegion, Dst: make([]byte, 64)}}}
+	b.Reset()
+	c.Post(b)
+	start := time.Now()
+	testutil.Eventually(t, "the budget to be spent", func() bool {
+		require.False(t, b.Wait(t.Context(), spin+spin/10))
+		return c.in.spins.spent(start)
+	})
+}
