@@ -1,11 +1,14 @@
 package server
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -18,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -243,16 +247,7 @@ func TestCleanRecordsNeverHideTheOrigin(t *testing.T) {
 	})
 }
 
-func TestSlowOriginIsNoOutage(t *testing.T) {
-	withCleanRecord(t, func(_ *testing.T, w *recordsFixture) {
-		w.write("run/latest", 9)
-		w.delay.Store(int64(3 * time.Second))
-		w.runs = w.dial("runs").CacheListings(time.Second)
-		w.requireValue("run/latest", randomValue(9))
-	})
-}
-
-func TestLostRequestIsNoOutage(t *testing.T) {
+func TestLostRequestIsRepeated(t *testing.T) {
 	withCleanRecord(t, func(_ *testing.T, w *recordsFixture) {
 		for i := range 3 { // each node leads once, so one of them is also the key's owner
 			w.rotateLeaders(cacheShards, i)
@@ -265,93 +260,140 @@ func TestLostRequestIsNoOutage(t *testing.T) {
 	})
 }
 
-func TestChangeAfterAssumptionConflicts(t *testing.T) {
-	for name, fail := range map[string]func(*recordsFixture){
-		"down": func(w *recordsFixture) { w.down.Store(true) },
-		"hung": func(w *recordsFixture) { w.delay.Store(int64(time.Hour)) },
-	} {
+// originFaults are the ways in which the origin of a recordsFixture can fail to answer in time.
+var originFaults = map[string]func(*recordsFixture){
+	"down": func(w *recordsFixture) { w.down.Store(true) },
+	"slow": func(w *recordsFixture) { w.delay.Store(int64(1500 * time.Millisecond)) },
+	"hung": func(w *recordsFixture) { w.delay.Store(int64(time.Hour)) },
+}
+
+// failFor applies a fault, and ends it after d.
+func (w *recordsFixture) failFor(d time.Duration, fault func(*recordsFixture)) {
+	fault(w)
+	time.AfterFunc(d, func() {
+		w.down.Store(false)
+		w.delay.Store(0)
+	})
+}
+
+func TestLiveCallsWaitForTheOrigin(t *testing.T) {
+	calls := map[string]func(*recordsFixture){
+		"list":          func(w *recordsFixture) { require.Equal(w.t, []string{"run/900", "run/latest"}, w.names("run/")) },
+		"stat":          func(w *recordsFixture) { require.EqualValues(w.t, 9, w.info("run/900").Size) },
+		"read a record": func(w *recordsFixture) { w.requireValue("run/latest", randomValue(9)) },
+		"create": func(w *recordsFixture) {
+			_, err := w.runs.Put(w.ctx, []byte("run/900"), nil, core.IfAbsent())
+			require.ErrorIs(w.t, err, kvd.ErrConflict)
+		},
+	}
+	for faultName, fault := range originFaults {
+		for callName, call := range calls {
+			t.Run(faultName+"/"+callName, func(t *testing.T) {
+				withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+					w.runs = w.runs.CacheListings(time.Second) // as a mount does
+					w.sdk = w.runs
+					require.Equal(t, []string{"run/latest"}, w.names("run/"))
+					w.write("run/900", 9)
+					w.write("run/latest", 9)
+					time.Sleep(2 * time.Second)
+					w.failFor(17*time.Second, fault)
+					ctx, cancel := context.WithTimeout(w.ctx, time.Minute)
+					defer cancel()
+					w.ctx = ctx
+					call(w)
+				})
+			})
+		}
+	}
+}
+
+func TestOutageThatOutlastsACallIsAnError(t *testing.T) {
+	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+		w.down.Store(true)
+		ctx, cancel := context.WithTimeout(w.ctx, 10*time.Second)
+		defer cancel()
+		_, err := w.runs.Get(ctx, []byte("run/latest"))
+		require.ErrorIs(t, err, kvd.ErrOriginUnavailable)
+	})
+}
+
+func TestSaveAndReadBackNeedNoOrigin(t *testing.T) {
+	for name, fault := range originFaults {
 		t.Run(name, func(t *testing.T) {
 			withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
-				require.Equal(t, "run/latest", w.cacheFixture.names("run/"))
-				w.write("run/latest", 9)
-				fail(w)
-				require.Equal(t, "run/latest", w.cacheFixture.names("run/"), "a running client has its last listing")
+				release := w.holdUploads()
+				defer release()
+				fault(w)
 				w.runs = w.dial("runs")
-				w.requireValue("run/latest", []byte("100"))
-				w.store("run/latest", []byte("101"))
-
-				w.down.Store(false)
-				w.delay.Store(0)
-				require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
+				began := time.Now()
+				for _, size := range []int{9, 3 << 20} {
+					w.store("run/latest", randomValue(size))
+					w.requireValue("run/latest", randomValue(size))
+					require.Equal(t, randomValue(size), readAll(t, w.dial("runs"), "run/latest"))
+				}
+				require.Less(t, time.Since(began), time.Second, "in virtual time")
+				w.failFor(0, fault)
 			})
 		})
 	}
 }
 
-func TestAssumptionOutlastsTheOutage(t *testing.T) {
-	for _, test := range []struct {
-		name, key string
-		before    func(*recordsFixture) // the save
-		want      error
-	}{
-		{
-			name:   "a stat corrects the record",
-			key:    "run/latest",
-			before: func(w *recordsFixture) { w.info("run/latest") },
-			want:   kvd.ErrOriginConflict,
-		},
-		{
-			name:   "a listing lacked the key",
-			key:    "run/900/model",
-			before: func(*recordsFixture) {},
-			want:   kvd.ErrOriginConflict,
-		},
-		{name: "the assumption was right", key: "run/101/model", before: func(*recordsFixture) {}},
-		{
-			name: "the job reads the true value",
-			key:  "run/latest",
-			before: func(w *recordsFixture) {
-				w.requireValue("run/latest", randomValue(9))
-			},
-		},
-	} {
-		t.Run(test.name, func(t *testing.T) {
-			withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
-				w.names("run/")
-				w.write("run/latest", 9)
-				w.write("run/900/model", 9)
-				w.down.Store(true)
-				require.Equal(t, []string{"run/latest"}, w.names("run/"))
-				w.requireValue("run/latest", []byte("100"))
-				w.down.Store(false)
-				time.Sleep(time.Minute)
+// readAll reads a key through a Reader.
+func readAll(t *testing.T, c *core.Client, key string) []byte {
+	r, err := c.Open(t.Context(), []byte(key))
+	require.NoError(t, err)
+	defer r.Close()
+	value, err := io.ReadAll(r)
+	require.NoError(t, err)
+	return value
+}
 
-				test.before(w)
-				w.store(test.key, []byte("101"))
-				require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), test.want)
+func TestFirstOpenFindsAVersionThatCanBeRead(t *testing.T) {
+	looks := map[string]func(*cacheFixture){
+		"list": func(c *cacheFixture) { c.list("") },
+		"stat": func(c *cacheFixture) {
+			_, err := c.sdk.Stat(c.ctx, []byte("file"))
+			require.NoError(c.t, err)
+		},
+		"another client reads the start": func(c *cacheFixture) {
+			r, err := c.dial("data").Open(c.ctx, []byte("file"))
+			require.NoError(c.t, err)
+			defer r.Close()
+			if r.Size() > layout.ChunkSize {
+				_, err = r.ReadAt(make([]byte, 1), 0)
+				require.NoError(c.t, err)
+			}
+		},
+	}
+	for name, look := range looks {
+		for _, size := range []int{100, 20 * layout.ChunkSize} {
+			t.Run(fmt.Sprint(name, "/", size), func(t *testing.T) {
+				withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+					c.write("file", size)
+					look(c)
+					time.Sleep(time.Millisecond)
+					c.write("file", size+1)
+					allowed := [][]byte{randomValue(size + 1)}
+					if size <= layout.ChunkSize && strings.HasPrefix(name, "another") { // it is cached
+						allowed = append(allowed, randomValue(size))
+					}
+					got := readAll(t, c.sdk, "file")
+					require.True(t, slices.ContainsFunc(allowed, func(want []byte) bool { return bytes.Equal(want, got) }))
+				})
 			})
-		})
+		}
 	}
 }
 
-func TestResumeFromRecordsReplacesNothingUnread(t *testing.T) {
-	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
-		w.write("other/latest", 9)
-		release := w.holdUploads()
-		w.store("run/latest", []byte("200"))
-		w.down.Store(true)
-		w.runs = w.dial("runs")
-		require.NoError(t, w.runs.ResumeFromRecords(w.ctx, ""))
-		require.Equal(t, []string{"held*", "run/latest*"}, w.names(""))
-
-		w.down.Store(false)
-		release()
-		time.Sleep(time.Minute)
-		require.Equal(t, []string{"other/latest", "run/latest"}, w.names(""))
-		w.store("run/latest", []byte("300"))
-		w.flush()
-		w.store("other/latest", []byte("1"))
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), kvd.ErrOriginConflict)
+func TestRequestsOfOpens(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("small", 100)
+		c.write("large", 2*layout.ChunkSize)
+		c.warm(kvd.WarmOptions{})
+		c.list("")
+		require.Zero(t, c.requestsOf(func() { readAll(t, c.sdk, "small") }))
+		require.EqualValues(t, 1, c.requestsOf(func() { readAll(t, c.sdk, "large") }))
+		require.Zero(t, c.requestsOf(func() { readAll(t, c.sdk, "large") }))
 	})
 }
 

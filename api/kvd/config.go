@@ -23,7 +23,8 @@ const (
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
 	Linearizable
-	// Stale reads return committed but possibly old state. Any replica can serve them.
+	// Stale reads return committed but possibly old state. Any replica can serve them. For a key that was
+	// written through the cluster, they do not check whether another program has since changed the origin.
 	Stale
 )
 

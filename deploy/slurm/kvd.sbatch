@@ -165,13 +165,13 @@ stop_step() {
 	fi
 }
 
-# await_step NAME COMMAND... waits until the command succeeds.
+# await_step NAME SECONDS COMMAND... waits until the command succeeds. With 0 seconds, it has no limit.
 await_step() {
-	local name=$1 deadline=$((SECONDS + 300))
-	shift
+	local name=$1 limit=$2 began=$SECONDS
+	shift 2
 	until "$@" >/dev/null 2>&1; do
 		exit_if_signaled
-		if ! kill -0 "${pids[$name]}" 2>/dev/null || ((SECONDS > deadline)); then
+		if ! kill -0 "${pids[$name]}" 2>/dev/null || ((limit > 0 && SECONDS - began > limit)); then
 			die "kvd failed to start; see kvd-$SLURM_JOB_ID-*-$name.log"
 		fi
 		sleep 1
@@ -222,7 +222,7 @@ start_nodes() {
 	start_step node -- run_node --listen :7400 --join "$KVD_ENDPOINTS" --credentials "$state/$cluster/node" \
 		--data-dir "$scratch/data-$cluster" --shm-dir "$scratch/shm" --memory "${CACHE_MEMORY:-16GiB}" \
 		"${drive_options[@]}" "${stores[@]}" "$@"
-	await_step node kvctl namespace ls
+	await_step node 300 kvctl namespace ls
 	# A node that joins later takes over chunks that are already cached, but the job can do without it.
 	local deadline=$((SECONDS + 30))
 	until (($(kvctl -o json members 2>/dev/null | grep -c '"live": true') >= ${#members[@]} || SECONDS > deadline)); do
@@ -336,11 +336,11 @@ take_over() {
 	stop_step node keep
 }
 
-# mount_namespace NAME [KVD_OPTION...] mounts a namespace on all hosts.
+# mount_namespace NAME [KVD_OPTION...] mounts a namespace on all hosts. That waits while the bucket is down.
 mount_namespace() {
 	on_members -- mkdir "$scratch/$1"
 	start_step "$1" --kill-on-bad-exit=1 -- near serve mount "$1" "$scratch/$1" "${@:2}"
-	await_step "$1" on_members -- mountpoint -q "$scratch/$1"
+	await_step "$1" 0 on_members -- mountpoint -q "$scratch/$1"
 }
 
 # may_run_again succeeds if Slurm has requeued or preempted the job, or does not say.

@@ -676,10 +676,7 @@ type Precondition struct {
 	// which case it is that of the origin's object. Zero means that there is none.
 	UnwrittenVersion uint64 `protobuf:"varint,3,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
 	// The condition is that of a step in a read-modify-write, which an origin need not meet exactly.
-	Implicit bool `protobuf:"varint,4,opt,name=implicit,proto3" json:"implicit,omitempty"`
-	// The client has used the key's last known version during an outage of the origin, so the write may
-	// replace no other.
-	Unconfirmed   bool `protobuf:"varint,5,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
+	Implicit      bool `protobuf:"varint,4,opt,name=implicit,proto3" json:"implicit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -738,13 +735,6 @@ func (x *Precondition) GetUnwrittenVersion() uint64 {
 func (x *Precondition) GetImplicit() bool {
 	if x != nil {
 		return x.Implicit
-	}
-	return false
-}
-
-func (x *Precondition) GetUnconfirmed() bool {
-	if x != nil {
-		return x.Unconfirmed
 	}
 	return false
 }
@@ -2196,14 +2186,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x16\n" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x16\n" +
-	"\x06length\x18\x05 \x01(\rR\x06length\"\xb5\x01\n" +
+	"\x06length\x18\x05 \x01(\rR\x06length\"\x93\x01\n" +
 	"\fPrecondition\x12\x1b\n" +
 	"\tif_absent\x18\x01 \x01(\bR\bifAbsent\x12\x1d\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04R\tifVersion\x12+\n" +
 	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12\x1a\n" +
-	"\bimplicit\x18\x04 \x01(\bR\bimplicit\x12 \n" +
-	"\vunconfirmed\x18\x05 \x01(\bR\vunconfirmed\"\x84\x01\n" +
+	"\bimplicit\x18\x04 \x01(\bR\bimplicit\"\x84\x01\n" +
 	"\vWriterStamp\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +

@@ -24,8 +24,8 @@ const idleTime = time.Second
 // purpose, because package client replaces it with a default.
 const NoTimeout = 10 * 365 * 24 * time.Hour
 
-// checkTimeout bounds the requests with which a new mount checks its access to the cluster. No
-// program is waiting yet, so an error is more useful than waiting through an outage.
+// checkTimeout bounds each request with which a new mount checks its access, so that its user learns what
+// is wrong.
 const checkTimeout = time.Minute
 
 // ParseFileMode parses a value of Config.FileMode, in octal.
@@ -70,7 +70,7 @@ type Mount struct {
 // earlier serving process has done so. The caller must call Stop or Leave, and only then close
 // cfg.Client. ctx can interrupt only the start.
 func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mount, error) {
-	ctx, cancelChecks := context.WithTimeout(ctx, min(cfg.Timeout, checkTimeout))
+	ctx, cancelChecks := context.WithTimeout(ctx, cfg.Timeout)
 	defer cancelChecks()
 	cfg.TTL = cmp.Or(cfg.TTL, filesystem.DefaultTTL(cfg.Client.Writable()))
 	readOnly, err := isReadOnly(ctx, session, cfg)
@@ -124,6 +124,8 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 	}
 	// Probe for write permission by testing the lock of an arbitrary key. That request needs the
 	// permission but changes nothing.
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
 	_, err := cfg.Client.ConflictingLock(ctx, []byte("any"), core.Shared)
 	if errors.Is(err, kvd.ErrDenied) {
 		cfg.Logger.Warn("mounting read-only; to write, mount with a token that has write permission", "err", err)
@@ -139,12 +141,7 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 // directory. Failing at startup gives the user an error message, whereas programs that hit the same
 // problem later would get only an errno.
 func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) error {
-	if !cfg.ReadOnly {
-		if err := cfg.Client.ResumeFromRecords(ctx, cfg.Prefix); err != nil {
-			return fmt.Errorf("read %s: %w", cfg.Source, err)
-		}
-	}
-	empty, err := fs.CheckRead(ctx)
+	empty, err := awaitListing(ctx, fs, cfg)
 	if err != nil {
 		return fmt.Errorf("read %s: %w", cfg.Source, err)
 	}
@@ -162,6 +159,21 @@ func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) erro
 		return fmt.Errorf("use the spool directory: %w; choose another with --spool-dir", err)
 	}
 	return nil
+}
+
+// awaitListing is like fs.CheckRead, but waits through an outage of the origin. A job that starts again must
+// not fail for what it would have outlasted while it ran.
+func awaitListing(ctx context.Context, fs *filesystem.FS, cfg Config) (empty bool, err error) {
+	for {
+		attempt, cancel := context.WithTimeout(ctx, checkTimeout)
+		empty, err = fs.CheckRead(attempt)
+		expired := attempt.Err() != nil
+		cancel()
+		if err == nil || !expired || ctx.Err() != nil {
+			return empty, err
+		}
+		cfg.Logger.Warn("still waiting for a listing of "+cfg.Source, "cause", err.Error())
+	}
 }
 
 // Stop waits until programs no longer use the mount or ctx is done, and then fails all further

@@ -88,6 +88,30 @@ func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []by
 	return s
 }
 
+// Preload reads a value of at most one chunk ahead, and reports whether it has. It must precede any other read.
+func (s *Stream) Preload() bool {
+	if s.manifest.Size == 0 || s.manifest.Size > layout.ChunkSize {
+		return s.manifest.Size == 0
+	}
+	size := int(s.manifest.Size)
+	if !s.budget.reserve(bufferSize(size), s.budget.limit/warmShare) {
+		return false
+	}
+	s.mu.Lock()
+	f := s.newPrefetchLocked(0, size, forPrefetch)
+	s.mu.Unlock()
+	f.run(s.reader)
+	if f.result.Err != nil {
+		f.release()
+		return false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.ahead = append(s.ahead, f)
+	s.idle = s.newIdleTimer()
+	return true
+}
+
 // ReadAt fills p with the bytes at off, which must all be within the value. If it fails, it returns
 // the number of leading bytes that are valid.
 func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {

@@ -175,7 +175,7 @@ func mergeListOptions(opts []ListOption) ListOption {
 
 // CacheListings returns a view of a cache namespace that reuses for maxAge what the origin has said about
 // which keys exist: absences, and the first 1000 items of each prefix that ends in a slash. If the Client
-// [Client.WritesBack], that also goes for Stat, and these calls treat a second of silence as an outage.
+// [Client.WritesBack], that also goes for Stat.
 //
 // The view never misses a write to the namespace. It shares c's connections, so close only c.
 func (c *Client) CacheListings(maxAge time.Duration) *Client {

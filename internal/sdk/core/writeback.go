@@ -124,14 +124,6 @@ func (c *Client) AcknowledgeLoss(ctx context.Context) error {
 	return c.objects.AcknowledgeLoss(ctx)
 }
 
-// ResumeFromRecords prepares a new writable Client for a job that resumes in a directory, which is empty or
-// ends in a slash. If the origin is down and the directory has dirty changes, c then shows only what was written
-// through the cluster there, instead of waiting. In that case, c's writes conflict with any other program's
-// object that it has not read.
-func (c *Client) ResumeFromRecords(ctx context.Context, dir string) error {
-	return c.objects.ResumeFromRecords(ctx, c.Prefix()+dir)
-}
-
 // IsWritten reports whether c has noticed that some client writes to the directory of a key with the given
 // prefix. It sends no request.
 func (c *Client) IsWritten(prefix string) bool {

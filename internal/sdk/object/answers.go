@@ -11,7 +11,7 @@ import (
 )
 
 // A client remembers about this many keys, and this many items of listings. The limits are separate,
-// so that reading a dataset does not push out the listings that a save needs during an outage.
+// so that reading a dataset does not push out the listings that a save needs for each file.
 const (
 	maxRememberedKeys  = 1 << 19
 	maxRememberedItems = 100_000
@@ -35,7 +35,6 @@ type firstPage struct {
 	items    []Item
 	skipped  Skipped
 	complete bool
-	assumed  bool // it has been used during an outage
 }
 
 // find returns the item of one of the listing's keys or subdirectories, or nil if there is none. ok is
@@ -59,8 +58,8 @@ func (p *firstPage) lacks(name string) bool {
 	return ok && item == nil
 }
 
-// An answerCache holds the latest answers that a client has got, whatever their age. It is safe for
-// concurrent use.
+// An answerCache holds the latest answers that a client has got. Each call decides whether they are recent
+// enough for it. It is safe for concurrent use.
 type answerCache struct {
 	keys  *gencache.Cache[string, keyAnswer]
 	pages *gencache.Cache[directory, *firstPage]
@@ -100,29 +99,6 @@ func (c answerCache) key(name string) (keyAnswer, bool) {
 	return item.answer(), true
 }
 
-// assumedVersion returns the version that a key has in a listing which was used during an outage, unless
-// there is a later answer. confirmed is the time of the last one about the key's record.
-func (c answerCache) assumedVersion(name string, confirmed instant) (version uint64, ok bool) {
-	latest, _ := c.key(name)
-	child := name // the entry of the directory that leads to the key
-	for _, prefix := range slices.Backward(dirset.Ancestors(name)) {
-		for _, recursive := range []bool{false, true} {
-			page, _ := c.pages.Get(directory{prefix, recursive})
-			if page == nil || !page.assumed || max(latest.sent, confirmed) > page.sent {
-				continue
-			}
-			if item, _ := page.find(name); item != nil {
-				return item.Version, true
-			}
-			if page.lacks(name) && (recursive || page.lacks(child)) {
-				return 0, true
-			}
-		}
-		child = prefix
-	}
-	return 0, false
-}
-
 // page returns the latest answer about a directory, or nil. It may follow from a listing above it.
 func (c answerCache) page(dir directory) *firstPage {
 	own, _ := c.pages.Get(dir)
@@ -130,11 +106,7 @@ func (c answerCache) page(dir directory) *firstPage {
 	if above == nil || (own != nil && own.sent >= above.sent) {
 		return own
 	}
-	// The next listing above may have this name and imply nothing, if only because keys that the
-	// cluster knows have been uploaded to it.
-	empty := &firstPage{stamp: above.stamp, complete: true}
-	c.addPage(dir, empty)
-	return empty
+	return &firstPage{stamp: above.stamp, complete: true}
 }
 
 // pageWithout returns the nearest listing above a directory if that shows it not to exist, or nil.

@@ -111,7 +111,7 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 // putCondition returns the complete condition of a put, or nil.
 func (ns *Namespace) putCondition(ctx context.Context, p *put) (*kvdv1.Precondition, error) {
 	if !p.conditional() {
-		return ns.withAssumption(p.key, nil), nil
+		return nil, nil
 	}
 	return ns.withUnwrittenVersion(ctx, p.key, &p.WriteOptions)
 }

@@ -33,34 +33,25 @@ func (o *liveOrigin) addConfirmation(name string, c confirmation) {
 
 // confirm takes lookups whose results hold records. It returns those whose keys have another record
 // by now, which needs no further confirmation, or none.
+//
+// A stale read accepts whatever a replica has, and must work without a leader, so it confirms nothing.
 func (o *liveOrigin) confirm(
 	ctx context.Context, f freshness, records []lookup, p purpose, consistency read.Consistency,
 ) (outdated []lookup, err error) {
+	if consistency == read.Stale {
+		return nil, nil
+	}
 	expired := slices.DeleteFunc(slices.Clone(records), func(l lookup) bool {
 		c, _ := o.confirmed.Get(l.name)
 		return c.version == l.result.Version && c.sent >= f.cutoff(l.name, p)
 	})
-	if len(expired) == 0 {
-		return nil, nil
-	}
-	patience := f.patience(p)
-	if consistency == read.Stale { // it must work without a leader
-		patience = maxBriefSilence
-	}
 	for batch := range slices.Chunk(expired, layout.MaxCacheBatch) {
-		names := namesOf(batch)
-		ask := func(ctx context.Context) []read.Result { return o.askLeader(ctx, f, names, p) }
-		for i, r := range o.askEachUnlessDown(ctx, patience, len(names), ask) {
-			l := batch[i]
-			if errors.Is(r.Err, kvd.ErrOriginUnavailable) || errors.Is(r.Err, kvd.ErrOriginCredentials) {
-				o.assume(l.name, l.result.Version, r.Err)
-				continue
-			}
-			if r.Err != nil {
-				return nil, r.Err
-			}
-			o.checkAssumption(l.name, r.Version, p)
-			if r.Version != l.result.Version {
+		versions, err := o.askLeader(ctx, f, namesOf(batch), p)
+		if err != nil {
+			return nil, err
+		}
+		for i, l := range batch {
+			if versions[i] != l.result.Version {
 				outdated = append(outdated, l)
 			}
 		}
@@ -68,45 +59,64 @@ func (o *liveOrigin) confirm(
 	return outdated, nil
 }
 
-// askLeader returns for each key the version of its confirmed record, or an error.
-func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string, p purpose) []read.Result {
+// askLeader returns for each key the version of its confirmed record. It waits through an outage of the origin
+// as it does through one of the leader.
+func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string, p purpose) ([]uint64, error) {
 	namespace := o.cluster.Namespace()
-	asked := o.horizon.now()
-	req := &kvdv1.ConfirmRequest{NamespaceId: namespace.ID}
-	for _, name := range names {
-		maxAge := f.nodeAge(name, f.cutoff(name, p))
-		req.Keys = append(req.Keys, &kvdv1.ConfirmRequest_Key{Key: []byte(name), MaxAgeNs: int64(maxAge)})
-	}
 	_, shard := namespace.HashKey(layout.WatermarkKey(namespace.ID))
-	call := session.LeaderCall{Cluster: o.cluster, Shard: shard, Op: "confirm", Bulk: true}
+	call := session.LeaderCall{Cluster: o.cluster, Shard: shard, Op: "compare with the bucket", Bulk: true}
+	var asked stamp
 	var resp *kvdv1.ConfirmResponse
-	var addr string
+	var refusal error // another attempt would not do better
 	err := call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) (err error) {
-		addr = r.Addr
+		asked = o.horizon.now()
+		req := &kvdv1.ConfirmRequest{NamespaceId: namespace.ID}
+		for _, name := range names {
+			maxAge := f.nodeAge(name, f.cutoff(name, p))
+			req.Keys = append(req.Keys, &kvdv1.ConfirmRequest_Key{Key: []byte(name), MaxAgeNs: int64(maxAge)})
+		}
 		start := time.Now()
 		resp, err = r.WriteBack.Confirm(ctx, req)
 		n.NoteLookup(time.Since(start))
-		return conn.Idempotent(conn.FromRPC(r.Addr, err))
-	})
-	if err == nil && len(resp.GetResults()) != len(names) {
-		err = fmt.Errorf("confirm: %w: %s has not answered for each key", kvd.ErrIncompatible, addr)
-	}
-	if err != nil {
-		return failures(len(names), err)
-	}
-	results := make([]read.Result, len(names))
-	for i, r := range resp.GetResults() {
-		if failure := r.GetError(); failure != nil {
-			results[i].Err = conn.FromDetail(addr, failure.GetDetail(), failure.GetMessage())
-			continue
+		if err != nil {
+			return conn.Idempotent(conn.FromRPC(r.Addr, err))
 		}
-		results[i].Version = r.GetVersion()
-		age := time.Duration(r.GetAgeNs())
-		o.silence.observe(age)
-		confirmed := asked.backdate(age, f.cutoff(names[i], p))
+		err = o.checkConfirmed(r.Addr, resp, len(names))
+		if errors.Is(err, kvd.ErrOriginUnavailable) {
+			return err
+		}
+		refusal = err
+		return nil
+	})
+	if err := cmp.Or(err, refusal); err != nil {
+		return nil, err
+	}
+	versions := make([]uint64, len(names))
+	for i, r := range resp.GetResults() {
+		versions[i] = r.GetVersion()
+		confirmed := asked.backdate(time.Duration(r.GetAgeNs()), f.cutoff(names[i], p))
 		o.addConfirmation(names[i], confirmation{r.GetVersion(), confirmed.sent})
 	}
-	return results
+	return versions, nil
+}
+
+// checkConfirmed returns an error unless the node at addr has confirmed the given number of keys.
+func (o *liveOrigin) checkConfirmed(addr string, resp *kvdv1.ConfirmResponse, keys int) error {
+	if len(resp.GetResults()) != keys {
+		return fmt.Errorf("%w: %s has not answered for each key", kvd.ErrIncompatible, addr)
+	}
+	for _, r := range resp.GetResults() {
+		failure := r.GetError()
+		if failure == nil {
+			continue
+		}
+		err := conn.FromDetail(addr, failure.GetDetail(), failure.GetMessage())
+		if o.cluster.Renewal().Awaits(err) {
+			return fmt.Errorf("%w: %v", kvd.ErrOriginUnavailable, err)
+		}
+		return err
+	}
+	return nil
 }
 
 // trackChange takes the key of a change that is about to be sent, and returns a function for the
@@ -120,23 +130,6 @@ func (ns *Namespace) trackChange(key []byte) func(*kvdv1.WriteResponse) {
 	return func(resp *kvdv1.WriteResponse) {
 		if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 			f.origin.addConfirmation(string(key), confirmation{resp.GetVersion(), sent})
-			f.origin.assumed.Delete(string(key))
 		}
 	}
-}
-
-// withAssumption adds to the condition of a change, which may be nil, that the client has assumed
-// the key's version during an outage.
-func (ns *Namespace) withAssumption(key []byte, p *kvdv1.Precondition) *kvdv1.Precondition {
-	f, ok := ns.finder.(*liveFinder)
-	if !ok {
-		return p
-	}
-	version, assumed := f.origin.assumption(string(key))
-	if !assumed {
-		return p
-	}
-	p = cmp.Or(p, &kvdv1.Precondition{UnwrittenVersion: version})
-	p.Unconfirmed = true
-	return p
 }

@@ -33,7 +33,7 @@
 // Step 5 gets a new answer, and the caller receives all of the new version.
 //
 // [Namespace.GetMany] and [Namespace.GetRanges] take each step for many keys at once.
-// [Namespace.Open] makes only the lookup, and its [Reader] takes step 4 for each read.
+// [Namespace.Open] makes the lookup, and its [Reader] takes step 4 for each read.
 //
 // # Writing a value
 //
@@ -56,7 +56,7 @@
 // # Other protocols
 //
 //   - freshness.go explains how recent an answer must be.
-//   - outage.go explains what a lookup returns while the origin is down.
+//   - open.go explains how a Reader avoids a version that can no longer be read.
 //   - live_list.go merges the origin's listing with the records.
 //   - immutable.go explains how an origin that cannot change is read from its only revision.
 //

@@ -10,7 +10,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
-	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -34,8 +33,9 @@ import (
 //
 // An answer also ends when a direct writer on this host changes its key.
 //
-// During an outage of the origin, the first two do not apply to the client's own answers: a running
-// job goes on with what it last saw (outage.go). The others protect acknowledged writes, and always do.
+// A call that has no such answer waits for one, however slow the origin is, or fails. An earlier answer would
+// keep a job running through an outage, but could also make it resume from an old checkpoint and overwrite a
+// newer one. Only a dirty record needs no answer, because the origin does not have that change yet.
 
 // An instant is a time on the scale of session.Env.Nanos. Those that a horizon returns are distinct,
 // so they order events even within one tick of the clock.
@@ -166,8 +166,6 @@ type freshness struct {
 	opened        stamp
 	moved         instant
 	invalidations []datedInvalidation
-
-	onOutage owner.OnOutage
 }
 
 // maxAge returns how long before the call an answer may have been requested.
@@ -194,7 +192,7 @@ func (f freshness) cutoff(name string, p purpose) instant {
 // absenceCutoff is like cutoff for the answer that a key does not exist.
 func (f freshness) absenceCutoff(name string) instant {
 	if f.ages.absence > 0 {
-		return f.start - instant(f.ages.absence)
+		return max(f.start-instant(f.ages.absence), f.validFrom(name))
 	}
 	return f.cutoff(name, forList)
 }
@@ -221,9 +219,9 @@ func (f freshness) validFrom(name string) instant {
 	return from
 }
 
-// isValid reports whether an answer undoes no acknowledged write.
-func (f freshness) isValid(name string, s stamp) bool {
-	return s.sent >= f.validFrom(name) && !f.horizon.writtenSince(name, s)
+// accepts reports whether an answer that the client remembers meets a cutoff, and undoes no direct write.
+func (f freshness) accepts(name string, s stamp, cutoff instant) bool {
+	return s.sent >= cutoff && !f.horizon.writtenSince(name, s)
 }
 
 // nodeAge converts a cutoff to the maximum age of a node's answer. The times of this host's direct

@@ -176,9 +176,14 @@ func (f *liveFinder) invalidate(ctx context.Context, o *Object) {
 	if !o.Manifest.Cached() {
 		return
 	}
-	uncached := *f
-	uncached.ages = maxAges{}
-	_, _ = uncached.describe(ctx, o.Key, read.Options{Consistency: read.Newest, OmitValue: true})
+	_, _ = f.uncached().describe(ctx, o.Key, read.Options{Consistency: read.Newest, OmitValue: true})
+}
+
+// uncached returns a finder that accepts only new answers.
+func (f *liveFinder) uncached() *liveFinder {
+	view := *f
+	view.ages = maxAges{}
+	return &view
 }
 
 func notServed(o *Object, url string) error {

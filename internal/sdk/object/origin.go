@@ -3,10 +3,8 @@ package object
 import (
 	"bytes"
 	"context"
-	"errors"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
@@ -28,11 +26,9 @@ type liveOrigin struct {
 	chunks  *chunk.Reader
 	horizon *horizon
 	answers answerCache
-	silence silenceTimer
 
-	confirmed   *gencache.Cache[string, confirmation]
-	assumed     *gencache.Cache[string, uint64] // see assume
-	fromRecords atomic.Bool                     // see Namespace.ResumeFromRecords
+	confirmed *gencache.Cache[string, confirmation]
+	opened    *gencache.Cache[string, uint64] // the version of each key that was last opened; see open.go
 }
 
 func newLiveOrigin(l Layers) *liveOrigin {
@@ -42,7 +38,7 @@ func newLiveOrigin(l Layers) *liveOrigin {
 		horizon:   newHorizon(l.Cluster, l.Invalidations),
 		answers:   newAnswerCache(),
 		confirmed: gencache.New[string, confirmation](maxRememberedKeys, nil),
-		assumed:   gencache.New[string, uint64](maxRememberedKeys, nil),
+		opened:    gencache.New[string, uint64](maxRememberedKeys, nil),
 	}
 }
 
@@ -62,50 +58,20 @@ func namesOf(lookups []lookup) []string {
 
 // find sets the results to what the origin has.
 func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p purpose) {
-	var unknown, expired []lookup
+	var unanswered []lookup
 	for _, l := range lookups {
 		a, ok := o.answers.key(l.name)
-		if !ok || !f.isValid(l.name, a.stamp) {
-			unknown = append(unknown, l)
+		if ok && f.accepts(l.name, a.stamp, f.cutoffOf(l.name, a.Description, p)) {
+			*l.result = o.resultOf(l.name, a.Description)
 			continue
 		}
-		*l.result = o.resultOf(l.name, a.Description)
-		if a.sent < f.cutoffOf(l.name, a.Description, p) {
-			expired = append(expired, l)
-			continue
-		}
-		o.checkAssumption(l.name, l.result.Version, p)
+		unanswered = append(unanswered, l)
 	}
-	if len(unknown) > 0 {
-		for i, r := range o.describe(ctx, f, namesOf(unknown), p) {
-			o.deliver(unknown[i], r, p)
-		}
+	if len(unanswered) == 0 {
+		return
 	}
-	// A batch must end well before it would count as silence.
-	for batch := range slices.Chunk(expired, layout.MaxCacheBatch) {
-		o.renew(ctx, f, batch, p)
-	}
-}
-
-// renew replaces results that come from expired answers, unless the origin is down.
-func (o *liveOrigin) renew(ctx context.Context, f freshness, expired []lookup, p purpose) {
-	names := namesOf(expired)
-	ask := func(ctx context.Context) []read.Result { return o.describe(ctx, f.failFast(), names, p) }
-	for i, r := range o.askEachUnlessDown(ctx, f.patience(p), len(names), ask) {
-		l := expired[i]
-		if errors.Is(r.Err, kvd.ErrOriginUnavailable) {
-			o.assume(l.name, l.result.Version, r.Err)
-			continue
-		}
-		o.deliver(l, r, p)
-	}
-}
-
-// deliver sets the result of a lookup to a new answer, or to the failure to get one.
-func (o *liveOrigin) deliver(l lookup, r read.Result, p purpose) {
-	*l.result = r
-	if r.Err == nil || errors.Is(r.Err, kvd.ErrNotFound) {
-		o.checkAssumption(l.name, r.Version, p)
+	for i, r := range o.describe(ctx, f, namesOf(unanswered), p) {
+		*unanswered[i].result = r
 	}
 }
 
@@ -120,7 +86,7 @@ func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, 
 			MaxAbsenceAge: f.nodeAge(name, f.absenceCutoff(name)),
 		}
 	}
-	o.chunks.OnOutage(f.onOutage).Describe(ctx, queries, p == forRead && slices.ContainsFunc(names, o.mayBeSmall))
+	o.chunks.Describe(ctx, queries, p == forRead && slices.ContainsFunc(names, o.mayBeSmall))
 	results := make([]read.Result, len(names))
 	for i, q := range queries {
 		if q.Err != nil {
@@ -130,7 +96,6 @@ func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, 
 		name := names[i]
 		cutoff := f.cutoffOf(name, q.Description, p)
 		o.answers.addKey(name, keyAnswer{asked.backdate(q.Age, cutoff), q.Description})
-		o.silence.observe(q.Age)
 		results[i] = o.resultOf(name, q.Description)
 	}
 	return results
@@ -164,16 +129,16 @@ func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func(
 	if !isDirectory || otherDelimiter {
 		return o.browse(ctx, f, q, yield)
 	}
-	last := o.answers.page(dir)
-	if last != nil && !f.isValid(dir.prefix, last.stamp) {
-		last = nil
-	}
-	if _, reachesStart := last.find(string(q.StartAfter) + "\x00"); len(q.StartAfter) > 0 && !reachesStart {
+	first := o.answers.page(dir)
+	if _, reachesStart := first.find(string(q.StartAfter) + "\x00"); len(q.StartAfter) > 0 && !reachesStart {
 		return o.browse(ctx, f, q, yield)
 	}
-	first, err := o.firstPage(ctx, f, dir, last)
-	if err != nil {
-		return err
+	if first == nil || !f.accepts(dir.prefix, first.stamp, f.cutoff(dir.prefix, forList)) {
+		var err error
+		first, err = o.renewFirstPage(ctx, f, dir)
+		if err != nil {
+			return err
+		}
 	}
 	if len(q.StartAfter) == 0 {
 		q.Skipped.add(first.skipped)
@@ -193,29 +158,9 @@ func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func(
 	return o.browse(ctx, f, q, yield)
 }
 
-// firstPage returns the start of a listing. last is the remembered one, or nil.
-func (o *liveOrigin) firstPage(ctx context.Context, f freshness, dir directory, last *firstPage) (*firstPage, error) {
-	if last == nil {
-		return o.fetchFirstPage(ctx, f, dir)
-	}
-	if last.sent >= f.cutoff(dir.prefix, forList) {
-		return last, nil
-	}
-	ask := func(ctx context.Context) (*firstPage, error) { return o.renewFirstPage(ctx, f.failFast(), dir) }
-	first, err := askUnlessDown(ctx, o, f.patience(forList), ask)
-	if !errors.Is(err, kvd.ErrOriginUnavailable) {
-		return first, err
-	}
-	o.cluster.WarnStale(dir.prefix, err)
-	assumed := *last
-	assumed.assumed = true
-	o.answers.addPage(dir, &assumed)
-	return last, nil
-}
-
-// renewFirstPage is like fetchFirstPage for a listing whose answer has expired. If the listing of the
-// parent directory lacked the name, it renews that one instead. A program that looks for one missing name
-// tends to look for more beside it, as it does before each file that it creates.
+// renewFirstPage is like fetchFirstPage. But if the last listing of the parent directory lacked the name, it
+// renews that one instead. A program that looks for one missing name tends to look for more beside it, as it
+// does before each file that it creates.
 func (o *liveOrigin) renewFirstPage(ctx context.Context, f freshness, dir directory) (*firstPage, error) {
 	parent := directory{prefix: parentOf(dir.prefix)}
 	if dir.prefix == "" || f.ages.listing == 0 || !o.answers.page(parent).lacks(dir.prefix) {
@@ -289,7 +234,7 @@ func (o *liveOrigin) browseWithMarkers(
 	asked := o.horizon.now()
 	oldest := asked
 	req.MaxAgeNs = int64(f.nodeAge(dirset.Dir(string(q.Prefix)), cutoff))
-	err := owner.Call(ctx, o.cluster, "list", f.onOutage, q.Prefix, func(call *conn.CacheCall) error {
+	err := owner.Call(ctx, o.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
 		req.Limit = uint32(min(left, 1<<30))
 		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
 			if len(resp.GetItems()) == 0 && !resp.GetDone() {
@@ -298,7 +243,6 @@ func (o *liveOrigin) browseWithMarkers(
 			age := time.Duration(resp.GetAgeNs())
 			listed := asked.backdate(age, cutoff)
 			oldest.sent = min(oldest.sent, listed.sent)
-			o.silence.observe(age)
 			q.Skipped.add(Skipped{resp.GetSkipped(), resp.GetSkippedExample()})
 			page := make([]Item, len(resp.GetItems()))
 			for i, it := range resp.GetItems() {

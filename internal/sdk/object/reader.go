@@ -38,32 +38,6 @@ type Reader struct {
 	suffix atomic.Pointer[suffixDigest]
 }
 
-// Open returns a Reader of the key's current value, and keeps its chunks from being collected until the
-// Reader is closed or ctx is done.
-func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Consistency) (*Reader, error) {
-	o, err := ns.Lookup(ctx, bytes.Clone(key), read.Options{Consistency: consistency, Attributes: true})
-	if err != nil {
-		return nil, err
-	}
-	if ns.direct != nil {
-		retained, err := ns.retain(ctx, &o)
-		if err != nil {
-			return nil, err
-		}
-		o = *retained
-	}
-	info, err := ns.describe(ctx, &o, consistency)
-	if err != nil {
-		return nil, err
-	}
-	r := ns.newReader(ctx, o, info)
-	if m := r.manifest(); m != nil {
-		cluster := ns.layers.Cluster
-		ns.layers.Blobs.Hold(r.ctx, cluster.Namespace().StoredKey(o.Key), m.ID, cluster.Namespace().ChunkGrace)
-	}
-	return r, nil
-}
-
 func (ns *Namespace) newReader(ctx context.Context, o Object, info Info) *Reader {
 	r := &Reader{ns: ns, object: o, info: info}
 	r.ctx, r.cancel = context.WithCancelCause(ctx)

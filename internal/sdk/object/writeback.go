@@ -260,5 +260,5 @@ func (ns *Namespace) withUnwrittenVersion(
 	}
 	p = cmp.Or(p, &kvdv1.Precondition{})
 	p.UnwrittenVersion = o.Version
-	return ns.withAssumption(key, p), nil
+	return p, nil
 }

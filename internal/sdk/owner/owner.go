@@ -69,10 +69,7 @@ func Run[R failover.Request[*session.Node]](
 }
 
 // Call sends one request to the owner of name, so that all clients use the same node for it.
-func Call(
-	ctx context.Context, cluster *session.Cluster, op string, onOutage OnOutage, name []byte,
-	f func(*conn.CacheCall) error,
-) error {
+func Call(ctx context.Context, cluster *session.Cluster, op string, name []byte, f func(*conn.CacheCall) error) error {
 	placement := layout.HashKey(cluster.Namespace().Seed, name)
 	score := func(_ *State, n *session.Node) float64 { return Score(n, placement) }
 	var request State
@@ -82,7 +79,7 @@ func Call(
 			request.Err = request.Node.CallCache(ctx, f)
 		}
 	}
-	gaveUp := Run(ctx, cluster, op, onOutage, []*State{&request}, score, send)
+	gaveUp := Run(ctx, cluster, op, Wait, []*State{&request}, score, send)
 	if errors.Is(request.Err, gaveUp) { // both are nil, or the error already names op
 		return request.Err
 	}
@@ -95,7 +92,7 @@ type OnOutage uint8
 const (
 	// Wait repeats the request until the outage ends or the time is up.
 	Wait OnOutage = iota
-	// FailFast returns the error. It is for callers that have another answer.
+	// FailFast returns the error. It is for callers that can ask the origin themselves.
 	FailFast
 )
 

@@ -147,13 +147,13 @@ func (s *Store) Call(ctx context.Context, op string, rpc func(context.Context, k
 }
 
 func (s *Store) call(ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error) error {
-	return owner.Call(ctx, s.cluster, op, owner.Wait, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
+	return owner.Call(ctx, s.cluster, op, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
 }
 
 // Versioning has a node ask the origin whether it keeps noncurrent versions.
 func (s *Store) Versioning(ctx context.Context) (resp *kvdv1.GetVersioningResponse, err error) {
 	req := &kvdv1.GetVersioningRequest{NamespaceId: s.cluster.Namespace().ID, Prefix: s.cluster.Namespace().Prefix}
-	err = owner.Call(ctx, s.cluster, "get versioning", owner.Wait, nil, func(call *conn.CacheCall) (err error) {
+	err = owner.Call(ctx, s.cluster, "get versioning", nil, func(call *conn.CacheCall) (err error) {
 		resp, err = call.GetVersioning(req)
 		return err
 	})
@@ -176,7 +176,7 @@ func (s *Store) runJob(
 	var latest *kvdv1.Job
 	for {
 		heartbeats := latest.GetHeartbeats()
-		err := owner.Call(ctx, s.cluster, op, owner.Wait, want.Prefix, func(call *conn.CacheCall) error {
+		err := owner.Call(ctx, s.cluster, op, want.Prefix, func(call *conn.CacheCall) error {
 			req.MaxAgeMs = time.Since(asked).Milliseconds()
 			_, err := call.RunJob(req, func(j *kvdv1.Job) {
 				if j.GetProgress().GetObjects() != latest.GetProgress().GetObjects() {

@@ -63,7 +63,6 @@ type Cluster struct {
 	reportsTo                   atomic.Uint64 // the node of ReportLoaders, or zero
 	failedReports               atomic.Uint32 // moves ReportLoaders on to the next node
 	waitWarning, blockedWarning warning
-	staleWarning                warning
 }
 
 func newCluster(cfg Config, pool *conn.Pool) *Cluster {

@@ -32,15 +32,6 @@ func (c *Cluster) WarnBlocked(cause string) {
 	}
 }
 
-// WarnStale logs that a lookup or listing of name has used a record or an earlier answer, which the
-// origin cannot confirm.
-func (c *Cluster) WarnStale(name string, cause error) {
-	if c.staleWarning.due() {
-		c.cfg.Logger.Warn("using earlier listings and versions, which lack what others have since changed in the bucket",
-			"namespace", c.cfg.Namespace, "name", name, "cause", cause.Error())
-	}
-}
-
 func (c *Cluster) warnWaiting(cause error) {
 	if c.waitWarning.due() {
 		c.cfg.Logger.Warn("writes are waiting for room", "namespace", c.cfg.Namespace, "cause", cause.Error())

@@ -211,12 +211,6 @@ func TestRemediesForTheBucket(t *testing.T) {
 		requireUploaded()
 	}
 
-	// A file that was saved through the cluster can be deleted in an outage.
-	team.save("old")
-	team.follow(guide, `kvctl flush URL`)
-	s.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	team.run("kvctl -n " + jobURL + " del old")
-
 	// Commands that would leave dirty files behind say how to upload them.
 	drop := "kvctl namespace drop --yes " + grantURL
 	for name, advise := range map[string]func() string{

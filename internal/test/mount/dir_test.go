@@ -203,63 +203,19 @@ func TestEmptyDirectoriesOfAFileSystem(t *testing.T) {
 	require.Equal(t, "a d\na/b d\ne d\nf f\ng d\nmoved d\n", describeTree(t, origin))
 }
 
-func TestSaveAndReadBackDuringAnOutage(t *testing.T) {
+func TestSaveWaitsThroughAnOutage(t *testing.T) {
 	testutil.Slow(t)
-	b := newBucketFixture(t, "ckpt/step-1/model", "data/sample")
+	b := newBucketFixture(t, "ckpt/step-1/model")
 	ns := b.namespace()
-	m := ns.mount("--ttl=1ns", "--timeout=15s")
-	other := ns.mount("--ttl=1ns", "--timeout=15s")
-	shell(t, m.dir, "mkdir r; echo 1 >r/ck1; cat ckpt/step-1/model")
-	b.flushed(ns)
+	m := ns.mount()
+	shell(t, m.dir, "cat ckpt/step-1/model")
 
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	require.Equal(t, "1\n", readFile(t, m.path("r/ck1")))
-	require.Equal(t, "1\n", readFile(t, other.path("r/ck1")))
-	// Once the node knows of the outage, it does not slow down its later uploads because of the refusals.
-	time.Sleep(1500 * time.Millisecond)
+	time.AfterFunc(4*time.Second, func() { b.server.SetFaults(s3test.Faults{}) })
 	require.Equal(t, "2\nstep-2\nlatest\n", shell(t, m.dir, `
 		test -d ckpt; mkdir -p ckpt/tmp/shards; (set -C; echo 2 >ckpt/tmp/model); mv ckpt/tmp ckpt/step-2
 		ln -s step-2 ckpt/latest; rm -r ckpt/step-1; cat ckpt/latest/model; ls -r ckpt`))
-
-	// What a mount has never seen is unknown, not missing, so the call waits.
-	found := make(chan error)
-	go func() {
-		_, err := os.Stat(m.path("data/sample"))
-		found <- err
-	}()
-	time.Sleep(500 * time.Millisecond)
-	b.server.SetFaults(s3test.Faults{})
-	require.NoError(t, <-found)
-	require.Equal(t, []string{
-		"ckpt/latest.rclonelink", "ckpt/step-2/model", "ckpt/step-2/shards/", "data/sample", "r/ck1",
-	}, b.flushed(ns))
-}
-
-func TestSaveWhileTheBucketHangs(t *testing.T) {
-	testutil.Slow(t)
-	b := newBucketFixture(t, "old")
-	ns := b.namespace()
-	m := ns.mount("--timeout=4s")
-	shell(t, m.dir, "mkdir r; echo a >r/a; ls . r")
-	patient := ns.mount("--timeout=30s")
-	shell(t, patient.dir, "ls . r")
-	b.flushed(ns)
-	b.server.SetFaults(s3test.Faults{Latency: time.Minute})
-	defer b.server.SetFaults(s3test.Faults{})
-	require.Equal(t, "c\na\nck\n", shell(t, m.dir, "echo c >r/tmp; mv r/tmp r/ck; sleep 1.5; cat r/ck; ls r"))
-	// The bucket may have a newer version of an uploaded file, so opening one waits longer for its answer.
-	require.Equal(t, "a\n", readFile(t, patient.path("r/a")))
-}
-
-func TestSlowListingArrivesInTheBackground(t *testing.T) {
-	testutil.Slow(t)
-	b := newBucketFixture(t, "old")
-	m := b.namespace().mount("--ttl=1ns")
-	require.Equal(t, "old\n", shell(t, m.dir, "ls"))
-	b.server.SetFaults(s3test.Faults{Latency: 3 * time.Second})
-	b.Put("new", nil)
-	require.Equal(t, "old\n", shell(t, m.dir, "echo *"))
-	testutil.Eventually(t, "the new file is listed", func() bool { return shell(t, m.dir, "echo *") == "new old\n" })
+	require.Equal(t, []string{"ckpt/latest.rclonelink", "ckpt/step-2/model", "ckpt/step-2/shards/"}, b.flushed(ns))
 }
 
 func TestWalkListsEachDirectoryOnce(t *testing.T) {

@@ -5,7 +5,6 @@ package mount
 import (
 	"fmt"
 	"os/exec"
-	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -178,49 +177,82 @@ func TestReadingListedFilesCostsOnlyTheListing(t *testing.T) {
 	})
 }
 
-func TestReaderKeepsWhatItSawDuringAnOutage(t *testing.T) {
+// failFor makes the bucket misbehave for some time from now.
+func (b *bucket) failFor(d time.Duration, faults s3test.Faults) {
+	b.server.SetFaults(faults)
+	time.AfterFunc(d, func() { b.server.SetFaults(s3test.Faults{}) })
+}
+
+func TestReaderWaitsThroughAnOutage(t *testing.T) {
 	testutil.Slow(t)
 	forEachSite(t, func(t *testing.T, s bucketSite) {
 		s.Put("latest", []byte("1"))
-		s.Put("unseen/file", nil)
-		m := s.mount("", "--timeout=30s", "--ttl", shortTTL.String())
+		m := s.mount("", "--ttl", shortTTL.String())
 		require.Equal(t, "1", shell(t, m.dir, "cat latest"))
-		s.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+		s.Put("latest", []byte("2"))
+		s.failFor(6*time.Second, s3test.Faults{Failure: s3test.Unavailable})
 		outlastTTL()
-		require.Equal(t, "1", readFile(t, m.path("latest")))
-		require.Contains(t, m.log(), "using earlier")
-		// An unknown name must not pass for a missing one, so the call waits until it is killed.
-		require.Contains(t, shell(t, m.dir, "timeout -s KILL 2 stat unseen/file || echo status $?"), "status 137")
+		require.Equal(t, "2", readFile(t, m.path("latest")))
 	})
 }
 
-func TestResumeDuringAnOutage(t *testing.T) {
+func TestResumeFindsTheNewestCheckpoint(t *testing.T) {
+	testutil.Slow(t)
+	for name, faults := range map[string]s3test.Faults{
+		"slow": {Latency: 1500 * time.Millisecond},
+		"down": {Failure: s3test.Unavailable},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newBucket(t).inCluster()
+			m := s.mount("/run", "--writable")
+			shell(t, m.dir, "echo 100 | tee checkpoint-100 >last")
+			s.flush("/run")
+			const resume = "echo *; cat last"
+			require.Equal(t, "checkpoint-100 last\n100\n", shell(t, m.dir, resume))
+
+			s.Put("run/checkpoint-900", []byte("900\n"))
+			s.Put("run/last", []byte("900\n"))
+			time.Sleep(2 * time.Second) // the TTL
+			s.failFor(6*time.Second, faults)
+			require.Equal(t, "checkpoint-100 checkpoint-900 last\n900\n", shell(t, m.dir, resume))
+
+			// A job that starts again waits too, although it has a file that awaits upload.
+			s.server.SetFaults(s3test.Faults{ReadOnly: true})
+			shell(t, m.dir, "echo 901 >last")
+			s.failFor(4*time.Second, faults)
+			restarted := s.mount("/run", "--writable")
+			require.Equal(t, "checkpoint-100 checkpoint-900 last\n901\n", shell(t, restarted.dir, resume))
+		})
+	}
+}
+
+func TestFirstOpenAfterAnOverwrite(t *testing.T) {
+	forEachSite(t, func(t *testing.T, s bucketSite) {
+		contents := map[string]string{"small": "new", "large": strings.Repeat("n", 3<<20)}
+		for key, value := range contents {
+			s.Put(key, make([]byte, len(value)+1))
+		}
+		m := s.mount("", "--ttl=1h")
+		shell(t, m.dir, "ls -l")
+		for key, value := range contents {
+			s.Put(key, []byte(value))
+			require.True(t, readFile(t, m.path(key)) == value, "the contents of %s", key)
+		}
+	})
+}
+
+// Each new file begins with the lookup of a name that is missing, which one listing answers for many files.
+func TestNewFilesShareListings(t *testing.T) {
 	testutil.Slow(t)
 	s := newBucket(t).inCluster()
-	m := s.mount("/run", "--writable", "--timeout=15s")
-	save := func(step string) {
-		shell(t, m.dir, "s="+step+"; mkdir -p steps/$s; echo $s >steps/$s/model; echo $s >tmp; mv tmp latest")
-	}
-	const resume = "ls steps; cat steps/$(cat latest)/model"
-	save("1")
+	m := s.mount("/run", "--writable")
+	const files = 1000
+	before := s.server.Counts()
+	began := time.Now()
+	shell(t, m.dir, fmt.Sprintf("mkdir step; for i in {1..%d}; do echo $i >step/$i; done", files))
+	took := time.Since(began)
 	s.flush("/run")
-
-	s.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	time.Sleep(2 * time.Second) // the TTL
-	require.Equal(t, "1\n1\n", shell(t, m.dir, resume))
-	save("2")
-	require.Equal(t, "1\n2\n2\n", shell(t, m.dir, resume))
-
-	// A new mount resumes from dirty files. Elsewhere, it cannot know what the bucket has.
-	s.kvctl("get", "/run/steps/1/model")
-	restarted := s.mount("/run", "--writable")
-	require.Equal(t, "1\n2\n2\n", shell(t, restarted.dir, resume))
-	args := slices.Concat([]string{"mount"}, s.source("/run/steps/1"), []string{tempDir(t), "--writable", "--timeout=2s"})
-	out, err := kvdCommand(args...).CombinedOutput()
-	require.Error(t, err)
-	require.Contains(t, string(out), "read s3://bucket/run")
-
-	s.server.SetFaults(s3test.Faults{})
-	s.flush("/run")
-	require.Equal(t, "2\n", s.objects()["run/latest"])
+	after := s.server.Counts()
+	t.Logf("%d requests in %v: from %+v to %+v", after.Requests()-before.Requests(), took, before, after)
+	require.Less(t, int(after.Lists-before.Lists), files/10)
 }

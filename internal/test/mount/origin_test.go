@@ -58,20 +58,23 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 	}
 }
 
-func TestEarlierListingIsLogged(t *testing.T) {
+func TestResumeWaitsForExpiredCredentials(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucketFixture(t, "run/first.ckpt")
-	m := b.namespace().mount("--ttl=1ns")
-	require.Equal(t, "first.ckpt\n", shell(t, m.dir, "ls run"))
+	ns := b.namespace()
+	m := ns.mount("--ttl=1ns")
+	shell(t, m.dir, "echo old >run/last.ckpt")
+	b.flushed(ns)
+	b.Put("run/last.ckpt", []byte("new\n"))
 	b.Put("run/outside.ckpt", nil)
-	b.server.SetFaults(s3test.Faults{Failure: s3test.Expired})
-	require.Equal(t, "first.ckpt\nsaved.ckpt\n", shell(t, m.dir, "echo weights >run/saved.ckpt; ls run"))
-	require.Contains(t, m.log(), "using earlier listings")
-
-	b.server.SetFaults(s3test.Faults{})
-	testutil.Eventually(t, "the listing is current", func() bool {
-		return strings.Contains(shell(t, m.dir, "ls run"), "outside.ckpt")
-	})
+	for command, want := range map[string]string{
+		"cat run/last.ckpt": "new\n",
+		"ls run":            "first.ckpt\nlast.ckpt\noutside.ckpt\n",
+	} {
+		b.server.SetFaults(s3test.Faults{Failure: s3test.Expired})
+		time.AfterFunc(3*time.Second, func() { b.server.SetFaults(s3test.Faults{}) })
+		require.Equal(t, want, shell(t, m.dir, command))
+	}
 }
 
 func TestFirstUseOfURLWaitsForExpiredCredentials(t *testing.T) {

@@ -93,7 +93,7 @@ func TestRenameHoldsUpOnlyItsDirectory(t *testing.T) {
 	m := ns.mount("--ttl=1h")
 	shell(t, m.dir, "mkdir other; echo 1 >other/log; ls runs/old; test ! -e runs/new")
 	// Nobody has read the model, so its copy needs the bucket, and the rename waits.
-	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable, Suffix: "/old/model"})
 	failed := b.server.Counts().Failed
 	renamed := make(chan error, 1)
 	go func() { renamed <- syscall.Rename(m.path("runs/old"), m.path("runs/new")) }()

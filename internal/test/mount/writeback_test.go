@@ -59,7 +59,7 @@ func TestNamesThatTheBucketRejects(t *testing.T) {
 	require.True(t, ok)
 }
 
-func TestCheckpointDuringAnOutage(t *testing.T) {
+func TestCheckpointWhileUploadsFail(t *testing.T) {
 	bucket := &s3test.Memory{}
 	bucket.Put("README", []byte("runs"))
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
@@ -74,7 +74,7 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 		}
 	})
 
-	origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	origin.SetFaults(s3test.Faults{ReadOnly: true})
 	shell(t, m.dir, "mkdir tmp; echo 1 >tmp/shard; echo 2 >tmp/.done; mv tmp 1; ls 1")
 	origin.SetFaults(s3test.Faults{})
 	require.NoError(t, ns.Flush(t.Context(), nil, nil))

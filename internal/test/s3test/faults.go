@@ -60,6 +60,8 @@ type Faults struct {
 	// Failure strikes one in Every requests, or all of them if Every is zero.
 	Failure Failure
 	Every   int
+	// Suffix limits Failure to the keys that end with it.
+	Suffix string
 	// Failures, if set, takes the place of Failure. One of them strikes a request with the given
 	// Probability. That depends only on Seed, the request and how often it has been sent, so concurrent
 	// clients do not change each other's failures.
@@ -192,6 +194,9 @@ func (in *injector) admit() bool { return in.RequestsPerSecond == 0 || in.limite
 func (in *injector) pick(r *http.Request) Failure {
 	if len(in.Failures) > 0 {
 		return in.pickRandom(r)
+	}
+	if !strings.HasSuffix(r.URL.Path, in.Suffix) {
+		return ""
 	}
 	if in.Every > 0 && in.requests.Add(1)%int64(in.Every) != 0 {
 		return ""

@@ -208,7 +208,7 @@ func TestResumeJobThatFailedToUpload(t *testing.T) {
 }
 
 // TestTrainer runs the Hugging Face Trainer with TensorBoard logging on a mount. The bucket stops
-// answering during the first run, and is still down when the second has resumed.
+// accepting uploads during the first run, and is down when the second begins.
 func TestTrainer(t *testing.T) {
 	python := os.Getenv("KVD_TEST_PYTHON")
 	require.NotEmpty(t, python, "set KVD_TEST_PYTHON to a Python with transformers, or run make test-slurm")
@@ -217,12 +217,17 @@ func TestTrainer(t *testing.T) {
 	j := u.submit("gpu[1-3]", python, "/run/trainer.py", "train")
 	j.awaitFile("step-4")
 	u.await("the first checkpoint", func() bool { return u.uploaded("run/checkpoint-3/trainer_state.json") != "" })
-	u.origin.SetFaults(s3test.Faults{Failure: s3test.Stall})
+	u.origin.SetFaults(s3test.Faults{ReadOnly: true})
 	u.run("touch", "continue")
 	j.awaitFile("step-10")
-	j.requeue()
+	j.preemptDuringOutage()
 
 	j.release("gpu[1-3]")
+	u.await("the mount's warning", func() bool {
+		return strings.Contains(u.run("sh", "-c", "cat kvd-*-checkpoints.log"), "waiting for a listing")
+	})
+	require.False(t, u.exists("resumed.1"))
+	u.origin.SetFaults(s3test.Faults{ReadOnly: true})
 	j.awaitFile("resumed.1")
 	u.await("the report", func() bool { return u.read("resumed.1") != "" })
 	require.Equal(t, "10", u.read("resumed.1"))

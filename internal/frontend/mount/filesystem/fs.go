@@ -146,15 +146,11 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	started := fs.inodes.currentSeq()
-	known := fs.inodes.at(l)
 	n, err := fs.lookupAs(fuseconn.Thread(in.Pid), l, key)
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
 	}
 	if n != nil {
-		if n != known {
-			fs.prefetchDirAttr(n)
-		}
 		fs.fillEntry(out, n)
 		if fs.inodes.isLookupExpired(started) {
 			out.SetEntryTimeout(0)
@@ -225,17 +221,6 @@ func (fs *FS) countNewFile(dir *inode) {
 		}
 	}
 	fs.inodes.addEntries(dir, added)
-}
-
-// prefetchDirAttr fetches a directory's attributes ahead of need if the cluster accepts writes
-// before it uploads them to the bucket. Jobs should be able to save checkpoints there while the
-// bucket is unavailable, but they first stat the directory, as os.makedirs does, and that requires
-// listing it. Prefetching puts the listings in the client's cache while the bucket is reachable.
-func (fs *FS) prefetchDirAttr(n *inode) {
-	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.Direct {
-		// The error is ignored, because a later stat fetches the attributes again.
-		_ = fs.refreshAttr(n)
-	}
 }
 
 // find returns the attributes of the file, directory or symbolic link whose path is key, or nil if

@@ -39,7 +39,6 @@ func (fs *FS) CheckRead(ctx context.Context) (empty bool, err error) {
 		}
 		empty = false
 	}
-	fs.prefetchDirAttr(fs.inodes.get(rootID))
 	return empty && skipped.Count == 0, nil
 }
 

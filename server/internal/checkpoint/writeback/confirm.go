@@ -37,16 +37,12 @@ import (
 // its word would undo the write. The lookup of step 3 is sent after the record was seen to be
 // clean. It also keeps one node whose path leads to the wrong directory from hiding files.
 //
-// Since the record itself changes, conditions, appends and renames act on what readers see, and an
-// outage cannot bring the old value back. Removing the record would do as much, but would cost the
-// clients of all other jobs their answers (space.go).
+// Since the record itself changes, conditions, appends and renames act on what readers see. Removing
+// the record would do as much, but would cost the clients of all other jobs their answers (space.go).
 
 const (
 	// confirmConcurrency is the number of a request's keys that are looked up at a time.
 	confirmConcurrency = 128
-	// minAge is the least age of a result that the origin had no part in. Clients take an age of zero
-	// as a sign that an outage has ended.
-	minAge = time.Nanosecond
 	// recentUploads is the number of uploads whose times a leader remembers.
 	recentUploads = 1 << 14
 )
@@ -96,18 +92,17 @@ func (l *leader) confirm(
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
-		result := &kvdv1.ConfirmResponse_Result{Version: r.Version, AgeNs: int64(minAge)}
+		result := &kvdv1.ConfirmResponse_Result{Version: r.Version}
 		agrees := func(d layout.Description) bool { return origin.SameObject(name, d.Version, r.OriginVersion) }
 		if r.Version == 0 || r.Dirty {
 			return result, nil
 		}
 		l.lastRead.Store(dirset.Dir(name), arrived)
 		if found != nil && agrees(*found) {
-			result.AgeNs = 0
 			return result, nil
 		}
 		if uploaded, ok := l.uploader.uploadTimes.Get(r.Version); ok && uploaded.After(oldest) {
-			result.AgeNs = int64(max(arrived.Sub(uploaded), minAge))
+			result.AgeNs = int64(max(arrived.Sub(uploaded), 0))
 			return result, nil
 		}
 

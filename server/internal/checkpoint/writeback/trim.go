@@ -2,7 +2,6 @@ package writeback
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"time"
 
@@ -11,13 +10,12 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // This file removes the records of finished jobs, by the steps of pruning (space.go). See package cleanup.
 
 // ForgetIdle removes the clean records that were neither uploaded nor read within the idle time, except under
-// the active directories and those with dirty changes.
+// the active directories.
 func (s *Service) ForgetIdle(ctx context.Context, ns *kvdv1.NamespaceInfo, active []string, idle time.Duration) error {
 	return s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error { return l.forgetIdle(ctx, active, idle) })
 }
@@ -32,9 +30,6 @@ func (l *leader) forgetIdle(ctx context.Context, active []string, idle time.Dura
 		page = slices.DeleteFunc(page, isKept)
 		if len(page) == 0 {
 			return ctx.Err()
-		}
-		if err := l.checkNoOutage(ctx, string(layout.WriteBackName(page[0].key))); err != nil {
-			return err
 		}
 		return l.forget(ctx, page)
 	})
@@ -51,10 +46,6 @@ func (l *leader) recordsInUse(active []string, idle time.Duration) func(record) 
 	for _, dir := range active {
 		trees[dir] = true
 	}
-	// During an outage, a new mount of a dirty directory sees only its records.
-	for _, dir := range l.uploader.queue.Directories("", wholeQueue) {
-		trees[dir.Name] = true
-	}
 	return func(r record) bool {
 		name := string(layout.WriteBackName(r.key))
 		_, wasRead := l.lastRead.Load(dirset.Dir(name))
@@ -62,17 +53,6 @@ func (l *leader) recordsInUse(active []string, idle time.Duration) func(record) 
 		isActive := slices.ContainsFunc(dirset.Ancestors(name), func(dir string) bool { return trees[dir] })
 		return wasRead || isActive || time.Since(uploaded) < idle
 	}
-}
-
-// checkNoOutage fails while the origin is unavailable, since records and earlier answers are then all that
-// clients have. A refusal is no outage: a finished job's directory or permission may be gone for good.
-func (l *leader) checkNoOutage(ctx context.Context, name string) error {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	if _, err := l.origin.Stat(ctx, name); errors.Is(err, origin.ErrUnavailable) {
-		return err
-	}
-	return ctx.Err()
 }
 
 // HasOpenBlobs reports whether a client may yet complete a large value or a multipart blob.

@@ -157,11 +157,8 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	if err != nil {
 		return err
 	}
-	// If the cluster stores nothing under the key, the precondition refers to the origin's object. So
-	// does an unconfirmed one if the record has been corrected since.
-	p := op.GetPrecondition()
-	corrected := p.GetUnconfirmed() && IsForeign(old) && old.Version != p.GetUnwrittenVersion()
-	if p != nil && (!stored || corrected) {
+	// If the cluster stores nothing under the key, the precondition refers to the origin's object.
+	if p := op.GetPrecondition(); p != nil && !stored {
 		if err := recordSeen(b, c.Key, p.GetUnwrittenVersion()); err != nil {
 			return err
 		}
@@ -199,21 +196,17 @@ func recordSeen(b *engine.Batch, key []byte, version uint64) error {
 }
 
 // conditionOf returns which version of an object in the origin the upload of a change with
-// precondition p may replace. A client that made a conditional write, or one after an unconfirmed
-// read, relied on the previous version, so the upload must not replace an object that another
-// program has written since. An Implicit precondition is that of a step in a read-modify-write,
-// such as an edit or the delete that ends a rename. It tolerates an object that is gone, and does
-// not restrict the creation of a key other than a log.
+// precondition p may replace. A client that made a conditional write relied on the previous version,
+// so the upload must not replace an object that another program has written since. An Implicit
+// precondition is that of a step in a read-modify-write, such as an edit or the delete that ends a
+// rename. It tolerates an object that is gone, and does not restrict the creation of a key other than
+// a log.
 func conditionOf(p *kvdv1.Precondition, c *kvdv1.Change) kvdv1.Change_Condition {
 	conditional := p.GetIfAbsent() || p.GetIfVersion() != 0
 	switch {
 	case conditional && !p.GetImplicit():
 		return kvdv1.Change_CONDITION_KNOWN
 	case conditional && c.Log, p.GetIfVersion() != 0:
-		return kvdv1.Change_CONDITION_KNOWN_OR_GONE
-	case p.GetUnconfirmed() && c.Delete: // it would otherwise be dropped like that of a rename
-		return kvdv1.Change_CONDITION_KNOWN
-	case p.GetUnconfirmed():
 		return kvdv1.Change_CONDITION_KNOWN_OR_GONE
 	}
 	return kvdv1.Change_CONDITION_UNTIL_STALE

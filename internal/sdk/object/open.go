@@ -1,0 +1,82 @@
+package object
+
+import (
+	"bytes"
+	"context"
+
+	"github.com/kvd-io/kvd/internal/sdk/read"
+)
+
+// Opening a value
+//
+// An answer may name a version that the origin has replaced since, and that no node has cached. A get then
+// starts over, but a Reader cannot, because its caller has seen the size. A program that lists a directory and
+// later opens a file would fail, although it works with the origin alone.
+//
+// So the first time that a live client opens a version, it does not rely on an answer from before the call. It
+// reads a value of one chunk ahead, which asks the origin only for bytes that it would soon be asked for. If
+// that fails, or the value is larger, it gets a new answer.
+//
+// Opening that version again within the TTL is like keeping it open, and costs no request. Some programs open
+// a large file for each sample.
+
+// Open returns a Reader of the key's current value, and keeps its chunks from being collected until the
+// Reader is closed or ctx is done.
+func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Consistency) (*Reader, error) {
+	f, isLive := ns.finder.(*liveFinder)
+	if !isLive {
+		return ns.openWith(ctx, ns.finder, key, consistency)
+	}
+	start := f.origin.horizon.now().sent
+	r, err := ns.openWith(ctx, f, key, consistency)
+	if err != nil || !r.object.InOrigin() {
+		return r, err
+	}
+	if f.origin.mayBeGone(&r.object, start) && !r.stream.Preload() {
+		_ = r.Close() // never fails
+		r, err = ns.openWith(ctx, f.uncached(), key, consistency)
+		if err != nil {
+			return nil, err
+		}
+	}
+	f.origin.opened.Put(string(key), r.object.Version)
+	return r, nil
+}
+
+// mayBeGone reports whether the client has neither opened an object before, nor had an answer about it from
+// start on.
+func (o *liveOrigin) mayBeGone(object *Object, start instant) bool {
+	name := string(object.Key)
+	opened, _ := o.opened.Get(name)
+	answer, _ := o.answers.key(name)
+	confirmed, _ := o.confirmed.Get(name)
+	return opened != object.Version && max(answer.sent, confirmed.sent) < start
+}
+
+// openWith returns a Reader of the version that f finds.
+func (ns *Namespace) openWith(
+	ctx context.Context, f finder, key []byte, consistency read.Consistency,
+) (*Reader, error) {
+	key = bytes.Clone(key)
+	record, err := f.describe(ctx, key, read.Options{Consistency: consistency, Attributes: true})
+	if err != nil {
+		return nil, err
+	}
+	o := &Object{Key: key, Record: record}
+	if ns.direct != nil {
+		o, err = ns.retain(ctx, o)
+		if err != nil {
+			return nil, err
+		}
+	}
+	info, err := ns.describe(ctx, o, consistency)
+	if err != nil {
+		return nil, err
+	}
+	r := ns.newReader(ctx, *o, info)
+	if m := r.manifest(); m != nil {
+		cluster := ns.layers.Cluster
+		ns.layers.Blobs.Hold(r.ctx, cluster.Namespace().StoredKey(key), m.ID, cluster.Namespace().ChunkGrace)
+	}
+	return r, nil
+}
