@@ -47,7 +47,7 @@ func spansOf(rewrites []*history.Op) []span {
 }
 
 // checkCache checks the operations on a cache namespace, and returns the number of its files.
-func (x *keyedHistory) checkCache(ops []*history.Op, faults []history.Fault) int {
+func (x *keyedHistory) checkCache(ops []*history.Op) int {
 	rewrites := map[string][]*history.Op{}
 	reopens := map[string][]*history.Op{} // by client
 	for _, op := range ops {
@@ -70,7 +70,7 @@ func (x *keyedHistory) checkCache(ops []*history.Op, faults []history.Fault) int
 			x.report(KindTorn, op, op.Opened, "operation %d found corruption: %s", op.ID, op.Corruption)
 		}
 		if op.Kind == history.Browse && op.Listing != nil {
-			x.checkLive(op, files, liveSince(op, reopens[op.Client], faults))
+			x.checkLive(op, files, liveSince(op, reopens[op.Client]))
 		}
 		if op.Opened == "" {
 			continue
@@ -97,11 +97,7 @@ func (x *keyedHistory) checkCache(ops []*history.Op, faults []history.Fault) int
 
 // liveSince returns the earliest time whose state of the origin a live reader may see, given the
 // operations that have reopened its client.
-func liveSince(op *history.Op, reopens []*history.Op, faults []history.Fault) int64 {
-	isOutage := func(f history.Fault) bool { return f.OriginDown && f.Start <= op.Return && f.End >= op.Call }
-	if slices.ContainsFunc(faults, isOutage) {
-		return math.MinInt64
-	}
+func liveSince(op *history.Op, reopens []*history.Op) int64 {
 	if op.Reopens {
 		return op.Call
 	}

@@ -110,17 +110,12 @@ func TestCacheReaders(t *testing.T) {
 	}
 }
 
-func TestOnlyAnOutageExcusesAStaleListing(t *testing.T) {
+func TestAnOutageExcusesNoStaleListing(t *testing.T) {
 	ops := []*history.Op{
 		{ID: 1, Kind: history.Rewrite, Key: "a", Value: 1, Call: 10, Return: 20, Outcome: history.OK},
 		{ID: 2, Kind: history.Browse, Reopens: true, Listing: map[string]uint64{}, Call: 50, Return: 60, Outcome: history.OK},
 	}
-	findings := func(f history.Fault) int {
-		h := &history.History{Ops: ops, Faults: []history.Fault{f}, End: &history.End{}}
-		return len(Analyze(h, Options{}).Findings)
-	}
-	require.Zero(t, findings(history.Fault{OriginDown: true, Start: 30, End: 55}))
-	require.Equal(t, 1, findings(history.Fault{OriginDown: true, Start: 30, End: 40}))
-	require.Equal(t, 1, findings(history.Fault{OriginDown: true, Start: 70, End: 80}))
-	require.Equal(t, 1, findings(history.Fault{Kind: "kill", Start: 30, End: 70}))
+	outage := history.Fault{Kind: "origin-outage", Start: 30, End: 55}
+	h := &history.History{Ops: ops, Faults: []history.Fault{outage}, End: &history.End{}}
+	require.Len(t, Analyze(h, Options{}).Findings, 1)
 }

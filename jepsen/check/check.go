@@ -70,7 +70,7 @@ func Analyze(h *history.History, opt Options) *Report {
 	x := groupByKey(h)
 	x.locks()
 	x.checkComposed(h.Ops)
-	otherKeys := x.checkCache(h.Ops, h.Faults) + x.checkWriteBack(h.Ops) + x.checkCoordination(h.Ops)
+	otherKeys := x.checkCache(h.Ops) + x.checkWriteBack(h.Ops) + x.checkCoordination(h.Ops)
 	r := &Report{
 		ByOutcome:     map[string]int{},
 		ByConsistency: map[string]int{},

@@ -182,7 +182,6 @@ type Fault struct {
 	Seen        bool     `json:"seen"`                  // the fault's effect was observed
 	Interrupted bool     `json:"interrupted,omitempty"` // the run ended before the effect was observed
 	Detail      string   `json:"detail,omitempty"`
-	OriginDown  bool     `json:"origin_down,omitempty"` // some node could not use the origin
 	// WrongHealth describes how the health report failed to match the fault, if it did.
 	WrongHealth string `json:"wrong_health,omitempty"`
 	// Gets counts, by transport, the gets that were served for a paused leader's shards before a

@@ -54,7 +54,6 @@ func (r *Runner) origin(ctx context.Context, e Event, n *env.Node, f *history.Fa
 
 	fault := originFaults[e.Kind]
 	failedBefore := failed()
-	f.OriginDown = true
 	began := time.Now()
 	set(s3test.Faults{Failure: fault.failure})
 	shown := func(reasons []health.Reason) bool { return reports(reasons, fault.report) }
