@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -21,7 +22,9 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-var urlSeeds = flag.Uint64("urlmodel.seeds", 6, "the number of seeds that TestURLModel runs")
+const defaultURLSeeds = 6
+
+var urlSeeds = flag.Uint64("urlmodel.seeds", defaultURLSeeds, "the number of seeds that TestURLModel runs")
 
 // TestURLModel runs package urlmodel with consecutive seeds.
 func TestURLModel(t *testing.T) {
@@ -39,21 +42,14 @@ func runURLModel(t *testing.T, seed uint64) {
 	if seed%5 == 0 {
 		nodes = 3
 	}
-	// Even idle nodes use the CPU, so only some seeds outlast the longest TTL.
+	// Even idle nodes use the CPU, so only one seed of a default run outlasts the longest TTL.
 	maxPause := 10 * time.Second
-	if seed%7 == 0 {
+	if seed%defaultURLSeeds == 0 {
 		maxPause = 70 * time.Second
 	}
-	// Uploads take much longer than other requests, so that changes stay dirty for several steps.
-	route := func(_ context.Context, _ string, size int, serve func() error) error {
-		time.Sleep(time.Millisecond)
-		if size > 0 {
-			time.Sleep(100 * time.Millisecond)
-		}
-		return serve()
-	}
+	var link faultyLink
 	bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
-	store := bucket.Store("lab", route)
+	store := bucket.Store("lab", link.route)
 	prune := func(cfg *server.Config) { cfg.EagerPruning = seed%4 != 0 }
 	urlmodel.Run(t, urlmodel.Config{
 		Seed:      seed,
@@ -65,7 +61,49 @@ func runURLModel(t *testing.T, seed uint64) {
 		OpenLocal: startLocalCache(t, store).open,
 		TTLs:      []time.Duration{200 * time.Millisecond, 5 * time.Second, time.Minute},
 		MaxPause:  maxPause,
+		Inject:    link.inject,
 	})
+}
+
+// A faultyLink carries the model's requests to the bucket.
+type faultyLink struct {
+	mu    sync.Mutex
+	fault urlmodel.Fault
+	ends  time.Time
+}
+
+func (l *faultyLink) inject(f urlmodel.Fault) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.fault = f
+	l.ends = time.Now().Add(f.Duration)
+}
+
+// faultOf returns the fault that affects a request for a key or prefix, if any.
+func (l *faultyLink) faultOf(key string) (f urlmodel.Fault, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	isListing := key == "" || strings.HasSuffix(key, "/")
+	return l.fault, time.Now().Before(l.ends) && (isListing || !l.fault.OnlyListings)
+}
+
+// route is a server.BucketRoute. Uploads take much longer than other requests, so that changes stay dirty
+// for several steps.
+func (l *faultyLink) route(_ context.Context, key string, size int, serve func() error) error {
+	time.Sleep(time.Millisecond)
+	if size > 0 {
+		time.Sleep(100 * time.Millisecond)
+	}
+	fault, ok := l.faultOf(key)
+	if !ok {
+		return serve()
+	}
+	if fault.Latency == 0 {
+		return origin.ErrUnavailable
+	}
+	err := serve()
+	time.Sleep(fault.Latency)
+	return err
 }
 
 // A localCache stands for package local, whose processes and sockets cannot run in virtual time. As there,

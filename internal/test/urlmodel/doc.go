@@ -5,7 +5,8 @@
 // flush nested URLs, one step at a time, while grants are added and revoked and time passes. Another
 // program adds, replaces and deletes objects in the bucket, and jobs move between the cluster, a
 // local cache and the plain bucket. Nobody tells the cluster about that. Only a key with a dirty
-// change is left alone, so no upload may meet a conflict.
+// change is left alone, so no upload may meet a conflict. At times the bucket is slow or fails, which
+// may delay a result but not change it.
 //
 // Each result is compared with a model: a map of objects and a list of tags, which knows no
 // namespaces. Users with grants on the same URL are a team. Operators share the caches of the tenants

@@ -47,6 +47,14 @@ type Bucket interface {
 	Contents(key string) []byte
 }
 
+// A Fault affects the requests that are sent to the bucket for some time. It replaces any earlier Fault.
+type Fault struct {
+	Duration     time.Duration
+	OnlyListings bool
+	// Latency delays each response. If it is zero, the requests fail as in an outage instead.
+	Latency time.Duration
+}
+
 // Config describes a run.
 type Config struct {
 	Seed  uint64
@@ -62,8 +70,10 @@ type Config struct {
 	OpenLocal func(context.Context, core.Config) (Session, error)
 	// TTLs are those from which each session chooses one.
 	TTLs []time.Duration
-	// MaxPause is the longest time for which all users are idle.
+	// MaxPause is the longest time for which all users are idle. Each run has one such pause.
 	MaxPause time.Duration
+	// Inject, if set, makes the bucket misbehave for kvd. The Bucket's own methods are not affected.
+	Inject func(Fault)
 }
 
 // A user has a token with one grant.
@@ -150,7 +160,10 @@ func Run(t *testing.T, cfg Config) {
 		r.take(r.grant)
 	}
 	steps := r.chooseSteps()
-	for range cfg.Steps {
+	for i := range cfg.Steps {
+		if i == cfg.Steps/2 {
+			r.sleep(cfg.MaxPause)
+		}
 		r.take(pick(r, steps))
 	}
 	r.take(r.finish)

@@ -3,6 +3,7 @@ package urlmodel
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -69,7 +70,9 @@ func (s sdkSession) List(ctx context.Context, tag string) (map[string]int, error
 }
 
 func (s sdkSession) Walk(ctx context.Context) (map[string]int, error) {
-	return list(ctx, s.Client, core.KeysOnly(), core.Delimiter([]byte("/")))
+	// No upload is so fast that another team's write could be missed.
+	likeAMount := s.CacheListings(time.Microsecond)
+	return list(ctx, likeAMount, core.KeysOnly(), core.Delimiter([]byte("/")))
 }
 
 // list descends into the directories that a listing with the given options returns.

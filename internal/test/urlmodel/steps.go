@@ -44,6 +44,9 @@ func (r *run) chooseSteps() []step {
 		add(1, r.revoke)
 		add(1, r.by(readers, r.exceedGrant))
 	}
+	if r.cfg.Inject != nil {
+		add(1, r.by(anyone, r.resumeDuringFault))
+	}
 	add(8, r.open)
 	add(2, r.probe)
 	add(2, r.openLocal)
@@ -228,10 +231,27 @@ func (r *run) runJob(ctx context.Context) {
 	r.close(ctx, h)
 }
 
-func (r *run) pause(context.Context) {
-	d := r.cfg.MaxPause >> r.rand.IntN(12)
+func (r *run) pause(context.Context) { r.sleep(r.cfg.MaxPause >> (3 + r.rand.IntN(9))) }
+
+func (r *run) sleep(d time.Duration) {
 	r.logf("%v pass", d)
 	time.Sleep(d)
+}
+
+// resumeDuringFault looks at a directory again after another program has changed it, while the bucket is
+// slow or failing. The fault may last into the following steps.
+func (r *run) resumeDuringFault(ctx context.Context, h *handle) {
+	r.list(ctx, h)
+	r.changeBucket(ctx, r.pickKey(h.dir))
+	r.sleep(min(h.ttl, time.Second))
+	f := Fault{
+		Duration:     pick(r, []time.Duration{2 * time.Second, 6 * time.Second}),
+		OnlyListings: r.oneIn(2),
+		Latency:      pick(r, []time.Duration{0, 1500 * time.Millisecond}),
+	}
+	r.logf("the bucket has the fault %+v", f)
+	r.cfg.Inject(f)
+	pick(r, []func(context.Context, *handle){r.list, r.getAll})(ctx, h)
 }
 
 // read returns the version of a key that h sees.
