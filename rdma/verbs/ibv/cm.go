@@ -1,7 +1,6 @@
 package ibv
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 	"sync"
@@ -209,11 +208,8 @@ func (c *CMChannel) adoptLocked(h uintptr) *CMID {
 // CMID is an rdma_cm connection or listener. Its operations are asynchronous and report their
 // results on the channel.
 type CMID struct {
-	channel  *CMChannel
-	h        atomic.Uintptr
-	children atomic.Int64 // number of open queue pairs
-	// Value holds arbitrary data that the caller associates with the ID.
-	Value any
+	channel *CMChannel
+	h       atomic.Uintptr
 }
 
 // NewID creates an ID for a reliable connection.
@@ -230,11 +226,8 @@ func (c *CMChannel) NewID() (*CMID, error) {
 	return c.adoptLocked(h), nil
 }
 
-// Close disconnects and destroys the ID. It returns ErrBusy if its queue pair is open.
+// Close disconnects and destroys the ID.
 func (id *CMID) Close() error {
-	if n := id.children.Load(); n > 0 {
-		return busy("rdma_cm id", n, "queue pairs")
-	}
 	c := id.channel
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -266,16 +259,7 @@ func (id *CMID) LocalAddr() netip.AddrPort { return cCMAddr(id.handle(), false) 
 func (id *CMID) RemoteAddr() netip.AddrPort { return cCMAddr(id.handle(), true) }
 
 // DeviceName returns the name of the ID's device, or "" if it is unbound.
-func (id *CMID) DeviceName() string {
-	name, _ := cCMDevice(id.handle())
-	return name
-}
-
-// Port returns the ID's device port, or 0 if it is unbound.
-func (id *CMID) Port() int {
-	_, port := cCMDevice(id.handle())
-	return port
-}
+func (id *CMID) DeviceName() string { return cCMDevice(id.handle()) }
 
 // ResolveAddr starts looking up the local device that can reach dst. The result arrives on the
 // event channel as CMAddrResolved or CMAddrError. src may be zero.
@@ -289,29 +273,10 @@ func (id *CMID) ResolveRoute(timeout time.Duration) error {
 	return callError(cCMResolveRoute(id.handle(), timeout), "rdma_resolve_route", "")
 }
 
-// Context returns librdmacm's context for the ID's device. All resources used with CMID.NewQP must
-// be created on it. It is valid while any ID is bound to the device, and closing it is a no-op.
-func (id *CMID) Context() (*Context, error) {
-	h := cCMContext(id.handle())
-	if h == 0 {
-		return nil, errors.New("ibv: rdma_cm ID is not bound to a device; call Bind or ResolveAddr first")
-	}
-	c := &Context{name: id.DeviceName(), shared: true}
-	c.h.Store(h)
-	return c, nil
-}
-
-// NewQP creates a queue pair whose state is managed by rdma_cm. pd must belong to the ID's Context.
-// Close the queue pair before the ID.
-func (id *CMID) NewQP(pd *PD, cfg QPConfig) (*QP, error) {
-	return pd.newQP(cfg, id)
-}
-
 // CMParams configures Connect and Accept.
 type CMParams struct {
-	// QP is a queue pair in the INIT state that the caller created without CMID.NewQP. On iWARP,
-	// the kernel moves it to the ready state and preserves its access flags. On InfiniBand and
-	// RoCE, the caller must perform the state transitions.
+	// QP is a queue pair in the INIT state. On iWARP, the kernel moves it to the ready state and
+	// preserves its access flags.
 	QP                 *QP
 	PrivateData        []byte // copied and sent to the peer; at most MaxCMPrivateData bytes
 	ResponderResources int    // maximum concurrent incoming READs
@@ -358,8 +323,8 @@ func (id *CMID) Connect(p CMParams) error {
 	return callError(cCMConnect(id.handle(), &r), "rdma_connect", "")
 }
 
-// Accept accepts a connect request. It requires a queue pair, either from CMID.NewQP or in p.QP.
-// The result arrives on the event channel as CMEstablished or an error event.
+// Accept accepts a connect request. The result arrives on the event channel as CMEstablished or
+// an error event.
 func (id *CMID) Accept(p CMParams) error {
 	r, err := p.raw()
 	if err != nil {
@@ -375,9 +340,4 @@ func (id *CMID) Reject(reason []byte) error {
 		reason = reason[:MaxCMPrivateData]
 	}
 	return callError(cCMReject(id.handle(), reason), "rdma_reject", "")
-}
-
-// Disconnect ends the connection: CMDisconnected follows on both sides.
-func (id *CMID) Disconnect() error {
-	return callError(cCMDisconnect(id.handle()), "rdma_disconnect", "")
 }

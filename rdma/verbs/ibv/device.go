@@ -130,7 +130,6 @@ func nodeTypeName(t int32) string {
 type Context struct {
 	name     string
 	h        atomic.Uintptr
-	shared   bool // owned by librdmacm
 	children atomic.Int64
 	async    *eventFD
 }
@@ -154,14 +153,11 @@ func Open(name string) (*Context, error) {
 	return c, nil
 }
 
-// Name returns the device name.
-func (c *Context) Name() string { return c.name }
-
 // Close closes the device and interrupts NextAsyncEvent. It returns ErrBusy if any protection
 // domains or completion queues are open.
 func (c *Context) Close() error {
 	h := c.h.Load()
-	if h == 0 || c.shared {
+	if h == 0 {
 		return nil
 	}
 	if n := c.children.Load(); n > 0 {

@@ -18,7 +18,7 @@
 //
 // # Data path
 //
-// [QP.PostAndPoll] posts a chain and polls for a limited time in one cgo call. To block instead,
+// [QP.Post] posts a chain in one cgo call, and [CQ.Poll] spins for a limited time. To block instead,
 // call CQ.Arm, poll again to catch completions that arrived before arming, and call CQ.WaitEvent,
 // which uses Go's network poller. A completion queue must have space for every posted request,
 // because even unsignaled requests complete after an error.

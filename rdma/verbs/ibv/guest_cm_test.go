@@ -41,9 +41,8 @@ func (s *cmSide) expect(t testing.TB, want CMEventType) CMEvent {
 	return ev
 }
 
-// siwPair connects a reader and a target with rdma_cm. If cmOwnsQP is set, rdma_cm creates the
-// queue pairs.
-func siwPair(t *testing.T, cmOwnsQP bool) (client, server *cmSide, reader, target *end, listener *CMID) {
+// siwPair connects a reader and a target with rdma_cm.
+func siwPair(t *testing.T) (client, server *cmSide, reader, target *end, listener *CMID) {
 	t.Helper()
 	addr := netip.AddrPortFrom(firstAddr(t, "KVD_GUEST_SIW_ADDRS"), 0)
 	server, client = newCMSide(t), newCMSide(t)
@@ -69,49 +68,35 @@ func siwPair(t *testing.T, cmOwnsQP bool) (client, server *cmSide, reader, targe
 	client.expect(t, CMRouteResolved)
 
 	ctx := openDevice(t, siwName(t))
-	mk := func(id *CMID, access Access) *end {
-		c := ctx
-		if cmOwnsQP {
-			c, err = id.Context()
-			must(t, err)
-		}
+	mk := func(access Access) *end {
 		e := &end{mem: mapped(t, testSize)}
-		e.pd, err = c.NewPD()
+		e.pd, err = ctx.NewPD()
 		must(t, err)
 		t.Cleanup(func() { must(t, e.pd.Close()) })
-		e.cq, err = c.NewCQ(CQConfig{Depth: 256, Channel: true})
+		e.cq, err = ctx.NewCQ(CQConfig{Depth: 256, Channel: true})
 		must(t, err)
 		t.Cleanup(func() { must(t, e.cq.Close()) })
 		e.mr, err = e.pd.RegMR(e.mem, access)
 		must(t, err)
 		t.Cleanup(func() { must(t, e.mr.Close()) })
-		cfg := QPConfig{SendCQ: e.cq, RecvCQ: e.cq, MaxSendWR: 128}
-		if cmOwnsQP {
-			e.qp, err = id.NewQP(e.pd, cfg)
-		} else {
-			e.qp, err = e.pd.NewQP(cfg)
-		}
+		e.qp, err = e.pd.NewQP(QPConfig{SendCQ: e.cq, RecvCQ: e.cq, MaxSendWR: 128})
 		must(t, err)
 		t.Cleanup(func() { must(t, e.qp.Close()) })
 		return e
 	}
 	params := func(e *end, private string) CMParams {
-		p := CMParams{
+		must(t, e.qp.ToInit(InitParams{Port: 1, Access: AccessRemoteRead}))
+		return CMParams{
+			QP:                 e.qp,
 			PrivateData:        []byte(private),
 			ResponderResources: 16,
 			InitiatorDepth:     16,
 			RetryCount:         6,
 			RNRRetryCount:      6,
 		}
-		if !cmOwnsQP {
-			p.QP = e.qp
-			acc := AccessRemoteRead
-			must(t, e.qp.ToInit(InitParams{Port: 1, Access: acc}))
-		}
-		return p
 	}
 	// On iWARP, the destination of a READ must be remotely writable.
-	reader = mk(client.id, AccessLocalWrite|AccessRemoteWrite)
+	reader = mk(AccessLocalWrite | AccessRemoteWrite)
 	must(t, client.id.Connect(params(reader, "a token of up to 56 bytes")))
 	req := server.expect(t, CMConnectRequest)
 	server.id = req.ID
@@ -120,7 +105,7 @@ func siwPair(t *testing.T, cmOwnsQP bool) (client, server *cmSide, reader, targe
 	}
 	t.Logf("request: responder resources %d, initiator depth %d, %d bytes of private data",
 		req.ResponderResources, req.InitiatorDepth, len(req.PrivateData))
-	target = mk(server.id, AccessLocalWrite|AccessRemoteRead)
+	target = mk(AccessLocalWrite | AccessRemoteRead)
 	must(t, server.id.Accept(params(target, "welcome")))
 	ev := client.expect(t, CMEstablished)
 	t.Logf("established: responder resources %d, initiator depth %d, private %q",
@@ -133,41 +118,33 @@ func siwPair(t *testing.T, cmOwnsQP bool) (client, server *cmSide, reader, targe
 }
 
 func TestGuestCMRead(t *testing.T) {
-	for name, cmOwnsQP := range map[string]bool{"external queue pair": false, "rdma_cm queue pair": true} {
-		t.Run(name, func(t *testing.T) {
-			noLeaks(t)
-			client, server, r, target, _ := siwPair(t, cmOwnsQP)
-			for i, n := range []int{1, 64, 4096, 65536, 1 << 20} {
-				if s := r.one(t, r.read(uint64(i), target, 0, i*13, n)); s != WCSuccess {
-					t.Fatalf("%d bytes: %s", n, s)
-				}
-				if !bytes.Equal(r.mem[:n], target.mem[i*13:i*13+n]) {
-					t.Fatalf("READ of %d bytes returned wrong data", n)
-				}
-			}
-			// Send messages both ways. The READs above satisfied iWARP's rule that the client sends
-			// first.
-			must(t, target.qp.PostRecv(70))
-			must(t, r.qp.PostRecvInto(71, r.mr.Addr()+8192, MaxInline, r.mr.LKey()))
-			must(t, r.qp.PostInline(72, nil))
-			if c := target.wait(t); c.ID != 70 || c.Status != WCSuccess || c.ByteLen != 0 || c.Imm != 0 {
-				t.Errorf("receive empty message: %+v", c)
-			}
-			if c := r.wait(t); c.ID != 72 || c.Status != WCSuccess {
-				t.Errorf("send empty message: %+v", c)
-			}
-			must(t, target.qp.PostInline(73, []byte("bye!")))
-			if c := r.wait(t); c.ID != 71 || c.Status != WCSuccess || c.ByteLen != 4 || string(r.mem[8192:8196]) != "bye!" {
-				t.Errorf("receive message: %+v, %q", c, r.mem[8192:8196])
-			}
-			if err := target.qp.PostInline(74, make([]byte, MaxInline+1)); err == nil {
-				t.Error("an oversized message was posted")
-			}
-			a, err := r.qp.Query()
-			t.Logf("state %v %v", a, err)
-			must(t, server.id.Disconnect())
-			client.expect(t, CMDisconnected)
-		})
+	noLeaks(t)
+	_, _, r, target, _ := siwPair(t)
+	for i, n := range []int{1, 64, 4096, 65536, 1 << 20} {
+		if s := r.one(t, r.read(uint64(i), target, 0, i*13, n)); s != WCSuccess {
+			t.Fatalf("%d bytes: %s", n, s)
+		}
+		if !bytes.Equal(r.mem[:n], target.mem[i*13:i*13+n]) {
+			t.Fatalf("READ of %d bytes returned wrong data", n)
+		}
+	}
+	// Send messages both ways. The READs above satisfied iWARP's rule that the client sends
+	// first.
+	must(t, target.qp.PostRecv(70))
+	must(t, r.qp.PostRecvInto(71, r.mr.Addr()+8192, MaxInline, r.mr.LKey()))
+	must(t, r.qp.PostInline(72, nil))
+	if c := target.wait(t); c.ID != 70 || c.Status != WCSuccess || c.ByteLen != 0 || c.Imm != 0 {
+		t.Errorf("receive empty message: %+v", c)
+	}
+	if c := r.wait(t); c.ID != 72 || c.Status != WCSuccess {
+		t.Errorf("send empty message: %+v", c)
+	}
+	must(t, target.qp.PostInline(73, []byte("bye!")))
+	if c := r.wait(t); c.ID != 71 || c.Status != WCSuccess || c.ByteLen != 4 || string(r.mem[8192:8196]) != "bye!" {
+		t.Errorf("receive message: %+v, %q", c, r.mem[8192:8196])
+	}
+	if err := target.qp.PostInline(74, make([]byte, MaxInline+1)); err == nil {
+		t.Error("an oversized message was posted")
 	}
 }
 
@@ -250,9 +227,6 @@ func TestGuestCMErrors(t *testing.T) {
 	} else {
 		t.Log(ev.Err())
 	}
-	if _, err := id.Context(); err == nil {
-		t.Error("an unbound id has a context")
-	}
 	must(t, s.ch.SetDeadline(time.Now()))
 	if _, err := s.ch.Next(); !errors.Is(err, ErrDeadline) {
 		t.Errorf("%v, want ErrDeadline", err)
@@ -277,7 +251,7 @@ func TestGuestCMErrors(t *testing.T) {
 // reports the disconnect.
 func TestGuestCMPeerGone(t *testing.T) {
 	noLeaks(t)
-	client, server, r, target, _ := siwPair(t, false)
+	client, server, r, target, _ := siwPair(t)
 	if s := r.one(t, r.read(1, target, 0, 0, 64)); s != WCSuccess {
 		t.Fatal(s)
 	}
@@ -301,7 +275,7 @@ func TestGuestCMPeerGone(t *testing.T) {
 // and the connection ends.
 func TestGuestCMWriteRefused(t *testing.T) {
 	noLeaks(t)
-	client, _, r, target, _ := siwPair(t, false)
+	client, _, r, target, _ := siwPair(t)
 	before := bytes.Clone(target.mem[:4096])
 	for i := range r.mem[:4096] {
 		r.mem[i] = 0xEE

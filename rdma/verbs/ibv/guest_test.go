@@ -155,7 +155,7 @@ func routable(t testing.TB, c *Context) []GIDEntry {
 		}
 	}
 	if len(out) < 2 {
-		t.Fatalf("%s has %d IPv4 GIDs, want 2: %+v", c.Name(), len(out), all)
+		t.Fatalf("%s has %d IPv4 GIDs, want 2: %+v", c.name, len(out), all)
 	}
 	return out
 }
@@ -185,6 +185,13 @@ func (e *end) wait(t testing.TB) Completion {
 	}
 	t.Fatal("no completion within 20 s")
 	return Completion{}
+}
+
+func (e *end) postAndPoll(wrs []ReadWR, out []Completion) (int, error) {
+	if _, err := e.qp.Post(wrs); err != nil {
+		return 0, err
+	}
+	return e.cq.Poll(out, time.Second)
 }
 
 func (e *end) one(t testing.TB, wr ReadWR) WCStatus {
@@ -240,9 +247,6 @@ func TestGuestDevices(t *testing.T) {
 		if len(gids) == 0 {
 			t.Errorf("%s has no GIDs", name)
 		}
-		if _, _, err := c.GID(1, 1<<20); err == nil || !strings.Contains(err.Error(), "want 0 to") {
-			t.Errorf("%s: GID index 2^20: %v", name, err)
-		}
 		keys, err := c.PKeys(1)
 		must(t, err)
 		t.Logf("%s: P_Keys %#x", name, keys)
@@ -291,7 +295,9 @@ func TestGuestRead(t *testing.T) {
 	}
 	chain[links-1].Flags = WRSignaled
 	var out [4]Completion
-	posted, n, err := r.qp.PostAndPoll(chain, out[:], 5*time.Second)
+	posted, err := r.qp.Post(chain)
+	must(t, err)
+	n, err := r.cq.Poll(out[:], 5*time.Second)
 	must(t, err)
 	if posted != links || n != 1 || out[0].ID != links-1 || out[0].Status != WCSuccess || out[0].QPN != r.qp.Num() {
 		t.Fatalf("posted %d READs and got %d completions (first: %+v), want one successful completion for the last READ",
@@ -304,14 +310,6 @@ func TestGuestRead(t *testing.T) {
 	}
 	if n, err := r.cq.Poll(out[:], 0); n != 0 || err != nil {
 		t.Errorf("%d more completions, %v: want none", n, err)
-	}
-	a, err := r.qp.Query()
-	must(t, err)
-	if a.State != QPRTS || a.DestQPN != target.qp.Num() || a.PathMTU != MTU1024 || a.MaxRdAtomic != 16 {
-		t.Errorf("%+v: want RTS to the target's queue pair", a)
-	}
-	if a, err := target.qp.Query(); err != nil || a.Access != AccessRemoteRead {
-		t.Errorf("%+v %v: want remote read, and nothing else", a, err)
 	}
 }
 
@@ -338,7 +336,7 @@ func TestGuestWaitForEvent(t *testing.T) {
 	}
 	must(t, r.cq.SetDeadline(time.Time{}))
 	// Closing a completion queue interrupts its waiter.
-	cq, err := r.pd.Context().NewCQ(CQConfig{Depth: 1, Channel: true})
+	cq, err := r.pd.ctx.NewCQ(CQConfig{Depth: 1, Channel: true})
 	must(t, err)
 	got := make(chan error, 1)
 	go func() { got <- cq.WaitEvent() }()
@@ -353,7 +351,7 @@ func TestGuestPostAllocatesNothing(t *testing.T) {
 	wrs := []ReadWR{r.read(1, target, 0, 0, 64)}
 	out := make([]Completion, 8)
 	n := testing.AllocsPerRun(200, func() {
-		if _, n, err := r.qp.PostAndPoll(wrs, out, time.Second); n != 1 || err != nil || out[0].Status != WCSuccess {
+		if n, err := r.postAndPoll(wrs, out); n != 1 || err != nil || out[0].Status != WCSuccess {
 			t.Fatalf("%d %v %+v", n, err, out[0])
 		}
 	})
@@ -408,7 +406,7 @@ func TestGuestInvalidRequests(t *testing.T) {
 			return r.one(t, r.read(5, target, 0, -8, 64))
 		}, []WCStatus{WCRemAccessErr}},
 		"another domain's rkey": {func(t *testing.T, r, target *end) WCStatus {
-			pd, err := target.pd.Context().NewPD()
+			pd, err := target.pd.ctx.NewPD()
 			must(t, err)
 			defer func() { must(t, pd.Close()) }()
 			mr, err := pd.RegMR(target.mem, AccessLocalWrite|AccessRemoteRead)
@@ -645,7 +643,7 @@ func BenchmarkGuestRead(b *testing.B) {
 			wrs := []ReadWR{r.read(1, target, 0, 0, size)}
 			out := make([]Completion, 8)
 			for b.Loop() {
-				if _, n, err := r.qp.PostAndPoll(wrs, out, time.Second); n != 1 || err != nil || out[0].Status != WCSuccess {
+				if n, err := r.postAndPoll(wrs, out); n != 1 || err != nil || out[0].Status != WCSuccess {
 					b.Fatalf("%d %v %+v", n, err, out[0])
 				}
 			}

@@ -259,7 +259,6 @@ func TestQPParamsRefused(t *testing.T) {
 		"path MTU code 0":       bad(func(p *RTRParams) { p.PathMTU = 0 }),
 		"PSN 0x1000000":         bad(func(p *RTRParams) { p.PSN = 1 << 24 }),
 		"GID is zero":           bad(func(p *RTRParams) { p.DGID = GID{} }),
-		"flow label 0x100000":   bad(func(p *RTRParams) { p.FlowLabel = 1 << 20 }),
 		"max_dest_rd_atomic -2": bad(func(p *RTRParams) { p.MaxDestRdAtomic = -2 }),
 	} {
 		if err := q.ToRTR(p); err == nil || !strings.Contains(err.Error(), want) {
@@ -294,7 +293,7 @@ func TestUseAfterClosePanics(t *testing.T) {
 		"completion queue":  func() { _ = (&CQ{}).Arm() },
 		"protection domain": func() { _, _ = (&PD{}).RegMR(make([]byte, 1), 0) },
 		"device context":    func() { _, _ = (&Context{}).QueryDevice() },
-		"rdma_cm id":        func() { _ = (&CMID{}).Disconnect() },
+		"rdma_cm id":        func() { _ = (&CMID{}).Listen(1) },
 	} {
 		func() {
 			defer func() {
@@ -330,12 +329,6 @@ func TestCloseOrder(t *testing.T) {
 	q.children.Add(1)
 	if err := q.Close(); !errors.Is(err, ErrBusy) {
 		t.Errorf("completion queue: %v", err)
-	}
-	id := &CMID{}
-	id.h.Store(1)
-	id.children.Add(1)
-	if err := id.Close(); !errors.Is(err, ErrBusy) {
-		t.Errorf("id: %v", err)
 	}
 }
 

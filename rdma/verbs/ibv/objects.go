@@ -60,9 +60,6 @@ func (c *Context) NewPD() (*PD, error) {
 	return p, nil
 }
 
-// Context returns the device that the protection domain belongs to.
-func (p *PD) Context() *Context { return p.ctx }
-
 // Close frees the domain. It returns ErrBusy if any regions or queue pairs are open.
 func (p *PD) Close() error {
 	if n := p.children.Load(); n > 0 {
@@ -109,9 +106,6 @@ func (p *PD) RegMR(b []byte, access Access) (*MR, error) {
 
 // Addr returns the region's start address, for both local and remote use.
 func (m *MR) Addr() uint64 { return m.addr }
-
-// Length returns the region's size in bytes.
-func (m *MR) Length() uint64 { return m.length }
 
 // LKey returns the key for local access.
 func (m *MR) LKey() uint32 { return m.lkey }
@@ -188,7 +182,7 @@ func (c *Context) NewCQ(cfg CQConfig) (*CQ, error) {
 func (q *CQ) Depth() int { return q.depth }
 
 // Poll reads up to len(out) completions. If there are none, it busy-waits for at most the given
-// duration. It may run concurrently with PostAndPoll.
+// duration. It may run concurrently with QP.Post.
 func (q *CQ) Poll(out []Completion, spin time.Duration) (int, error) {
 	if len(out) == 0 {
 		return 0, nil

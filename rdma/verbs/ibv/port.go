@@ -322,19 +322,6 @@ func setPrefixes(gids []GIDEntry, link LinkLayer) {
 	}
 }
 
-// GID returns one entry of a port's GID table. ok is false if the entry is empty.
-func (c *Context) GID(port, index int) (e GIDEntry, ok bool, err error) {
-	a, err := c.QueryPort(port)
-	if err != nil {
-		return GIDEntry{}, false, err
-	}
-	if index < 0 || index >= a.GIDTableLen {
-		return GIDEntry{}, false, fmt.Errorf("ibv: %s port %d: GID index %d: want 0 to %d",
-			c.name, port, index, a.GIDTableLen-1)
-	}
-	return c.gid(c.handle(), port, index, a.LinkLayer)
-}
-
 func (c *Context) gid(h uintptr, port, index int, link LinkLayer) (GIDEntry, bool, error) {
 	e := GIDEntry{Index: index}
 	errno := cQueryGID(h, port, &e)

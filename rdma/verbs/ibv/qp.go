@@ -3,7 +3,6 @@ package ibv
 import (
 	"fmt"
 	"sync/atomic"
-	"time"
 )
 
 // QPConfig configures a reliable connection (RC) queue pair.
@@ -15,56 +14,34 @@ type QPConfig struct {
 
 // QP is a queue pair of a reliable connection.
 type QP struct {
-	pd     *PD
-	h      atomic.Uintptr
-	cm     *CMID // set if created by rdma_cm
-	num    uint32
-	sendWR int
-	scq    *CQ
-	rcq    *CQ
+	pd  *PD
+	h   atomic.Uintptr
+	num uint32
+	scq *CQ
+	rcq *CQ
 }
 
 // NewQP creates a queue pair in the RESET state.
 func (p *PD) NewQP(cfg QPConfig) (*QP, error) {
-	return p.newQP(cfg, nil)
-}
-
-func (p *PD) newQP(cfg QPConfig, id *CMID) (*QP, error) {
 	if cfg.SendCQ == nil || cfg.RecvCQ == nil || cfg.MaxSendWR <= 0 || cfg.MaxRecvWR < 0 {
 		return nil, fmt.Errorf(
 			"ibv: queue pair requires send and receive completion queues and a positive MaxSendWR (got %d)", cfg.MaxSendWR)
 	}
-	var cmHandle uintptr
-	op := "ibv_create_qp"
-	if id != nil {
-		cmHandle = id.handle()
-		op = "rdma_create_qp"
-	}
-	h, num, sendWR, errno := cCreateQP(cmHandle, p.handle(), cfg.SendCQ.handle(), cfg.RecvCQ.handle(),
-		cfg.MaxSendWR, cfg.MaxRecvWR)
+	h, num, errno := cCreateQP(p.handle(), cfg.SendCQ.handle(), cfg.RecvCQ.handle(), cfg.MaxSendWR, cfg.MaxRecvWR)
 	if errno != 0 {
-		return nil, callError(errno, op, "%s with %d send requests", p.ctx.name, cfg.MaxSendWR)
+		return nil, callError(errno, "ibv_create_qp", "%s with %d send requests", p.ctx.name, cfg.MaxSendWR)
 	}
-	q := &QP{pd: p, num: num, sendWR: sendWR, scq: cfg.SendCQ, rcq: cfg.RecvCQ, cm: id}
+	q := &QP{pd: p, num: num, scq: cfg.SendCQ, rcq: cfg.RecvCQ}
 	q.h.Store(h)
 	p.children.Add(1)
 	q.scq.children.Add(1)
 	q.rcq.children.Add(1)
-	if id != nil {
-		id.children.Add(1)
-	}
 	live.qps.Add(1)
 	return q, nil
 }
 
 // Num returns the queue pair number.
 func (q *QP) Num() uint32 { return q.num }
-
-// MaxSendWR returns the actual send queue depth, which may exceed the requested one.
-func (q *QP) MaxSendWR() int { return q.sendWR }
-
-// PD returns the queue pair's protection domain.
-func (q *QP) PD() *PD { return q.pd }
 
 // Close destroys the queue pair, after which the device serves no READs on it. Outstanding requests
 // are dropped without completions; to get them, call ToError and drain the queue first.
@@ -73,16 +50,11 @@ func (q *QP) Close() error {
 	if h == 0 {
 		return nil
 	}
-	var cm uintptr
-	if q.cm != nil {
-		cm = q.cm.h.Load()
-		q.cm.children.Add(-1)
-	}
 	q.pd.children.Add(-1)
 	q.scq.children.Add(-1)
 	q.rcq.children.Add(-1)
 	live.qps.Add(-1)
-	return callError(cDestroyQP(cm, h), "ibv_destroy_qp", "%s number %d", q.pd.ctx.name, q.num)
+	return callError(cDestroyQP(h), "ibv_destroy_qp", "%s number %d", q.pd.ctx.name, q.num)
 }
 
 func (q *QP) handle() uintptr { return mustBeOpen(q.h.Load(), "queue pair") }
@@ -103,11 +75,9 @@ type RTRParams struct {
 	MaxDestRdAtomic int // maximum concurrent incoming READs
 	MinRNRTimer     int // encoded receiver-not-ready delay; 12 is 0.64 ms, 0 is 655 ms
 
-	Port        int
-	DLID        uint16 // the peer's LID on InfiniBand; 0 on Ethernet
-	SL          int
-	SrcPathBits int
-	StaticRate  int
+	Port int
+	DLID uint16 // the peer's LID on InfiniBand; 0 on Ethernet
+	SL   int
 
 	// Global adds a global routing header, which is required on Ethernet and between InfiniBand
 	// subnets.
@@ -116,7 +86,6 @@ type RTRParams struct {
 	SGIDIndex    int
 	HopLimit     int // maximum number of routers to cross; typically 64
 	TrafficClass int
-	FlowLabel    uint32
 }
 
 // RTSParams configures the transition from RTR to RTS (ready to send).
@@ -149,16 +118,6 @@ func (s QPState) String() string {
 	return fmt.Sprintf("state %d", int(s))
 }
 
-// QPAttr is the result of QP.Query.
-type QPAttr struct {
-	State           QPState // always RESET on Soft-iWARP
-	PathMTU         MTU
-	MaxRdAtomic     int
-	MaxDestRdAtomic int
-	DestQPN         uint32
-	Access          Access
-}
-
 // rawQPAttr mirrors kvd_qp_attr.
 type rawQPAttr struct {
 	dgid         [16]byte
@@ -166,7 +125,6 @@ type rawQPAttr struct {
 	rqPSN        uint32
 	sqPSN        uint32
 	access       uint32
-	flowLabel    uint32
 	dlid         uint16
 	pkeyIndex    uint16
 	state        uint8
@@ -179,8 +137,6 @@ type rawQPAttr struct {
 	retry        uint8
 	rnrRetry     uint8
 	sl           uint8
-	srcPathBits  uint8
-	staticRate   uint8
 	isGlobal     uint8
 	sgidIndex    uint8
 	hopLimit     uint8
@@ -219,17 +175,15 @@ func (q *QP) ToInit(p InitParams) error {
 func (q *QP) ToRTR(p RTRParams) error {
 	var err error
 	a := rawQPAttr{
-		state:       uint8(QPRTR),
-		destQPN:     p.DestQPN,
-		rqPSN:       p.PSN,
-		pathMTU:     uint8(p.PathMTU),
-		dlid:        p.DLID,
-		maxDestRd:   byteOf(p.MaxDestRdAtomic, "max_dest_rd_atomic", 255, &err),
-		minRNR:      byteOf(p.MinRNRTimer, "min_rnr_timer", 31, &err),
-		port:        byteOf(p.Port, "port", 255, &err),
-		sl:          byteOf(p.SL, "service level", 15, &err),
-		srcPathBits: byteOf(p.SrcPathBits, "source path bits", 127, &err),
-		staticRate:  byteOf(p.StaticRate, "static rate", 255, &err),
+		state:     uint8(QPRTR),
+		destQPN:   p.DestQPN,
+		rqPSN:     p.PSN,
+		pathMTU:   uint8(p.PathMTU),
+		dlid:      p.DLID,
+		maxDestRd: byteOf(p.MaxDestRdAtomic, "max_dest_rd_atomic", 255, &err),
+		minRNR:    byteOf(p.MinRNRTimer, "min_rnr_timer", 31, &err),
+		port:      byteOf(p.Port, "port", 255, &err),
+		sl:        byteOf(p.SL, "service level", 15, &err),
 	}
 	if p.PathMTU.Bytes() == 0 {
 		err = fmt.Errorf("ibv: path MTU code %d: want 1 to 5", p.PathMTU)
@@ -242,12 +196,8 @@ func (q *QP) ToRTR(p RTRParams) error {
 		if p.DGID.IsZero() {
 			err = fmt.Errorf("ibv: destination GID is zero")
 		}
-		if p.FlowLabel > 1<<20-1 {
-			err = fmt.Errorf("ibv: flow label %#x does not fit in 20 bits", p.FlowLabel)
-		}
 		a.isGlobal = 1
 		a.dgid = p.DGID
-		a.flowLabel = p.FlowLabel
 		a.sgidIndex = byteOf(p.SGIDIndex, "GID index", 255, &err)
 		a.hopLimit = byteOf(p.HopLimit, "hop limit", 255, &err)
 		a.trafficClass = byteOf(p.TrafficClass, "traffic class", 255, &err)
@@ -297,22 +247,6 @@ func (q *QP) modify(a *rawQPAttr, detail string) error {
 	return callError(errno, "ibv_modify_qp", "%s", what)
 }
 
-// Query returns the queue pair's current attributes.
-func (q *QP) Query() (QPAttr, error) {
-	var a rawQPAttr
-	if errno := cQueryQP(q.handle(), &a); errno != 0 {
-		return QPAttr{}, callError(errno, "ibv_query_qp", "%s number %d", q.pd.ctx.name, q.num)
-	}
-	return QPAttr{
-		State:           QPState(a.state),
-		PathMTU:         MTU(a.pathMTU),
-		MaxRdAtomic:     int(a.maxRd),
-		MaxDestRdAtomic: int(a.maxDestRd),
-		DestQPN:         a.destQPN,
-		Access:          Access(a.access),
-	}, nil
-}
-
 // ReadWR is a READ work request. It mirrors kvd_read.
 type ReadWR struct {
 	ID         uint64 // comes back in the completion
@@ -349,22 +283,12 @@ type Completion struct {
 // prefix of the chain may still have been posted. Unless its last READ is signaled, no completion
 // reports its success, so the caller must post a signaled request or close the queue pair.
 func (q *QP) Post(wrs []ReadWR) (posted int, err error) {
-	posted, _, err = q.PostAndPoll(wrs, nil, 0)
-	return posted, err
-}
-
-// PostAndPoll combines Post with a Poll of the send completion queue in one cgo call. It does not
-// poll if the post fails.
-func (q *QP) PostAndPoll(wrs []ReadWR, out []Completion, spin time.Duration) (posted, n int, err error) {
-	posted, n, postErrno := cPostAndPoll(q.handle(), q.scq.handle(), wrs, out, spin)
-	if postErrno != 0 {
-		return posted, 0, callError(postErrno, "ibv_post_send", "%s queue pair %d: %d READs, of which %d were posted",
+	posted, errno := cPost(q.handle(), wrs)
+	if errno != 0 {
+		return posted, callError(errno, "ibv_post_send", "%s queue pair %d: %d READs, of which %d were posted",
 			q.pd.ctx.name, q.num, len(wrs), posted)
 	}
-	if n < 0 {
-		return posted, 0, callError(errnoT(-n), "ibv_poll_cq", "%s", q.pd.ctx.name)
-	}
-	return posted, n, nil
+	return posted, nil
 }
 
 // WCStatus mirrors enum ibv_wc_status.

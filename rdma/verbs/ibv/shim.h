@@ -52,10 +52,10 @@ typedef struct {
 
 typedef struct {
 	uint8_t dgid[16];
-	uint32_t dest_qpn, rq_psn, sq_psn, access, flow_label;
+	uint32_t dest_qpn, rq_psn, sq_psn, access;
 	uint16_t dlid, pkey_index;
 	uint8_t state, port, path_mtu, max_rd, max_dest_rd, min_rnr, timeout, retry, rnr_retry;
-	uint8_t sl, src_path_bits, static_rate, is_global, sgid_index, hop_limit, traffic_class;
+	uint8_t sl, is_global, sgid_index, hop_limit, traffic_class;
 } kvd_qp_attr;
 
 typedef struct {
@@ -67,12 +67,6 @@ typedef struct {
 	uint64_t id;
 	uint32_t status, vendor_err, byte_len, opcode, qpn, imm;
 } kvd_wc;
-
-typedef struct {
-	int32_t posted; // requests that went onto the queue
-	int32_t n;      // number of completions, or a negative errno if polling failed
-	int32_t err;    // errno if posting failed
-} kvd_drive;
 
 typedef struct {
 	uint64_t id, listen;
@@ -115,12 +109,11 @@ int kvd_destroy_cq(uintptr_t cq, uintptr_t channel);
 int kvd_arm(uintptr_t cq);
 int kvd_get_cq_event(uintptr_t channel); // EAGAIN if no event is pending
 
-int kvd_create_qp(uintptr_t cm_id, uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num, int *got);
-int kvd_destroy_qp(uintptr_t cm_id, uintptr_t qp);
+int kvd_create_qp(uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num);
+int kvd_destroy_qp(uintptr_t qp);
 int kvd_modify_qp(uintptr_t qp, const kvd_qp_attr *a);
-int kvd_query_qp(uintptr_t qp, kvd_qp_attr *out);
 
-kvd_drive kvd_post_and_poll(uintptr_t qp, uintptr_t cq, const kvd_read *reads, int count, kvd_wc *out, int max, int64_t spin_ns);
+int kvd_post(uintptr_t qp, const kvd_read *reads, int count, int *posted);
 // Returns the number of completions, or a negative errno.
 int kvd_poll(uintptr_t cq, kvd_wc *out, int max, int64_t spin_ns);
 
@@ -132,13 +125,11 @@ int kvd_cm_destroy_id(uintptr_t id);
 int kvd_cm_bind(uintptr_t id, const kvd_addr *addr);
 int kvd_cm_listen(uintptr_t id, int backlog);
 void kvd_cm_addr(uintptr_t id, int remote, kvd_addr *out);
-const char *kvd_cm_device(uintptr_t id, int *port); // NULL if unbound
-uintptr_t kvd_cm_context(uintptr_t id);
+const char *kvd_cm_device(uintptr_t id); // NULL if unbound
 int kvd_cm_resolve_addr(uintptr_t id, const kvd_addr *src, const kvd_addr *dst, int timeout_ms);
 int kvd_cm_resolve_route(uintptr_t id, int timeout_ms);
 int kvd_cm_connect(uintptr_t id, const kvd_cm_params *p);
 int kvd_cm_accept(uintptr_t id, const kvd_cm_params *p);
 int kvd_cm_reject(uintptr_t id, const void *data, int len);
-int kvd_cm_disconnect(uintptr_t id);
 
 #endif

@@ -7,8 +7,8 @@ package ibv
 
 // The calls below keep no pointer and never call Go, so their arguments may stay on the
 // stack of the goroutine.
-#cgo noescape kvd_post_and_poll
-#cgo nocallback kvd_post_and_poll
+#cgo noescape kvd_post
+#cgo nocallback kvd_post
 #cgo noescape kvd_poll
 #cgo nocallback kvd_poll
 #cgo nocallback kvd_arm
@@ -217,32 +217,25 @@ func cPoll(h uintptr, out []Completion, spin time.Duration) int {
 		C.int(len(out)), C.int64_t(spin)))
 }
 
-func cPostAndPoll(qp, cq uintptr, wrs []ReadWR, out []Completion, spin time.Duration) (posted, n int, errno errnoT) {
-	d := C.kvd_post_and_poll(C.uintptr_t(qp), C.uintptr_t(cq),
-		(*C.kvd_read)(unsafe.Pointer(unsafe.SliceData(wrs))), C.int(len(wrs)),
-		(*C.kvd_wc)(unsafe.Pointer(unsafe.SliceData(out))), C.int(len(out)), C.int64_t(spin))
-	return int(d.posted), int(d.n), errnoT(d.err)
+func cPost(qp uintptr, wrs []ReadWR) (posted int, errno errnoT) {
+	var n C.int
+	reads := (*C.kvd_read)(unsafe.Pointer(unsafe.SliceData(wrs)))
+	errno = toErrno(C.kvd_post(C.uintptr_t(qp), reads, C.int(len(wrs)), &n))
+	return int(n), errno
 }
 
-func cCreateQP(cm, pd, scq, rcq uintptr, sendWR, recvWR int) (h uintptr, num uint32, got int, errno errnoT) {
+func cCreateQP(pd, scq, rcq uintptr, sendWR, recvWR int) (h uintptr, num uint32, errno errnoT) {
 	var qp C.uintptr_t
 	var n C.uint32_t
-	var g C.int
-	errno = toErrno(C.kvd_create_qp(C.uintptr_t(cm), C.uintptr_t(pd), C.uintptr_t(scq), C.uintptr_t(rcq),
-		C.int(min(sendWR, 1<<30)), C.int(min(recvWR, 1<<30)), &qp, &n, &g))
-	return uintptr(qp), uint32(n), int(g), errno
+	errno = toErrno(C.kvd_create_qp(C.uintptr_t(pd), C.uintptr_t(scq), C.uintptr_t(rcq),
+		C.int(min(sendWR, 1<<30)), C.int(min(recvWR, 1<<30)), &qp, &n))
+	return uintptr(qp), uint32(n), errno
 }
 
-func cDestroyQP(cm, qp uintptr) errnoT {
-	return toErrno(C.kvd_destroy_qp(C.uintptr_t(cm), C.uintptr_t(qp)))
-}
+func cDestroyQP(qp uintptr) errnoT { return toErrno(C.kvd_destroy_qp(C.uintptr_t(qp))) }
 
 func cModifyQP(h uintptr, a *rawQPAttr) errnoT {
 	return toErrno(C.kvd_modify_qp(C.uintptr_t(h), (*C.kvd_qp_attr)(unsafe.Pointer(a))))
-}
-
-func cQueryQP(h uintptr, a *rawQPAttr) errnoT {
-	return toErrno(C.kvd_query_qp(C.uintptr_t(h), (*C.kvd_qp_attr)(unsafe.Pointer(a))))
 }
 
 func cCMCreateChannel() (uintptr, int, errnoT) {
@@ -330,16 +323,7 @@ func cCMAddr(h uintptr, remote bool) netip.AddrPort {
 	return fromCAddr(&a)
 }
 
-func cCMDevice(h uintptr) (string, int) {
-	var port C.int
-	name := C.kvd_cm_device(C.uintptr_t(h), &port)
-	if name == nil {
-		return "", 0
-	}
-	return C.GoString(name), int(port)
-}
-
-func cCMContext(h uintptr) uintptr { return uintptr(C.kvd_cm_context(C.uintptr_t(h))) }
+func cCMDevice(h uintptr) string { return C.GoString(C.kvd_cm_device(C.uintptr_t(h))) }
 
 // millis converts d to milliseconds, rounding up so that a short timeout does not become zero.
 func millis(d time.Duration) C.int {
@@ -366,8 +350,6 @@ func cCMAccept(h uintptr, p *rawCMParams) errnoT {
 func cCMReject(h uintptr, reason []byte) errnoT {
 	return toErrno(C.kvd_cm_reject(C.uintptr_t(h), unsafe.Pointer(unsafe.SliceData(reason)), C.int(len(reason))))
 }
-
-func cCMDisconnect(h uintptr) errnoT { return toErrno(C.kvd_cm_disconnect(C.uintptr_t(h))) }
 
 // layouts returns the Go and C layouts of the shared structs. It is defined here because tests
 // cannot use cgo.

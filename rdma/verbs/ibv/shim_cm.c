@@ -121,13 +121,10 @@ void kvd_cm_addr(uintptr_t id, int remote, kvd_addr *out)
 	}
 }
 
-const char *kvd_cm_device(uintptr_t id, int *port)
+const char *kvd_cm_device(uintptr_t id)
 {
-	*port = ID(id)->port_num;
 	return ID(id)->verbs ? kvd_f.ibv_get_device_name(ID(id)->verbs->device) : NULL;
 }
-
-uintptr_t kvd_cm_context(uintptr_t id) { return (uintptr_t)ID(id)->verbs; }
 
 int kvd_cm_resolve_addr(uintptr_t id, const kvd_addr *src, const kvd_addr *dst, int timeout_ms)
 {
@@ -179,12 +176,6 @@ int kvd_cm_reject(uintptr_t id, const void *data, int len)
 	return failed(kvd_f.rdma_reject(ID(id), data, len));
 }
 
-int kvd_cm_disconnect(uintptr_t id)
-{
-	errno = 0;
-	return failed(kvd_f.rdma_disconnect(ID(id)));
-}
-
 #else
 
 #define NONE { return 38; } // ENOSYS
@@ -197,13 +188,11 @@ int kvd_cm_destroy_id(uintptr_t id) NONE
 int kvd_cm_bind(uintptr_t id, const kvd_addr *addr) NONE
 int kvd_cm_listen(uintptr_t id, int backlog) NONE
 void kvd_cm_addr(uintptr_t id, int remote, kvd_addr *out) { memset(out, 0, sizeof *out); }
-const char *kvd_cm_device(uintptr_t id, int *port) { *port = 0; return NULL; }
-uintptr_t kvd_cm_context(uintptr_t id) { return 0; }
+const char *kvd_cm_device(uintptr_t id) { return NULL; }
 int kvd_cm_resolve_addr(uintptr_t id, const kvd_addr *src, const kvd_addr *dst, int timeout_ms) NONE
 int kvd_cm_resolve_route(uintptr_t id, int timeout_ms) NONE
 int kvd_cm_connect(uintptr_t id, const kvd_cm_params *p) NONE
 int kvd_cm_accept(uintptr_t id, const kvd_cm_params *p) NONE
 int kvd_cm_reject(uintptr_t id, const void *data, int len) NONE
-int kvd_cm_disconnect(uintptr_t id) NONE
 
 #endif

@@ -52,7 +52,6 @@ struct kvd_gid_entry {
 	X(ibv_ack_cq_events, void, (struct ibv_cq *, unsigned int)) \
 	X(ibv_create_qp, struct ibv_qp *, (struct ibv_pd *, struct ibv_qp_init_attr *)) \
 	X(ibv_modify_qp, int, (struct ibv_qp *, struct ibv_qp_attr *, int)) \
-	X(ibv_query_qp, int, (struct ibv_qp *, struct ibv_qp_attr *, int, struct ibv_qp_init_attr *)) \
 	X(ibv_destroy_qp, int, (struct ibv_qp *))
 
 #define KVD_RDMACM_FUNCS(X) \
@@ -64,12 +63,9 @@ struct kvd_gid_entry {
 	X(rdma_listen, int, (struct rdma_cm_id *, int)) \
 	X(rdma_resolve_addr, int, (struct rdma_cm_id *, struct sockaddr *, struct sockaddr *, int)) \
 	X(rdma_resolve_route, int, (struct rdma_cm_id *, int)) \
-	X(rdma_create_qp, int, (struct rdma_cm_id *, struct ibv_pd *, struct ibv_qp_init_attr *)) \
-	X(rdma_destroy_qp, void, (struct rdma_cm_id *)) \
 	X(rdma_connect, int, (struct rdma_cm_id *, struct rdma_conn_param *)) \
 	X(rdma_accept, int, (struct rdma_cm_id *, struct rdma_conn_param *)) \
 	X(rdma_reject, int, (struct rdma_cm_id *, const void *, uint8_t)) \
-	X(rdma_disconnect, int, (struct rdma_cm_id *)) \
 	X(rdma_get_cm_event, int, (struct rdma_event_channel *, struct rdma_cm_event **)) \
 	X(rdma_ack_cm_event, int, (struct rdma_cm_event *))
 

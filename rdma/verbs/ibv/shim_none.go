@@ -44,15 +44,12 @@ func cPoll(uintptr, []Completion, time.Duration) int { return -int(noShim) }
 func cArm(uintptr) errnoT                            { return noShim }
 func cGetCQEvent(uintptr) (bool, errnoT)             { return false, noShim }
 
-func cCreateQP(_, _, _, _ uintptr, _, _ int) (h uintptr, num uint32, sendWR int, errno errnoT) {
-	return 0, 0, 0, noShim
-}
-func cDestroyQP(_, _ uintptr) errnoT       { return noShim }
-func cModifyQP(uintptr, *rawQPAttr) errnoT { return noShim }
-func cQueryQP(uintptr, *rawQPAttr) errnoT  { return noShim }
-func cPostAndPoll(_, _ uintptr, _ []ReadWR, _ []Completion, _ time.Duration) (posted, n int, errno errnoT) {
+func cCreateQP(_, _, _ uintptr, _, _ int) (h uintptr, num uint32, errno errnoT) {
 	return 0, 0, noShim
 }
+func cDestroyQP(uintptr) errnoT                          { return noShim }
+func cModifyQP(uintptr, *rawQPAttr) errnoT               { return noShim }
+func cPost(uintptr, []ReadWR) (posted int, errno errnoT) { return 0, noShim }
 
 func cCMCreateChannel() (uintptr, int, errnoT)        { return 0, -1, noShim }
 func cCMDestroyChannel(uintptr)                       {}
@@ -62,13 +59,11 @@ func cCMDestroyID(uintptr) errnoT                     { return noShim }
 func cCMBind(uintptr, netip.AddrPort) errnoT          { return noShim }
 func cCMListen(uintptr, int) errnoT                   { return noShim }
 func cCMAddr(uintptr, bool) netip.AddrPort            { return netip.AddrPort{} }
-func cCMDevice(uintptr) (string, int)                 { return "", 0 }
-func cCMContext(uintptr) uintptr                      { return 0 }
+func cCMDevice(uintptr) string                        { return "" }
 func cCMResolveRoute(uintptr, time.Duration) errnoT   { return noShim }
 func cCMConnect(uintptr, *rawCMParams) errnoT         { return noShim }
 func cCMAccept(uintptr, *rawCMParams) errnoT          { return noShim }
 func cCMReject(uintptr, []byte) errnoT                { return noShim }
-func cCMDisconnect(uintptr) errnoT                    { return noShim }
 func cCMResolveAddr(_ uintptr, _, _ netip.AddrPort, _ time.Duration) errnoT {
 	return noShim
 }

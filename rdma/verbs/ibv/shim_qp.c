@@ -8,7 +8,7 @@
 #include <string.h>
 #include <time.h>
 
-int kvd_create_qp(uintptr_t cm_id, uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num, int *got)
+int kvd_create_qp(uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num)
 {
 	struct ibv_qp_init_attr a;
 	memset(&a, 0, sizeof a);
@@ -22,29 +22,16 @@ int kvd_create_qp(uintptr_t cm_id, uintptr_t pd, uintptr_t scq, uintptr_t rcq, i
 	if (((struct ibv_pd *)pd)->context->device->transport_type == IBV_TRANSPORT_IWARP)
 		a.cap.max_inline_data = 8; // for kvd_post_inline
 	errno = 0;
-	struct ibv_qp *q;
-	if (cm_id) {
-		struct rdma_cm_id *id = (struct rdma_cm_id *)cm_id;
-		if (kvd_f.rdma_create_qp(id, (struct ibv_pd *)pd, &a))
-			return kvd_failed();
-		q = id->qp;
-	} else {
-		q = kvd_f.ibv_create_qp((struct ibv_pd *)pd, &a);
-		if (!q)
-			return kvd_failed();
-	}
+	struct ibv_qp *q = kvd_f.ibv_create_qp((struct ibv_pd *)pd, &a);
+	if (!q)
+		return kvd_failed();
 	*qp = (uintptr_t)q;
 	*num = q->qp_num;
-	*got = a.cap.max_send_wr;
 	return 0;
 }
 
-int kvd_destroy_qp(uintptr_t cm_id, uintptr_t qp)
+int kvd_destroy_qp(uintptr_t qp)
 {
-	if (cm_id) {
-		kvd_f.rdma_destroy_qp((struct rdma_cm_id *)cm_id);
-		return 0;
-	}
 	return kvd_errno(kvd_f.ibv_destroy_qp((struct ibv_qp *)qp));
 }
 
@@ -69,8 +56,6 @@ int kvd_modify_qp(uintptr_t qp, const kvd_qp_attr *p)
 		a.min_rnr_timer = p->min_rnr;
 		a.ah_attr.dlid = p->dlid;
 		a.ah_attr.sl = p->sl;
-		a.ah_attr.src_path_bits = p->src_path_bits;
-		a.ah_attr.static_rate = p->static_rate;
 		a.ah_attr.port_num = p->port;
 		if (p->is_global) {
 			a.ah_attr.is_global = 1;
@@ -78,7 +63,6 @@ int kvd_modify_qp(uintptr_t qp, const kvd_qp_attr *p)
 			a.ah_attr.grh.sgid_index = p->sgid_index;
 			a.ah_attr.grh.hop_limit = p->hop_limit;
 			a.ah_attr.grh.traffic_class = p->traffic_class;
-			a.ah_attr.grh.flow_label = p->flow_label;
 		}
 		mask |= IBV_QP_AV | IBV_QP_PATH_MTU | IBV_QP_DEST_QPN | IBV_QP_RQ_PSN |
 			IBV_QP_MAX_DEST_RD_ATOMIC | IBV_QP_MIN_RNR_TIMER;
@@ -94,30 +78,6 @@ int kvd_modify_qp(uintptr_t qp, const kvd_qp_attr *p)
 	}
 	errno = 0;
 	return kvd_errno(kvd_f.ibv_modify_qp((struct ibv_qp *)qp, &a, mask));
-}
-
-int kvd_query_qp(uintptr_t qp, kvd_qp_attr *out)
-{
-	struct ibv_qp_attr a;
-	struct ibv_qp_init_attr init;
-	memset(&a, 0, sizeof a);
-	memset(&init, 0, sizeof init);
-	memset(out, 0, sizeof *out);
-	errno = 0;
-	int err = kvd_errno(kvd_f.ibv_query_qp((struct ibv_qp *)qp, &a,
-		IBV_QP_STATE | IBV_QP_PATH_MTU | IBV_QP_DEST_QPN | IBV_QP_ACCESS_FLAGS | IBV_QP_MAX_QP_RD_ATOMIC |
-		IBV_QP_MAX_DEST_RD_ATOMIC | IBV_QP_SQ_PSN | IBV_QP_RQ_PSN, &init));
-	if (err)
-		return err;
-	out->state = a.qp_state;
-	out->path_mtu = a.path_mtu;
-	out->dest_qpn = a.dest_qp_num;
-	out->access = a.qp_access_flags;
-	out->max_rd = a.max_rd_atomic;
-	out->max_dest_rd = a.max_dest_rd_atomic;
-	out->sq_psn = a.sq_psn;
-	out->rq_psn = a.rq_psn;
-	return 0;
 }
 
 static int64_t now_ns(void)
@@ -185,14 +145,14 @@ int kvd_poll(uintptr_t q, kvd_wc *out, int max, int64_t spin_ns)
 	}
 }
 
-kvd_drive kvd_post_and_poll(uintptr_t qp, uintptr_t cq, const kvd_read *reads, int count, kvd_wc *out, int max, int64_t spin_ns)
+int kvd_post(uintptr_t qp, const kvd_read *reads, int count, int *posted)
 {
 	struct ibv_send_wr wr[BATCH_SIZE];
 	struct ibv_sge sge[BATCH_SIZE];
-	kvd_drive d = { 0, 0, 0 };
-	while (d.posted < count) {
-		int n = count - d.posted < BATCH_SIZE ? count - d.posted : BATCH_SIZE;
-		const kvd_read *r = reads + d.posted;
+	*posted = 0;
+	while (*posted < count) {
+		int n = count - *posted < BATCH_SIZE ? count - *posted : BATCH_SIZE;
+		const kvd_read *r = reads + *posted;
 		memset(wr, 0, sizeof wr[0] * n);
 		for (int i = 0; i < n; i++) {
 			sge[i].addr = r[i].local_addr;
@@ -214,33 +174,24 @@ kvd_drive kvd_post_and_poll(uintptr_t qp, uintptr_t cq, const kvd_read *reads, i
 		errno = 0;
 		int ret = ibv_post_send((struct ibv_qp *)qp, wr, &bad);
 		if (ret) {
-			d.err = kvd_errno(ret);
 			// If the driver does not identify the failed request, assume that none was posted.
 			if (bad >= wr && bad < wr + n)
-				d.posted += bad - wr;
-			return d;
+				*posted += bad - wr;
+			return kvd_errno(ret);
 		}
-		d.posted += n;
+		*posted += n;
 	}
-	if (max > 0)
-		d.n = kvd_poll(cq, out, max, spin_ns);
-	return d;
+	return 0;
 }
 
 #else
 
 #define NONE { return 38; } // ENOSYS
 
-int kvd_create_qp(uintptr_t cm_id, uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num, int *got) NONE
-int kvd_destroy_qp(uintptr_t cm_id, uintptr_t qp) NONE
+int kvd_create_qp(uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num) NONE
+int kvd_destroy_qp(uintptr_t qp) NONE
 int kvd_modify_qp(uintptr_t qp, const kvd_qp_attr *p) NONE
-int kvd_query_qp(uintptr_t qp, kvd_qp_attr *out) NONE
 int kvd_poll(uintptr_t q, kvd_wc *out, int max, int64_t spin_ns) { return -38; }
-
-kvd_drive kvd_post_and_poll(uintptr_t qp, uintptr_t cq, const kvd_read *reads, int count, kvd_wc *out, int max, int64_t spin_ns)
-{
-	kvd_drive d = { 0, 0, 38 };
-	return d;
-}
+int kvd_post(uintptr_t qp, const kvd_read *reads, int count, int *posted) { *posted = 0; return 38; }
 
 #endif
