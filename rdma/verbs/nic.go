@@ -114,6 +114,9 @@ func deviceIdentity(name string) string {
 		return ""
 	}
 	for _, e := range nodes {
+		if !strings.HasPrefix(e.Name(), "uverbs") {
+			continue
+		}
 		dir := filepath.Join(uverbsClass, e.Name())
 		b, err := os.ReadFile(filepath.Join(dir, "ibdev"))
 		if err != nil && !errors.Is(err, os.ErrNotExist) && !errors.Is(err, syscall.ENODEV) {
