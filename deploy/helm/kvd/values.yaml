@@ -37,6 +37,17 @@ servers:
   priorityClassName: ""
   # "required" puts each server on its own host. "preferred" suits a test cluster with fewer hosts.
   antiAffinity: required
+  podAnnotations: {}
+  # The RDMA device of each pod. Once any component has one, the others do without RDMA.
+  rdma:
+    # A device plugin's resource, such as rdma/hca, and how many of it to request.
+    resource: ""
+    count: 1
+    # Second networks for the pod, as a list of Multus NetworkAttachmentDefinitions such as "roce-a,roce-b".
+    # RoCE needs either these or hostNetwork.
+    network: ""
+  # Reserved huge pages of 2 MiB to request, such as 64Gi. They then hold the values, and "memory" is only for the rest.
+  hugePages: ""
 
 # A cache node runs on each host that these settings select.
 cache:
@@ -49,6 +60,10 @@ cache:
   tolerations: [{ key: nvidia.com/gpu, operator: Exists }]
   # A host that shuts down stops pods of this class last, after its jobs have saved.
   priorityClassName: system-node-critical
+  # As for the servers.
+  podAnnotations: {}
+  rdma: { resource: "", count: 1, network: "" }
+  hugePages: ""
 
 # The CSI driver runs on every host, as a plugin and a mounter.
 csi:
@@ -60,6 +75,10 @@ csi:
   # The mounter runs one process for each mount on its host.
   mounterResources:
     requests: { cpu: 100m, memory: 512Mi }
+  podAnnotations: {}
+  # As for the servers. Only the mounter gets these, since it reads for all volumes.
+  rdma: { resource: "", count: 1, network: "" }
+  hugePages: ""
 
 # How long a stopping node waits for uploads that make no progress, and for a job to begin its last save.
 # Kubernetes kills the node after five times as long, plus 30 seconds.
@@ -83,11 +102,13 @@ networkPolicy:
   # Who may fetch the metrics and the status page.
   monitoring: [{ namespaceSelector: {} }]
 
+# For the servers and cache nodes that have an RDMA device.
 rdma:
-  # The device plugin's resource, such as rdma/hca. If set, a node fails to start without RDMA.
-  resource: ""
-  count: 1
-# RoCE needs either this or a secondary network, which you can select with podAnnotations.
+  # Give them the capability IPC_LOCK. They need it unless the container runtime has no limit on locked memory.
+  # Their containers then start as root, and switch to the usual user at once.
+  ipcLock: false
+  # Fail to start without RDMA. Otherwise such a node is read over TCP, and the cluster's health says why.
+  require: false
 hostNetwork: false
 
 # A PodMonitor for the Prometheus Operator. The labels must match its podMonitorSelector.
@@ -95,7 +116,6 @@ podMonitor:
   enabled: false
   labels: {}
 
-podAnnotations: {}
 clusterDomain: cluster.local
 
 # Run the servers' pods without kvd, to work on their volumes. See docs/operating/recovery.md.

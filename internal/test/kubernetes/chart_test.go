@@ -24,7 +24,10 @@ func TestChartRejectsBadValues(t *testing.T) {
 		"servers.cpu=1.2.3":          "cpu",
 		"servers.storage.size=100Mi": "storage.size",
 		"cache.drives={nvme0}":       "drives",
-		"rdma.resource=hca":          "resource",
+		"cache.rdma.resource=hca":    "resource",
+		"cache.rdma.network=roce":    "cache.rdma.resource",
+		"cache.hugePages=3Mi":        "hugePages",
+		"rdma.ipcLock=true":          "cache.rdma.resource",
 		"stores.a=s3://b":            "stores",
 		`stores[0]=s3://b/x\,y`:      "stores",
 		"stores[0]=bucket":           "stores",
@@ -37,6 +40,7 @@ func TestChartRejectsBadValues(t *testing.T) {
 
 		"stores[0]=file:///a,extraVolumeMounts[0].mountPath=/ab": "extraVolumes",
 		"hostNetwork=true,servers.antiAffinity=preferred":        "antiAffinity",
+		"hostNetwork=true,csi.rdma.network=roce":                 "hostNetwork",
 		"credentialsSecret=a,certManager.issuerRef.name=b":       "credentialsSecret",
 	} {
 		out, err := sh.try(template + "--set '" + values + "'")
@@ -56,6 +60,7 @@ func TestChartOptions(t *testing.T) {
 
 	const rdma = template + "-f testdata/rdma-values.yaml "
 	sh.run(t, rdma+"| kubectl apply --dry-run=server -f -")
+	sh.run(t, "kubectl apply --dry-run=server -f deploy/helm/examples/rdma-job.yaml")
 	servers := sh.run(t, rdma+"-s templates/servers.yaml")
 	require.Contains(t, servers, "rdma/hca: 1")
 	require.Contains(t, servers, "--require-rdma")
@@ -72,4 +77,30 @@ func TestChartOptions(t *testing.T) {
 	managed := sh.run(t, template+"--set certManager.issuerRef.name=ca")
 	require.Contains(t, managed, "secretName: kvd-tls")
 	require.NotContains(t, managed, "tls.key: ")
+}
+
+// Each component gets only the devices, networks and privileges that the values give it.
+func TestChartRDMA(t *testing.T) {
+	sh := newShell(t)
+	const values = template + "--set cache.rdma.resource=rdma/hca,cache.rdma.network=roce,cache.hugePages=32Gi "
+	cache := sh.run(t, values+"-s templates/cache.yaml")
+	for _, want := range []string{
+		"rdma/hca: 1", `"k8s.v1.cni.cncf.io/networks":"roce"`, "hugepages-2Mi: 32Gi", "--memory=40960MiB",
+	} {
+		require.Contains(t, cache, want)
+	}
+	require.NotContains(t, cache, "IPC_LOCK")
+	require.NotContains(t, cache, "--require-rdma", "the node must start under a low limit on locked memory")
+
+	const privileged = values + "--set rdma.ipcLock=true,rdma.require=true "
+	require.Contains(t, sh.run(t, privileged+"-s templates/cache.yaml"), "IPC_LOCK")
+	others := sh.run(t, privileged+"-s templates/servers.yaml -s templates/csi.yaml")
+	for _, unwanted := range []string{"rdma/hca", "roce", "hugepages", "IPC_LOCK", "--require-rdma"} {
+		require.NotContains(t, others, unwanted)
+	}
+	require.Contains(t, others, "--transports=shm,tcp")
+
+	driver := sh.run(t, template+"--set csi.rdma.resource=rdma/hca,csi.rdma.network=roce -s templates/csi.yaml")
+	require.Equal(t, 1, strings.Count(driver, "rdma/hca"), "only the mounter needs a device")
+	require.Equal(t, 1, strings.Count(driver, "roce"))
 }

@@ -92,6 +92,39 @@ imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
 {{- end }}
 {{- end }}
 
+{{/* The annotations of a pod that reads or serves values. The argument has the values of its component. */}}
+{{- define "kvd.annotations" -}}
+{{- $annotations := deepCopy (.podAnnotations | default dict) }}
+{{- with .rdma.network }}
+  {{- $_ := set $annotations "k8s.v1.cni.cncf.io/networks" . }}
+{{- end }}
+{{- toJson $annotations }}
+{{- end }}
+
+{{/* The limits that get such a pod its device and its huge pages. The argument is the same. */}}
+{{- define "kvd.deviceLimits" -}}
+{{- $limits := dict }}
+{{- with .rdma.resource }}
+  {{- $_ := set $limits . $.rdma.count }}
+{{- end }}
+{{- with .hugePages }}
+  {{- $_ := set $limits "hugepages-2Mi" . }}
+{{- end }}
+{{- toJson $limits }}
+{{- end }}
+
+{{/* Not empty if the values give RDMA devices only to other components. A pod can see its host's devices even if it
+may not use them, which health would report. The argument is (list $ VALUES_OF_THE_COMPONENT). */}}
+{{- define "kvd.withoutRDMA" -}}
+{{- $all := (first .).Values }}
+{{- if and (not (last .).rdma.resource) (or $all.servers.rdma.resource $all.cache.rdma.resource $all.csi.rdma.resource) }}true{{ end }}
+{{- end }}
+
+{{/* A size such as 8Gi in MiB. */}}
+{{- define "kvd.mebibytes" -}}
+{{ mul (regexFind "^[0-9]+" . | int64) (get (dict "Mi" 1 "Gi" 1024 "Ti" 1048576) (trunc -2 .)) }}
+{{- end }}
+
 {{- define "kvd.network" -}}
 hostNetwork: {{ .Values.hostNetwork }}
 dnsPolicy: ClusterFirstWithHostNet

@@ -11,6 +11,7 @@
 */}}
 {{- define "kvd.node" -}}
 {{- $ := .root }}
+{{- $ipcLock := and $.Values.rdma.ipcLock .values.rdma.resource (not .idle) }}
 {{- $hostMounts := append .hostMounts (dict "name" "shm" "mountPath" "/run/kvd/shm") -}}
 {{ include "kvd.pod" (list $ .values) }}
 {{ include "kvd.network" $ }}
@@ -41,6 +42,10 @@ containers:
     {{- if .idle }}
     command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
     {{- else }}
+    {{- if $ipcLock }}
+    # Kubernetes gives capabilities only to root, so the container drops its user and the others itself.
+    command: [setpriv, --reuid=7400, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvd]
+    {{- end }}
     args:
       - start
       - --data-dir=/var/lib/kvd/data
@@ -49,7 +54,13 @@ containers:
       - --join={{ include "kvd.seeds" $ }}
       - --host=$(NODE_NAME)
       - --zone=$(NODE_ZONE)
+      {{- if .values.hugePages }}
+      - --memory={{ add (include "kvd.mebibytes" .values.memory) (include "kvd.mebibytes" .values.hugePages) }}MiB
+      - --arena-size={{ .values.hugePages }}B
+      - --huge-pages
+      {{- else }}
       - --memory={{ .values.memory }}B
+      {{- end }}
       - --shm-dir=/run/kvd/shm
       - --shm-uids=any
       - --credentials=/etc/kvd/credentials
@@ -57,7 +68,9 @@ containers:
       - --auth-kubernetes=https://kubernetes.default.svc
       - --flush-timeout={{ int $.Values.flushTimeoutSeconds }}s
       - --log-format=json
-      {{- if $.Values.rdma.resource }}
+      {{- if include "kvd.withoutRDMA" (list $ .values) }}
+      - --transports=shm,tcp
+      {{- else if $.Values.rdma.require }}
       - --require-rdma
       {{- end }}
       {{- range $.Values.stores }}
@@ -111,11 +124,19 @@ containers:
         memory: {{ .values.memory }}
       limits:
         memory: {{ .values.memory }}
-        {{- with $.Values.rdma.resource }}
-        {{ . }}: {{ $.Values.rdma.count }}
+        {{- with include "kvd.deviceLimits" .values | fromJson }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
     securityContext:
+      {{- if $ipcLock }}
+      runAsNonRoot: false
+      runAsUser: 0
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities: { drop: [ALL], add: [IPC_LOCK, SETUID] }
+      {{- else }}
       {{- include "kvd.unprivilegedContainer" $ | nindent 6 }}
+      {{- end }}
     volumeMounts:
       - { name: credentials, mountPath: /etc/kvd/credentials, readOnly: true }
       {{- range concat .mounts $hostMounts $.Values.extraVolumeMounts }}

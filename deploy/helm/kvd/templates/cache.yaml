@@ -25,7 +25,7 @@ spec:
     metadata:
       labels:
         {{- $labels | nindent 8 }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      annotations: {{ include "kvd.annotations" .Values.cache }}
     spec:
       {{- include "kvd.node" $node | nindent 6 }}
 ---

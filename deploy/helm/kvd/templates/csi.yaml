@@ -18,6 +18,10 @@ spec:
 {{- $labels := include "kvd.component" (list $ $component) }}
 {{- $dir := printf "/run/%s/csi" (include "kvd.hostDir" $) }}
 {{- $kubeletDir := $.Values.csi.kubeletDir }}
+{{- $annotations := $.Values.csi.podAnnotations | default dict }}
+{{- if eq $component "mounter" }}
+  {{- $annotations = include "kvd.annotations" $.Values.csi | fromJson }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -34,7 +38,7 @@ spec:
       labels:
         {{- $labels | nindent 8 }}
       # A host's jobs need their mounts until they have saved their last checkpoint.
-      annotations: {{ merge (dict "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false") $.Values.podAnnotations | toJson }}
+      annotations: {{ merge (dict "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false") $annotations | toJson }}
     spec:
       {{- include "kvd.pod" (list $ $.Values.csi) | nindent 6 }}
       {{- include "kvd.network" $ | nindent 6 }}
@@ -62,6 +66,9 @@ spec:
             - name: KVD_ENDPOINTS
               value: {{ include "kvd.seeds" $ }},{{ $.Release.Name }}-cache.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:7410
             {{- include "kvd.clientEnv" $ | nindent 12 }}
+            {{- if include "kvd.withoutRDMA" (list $ $.Values.csi) }}
+            - { name: KVD_RDMA_DENY_DEVICES, value: "*" }
+            {{- end }}
           readinessProbe:
             exec: { command: [kvd-csi, ready, --dir={{ $dir }}] }
             timeoutSeconds: 5
@@ -71,7 +78,11 @@ spec:
           resources:
             requests: { cpu: 10m, memory: 64Mi }
           {{- else }}
-          resources: {{ toJson $.Values.csi.mounterResources }}
+          {{- $resources := deepCopy ($.Values.csi.mounterResources | default dict) }}
+          {{- with include "kvd.deviceLimits" $.Values.csi | fromJson }}
+            {{- $resources = merge $resources (dict "limits" .) }}
+          {{- end }}
+          resources: {{ toJson $resources }}
           {{- end }}
           volumeMounts:
             - { name: credentials, mountPath: /etc/kvd/credentials, readOnly: true }

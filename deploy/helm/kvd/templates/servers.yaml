@@ -18,7 +18,7 @@ spec:
     metadata:
       labels:
         {{- $labels | nindent 8 }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      annotations: {{ include "kvd.annotations" .Values.servers }}
     spec:
       # A preference, because hosts without a zone would otherwise be ruled out.
       affinity:

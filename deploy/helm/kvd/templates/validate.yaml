@@ -25,6 +25,17 @@
 {{- if and .hostNetwork (ne .servers.antiAffinity "required") }}
   {{- fail "with hostNetwork, servers on one host would use the same ports; set servers.antiAffinity=required" }}
 {{- end }}
+{{- range $name, $component := pick . "servers" "cache" "csi" }}
+  {{- if and $component.rdma.network $.Values.hostNetwork }}
+    {{- fail (printf "%s.rdma.network has no effect with hostNetwork; unset one of them" $name) }}
+  {{- end }}
+  {{- if and $component.rdma.network (not $component.rdma.resource) }}
+    {{- fail (printf "%s.rdma.network needs a device; set %s.rdma.resource" $name $name) }}
+  {{- end }}
+{{- end }}
+{{- if and (or .rdma.ipcLock .rdma.require) (not (or .servers.rdma.resource .cache.rdma.resource)) }}
+  {{- fail "rdma.ipcLock and rdma.require apply to nodes with a device; set cache.rdma.resource or servers.rdma.resource" }}
+{{- end }}
 {{- if gt (include "kvd.hostDir" $ | len) 70 }}
   {{- fail "the release name and its namespace are too long for a socket's path; use at most 65 characters for both" }}
 {{- end }}
