@@ -35,6 +35,13 @@ type Provider interface {
 	NewInitiator(cfg InitiatorConfig) (Initiator, error)
 }
 
+// DeviceFinder is implemented by providers that need an RDMA device.
+type DeviceFinder interface {
+	// HasDevice reports whether the host has a device that the settings do not exclude, whether or
+	// not it works. It opens no device.
+	HasDevice() bool
+}
+
 // TargetConfig holds the server settings common to all providers. Transport-specific settings are
 // fields of the Provider.
 type TargetConfig struct {
@@ -207,8 +214,8 @@ type Confidential interface {
 // RLIMIT_MEMLOCK and device limits and takes time proportional to the region size, so
 // latency-sensitive callers should register in the background.
 type Pinning interface {
-	// TryPin checks that the limits allow pinning the given amount of memory on every device. Its
-	// cost does not depend on the amount. It returns ErrExhausted, naming the limit to raise.
+	// TryPin checks that every device can register the given amount of memory, which briefly takes as
+	// much of the devices' resources. It returns ErrExhausted, naming the limit to raise.
 	TryPin(bytes uint64) error
 }
 

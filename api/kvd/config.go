@@ -91,8 +91,9 @@ type Config struct {
 	// and counted in Stats.
 	Transport string
 	// RequireRDMA makes Dial fail with ErrNoRDMA unless every reachable node can be read through an
-	// RDMA device. Shared memory does not qualify. If a device fails later, the node is read over
-	// gRPC, never tcp, until the device recovers. To check this, Dial connects to every node.
+	// RDMA device. Shared memory does not qualify. To check this, Dial connects to every node, and
+	// waits for it to register its memory. Reads fail with ErrNoRDMA if a node later reaches a limit
+	// of its device. While a link or device is down, the node is read over gRPC, never tcp.
 	RequireRDMA bool
 	// HostID identifies this host. Shared memory is tried for nodes with the same ID. The default
 	// is detected.

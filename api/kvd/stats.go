@@ -5,6 +5,8 @@ package kvd
 type Stats struct {
 	// Gets counts completed gets, including those that returned ErrNotFound.
 	Gets []GetCount
+	// Bytes counts the bytes of values by what has carried them: a provider name or "grpc".
+	Bytes map[string]uint64
 
 	ObjectReads uint64 // READs of objects
 	BucketReads uint64 // READs of index buckets
@@ -71,7 +73,8 @@ type TransportFallback struct {
 	Count  uint64
 }
 
-// PeerStats describes the Client's connection to one node.
+// PeerStats describes the Client's connection to one node. Some reads take gRPC whatever its transport;
+// see Stats.Bytes.
 type PeerStats struct {
 	NodeID      uint64
 	Address     string
@@ -142,6 +145,7 @@ func (s Stats) Sub(earlier Stats) Stats {
 			d.TransportFallbacks = append(d.TransportFallbacks, f)
 		}
 	}
+	d.Bytes = subCounts(s.Bytes, earlier.Bytes)
 	d.Retries = subCounts(s.Retries, earlier.Retries)
 	d.Fallbacks = subCounts(s.Fallbacks, earlier.Fallbacks)
 	return d

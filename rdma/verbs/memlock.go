@@ -76,53 +76,77 @@ func statusField(status, name string, base int) int64 {
 }
 
 const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK= (in Kubernetes, " +
-	"set it on the container runtime's unit; IPC_LOCK works only for containers that run as root)"
+	"set that on the container runtime's unit, or the chart's rdma.ipcLock)"
 
-// trialBytes is the most that TryPin registers. It exceeds the usual defaults of RLIMIT_MEMLOCK, so
-// the trial also shows whether CAP_IPC_LOCK has any effect, which it does not in a user namespace.
-const trialBytes = 16 << 20
+const (
+	// minTrialBytes and maxTrialRegions decide the size of the buffer that TryPin registers.
+	minTrialBytes   = 16 << 20
+	maxTrialRegions = 4096
+)
 
-// TryPin implements rdma.Pinning. It compares the size with the limits and registers only a small
-// buffer, because pinning a large arena takes minutes.
+// TryPin implements rdma.Pinning. No device reports how many pages it can translate, so TryPin has to
+// ask for them. It registers one buffer many times, which counts against the limits like as many
+// buffers, but takes neither their memory nor the minutes to fault it in.
 func (t *target) TryPin(size uint64) error {
 	if size == 0 {
 		return nil
 	}
-	trial, err := rdma.AllocMemory("kvd-trial", min(size, trialBytes), rdma.MemoryOptions{Shareable: true})
+	trialBytes := min(size, max(minTrialBytes, size/maxTrialRegions))
+	trial, err := rdma.AllocMemory("kvd-trial", trialBytes, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
 		return fmt.Errorf("verbs: trial registration: %w", err)
 	}
 	defer func() { _ = trial.Free() }()
+	trial.Populate(0, trial.Size())
 	t.topo.RLock()
 	defer t.topo.RUnlock()
-	limit := memlock()
-	pinned := uint64(limit.Pinned)
+	// Each device's registrations count separately against RLIMIT_MEMLOCK, so all must exist at once.
+	var held trialRegions
+	defer held.release()
 	for n := range t.topo.nics {
 		if !t.devices.current.Load().uses(n) {
 			continue
 		}
-		pinned += size // each device's registration counts separately
-		if limit.Soft >= 0 && !limit.Exempt && pinned > uint64(limit.Soft) {
-			return registrationError(syscall.ENOMEM, n.name, size, 1, n.attr)
-		}
-		if err := tryRegister(n, trial.Bytes()); err != nil {
-			return registrationError(err, n.name, size, 1, n.attr)
+		if err := held.register(n, trial.Bytes(), size); err != nil {
+			return registrationError(err, n.name, size, len(held.mrs)+1, n.attr)
 		}
 	}
 	return nil
 }
 
-// tryRegister registers b with device n and releases it again.
-func tryRegister(n *nic, b []byte) error {
+// trialRegions holds the registrations of TryPin.
+type trialRegions struct {
+	pds []*ibv.PD
+	mrs []*ibv.MR
+}
+
+// register registers b with device n until that adds up to the given size.
+func (r *trialRegions) register(n *nic, b []byte, size uint64) error {
 	pd, err := n.ctx.NewPD()
 	if err != nil {
 		return err
 	}
-	mr, err := pd.RegMR(b, ibv.AccessRemoteRead)
-	if err == nil {
-		err = mr.Close()
+	r.pds = append(r.pds, pd)
+	for size > 0 {
+		length := min(size, uint64(len(b)))
+		mr, err := pd.RegMR(b[:length], ibv.AccessRemoteRead)
+		if err != nil {
+			return err
+		}
+		r.mrs = append(r.mrs, mr)
+		size -= length
 	}
-	return errors.Join(err, pd.Close())
+	return nil
+}
+
+// release ignores errors, since closing the device releases whatever remains.
+func (r *trialRegions) release() {
+	for _, mr := range r.mrs {
+		_ = mr.Close()
+	}
+	for _, pd := range r.pds {
+		_ = pd.Close()
+	}
 }
 
 // registrationError explains a failed memory registration, including the relevant limits and how to

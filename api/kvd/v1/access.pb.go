@@ -753,12 +753,14 @@ func (x *SessionClosing) GetReason() string {
 }
 
 type ConnectRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	SessionId     []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
-	Transport     string                 `protobuf:"bytes,2,opt,name=transport,proto3" json:"transport,omitempty"`
-	Offer         []byte                 `protobuf:"bytes,3,opt,name=offer,proto3" json:"offer,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	SessionId []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
+	Transport string                 `protobuf:"bytes,2,opt,name=transport,proto3" json:"transport,omitempty"`
+	Offer     []byte                 `protobuf:"bytes,3,opt,name=offer,proto3" json:"offer,omitempty"`
+	// Whether to answer only when the memory that the namespace had at its first connection is registered.
+	AwaitRegistration bool `protobuf:"varint,4,opt,name=await_registration,json=awaitRegistration,proto3" json:"await_registration,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ConnectRequest) Reset() {
@@ -810,6 +812,13 @@ func (x *ConnectRequest) GetOffer() []byte {
 		return x.Offer
 	}
 	return nil
+}
+
+func (x *ConnectRequest) GetAwaitRegistration() bool {
+	if x != nil {
+		return x.AwaitRegistration
+	}
+	return false
 }
 
 type ConnectResponse struct {
@@ -1558,12 +1567,14 @@ type ClientUsage struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Reads          uint64                 `protobuf:"varint,1,opt,name=reads,proto3" json:"reads,omitempty"`
 	ReadBytes      uint64                 `protobuf:"varint,2,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
-	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"`
-	Fallback       string                 `protobuf:"bytes,4,opt,name=fallback,proto3" json:"fallback,omitempty"` // Code for why a preferred transport is not in use; empty if it is.
+	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"` // The one that has carried the most bytes, or else that of the connection.
+	Fallback       string                 `protobuf:"bytes,4,opt,name=fallback,proto3" json:"fallback,omitempty"`   // Code for why a preferred transport is not in use; empty if it is.
 	FallbackDetail string                 `protobuf:"bytes,5,opt,name=fallback_detail,json=fallbackDetail,proto3" json:"fallback_detail,omitempty"`
 	LookupNs       uint64                 `protobuf:"varint,6,opt,name=lookup_ns,json=lookupNs,proto3" json:"lookup_ns,omitempty"` // Time in requests for what the origin has, summed over concurrent ones.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Why the client does not use its host's RDMA device. Empty if it does, has none, or is configured not to.
+	RdmaFault     string `protobuf:"bytes,7,opt,name=rdma_fault,json=rdmaFault,proto3" json:"rdma_fault,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClientUsage) Reset() {
@@ -1636,6 +1647,13 @@ func (x *ClientUsage) GetLookupNs() uint64 {
 		return x.LookupNs
 	}
 	return 0
+}
+
+func (x *ClientUsage) GetRdmaFault() string {
+	if x != nil {
+		return x.RdmaFault
+	}
+	return ""
 }
 
 type ReportReadsResponse struct {
@@ -1986,12 +2004,13 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x04role\x18\x05 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x17\n" +
 	"\ahost_id\x18\x06 \x01(\tR\x06hostId\"(\n" +
 	"\x0eSessionClosing\x12\x16\n" +
-	"\x06reason\x18\x01 \x01(\tR\x06reason\"c\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\"\x92\x01\n" +
 	"\x0eConnectRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1c\n" +
 	"\ttransport\x18\x02 \x01(\tR\ttransport\x12\x14\n" +
-	"\x05offer\x18\x03 \x01(\fR\x05offer\")\n" +
+	"\x05offer\x18\x03 \x01(\fR\x05offer\x12-\n" +
+	"\x12await_registration\x18\x04 \x01(\bR\x11awaitRegistration\")\n" +
 	"\x0fConnectResponse\x12\x16\n" +
 	"\x06answer\x18\x01 \x01(\fR\x06answer\"g\n" +
 	"\x0eRegionsRequest\x12\x1d\n" +
@@ -2053,7 +2072,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"blocked_ns\x18\a \x01(\x04R\tblockedNs\x12&\n" +
 	"\x0floop_elapsed_ns\x18\b \x01(\x04R\rloopElapsedNs\x12 \n" +
 	"\floop_wait_ns\x18\t \x01(\x04R\n" +
-	"loopWaitNs\"\xc2\x01\n" +
+	"loopWaitNs\"\xe1\x01\n" +
 	"\vClientUsage\x12\x14\n" +
 	"\x05reads\x18\x01 \x01(\x04R\x05reads\x12\x1d\n" +
 	"\n" +
@@ -2061,7 +2080,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\ttransport\x18\x03 \x01(\tR\ttransport\x12\x1a\n" +
 	"\bfallback\x18\x04 \x01(\tR\bfallback\x12'\n" +
 	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\x12\x1b\n" +
-	"\tlookup_ns\x18\x06 \x01(\x04R\blookupNs\"Y\n" +
+	"\tlookup_ns\x18\x06 \x01(\x04R\blookupNs\x12\x1d\n" +
+	"\n" +
+	"rdma_fault\x18\a \x01(\tR\trdmaFault\"Y\n" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +

@@ -141,7 +141,7 @@ func (x FixedLimit_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FixedLimit_Kind.Descriptor instead.
 func (FixedLimit_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28, 0}
 }
 
 // NodeRecord is a node's entry in the replicated registry. The record of a cache node is deleted
@@ -1053,6 +1053,7 @@ type StatusResponse struct {
 	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // That of a namespace which has not been rolled back.
 	Pairs                    *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
 	Protocol                 uint32       `protobuf:"varint,64,opt,name=protocol,proto3" json:"protocol,omitempty"` // The newest protocol version that the node supports.
+	Rdma                     *RDMAStatus  `protobuf:"bytes,70,opt,name=rdma,proto3" json:"rdma,omitempty"`          // Unset if the node is configured not to use RDMA.
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1353,6 +1354,82 @@ func (x *StatusResponse) GetProtocol() uint32 {
 	return 0
 }
 
+func (x *StatusResponse) GetRdma() *RDMAStatus {
+	if x != nil {
+		return x.Rdma
+	}
+	return nil
+}
+
+// RDMAStatus says what keeps reads from a node off RDMA devices. Its texts are human-readable.
+type RDMAStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	HasDevice     bool                   `protobuf:"varint,1,opt,name=has_device,json=hasDevice,proto3" json:"has_device,omitempty"`
+	Fault         string                 `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`                                        // Why the node does not serve all of its memory over its device.
+	Clients       []*RDMAStatus_Client   `protobuf:"bytes,3,rep,name=clients,proto3" json:"clients,omitempty"`                                    // A limited number, with distinct faults.
+	HugePageFault string                 `protobuf:"bytes,4,opt,name=huge_page_fault,json=hugePageFault,proto3" json:"huge_page_fault,omitempty"` // Why registered memory has small pages.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RDMAStatus) Reset() {
+	*x = RDMAStatus{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RDMAStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RDMAStatus) ProtoMessage() {}
+
+func (x *RDMAStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RDMAStatus.ProtoReflect.Descriptor instead.
+func (*RDMAStatus) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *RDMAStatus) GetHasDevice() bool {
+	if x != nil {
+		return x.HasDevice
+	}
+	return false
+}
+
+func (x *RDMAStatus) GetFault() string {
+	if x != nil {
+		return x.Fault
+	}
+	return ""
+}
+
+func (x *RDMAStatus) GetClients() []*RDMAStatus_Client {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
+func (x *RDMAStatus) GetHugePageFault() string {
+	if x != nil {
+		return x.HugePageFault
+	}
+	return ""
+}
+
 // PairCounts describes the cluster's pairs of partners. Such a pair has the two copies of the large
 // values that are written on one host.
 type PairCounts struct {
@@ -1366,7 +1443,7 @@ type PairCounts struct {
 
 func (x *PairCounts) Reset() {
 	*x = PairCounts{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1378,7 +1455,7 @@ func (x *PairCounts) String() string {
 func (*PairCounts) ProtoMessage() {}
 
 func (x *PairCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1391,7 +1468,7 @@ func (x *PairCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairCounts.ProtoReflect.Descriptor instead.
 func (*PairCounts) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PairCounts) GetTotal() uint32 {
@@ -1428,7 +1505,7 @@ type OriginFault struct {
 
 func (x *OriginFault) Reset() {
 	*x = OriginFault{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1440,7 +1517,7 @@ func (x *OriginFault) String() string {
 func (*OriginFault) ProtoMessage() {}
 
 func (x *OriginFault) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1453,7 +1530,7 @@ func (x *OriginFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginFault.ProtoReflect.Descriptor instead.
 func (*OriginFault) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *OriginFault) GetNamespace() string {
@@ -1499,7 +1576,7 @@ type CacheDrive struct {
 
 func (x *CacheDrive) Reset() {
 	*x = CacheDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1588,7 @@ func (x *CacheDrive) String() string {
 func (*CacheDrive) ProtoMessage() {}
 
 func (x *CacheDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1601,7 @@ func (x *CacheDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheDrive.ProtoReflect.Descriptor instead.
 func (*CacheDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CacheDrive) GetDir() string {
@@ -1576,7 +1653,7 @@ type WriteDrive struct {
 
 func (x *WriteDrive) Reset() {
 	*x = WriteDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1588,7 +1665,7 @@ func (x *WriteDrive) String() string {
 func (*WriteDrive) ProtoMessage() {}
 
 func (x *WriteDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1601,7 +1678,7 @@ func (x *WriteDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive.ProtoReflect.Descriptor instead.
 func (*WriteDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WriteDrive) GetDir() string {
@@ -1654,7 +1731,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1743,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1756,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1754,7 +1831,7 @@ type CreateNamespaceRequest struct {
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1766,7 +1843,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1779,7 +1856,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -1889,7 +1966,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +1978,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +1991,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1942,7 +2019,7 @@ type UpdateNamespaceRequest struct {
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1954,7 +2031,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1967,7 +2044,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -2042,7 +2119,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2054,7 +2131,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2067,7 +2144,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -2088,7 +2165,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2100,7 +2177,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2113,7 +2190,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -2138,7 +2215,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2150,7 +2227,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +2240,7 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 type EvictURLRequest struct {
@@ -2176,7 +2253,7 @@ type EvictURLRequest struct {
 
 func (x *EvictURLRequest) Reset() {
 	*x = EvictURLRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2188,7 +2265,7 @@ func (x *EvictURLRequest) String() string {
 func (*EvictURLRequest) ProtoMessage() {}
 
 func (x *EvictURLRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2201,7 +2278,7 @@ func (x *EvictURLRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictURLRequest.ProtoReflect.Descriptor instead.
 func (*EvictURLRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *EvictURLRequest) GetUrl() string {
@@ -2228,7 +2305,7 @@ type EvictURLResponse struct {
 
 func (x *EvictURLResponse) Reset() {
 	*x = EvictURLResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2240,7 +2317,7 @@ func (x *EvictURLResponse) String() string {
 func (*EvictURLResponse) ProtoMessage() {}
 
 func (x *EvictURLResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2253,7 +2330,7 @@ func (x *EvictURLResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictURLResponse.ProtoReflect.Descriptor instead.
 func (*EvictURLResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *EvictURLResponse) GetOrigins() []string {
@@ -2283,7 +2360,7 @@ type FixedLimit struct {
 
 func (x *FixedLimit) Reset() {
 	*x = FixedLimit{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2295,7 +2372,7 @@ func (x *FixedLimit) String() string {
 func (*FixedLimit) ProtoMessage() {}
 
 func (x *FixedLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2308,7 +2385,7 @@ func (x *FixedLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FixedLimit.ProtoReflect.Descriptor instead.
 func (*FixedLimit) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FixedLimit) GetKind() FixedLimit_Kind {
@@ -2347,7 +2424,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2359,7 +2436,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2372,7 +2449,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 type UsageResponse struct {
@@ -2384,7 +2461,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2396,7 +2473,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2409,7 +2486,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -2442,7 +2519,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2454,7 +2531,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2467,7 +2544,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -2555,7 +2632,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2567,7 +2644,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2580,7 +2657,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 type ListNamespacesResponse struct {
@@ -2592,7 +2669,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2604,7 +2681,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2617,7 +2694,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2637,7 +2714,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2726,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2739,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2687,7 +2764,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2699,7 +2776,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2712,7 +2789,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2730,7 +2807,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2742,7 +2819,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2755,7 +2832,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2800,7 +2877,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2812,7 +2889,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2825,7 +2902,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2876,7 +2953,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2888,7 +2965,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2901,7 +2978,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2948,7 +3025,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2960,7 +3037,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2973,7 +3050,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2994,7 +3071,7 @@ type GrantAccountRequest struct {
 
 func (x *GrantAccountRequest) Reset() {
 	*x = GrantAccountRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3006,7 +3083,7 @@ func (x *GrantAccountRequest) String() string {
 func (*GrantAccountRequest) ProtoMessage() {}
 
 func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3019,7 +3096,7 @@ func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
 func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GrantAccountRequest) GetAccount() string {
@@ -3046,7 +3123,7 @@ type GrantAccountResponse struct {
 
 func (x *GrantAccountResponse) Reset() {
 	*x = GrantAccountResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3058,7 +3135,7 @@ func (x *GrantAccountResponse) String() string {
 func (*GrantAccountResponse) ProtoMessage() {}
 
 func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3071,7 +3148,7 @@ func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
 func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GrantAccountResponse) GetToken() *TokenInfo {
@@ -3096,7 +3173,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3108,7 +3185,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3121,7 +3198,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 type ListTokensResponse struct {
@@ -3133,7 +3210,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3145,7 +3222,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3158,7 +3235,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -3177,7 +3254,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3189,7 +3266,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3202,7 +3279,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -3220,7 +3297,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3232,7 +3309,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3245,7 +3322,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 type RotateKeysRequest struct {
@@ -3257,7 +3334,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3269,7 +3346,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3282,7 +3359,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -3301,7 +3378,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3313,7 +3390,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3326,7 +3403,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -3334,6 +3411,59 @@ func (x *RotateKeysResponse) GetSessions() uint32 {
 		return x.Sessions
 	}
 	return 0
+}
+
+// Client is a client whose host has a device, but which reads from the node by other means.
+type RDMAStatus_Client struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Fault         string                 `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RDMAStatus_Client) Reset() {
+	*x = RDMAStatus_Client{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RDMAStatus_Client) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RDMAStatus_Client) ProtoMessage() {}
+
+func (x *RDMAStatus_Client) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RDMAStatus_Client.ProtoReflect.Descriptor instead.
+func (*RDMAStatus_Client) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14, 0}
+}
+
+func (x *RDMAStatus_Client) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RDMAStatus_Client) GetFault() string {
+	if x != nil {
+		return x.Fault
+	}
+	return ""
 }
 
 // Leftovers is a directory with the copies that the node had in another cluster.
@@ -3348,7 +3478,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3360,7 +3490,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3373,7 +3503,7 @@ func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive_Leftovers.ProtoReflect.Descriptor instead.
 func (*WriteDrive_Leftovers) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18, 0}
 }
 
 func (x *WriteDrive_Leftovers) GetDir() string {
@@ -3470,7 +3600,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xf6\f\n" +
+	"\rStatusRequest\"\x9e\r\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3514,10 +3644,21 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12(\n" +
 	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x12\x1a\n" +
-	"\bprotocol\x18@ \x01(\rR\bprotocol\x1aA\n" +
+	"\bprotocol\x18@ \x01(\rR\bprotocol\x12&\n" +
+	"\x04rdma\x18F \x01(\v2\x12.kvd.v1.RDMAStatusR\x04rdma\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\\\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x01\n" +
+	"\n" +
+	"RDMAStatus\x12\x1d\n" +
+	"\n" +
+	"has_device\x18\x01 \x01(\bR\thasDevice\x12\x14\n" +
+	"\x05fault\x18\x02 \x01(\tR\x05fault\x123\n" +
+	"\aclients\x18\x03 \x03(\v2\x19.kvd.v1.RDMAStatus.ClientR\aclients\x12&\n" +
+	"\x0fhuge_page_fault\x18\x04 \x01(\tR\rhugePageFault\x1a2\n" +
+	"\x06Client\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05fault\x18\x02 \x01(\tR\x05fault\"\\\n" +
 	"\n" +
 	"PairCounts\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\rR\x05total\x12\x1b\n" +
@@ -3727,7 +3868,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(FixedLimit_Kind)(0),            // 1: kvd.v1.FixedLimit.Kind
@@ -3745,120 +3886,124 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*PlannedMove)(nil),             // 13: kvd.v1.PlannedMove
 	(*StatusRequest)(nil),           // 14: kvd.v1.StatusRequest
 	(*StatusResponse)(nil),          // 15: kvd.v1.StatusResponse
-	(*PairCounts)(nil),              // 16: kvd.v1.PairCounts
-	(*OriginFault)(nil),             // 17: kvd.v1.OriginFault
-	(*CacheDrive)(nil),              // 18: kvd.v1.CacheDrive
-	(*WriteDrive)(nil),              // 19: kvd.v1.WriteDrive
-	(*ArenaStatus)(nil),             // 20: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 21: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 22: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 23: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 24: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 25: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 26: kvd.v1.DropNamespaceResponse
-	(*EvictURLRequest)(nil),         // 27: kvd.v1.EvictURLRequest
-	(*EvictURLResponse)(nil),        // 28: kvd.v1.EvictURLResponse
-	(*FixedLimit)(nil),              // 29: kvd.v1.FixedLimit
-	(*UsageRequest)(nil),            // 30: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 31: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 32: kvd.v1.NamespaceUsage
-	(*ListNamespacesRequest)(nil),   // 33: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 34: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 35: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 36: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 37: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 38: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 39: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 40: kvd.v1.CreateTokenResponse
-	(*GrantAccountRequest)(nil),     // 41: kvd.v1.GrantAccountRequest
-	(*GrantAccountResponse)(nil),    // 42: kvd.v1.GrantAccountResponse
-	(*ListTokensRequest)(nil),       // 43: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 44: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 45: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 46: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 47: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 48: kvd.v1.RotateKeysResponse
-	nil,                             // 49: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*WriteDrive_Leftovers)(nil),    // 50: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                       // 51: kvd.v1.Role
-	(*Member)(nil),                  // 52: kvd.v1.Member
-	(*ShardReplica)(nil),            // 53: kvd.v1.ShardReplica
-	(*StateStatus)(nil),             // 54: kvd.v1.StateStatus
-	(*Timeline)(nil),                // 55: kvd.v1.Timeline
-	(*NamespaceInfo)(nil),           // 56: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 57: kvd.v1.Backlog
+	(*RDMAStatus)(nil),              // 16: kvd.v1.RDMAStatus
+	(*PairCounts)(nil),              // 17: kvd.v1.PairCounts
+	(*OriginFault)(nil),             // 18: kvd.v1.OriginFault
+	(*CacheDrive)(nil),              // 19: kvd.v1.CacheDrive
+	(*WriteDrive)(nil),              // 20: kvd.v1.WriteDrive
+	(*ArenaStatus)(nil),             // 21: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),  // 22: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil), // 23: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),  // 24: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 25: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 26: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 27: kvd.v1.DropNamespaceResponse
+	(*EvictURLRequest)(nil),         // 28: kvd.v1.EvictURLRequest
+	(*EvictURLResponse)(nil),        // 29: kvd.v1.EvictURLResponse
+	(*FixedLimit)(nil),              // 30: kvd.v1.FixedLimit
+	(*UsageRequest)(nil),            // 31: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 32: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 33: kvd.v1.NamespaceUsage
+	(*ListNamespacesRequest)(nil),   // 34: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 35: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 36: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 37: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 38: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 39: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 40: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 41: kvd.v1.CreateTokenResponse
+	(*GrantAccountRequest)(nil),     // 42: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),    // 43: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),       // 44: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 45: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 46: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 47: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 48: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 49: kvd.v1.RotateKeysResponse
+	nil,                             // 50: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*RDMAStatus_Client)(nil),       // 51: kvd.v1.RDMAStatus.Client
+	(*WriteDrive_Leftovers)(nil),    // 52: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                       // 53: kvd.v1.Role
+	(*Member)(nil),                  // 54: kvd.v1.Member
+	(*ShardReplica)(nil),            // 55: kvd.v1.ShardReplica
+	(*StateStatus)(nil),             // 56: kvd.v1.StateStatus
+	(*Timeline)(nil),                // 57: kvd.v1.Timeline
+	(*NamespaceInfo)(nil),           // 58: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 59: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	51, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	53, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
 	3,  // 2: kvd.v1.NodeRecord.capacity:type_name -> kvd.v1.NodeCapacity
 	6,  // 3: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	2,  // 4: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	13, // 5: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	52, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	53, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	20, // 8: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	49, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	18, // 10: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	19, // 11: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
-	29, // 12: kvd.v1.StatusResponse.limits:type_name -> kvd.v1.FixedLimit
-	17, // 13: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	51, // 14: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	54, // 15: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	55, // 16: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
-	16, // 17: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
-	50, // 18: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	56, // 19: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	56, // 20: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	1,  // 21: kvd.v1.FixedLimit.kind:type_name -> kvd.v1.FixedLimit.Kind
-	32, // 22: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	57, // 23: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	56, // 24: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	37, // 25: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	37, // 26: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	38, // 27: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	37, // 28: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	38, // 29: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	38, // 30: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	14, // 31: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	21, // 32: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	33, // 33: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	23, // 34: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	25, // 35: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	27, // 36: kvd.v1.Cluster.EvictURL:input_type -> kvd.v1.EvictURLRequest
-	30, // 37: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	35, // 38: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	39, // 39: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	41, // 40: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	43, // 41: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	45, // 42: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	47, // 43: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	4,  // 44: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	7,  // 45: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	9,  // 46: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	11, // 47: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	15, // 48: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	22, // 49: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	34, // 50: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	24, // 51: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	26, // 52: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	28, // 53: kvd.v1.Cluster.EvictURL:output_type -> kvd.v1.EvictURLResponse
-	31, // 54: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	36, // 55: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	40, // 56: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	42, // 57: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	44, // 58: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	46, // 59: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	48, // 60: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	5,  // 61: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	8,  // 62: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	10, // 63: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	12, // 64: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	48, // [48:65] is the sub-list for method output_type
-	31, // [31:48] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	54, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	55, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	21, // 8: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	50, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	19, // 10: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	20, // 11: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
+	30, // 12: kvd.v1.StatusResponse.limits:type_name -> kvd.v1.FixedLimit
+	18, // 13: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	53, // 14: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	56, // 15: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	57, // 16: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
+	17, // 17: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
+	16, // 18: kvd.v1.StatusResponse.rdma:type_name -> kvd.v1.RDMAStatus
+	51, // 19: kvd.v1.RDMAStatus.clients:type_name -> kvd.v1.RDMAStatus.Client
+	52, // 20: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	58, // 21: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	58, // 22: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	1,  // 23: kvd.v1.FixedLimit.kind:type_name -> kvd.v1.FixedLimit.Kind
+	33, // 24: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	59, // 25: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	58, // 26: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	38, // 27: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	38, // 28: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	39, // 29: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	38, // 30: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	39, // 31: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	39, // 32: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	14, // 33: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	22, // 34: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	34, // 35: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	24, // 36: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	26, // 37: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	28, // 38: kvd.v1.Cluster.EvictURL:input_type -> kvd.v1.EvictURLRequest
+	31, // 39: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	36, // 40: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	40, // 41: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	42, // 42: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	44, // 43: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	46, // 44: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	48, // 45: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	4,  // 46: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	7,  // 47: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	9,  // 48: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	11, // 49: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	15, // 50: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	23, // 51: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	35, // 52: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	25, // 53: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	27, // 54: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	29, // 55: kvd.v1.Cluster.EvictURL:output_type -> kvd.v1.EvictURLResponse
+	32, // 56: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	37, // 57: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	41, // 58: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	43, // 59: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	45, // 60: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	47, // 61: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	49, // 62: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	5,  // 63: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	8,  // 64: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	10, // 65: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	12, // 66: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	50, // [50:67] is the sub-list for method output_type
+	33, // [33:50] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3872,14 +4017,14 @@ func file_kvd_v1_cluster_proto_init() {
 	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[4].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[21].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   49,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

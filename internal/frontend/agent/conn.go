@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"sync"
 	"time"
@@ -285,6 +286,8 @@ func (c *conn) stats(context.Context) error {
 	for _, g := range s.Gets {
 		gets[g.Transport] += g.Count
 	}
+	carried := map[string]uint64{} // never null
+	maps.Copy(carried, s.Bytes)
 	for _, p := range s.Peers {
 		peers = append(peers, map[string]any{
 			"node": p.NodeID, "address": p.Address, "connected": p.Connected,
@@ -292,7 +295,7 @@ func (c *conn) stats(context.Context) error {
 		})
 	}
 	c.resp.Result = map[string]any{
-		"gets": gets, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
+		"gets": gets, "bytes": carried, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
 		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
 			"memory": s.Chunks.OneSided + s.Chunks.Memory,

@@ -60,6 +60,9 @@ const (
 	VersionSkew         Code = "version_skew"
 	SettingsDiffer      Code = "settings_differ"
 	TransportMissing    Code = "transport_missing"
+	RDMAUnused          Code = "rdma_unused"
+	ClientWithoutRDMA   Code = "client_without_rdma"
+	SmallPages          Code = "small_pages"
 	MembersUnknown      Code = "members_unknown"
 	Placement           Code = "placement"
 	GossipSuspect       Code = "gossip_suspect"
@@ -192,6 +195,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkRootTokens()
 		c.checkMembers()
 		c.checkUniformity()
+		c.checkRDMA()
 		c.checkOrigins()
 		c.checkBacklogs()
 		c.checkFencedClients()

@@ -132,6 +132,12 @@ func (r *Reader) readBatch(ctx context.Context, n *session.Node, parts []*part, 
 func (r *Reader) readFrom(
 	ctx context.Context, n *session.Node, mode kvdv1.FetchRequest_Mode, parts []*part, waiting func(),
 ) {
+	if err := n.CheckRDMA(); err != nil {
+		for _, p := range parts {
+			p.Err = err
+		}
+		return
+	}
 	skipLookup := parts[0].cached() && r.expectsMisses()
 	s := n.Live()
 	if readable(s) && ctx.Err() == nil && (s.Sync || !skipLookup) {

@@ -313,6 +313,9 @@ func (p *part) copyEdges() {
 func (a attempt) accept(p *part, tier kvdv1.Tier) {
 	p.Err = nil
 	p.late = nil
+	if p.purpose != forDeferredCopy {
+		a.Session.NoteBytes(p.Length)
+	}
 	if tier != kvdv1.Tier_TIER_UNSPECIFIED && tier != kvdv1.Tier_TIER_MEMORY {
 		p.complete(tier)
 		a.reader.count.addTier(tier)

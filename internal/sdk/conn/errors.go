@@ -18,6 +18,9 @@ var ErrWriterLost = fmt.Errorf("%w: the cluster was replaced by a successor; sta
 
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed.
 func Retryable(err error) bool {
+	if errors.Is(err, kvd.ErrNoRDMA) { // its causes need an operator
+		return false
+	}
 	return errors.Is(err, kvd.ErrUnavailable) || errors.Is(err, kvd.ErrExhausted)
 }
 

@@ -37,6 +37,7 @@ func (b *clusterBackend) stats() kvd.Stats {
 	}
 	addChunks(&s, b.Chunks.Stats())
 	sessions := b.Cluster.Stats()
+	s.Bytes = sessions.Bytes
 	s.TopologyUpdates = sessions.TopologyUpdates
 	for _, f := range sessions.TransportFallbacks {
 		s.TransportFallbacks = append(s.TransportFallbacks, kvd.TransportFallback(f))

@@ -47,6 +47,12 @@ func (r *readCall) overGRPC(why reason) error {
 	if err != nil {
 		return err
 	}
+	if err := from.CheckRDMA(); err != nil {
+		return err
+	}
+	if !r.Unreported {
+		from.NoteRPCBytes(len(resp.GetValue()))
+	}
 	r.refreshStaleRoute(from)
 	r.count.fallbacks[why].Add(1)
 	r.count.gets[r.Consistency][session.ViaGRPC].Add(1)

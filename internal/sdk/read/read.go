@@ -381,6 +381,7 @@ func (r *readCall) accept(s *session.Session) error {
 	o := &r.object
 	r.countGet(s)
 	if !r.Unreported {
+		s.NoteBytes(len(o.Value))
 		s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(o.Value))
 	}
 	if err := r.record.describe(o, r.Options); err != nil {

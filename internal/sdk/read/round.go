@@ -508,6 +508,7 @@ func (r *round) notFound(it *roundItem) bool {
 // accept makes a validated object the item's result.
 func (r *round) accept(it *roundItem, o *layout.Object) {
 	s, res := it.sh.node.Session, &r.results[it.index]
+	s.NoteBytes(len(o.Value))
 	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
 	if it.version == 0 && !s.Sync {
 		r.locations.Put(it.hash, s.Epoch, loccache.Location{

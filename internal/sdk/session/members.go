@@ -270,7 +270,7 @@ func (ms *Members) awaitRDMA(ctx context.Context) error {
 			return fmt.Errorf("%w: node %d did not respond in time", kvd.ErrNoRDMA, n.ID)
 		}
 		if s := n.sess.Load(); s != nil && s.Conn == nil {
-			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.Addr, s.note))
+			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.Addr, s.reason()))
 		}
 	}
 	if len(errs) > 0 {

@@ -81,6 +81,20 @@ func (n *Node) Live() *Session {
 	return nil
 }
 
+// CheckRDMA returns ErrNoRDMA if RDMA is required, but the node does not offer it or a limit rules it
+// out. Other failures, such as that of a link, may end at any moment, so gRPC bridges them.
+func (n *Node) CheckRDMA() error {
+	s := n.Live()
+	if !n.c.cfg.RequireRDMA || s == nil || s.Conn != nil {
+		return nil
+	}
+	lasts := func(p skippedTransport) bool { return p.why == pathExhausted || !p.why.retryable() }
+	if !slices.ContainsFunc(s.stillSkipped(), lasts) {
+		return nil
+	}
+	return fmt.Errorf("%w: node at %s: %s", kvd.ErrNoRDMA, s.remote.Addr, s.reason())
+}
+
 // Remote returns the node's gRPC connection.
 func (n *Node) Remote() (*conn.Remote, error) { return n.c.pool.Get(n.Addr()) }
 
@@ -297,7 +311,11 @@ func (n *Node) await(lifetime context.Context, s *Session) (next *Session, err e
 		case <-s.broken:
 			next, err = n.replace(lifetime, s, *s.fault.Load())
 		case <-retry:
-			next = n.upgrade(lifetime, s)
+			before := s.stillSkipped()
+			if next = n.upgrade(lifetime, s); next == nil && !slices.Equal(before, s.stillSkipped()) {
+				n.logTransport(s)
+				n.c.tasks.Go(s.announce)
+			}
 		case <-lifetime.Done():
 			err = kvd.ErrClosed
 		}
@@ -383,7 +401,7 @@ func (n *Node) logTransport(s *Session) {
 	if s.noTransport {
 		level = slog.LevelWarn
 	}
-	for _, p := range s.skipped {
+	for _, p := range s.stillSkipped() {
 		choice += " " + n.c.transports.names[p.transport+1] + ":" + p.why.String()
 		if p.why.fallback() {
 			level = slog.LevelWarn
@@ -402,7 +420,7 @@ func (n *Node) logTransport(s *Session) {
 	}
 	log := func(level slog.Level) {
 		n.c.cfg.Logger.Log(context.Background(), level, "node is read over "+via,
-			slog.Uint64("node", n.ID), slog.String("address", s.remote.Addr), slog.String("reason", s.note))
+			slog.Uint64("node", n.ID), slog.String("address", s.remote.Addr), slog.String("reason", s.reason()))
 	}
 	if level != slog.LevelWarn || s.Conn != nil || !n.c.tasks.Go(func() { log(n.c.grpcOnlyLevel()) }) {
 		log(level)

@@ -150,6 +150,13 @@ func (b *nodeBoot) blocked(i int, now time.Time) (pathReason, string) {
 	return p.why, p.text
 }
 
+// latest returns the outcome of the latest attempt to use transport i.
+func (b *nodeBoot) latest(i int) (pathReason, string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.mu.paths[i].why, b.mu.paths[i].text
+}
+
 // failed records a failure of transport i and starts its retry backoff.
 func (b *nodeBoot) failed(i int, why pathReason, text string) {
 	b.mu.Lock()

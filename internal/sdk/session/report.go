@@ -34,8 +34,11 @@ const (
 type readLog struct {
 	reads, bytes atomic.Uint64
 	keys         [maxReportedKeys]atomic.Uint64
-	// The started channel is signaled when the first unreported read is added. The batched channel
-	// is signaled when there are reportBatch of them.
+	// connBytes and rpcBytes count the values that the one-sided connection and gRPC have carried.
+	// Unlike bytes, they include those that the node had to load.
+	connBytes, rpcBytes atomic.Uint64
+	// The started channel is signaled when there is something to report. The batched channel is
+	// signaled when there are reportBatch unreported reads.
 	started, batched chan struct{}
 }
 
@@ -45,6 +48,22 @@ func newReadLog() *readLog {
 
 // NoteRead records a one-sided read for the next report to the node.
 func (s *Session) NoteRead(key layout.KeyTag, size int) { s.reads.add(key, size) }
+
+// NoteBytes records that the one-sided connection has carried part of a value.
+func (s *Session) NoteBytes(size int) {
+	s.c.transports.bytes[s.Via].Add(uint64(size))
+	if size > 0 && s.reads.connBytes.Add(uint64(size)) == uint64(size) {
+		trySignal(s.reads.started)
+	}
+}
+
+// NoteRPCBytes records that gRPC has carried part of a value.
+func (n *Node) NoteRPCBytes(size int) {
+	n.c.transports.bytes[ViaGRPC].Add(uint64(size))
+	if s := n.Live(); s != nil && size > 0 && s.reads.rpcBytes.Add(uint64(size)) == uint64(size) {
+		trySignal(s.reads.started)
+	}
+}
 
 // NoteLookup records how long a request to the node for what the origin has took.
 func (n *Node) NoteLookup(took time.Duration) {
@@ -119,6 +138,10 @@ func (s *Session) runReports() {
 			return
 		}
 		batched = nil
+		select {
+		case <-s.reads.started: // this report covers it
+		default:
+		}
 		resp := s.report(interval)
 		if resp == nil {
 			continue
@@ -138,10 +161,14 @@ func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	keys, usage := s.reads.drain()
 	usage.LookupNs = uint64(s.lookupTime.Swap(0))
 	usage.Transport = s.c.transports.names[s.Via]
+	if s.reads.rpcBytes.Swap(0) > s.reads.connBytes.Swap(0) {
+		usage.Transport = TransportGRPC
+	}
 	usage.Fallback = s.fallback()
 	if usage.Fallback != "" {
-		usage.FallbackDetail = s.note
+		usage.FallbackDetail = s.reason()
 	}
+	usage.RdmaFault = s.rdmaFault()
 	resp, _ := s.remote.Access.ReportReads(ctx, &kvdv1.ReportReadsRequest{SessionId: s.id, Hits: keys, Usage: usage})
 	return resp
 }
@@ -160,9 +187,20 @@ func (s *Session) fallback() string {
 	if s.remote.Relayed() {
 		return "relayed"
 	}
-	for _, p := range s.skipped {
+	for _, p := range s.stillSkipped() {
 		if p.why.fallback() || (s.Conn == nil && s.c.cfg.Transport != TransportAuto) {
 			return p.why.String()
+		}
+	}
+	return ""
+}
+
+// rdmaFault returns why s does not use the host's RDMA device. It returns "" if there is none, if the
+// configuration rules it out, or if s has been replaced.
+func (s *Session) rdmaFault() string {
+	for _, p := range s.stillSkipped() {
+		if p.why != pathPlain && !s.Ended() && s.c.transports.list[p.transport].hasDevice() {
+			return p.text
 		}
 	}
 	return ""

@@ -41,8 +41,8 @@ type Session struct {
 	Sync        bool         // caches conn.Synchronous()
 	Via         int          // index into Transports.Names
 	noTransport bool         // one-sided reads are enabled, but no transport works
-	note        string       // human-readable reason for the choice of transport
-	// skipped lists the preferred transports that could not be used.
+	note        string       // human-readable reason for the choice of transport; see Session.reason
+	// skipped lists the preferred transports that could not be used when the session was created.
 	skipped []skippedTransport
 	// failures lists the transports that failed for this session. Other sessions with the node avoid
 	// them only after Session.recordFailures.
@@ -106,7 +106,7 @@ func (s *Session) Replica(shard uint32) *Replica { return &s.replicas[shard] }
 // Skipped describes the preferred transports that the session does not use, each with its reason.
 func (s *Session) Skipped() []string {
 	var list []string
-	for _, p := range s.skipped {
+	for _, p := range s.stillSkipped() {
 		why := p.why.String()
 		if p.text != "" {
 			why += " (" + p.text + ")"
@@ -114,6 +114,30 @@ func (s *Session) Skipped() []string {
 		list = append(list, s.c.transports.list[p.transport].name+": "+why)
 	}
 	return list
+}
+
+// stillSkipped returns s.skipped with the outcome of each transport's latest attempt. A connection that
+// is lost says little, and only the next attempt finds the cause.
+func (s *Session) stillSkipped() []skippedTransport {
+	list := slices.Clone(s.skipped)
+	for i, p := range list {
+		if why, text := s.boot.latest(p.transport); p.why.retryable() && why != pathUsable {
+			list[i] = skippedTransport{p.transport, why, text}
+		}
+	}
+	return list
+}
+
+// reason explains why the session uses its transport.
+func (s *Session) reason() string {
+	if len(s.skipped) == 0 {
+		return s.note
+	}
+	var parts []string
+	for _, p := range s.stillSkipped() {
+		parts = append(parts, s.c.transports.list[p.transport].name+": "+p.text)
+	}
+	return strings.Join(parts, "; ")
 }
 
 // Replica is a session's view of one shard's replica on its node.
@@ -281,11 +305,7 @@ func (s *Session) describeChoice() string {
 	configured := s.c.cfg.Transport
 	switch {
 	case len(s.skipped) > 0:
-		var parts []string
-		for _, p := range s.skipped {
-			parts = append(parts, s.c.transports.list[p.transport].name+": "+p.text)
-		}
-		return strings.Join(parts, "; ")
+		return s.reason()
 	case s.Conn != nil && configured != TransportAuto:
 		return "configured"
 	case s.Conn != nil:
@@ -330,7 +350,9 @@ func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 		return nil, err
 	}
 	accept := func(ctx context.Context, offer []byte) ([]byte, error) {
-		resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: s.id, Transport: t.name, Offer: offer})
+		resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{
+			SessionId: s.id, Transport: t.name, Offer: offer, AwaitRegistration: s.c.cfg.RequireRDMA,
+		})
 		if err != nil {
 			return nil, conn.FromRPC(s.remote.Addr, err)
 		}

@@ -9,6 +9,7 @@ const (
 
 // Stats holds a Cluster's counters. Package kvd documents the fields of these types.
 type Stats struct {
+	Bytes              map[string]uint64
 	TransportFallbacks []TransportFallback
 	TopologyUpdates    uint64
 	Peers              []PeerStats
@@ -35,8 +36,11 @@ type PeerStats struct {
 
 // Stats returns a snapshot of the counters.
 func (c *Cluster) Stats() Stats {
-	s := Stats{TopologyUpdates: c.connector.topologyUpdates.Load()}
+	s := Stats{Bytes: map[string]uint64{}, TopologyUpdates: c.connector.topologyUpdates.Load()}
 	for i, name := range c.Transports.names {
+		if n := c.Transports.bytes[i].Load(); n > 0 {
+			s.Bytes[name] = n
+		}
 		for r := range pathReasonCount {
 			if n := c.Transports.fallbacks[i][r].Load(); n > 0 {
 				fallback := TransportFallback{Transport: name, Reason: r.String(), Count: n}
@@ -61,7 +65,7 @@ func (n *Node) Stats() PeerStats {
 	switch s := n.mu.last; {
 	case s != nil:
 		p.Transport = n.c.transports.names[s.Via]
-		p.Reason = s.note
+		p.Reason = s.reason()
 	case n.Idle():
 		p.Idle = true
 		p.Reason = "not needed yet"

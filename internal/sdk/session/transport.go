@@ -24,7 +24,9 @@ type transport struct {
 	cfg      rdma.InitiatorConfig
 	plain    bool // values cross the network unencrypted
 	device   bool // READs use an RDMA device
-	mu       struct {
+	// hasDevice reports whether the host has a device for the transport, whether or not it works.
+	hasDevice func() bool
+	mu        struct {
 		sync.Mutex
 		closed    bool
 		initiator rdma.Initiator // nil until transport.start succeeds
@@ -75,6 +77,7 @@ type Transports struct {
 	list      []*transport
 	names     []string // "grpc", followed by the name of each entry in list
 	fallbacks [MaxTransports][pathReasonCount]atomic.Uint64
+	bytes     [MaxTransports]atomic.Uint64 // of values, indexed like names
 
 	mu struct {
 		sync.Mutex
@@ -117,6 +120,10 @@ func (ts *Transports) init() error {
 				Logger: ts.cfg.Logger, ConnectTimeout: ts.cfg.ConnectTimeout,
 			},
 			plain: !confidential(p), device: usesDevice(p),
+			hasDevice: sync.OnceValue(func() bool {
+				finder, ok := p.(rdma.DeviceFinder)
+				return ok && finder.HasDevice()
+			}),
 		}
 		ts.list = append(ts.list, t)
 		ts.names = append(ts.names, t.name)

@@ -164,6 +164,8 @@ class Stats:
 
     gets: dict[str, int]
     """Completed gets by transport. In a cache namespace, these are only the metadata lookups."""
+    bytes: dict[str, int]
+    """Bytes of values by the transport that carried them, such as "verbs", "tcp" or "grpc"."""
     chunks: dict[str, int]
     """Reads of up to 1 MiB in a cache namespace, by source: "memory", "disk", "peer" or "origin".
 

@@ -62,6 +62,24 @@ func Devices() ([]DeviceInfo, error) {
 	return out, nil
 }
 
+// DeviceNames returns the names of the host's devices. If the library finds none, it asks the kernel,
+// which also knows those whose library, driver or device file is missing.
+func DeviceNames() []string {
+	var names []string
+	devices, _ := Devices()
+	for _, d := range devices {
+		names = append(names, d.Name)
+	}
+	if len(names) > 0 {
+		return names
+	}
+	entries, _ := os.ReadDir(sysfsDevices) // missing on a host without devices
+	for _, e := range entries {
+		names = append(names, e.Name())
+	}
+	return names
+}
+
 // rawDevice is a device as reported by the C shim.
 type rawDevice struct {
 	name      string

@@ -65,6 +65,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	spec := s.cfg.Members.Spec()
 	a := s.backend().Arena.Stats()
 	resp.Transports = s.cfg.Exporter.Transports()
+	resp.Rdma = s.backend().Sessions.RDMAStatus()
 	resp.SharedSettings = s.cfg.SharedSettings
 	resp.ReadOnlyReason = s.cfg.Disk.ReadOnlyReason()
 	resp.ReadOnly = resp.ReadOnlyReason != ""

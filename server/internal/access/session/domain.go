@@ -14,6 +14,10 @@ import (
 
 // A domain is an RDMA protection domain. It holds the memory regions of one namespace that clients
 // may read over one transport.
+//
+// While the registration of any region has failed, the domain has no connections. Its clients would
+// otherwise read that region over gRPC, which costs several times as much as the next transport. The
+// other regions stay registered, so that a retry is cheap.
 type domain struct {
 	rdma.Domain // nil until the open method has created it
 	exporter    *Exporter
@@ -23,6 +27,7 @@ type domain struct {
 	// initial holds the pending registrations of the memory regions that existed when the domain
 	// was created. The open method must close the done channel of each, even if its region has
 	// since been removed. Otherwise the remove method, which waits on that channel, would hang.
+	// The map is immutable.
 	initial   map[rdma.RegionID]*registration
 	opened    chan struct{} // closed when the open method returns
 	openErr   error         // the open method's result; valid once it has returned
@@ -37,21 +42,20 @@ type domain struct {
 		// them may know.
 		endpoints map[rdma.Endpoint]struct{}
 		removed   map[rdma.RegionID]bool
-		closed    bool
-		// warned suppresses further warnings until a memory registration succeeds.
-		warned   bool
+		// failed holds the errors of the regions whose latest completed registration has failed.
+		failed   map[rdma.RegionID]error
+		closed   bool
 		retrying bool
 	}
 }
 
-// A registration is one attempt to register a memory region. Its region and err fields are guarded
-// by domain.mu.
+// A registration is one attempt to register a memory region. Its region field is guarded by
+// domain.mu.
 type registration struct {
 	memory   *rdma.Memory
 	canceled chan struct{} // closed when the region is removed
 	done     chan struct{} // closed when the attempt has finished or was abandoned
 	region   *kvdv1.Region // set on success
-	err      error         // set on failure
 }
 
 func newDomain(e *Exporter, key domainKey, t *target, regions map[rdma.RegionID]*rdma.Memory) *domain {
@@ -59,6 +63,7 @@ func newDomain(e *Exporter, key domainKey, t *target, regions map[rdma.RegionID]
 	d.mu.regions = map[rdma.RegionID]*registration{}
 	d.mu.endpoints = map[rdma.Endpoint]struct{}{}
 	d.mu.removed = map[rdma.RegionID]bool{}
+	d.mu.failed = map[rdma.RegionID]error{}
 	d.beginLocked(rdma.ControlRegion, e.control)
 	for id, m := range regions {
 		d.beginLocked(id, m)
@@ -77,8 +82,7 @@ func (d *domain) beginLocked(id rdma.RegionID, m *rdma.Memory) *registration {
 // the caller must close d.
 func (d *domain) open() error {
 	defer close(d.opened)
-	initial := d.initial
-	d.initial = nil
+	initial := maps.Clone(d.initial)
 	domain, err := d.target.NewDomain(fmt.Sprintf("namespace-%d", d.key.namespace))
 	if err != nil {
 		for _, r := range initial {
@@ -109,8 +113,38 @@ func (d *domain) open() error {
 	return d.openErr
 }
 
+// awaitInitial waits until the registrations of the initial regions have ended.
+func (d *domain) awaitInitial(ctx context.Context) error {
+	for _, r := range d.initial {
+		select {
+		case <-r.done:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// fault returns why the domain refuses connections, or nil.
+func (d *domain) fault() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if len(d.mu.failed) == 0 {
+		return nil
+	}
+	return fmt.Errorf("the node cannot register its memory: %w", d.mu.failed[d.firstFailedLocked()])
+}
+
+// firstFailedLocked returns the lowest key of d.mu.failed, which must not be empty.
+func (d *domain) firstFailedLocked() rdma.RegionID {
+	return slices.Min(slices.Collect(maps.Keys(d.mu.failed)))
+}
+
 // accept is like Accept, and keeps the connection in d.mu.endpoints for as long as it is open.
 func (d *domain) accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]byte, rdma.Endpoint, error) {
+	if err := d.fault(); err != nil {
+		return nil, nil, err
+	}
 	answer, ep, err := d.Accept(ctx, peer, offer)
 	if err != nil || ep == nil {
 		return answer, nil, err
@@ -130,6 +164,10 @@ func (d *domain) accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]by
 		}
 		forget()
 	}, forget)
+	// A registration that has failed during the handshake has not found this connection.
+	if err := d.fault(); err != nil {
+		return nil, nil, errors.Join(err, ep.Close())
+	}
 	return answer, ep, nil
 }
 
@@ -185,6 +223,7 @@ func (d *domain) remove(id rdma.RegionID) error {
 	d.mu.Lock()
 	registered := r.region != nil
 	d.mu.removed[id] = registered
+	delete(d.mu.failed, id)
 	d.mu.Unlock()
 	if !registered {
 		return nil
@@ -202,15 +241,38 @@ func (d *domain) register(id rdma.RegionID, r *registration) error {
 	default:
 	}
 	attr, err := d.Register(id, r.memory)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	r.err = err
 	if err != nil {
+		// Only background registrations are retried, and none in a domain that has closed itself.
+		if d.target.pins != nil && id != rdma.ControlRegion && !errors.Is(err, rdma.ErrClosed) {
+			d.suspend(id, err)
+		}
 		return err
 	}
+	d.mu.Lock()
 	r.region = &kvdv1.Region{Id: uint32(id), Length: r.memory.Size(), Attr: attr}
-	d.mu.warned = false
+	resumed := len(d.mu.failed) == 1 && d.mu.failed[id] != nil
+	delete(d.mu.failed, id)
+	d.mu.Unlock()
+	if resumed {
+		d.exporter.cfg.Logger.Info("registered the remaining memory; clients return to the transport",
+			"namespace", d.key.namespace, "transport", d.target.name)
+	}
 	return nil
+}
+
+// suspend records a failed registration, and closes all connections. Their sessions stay open, and
+// their clients take the next transport.
+func (d *domain) suspend(id rdma.RegionID, err error) {
+	d.mu.Lock()
+	isFirst := len(d.mu.failed) == 0 && !d.mu.closed
+	d.mu.failed[id] = err
+	endpoints := maps.Clone(d.mu.endpoints)
+	d.mu.Unlock()
+	if isFirst {
+		d.exporter.cfg.Logger.Warn("failed to register memory; clients use the next transport until a retry succeeds",
+			"namespace", d.key.namespace, "region", uint32(id), "transport", d.target.name, "reason", err)
+	}
+	closeEndpoints(endpoints)
 }
 
 func (d *domain) registerAsync(id rdma.RegionID, r *registration) {
@@ -231,24 +293,7 @@ func (d *domain) registerThrottled(id rdma.RegionID, r *registration) bool {
 	}
 	err := d.register(id, r)
 	<-d.target.slots
-	if err != nil {
-		d.warnOnce(id, err)
-	}
 	return err == nil
-}
-
-// warnOnce logs a failed memory registration. It then suppresses further warnings until a
-// registration succeeds.
-func (d *domain) warnOnce(id rdma.RegionID, err error) {
-	d.mu.Lock()
-	suppress := d.mu.warned || d.mu.closed
-	d.mu.warned = true
-	d.mu.Unlock()
-	if !suppress {
-		d.exporter.cfg.Logger.Warn(
-			"failed to register a memory region with a transport; reads use other transports until a retry succeeds",
-			"namespace", d.key.namespace, "region", uint32(id), "transport", d.target.name, "reason", err)
-	}
 }
 
 // retry repeats the failed memory registrations in the background, stopping at the first that fails
@@ -257,7 +302,7 @@ func (d *domain) retry() {
 	d.mu.Lock()
 	busy := d.mu.retrying || d.mu.closed
 	if !busy {
-		d.mu.retrying = len(d.failedLocked()) > 0
+		d.mu.retrying = len(d.mu.failed) > 0
 		busy = !d.mu.retrying
 	}
 	d.mu.Unlock()
@@ -273,29 +318,27 @@ func (d *domain) retry() {
 		defer finish()
 		for {
 			d.mu.Lock()
-			failed := d.failedLocked()
-			if len(failed) == 0 || d.mu.closed {
-				d.mu.Unlock()
-				return
-			}
-			id := failed[0]
-			r := d.beginLocked(id, d.mu.regions[id].memory)
+			id, r := d.beginRetryLocked()
 			d.mu.Unlock()
-			if !d.registerThrottled(id, r) {
+			if r == nil || !d.registerThrottled(id, r) {
 				return
 			}
 		}
 	}, finish)
 }
 
-func (d *domain) failedLocked() []rdma.RegionID {
-	var all []rdma.RegionID
-	for id, r := range d.mu.regions {
-		if r.err != nil {
-			all = append(all, id)
-		}
+// beginRetryLocked is like beginLocked for the first failed region. The registration is nil if there
+// is none to retry.
+func (d *domain) beginRetryLocked() (rdma.RegionID, *registration) {
+	if len(d.mu.failed) == 0 {
+		return 0, nil
 	}
-	return all
+	id := d.firstFailedLocked()
+	previous := d.mu.regions[id]
+	if previous == nil { // the region is being removed, or the domain is closed
+		return 0, nil
+	}
+	return id, d.beginLocked(id, previous.memory)
 }
 
 // regions describes the given regions, or all regions if ids is empty. It omits those that are
@@ -338,11 +381,11 @@ type regionCounts struct{ registered, pending, failed int }
 func (d *domain) count(to *regionCounts) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, r := range d.mu.regions {
+	for id, r := range d.mu.regions {
 		switch {
 		case r.region != nil:
 			to.registered++
-		case r.err != nil:
+		case d.mu.failed[id] != nil:
 			to.failed++
 		default:
 			to.pending++

@@ -41,8 +41,9 @@ type ExporterConfig struct {
 // regions.
 type Exporter struct {
 	cfg             ExporterConfig
-	targets         []*target    // in order of preference; immutable after Open
-	control         *rdma.Memory // the control table, which shows clients the state of each replica
+	targets         []*target        // in order of preference; immutable after Open
+	unavailable     map[string]error // why the other providers have no target, by name; immutable after Open
+	control         *rdma.Memory     // the control table, which shows clients the state of each replica
 	closing         chan struct{}
 	work            sync.WaitGroup // memory registrations running in the background
 	hugePageWarning sync.Once
@@ -62,7 +63,7 @@ type target struct {
 	name string
 	rdma.Target
 	// pins is set if the transport pins memory when it registers a region. Pinning is slow and can
-	// fail, so it runs in the background while clients read the region by other means.
+	// fail, so it runs in the background while clients read the region over gRPC.
 	pins rdma.Pinning
 	// slots is a semaphore that limits concurrent memory registrations.
 	slots chan struct{}
@@ -84,7 +85,7 @@ type domainKey struct {
 
 // NewExporter returns an Exporter whose transports are not open yet.
 func NewExporter(cfg ExporterConfig) *Exporter {
-	e := &Exporter{cfg: cfg, closing: make(chan struct{})}
+	e := &Exporter{cfg: cfg, unavailable: map[string]error{}, closing: make(chan struct{})}
 	e.mu.domains = map[domainKey]*domain{}
 	e.mu.retired = map[*domain]struct{}{}
 	e.mu.regions = map[uint32]map[rdma.RegionID]*rdma.Memory{}
@@ -109,6 +110,7 @@ func (e *Exporter) Open(ctx context.Context, nodeID uint64) error {
 			}
 			e.cfg.Logger.Log(ctx, level, "transport is unavailable on this host",
 				"transport", p.Name(), "reason", err)
+			e.unavailable[p.Name()] = err
 			unsupported = append(unsupported, fmt.Errorf("%s: %w", p.Name(), err))
 			continue
 		}
@@ -165,29 +167,25 @@ func (e *Exporter) checkPorts() error {
 	return nil
 }
 
-// checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
-// open. Its argument holds the errors of the transports that this host does not support.
+// checkRDMA checks that, if RDMA is required, an RDMA transport is open and can register the arena.
+// Its argument holds the errors of the transports that this host does not support.
 func (e *Exporter) checkRDMA(unsupported []error) error {
-	cfg, hasRDMA := &e.cfg, false
+	if !e.cfg.RequireRDMA {
+		return nil
+	}
+	hasRDMA := false
 	for _, t := range e.targets {
 		if t.pins == nil {
 			continue
 		}
 		hasRDMA = true
-		err := t.pins.TryPin(cfg.ArenaBytes)
-		switch {
-		case err == nil:
-		case cfg.RequireRDMA:
+		if err := t.pins.TryPin(e.cfg.ArenaBytes); err != nil {
 			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena (sized by --memory or --arena-size): %w",
-				t.name, humanize.IBytes(cfg.ArenaBytes), err)
-		default:
-			e.cfg.Logger.Warn("RDMA device cannot register all of the memory for values; "+
-				"clients will read values in unregistered memory over a slower transport",
-				"transport", t.name, "arena", humanize.IBytes(cfg.ArenaBytes), "reason", err)
+				t.name, humanize.IBytes(e.cfg.ArenaBytes), err)
 		}
 	}
 	switch {
-	case !cfg.RequireRDMA || hasRDMA:
+	case hasRDMA:
 		return nil
 	case len(unsupported) == 0:
 		return fmt.Errorf("RDMA is required, but none of the transports %v uses it; add verbs to --transports",

@@ -275,6 +275,9 @@ func TestBackgroundRegistration(t *testing.T) {
 		require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(3))
 		require.Empty(t, slow.regions([]uint32{5}))
 
+		_, _, err = slow.accept(t.Context(), rdma.Peer{}, nil)
+		require.ErrorIs(t, err, rdma.ErrExhausted, "clients must take the next transport")
+
 		// The first retry fails and the second succeeds.
 		e.retry()
 		testutil.Eventually(t, "the retry to finish", func() bool {
@@ -288,8 +291,19 @@ func TestBackgroundRegistration(t *testing.T) {
 		nic.mu.Unlock()
 		e.retry()
 		testutil.Eventually(t, "region 5 to be registered", func() bool { return len(slow.regions([]uint32{5})) == 1 })
+		require.NoError(t, e.fault("nic"))
 		e.RemoveRegion(1, 5)
 		require.NotContains(t, nic.registered("namespace-1"), rdma.RegionID(5))
+
+		// Removing the region that has failed ends the fault too.
+		nic.mu.Lock()
+		nic.refuse[99] = rdma.ErrExhausted
+		nic.mu.Unlock()
+		require.NoError(t, e.AddRegion(1, 99, memory(4096)))
+		synctest.Wait()
+		require.ErrorIs(t, e.fault("nic"), rdma.ErrExhausted)
+		e.RemoveRegion(1, 99)
+		require.NoError(t, e.fault("nic"))
 	})
 }
 
@@ -455,7 +469,7 @@ func TestExporterOpen(t *testing.T) {
 		{name: "misconfigured", providers: []rdma.Provider{plain, wrong}, err: "address in use"},
 		{
 			name: "pin limit too low", providers: []rdma.Provider{plain, nic(tight)},
-			log: "have 8 MiB, need 64 MiB", names: []string{"plain", "nic"},
+			names: []string{"plain", "nic"},
 		},
 		{
 			name: "pin limit too low, required", providers: []rdma.Provider{plain, nic(tight)}, require: true,

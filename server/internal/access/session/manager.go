@@ -318,11 +318,12 @@ func (m *Manager) transportsFor(s *session) []string {
 
 // meetsEncryption reports whether the transport satisfies the namespace's encryption requirement.
 func meetsEncryption(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
-	if !ns.GetRequireTls() || ns.GetPlaintextReads() {
-		return true
-	}
 	c, ok := t.(rdma.Confidential)
-	return ok && c.Confidential()
+	return allowsPlaintext(ns) || (ok && c.Confidential())
+}
+
+func allowsPlaintext(ns *kvdv1.NamespaceInfo) bool {
+	return !ns.GetRequireTls() || ns.GetPlaintextReads()
 }
 
 // Connect accepts a transport connection and ties its lifetime to the session.
@@ -330,6 +331,11 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 	s, d, err := m.sessionDomain(ctx, req.GetSessionId(), req.GetTransport())
 	if err != nil {
 		return nil, err
+	}
+	if req.GetAwaitRegistration() {
+		if err := d.awaitInitial(ctx); err != nil {
+			return nil, status.FromContextError(err).Err()
+		}
 	}
 	if err := s.reserve(); err != nil {
 		return nil, err

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -43,6 +44,7 @@ func knownOrOther(label string, known []string) string {
 // usage is what a client has reported about the transport and the reads of its session.
 type usage struct {
 	transport, fallback, detail string // transport is empty until the first report
+	rdmaFault                   string
 
 	windowStart                    time.Time
 	reads, bytes, lookupSeconds    float64 // totals in the current averaging window
@@ -85,23 +87,28 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	transport := knownOrOther(r.GetTransport(), append(m.transportsFor(s), "grpc"))
 	reads := float64(r.GetReads())
 	bytes := float64(r.GetReadBytes())
-	detail := r.GetFallbackDetail()
 	if reads > 0 {
 		m.readBytes.WithLabelValues(s.namespace.GetName(), transport).Add(bytes)
-	}
-	if len(detail) > maxDetailBytes {
-		detail = strings.ToValidUTF8(detail[:maxDetailBytes], "") + "..."
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	u := &s.mu.usage
 	u.transport = transport
 	u.fallback = knownOrOther(cmp.Or(r.GetFallback(), "none"), fallbackCodes)
-	u.detail = detail
+	u.detail = printable(r.GetFallbackDetail())
+	u.rdmaFault = printable(r.GetRdmaFault())
 	u.reads += reads
 	u.bytes += bytes
 	u.lookupSeconds += seconds(r.GetLookupNs())
 	u.advance(time.Now())
+}
+
+// printable makes a client's text fit for an operator's terminal.
+func printable(text string) string {
+	if len(text) > maxDetailBytes {
+		text = strings.ToValidUTF8(text[:maxDetailBytes], "") + "..."
+	}
+	return strings.Join(strings.FieldsFunc(text, unicode.IsControl), " ")
 }
 
 // usages yields the sessions that have sent a usage report.

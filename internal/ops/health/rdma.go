@@ -1,0 +1,51 @@
+package health
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+)
+
+// checkRDMA reports the hosts that have an RDMA device, but whose reads do not use it.
+func (c *checker) checkRDMA() {
+	type client struct {
+		name  string
+		level Verdict
+	}
+	faults := map[string][]uint64{}
+	smallPages := map[string][]uint64{}
+	listed := map[client]int{} // index into report.Reasons
+	for _, n := range c.cluster.Nodes {
+		status := n.Status.GetRdma()
+		if fault := status.GetFault(); fault != "" {
+			faults[fault] = append(faults[fault], n.NodeID)
+		}
+		if fault := status.GetHugePageFault(); fault != "" {
+			smallPages[fault] = append(smallPages[fault], n.NodeID)
+		}
+		for _, cl := range status.GetClients() {
+			level, cause := Degraded, cl.GetFault()+"; run kvctl doctor on the client's host"
+			if !status.GetHasDevice() {
+				level, cause = Info, "the node has no RDMA device"
+			}
+			key := client{cl.GetName(), level}
+			if i, ok := listed[key]; ok {
+				c.report.Reasons[i].Nodes = slices.Compact(append(c.report.Reasons[i].Nodes, n.NodeID))
+				continue
+			}
+			listed[key] = len(c.report.Reasons)
+			c.add(level, ClientWithoutRDMA, []uint64{n.NodeID}, fmt.Sprintf(
+				"client %q has an RDMA device, but does not use it to read from node %d: %s", key.name, n.NodeID, cause))
+		}
+	}
+	for _, fault := range slices.Sorted(maps.Keys(faults)) {
+		c.add(Degraded, RDMAUnused, faults[fault], fmt.Sprintf(
+			"reads from %s do not use the host's RDMA device: %s; run kvctl doctor --local there, "+
+				"or accept this by leaving verbs out of --transports", formatNodes(faults[fault]), fault))
+	}
+	for _, fault := range slices.Sorted(maps.Keys(smallPages)) {
+		c.add(Info, SmallPages, smallPages[fault], fmt.Sprintf(
+			"registered memory on %s lacks huge pages, so RDMA devices read it more slowly and may not take all of it: %s",
+			formatNodes(smallPages[fault]), fault))
+	}
+}

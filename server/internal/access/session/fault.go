@@ -1,0 +1,81 @@
+package session
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/rdma"
+)
+
+// maxRDMAFaults is the number of clients that RDMAStatus lists.
+const maxRDMAFaults = 8
+
+// RDMAStatus says what keeps reads from this node off RDMA devices. It returns nil if no configured
+// transport uses one.
+func (m *Manager) RDMAStatus() *kvdv1.RDMAStatus {
+	e := m.cfg.Exporter
+	for _, p := range e.cfg.Providers {
+		finder, ok := p.(rdma.DeviceFinder)
+		if !ok {
+			continue
+		}
+		isOpen := e.unavailable[p.Name()] == nil
+		status := &kvdv1.RDMAStatus{HasDevice: isOpen || finder.HasDevice()}
+		if err := e.fault(p.Name()); err != nil && status.HasDevice {
+			status.Fault = err.Error() // which explains the faults of its clients too
+			return status
+		}
+		status.Clients = m.clientsWithoutRDMA()
+		return status
+	}
+	return nil
+}
+
+// fault returns why a transport does not serve all of the node's memory, or nil.
+func (e *Exporter) fault(transport string) error {
+	if err := e.unavailable[transport]; err != nil {
+		return err
+	}
+	for _, d := range e.domainsOf(transport) {
+		if err := d.fault(); err != nil {
+			return err
+		}
+	}
+	for _, t := range e.targets {
+		if ports, ok := t.Target.(rdma.PortReporter); ok && t.name == transport {
+			return rdma.CheckPorts(ports.Ports())
+		}
+	}
+	return nil
+}
+
+// domainsOf returns the protection domains of a transport, ordered by namespace.
+func (e *Exporter) domainsOf(transport string) []*domain {
+	e.mu.Lock()
+	all := slices.Collect(maps.Values(e.mu.domains))
+	e.mu.Unlock()
+	all = slices.DeleteFunc(all, func(d *domain) bool { return d.key.transport != transport })
+	slices.SortFunc(all, func(a, b *domain) int { return cmp.Compare(a.key.namespace, b.key.namespace) })
+	return all
+}
+
+// clientsWithoutRDMA returns the first client by name for each fault that clients have reported, so
+// that all nodes tend to list the same ones.
+func (m *Manager) clientsWithoutRDMA() []*kvdv1.RDMAStatus_Client {
+	var all []*kvdv1.RDMAStatus_Client
+	for s, u := range m.sessions.usages {
+		if u.rdmaFault != "" && s.canRead && allowsPlaintext(s.namespace) {
+			all = append(all, &kvdv1.RDMAStatus_Client{Name: s.client, Fault: u.rdmaFault})
+		}
+	}
+	slices.SortFunc(all, func(a, b *kvdv1.RDMAStatus_Client) int { return cmp.Compare(a.Name, b.Name) })
+	listed := map[string]bool{}
+	all = slices.DeleteFunc(all, func(c *kvdv1.RDMAStatus_Client) bool {
+		isRepeated := listed[c.Fault]
+		listed[c.Fault] = true
+		return isRepeated
+	})
+	return all[:min(len(all), maxRDMAFaults)]
+}
