@@ -23,6 +23,8 @@ const writeTimeout = time.Minute
 // holders sends the chunks of blobs to the nodes that store their pieces. clusterHolders
 // implements it.
 type holders interface {
+	// count returns the number of nodes.
+	count() int
 	// local returns the IDs of the nodes on this host.
 	local(ctx context.Context) []uint64
 	// newBuffer returns an empty buffer with a capacity of size bytes.
@@ -44,6 +46,8 @@ type clusterHolders struct {
 	cluster *session.Cluster
 	loan    loan
 }
+
+func (h *clusterHolders) count() int { return len(h.cluster.Members.All()) }
 
 func (h *clusterHolders) local(ctx context.Context) (ids []uint64) {
 	for _, n := range h.cluster.Members.Local(ctx) {

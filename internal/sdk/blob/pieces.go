@@ -45,7 +45,7 @@ const (
 // The protocol is go-back-N. A batch is confirmed once it and all earlier batches are in the memory
 // of all holders, and the sink keeps the batch until then. If a request fails, the sink seals the
 // piece after its last confirmed chunk, which makes the leader replace any missing copy. It then
-// sends all unconfirmed chunks to a new piece. It does the same if the holders are slow (slow.go).
+// sends all unconfirmed chunks to a new piece. Slow holders are left without that (slow.go).
 type pieceSink struct {
 	ctx          context.Context // the Writer's context
 	fail         func(error)
@@ -73,7 +73,7 @@ type pieceSink struct {
 	failingSince time.Time  // when writes began to fail, or zero after a success
 	delays       backoff.Backoff
 	// ending means that the open pieces are sealed as soon as the flights have ended, because a
-	// holder is about to stop.
+	// holder is slow or about to stop.
 	ending bool
 }
 
@@ -208,7 +208,7 @@ func (s *pieceSink) step() error {
 		case <-answered:
 			batches = nil
 		default:
-			if s.flights[0].piece.leaveIfSlow {
+			if s.flights[0].piece.leaveIfSlow && !s.ending {
 				slow = s.slowTimer.C
 			}
 		}
@@ -225,7 +225,7 @@ func (s *pieceSink) step() error {
 		}
 		s.confirmFirst()
 	case <-slow:
-		return s.checkHolders(s.flights[0])
+		s.checkHolders(s.flights[0])
 	case <-drains:
 		s.endPieces()
 	case <-idle:
@@ -325,7 +325,8 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 		return nil, fmt.Errorf("%w: node returned an invalid piece", kvd.ErrIncompatible)
 	}
 	chosen := suspectsOf(resp.GetPiece(), local)
-	return &openPiece{Piece: resp.GetPiece(), suspects: chosen, leaveIfSlow: slow.mayImprove(chosen)}, nil
+	hasOthers := s.client.holders.count() > len(resp.GetPiece().GetCopies())
+	return &openPiece{Piece: resp.GetPiece(), suspects: chosen, leaveIfSlow: hasOthers && slow.mayImprove(chosen)}, nil
 }
 
 // callLeader delivers a request to the leader of the blob's shard within timeout, or within

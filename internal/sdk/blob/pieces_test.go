@@ -41,6 +41,7 @@ type pieceCluster struct {
 	mu     sync.Mutex
 	rng    *rand.Rand
 	pieces map[int64]*modelPiece // by first chunk
+	sent   int                   // the bytes of all writes
 }
 
 type modelPiece struct {
@@ -138,6 +139,7 @@ func (c *pieceCluster) write(
 	<-c.link
 	luck := c.arrive(ctx)
 	defer c.mu.Unlock()
+	c.sent += int(batch.GetSize())
 	if luck < c.failureRate/2 {
 		return &kvdv1.WriteChunksResponse{FailedNode: 2, Failure: "its disk is full"}, nil
 	}
@@ -162,6 +164,7 @@ func (c *pieceCluster) stalled(context.Context, uint32, *kvdv1.PieceCopy) (time.
 	return max(time.Since(c.othersUntil), 0), nil
 }
 
+func (*pieceCluster) count() int                                      { return 2 * maxSlowSets }
 func (*pieceCluster) local(context.Context) []uint64                  { return nil }
 func (c *pieceCluster) newBuffer(_ context.Context, size int) *buffer { return c.loan.get(size) }
 func (*pieceCluster) permanent(error) bool                            { return false }
@@ -262,12 +265,14 @@ func (c *pieceCluster) save(w *Writer, value []byte) time.Duration {
 	return time.Since(began).Round(time.Second)
 }
 
-func TestWriterStaysIfAllHoldersAreSlow(t *testing.T) {
+// If its own link is slow, a writer tries a few other holders, but sends nothing twice.
+func TestSlowLinkCarriesEachBatchOnce(t *testing.T) {
 	withPieces(t, 3, 0, func(c *pieceCluster, w *Writer) {
-		c.writeTime = 10 * slowAfter
-		value := []byte("weights")
-		took := c.save(w, value)
-		require.Equal(c.t, maxSlowSets*slowAfter+c.writeTime, took)
+		const batches = (maxSlowSets + 2) * maxBatches
+		c.writeTime = 2 * slowAfter
+		value := bytes.Repeat([]byte("w"), batches*layout.RunChunks*testChunkSize)
+		require.Equal(c.t, batches*c.writeTime, c.save(w, value))
+		require.Equal(c.t, len(value), c.sent)
 
 		require.Equal(c.t, []uint64{1, 2, 3}, w.client.slow.recent().nodes())
 		time.Sleep(slowMemory)
@@ -300,6 +305,7 @@ func TestWriterLeavesOnceOthersStallToo(t *testing.T) {
 		const healthy = 7 * time.Second
 		c.writeTime = 10 * slowAfter
 		c.othersUntil = time.Now().Add(healthy)
-		require.Equal(c.t, healthy+maxSlowSets*slowAfter+c.writeTime, c.save(w, []byte("weights")))
+		require.Equal(c.t, c.writeTime, c.save(w, []byte("weights")))
+		require.Equal(c.t, []uint64{1}, w.client.slow.recent().nodes())
 	})
 }

@@ -16,14 +16,15 @@ import (
 // it. If none of a Writer's flights succeeds for slowAfter, the writer asks the first holder whether
 // other writers' have, since all ranks of a host queue for one link. Leaving a healthy partner has a
 // cost: once copies are outside their pairs, more failures of two hosts lose data. Only if the holders
-// have made no progress for anyone does the writer leave the piece, as it does after a failure, and
-// ask the leader for other holders.
+// have made no progress for anyone does the writer leave the piece, and ask the leader for other
+// holders. It first lets its flights finish. The slow link may be its own, which sending them again
+// would only load further.
 //
 // The writer cannot tell which holder is slow, or whether it is itself. So it suspects all that it
 // reaches over the network, and the leader prefers the nodes that have been suspected least often.
 // If that leads to the same holders again, or has not helped after maxSlowSets tries, the writer
 // stays. Slowness alone thus never fails a write, and a network that is slow everywhere costs a
-// client only a few repeated batches in each slowMemory.
+// client only a few short pieces in each slowMemory.
 
 const (
 	// slowAfter is several times the latency that the congestion window aims for.
@@ -34,23 +35,23 @@ const (
 	progressTimeout = time.Second
 )
 
-// checkHolders is called when no flight has succeeded for slowAfter. It leaves the piece of the oldest
-// flight if its holders are slow.
-func (s *pieceSink) checkHolders(oldest *flight) error {
+// checkHolders is called when no flight has succeeded for slowAfter. It decides to leave the open pieces
+// if the holders of the oldest flight are slow.
+func (s *pieceSink) checkHolders(oldest *flight) {
 	ctx, cancel := context.WithTimeout(s.ctx, progressTimeout)
 	defer cancel()
 	stalled, err := s.client.holders.stalled(ctx, s.target.GetNamespaceId(), oldest.piece.GetCopies()[0])
 	if err == nil && stalled < slowAfter {
 		s.slowTimer.Reset(slowAfter - stalled)
-		return nil
+		return
 	}
 	select {
 	case <-oldest.done: // The answer has arrived meanwhile.
-		return nil
+		return
 	default:
 	}
 	s.client.slow.add(oldest.piece.suspects)
-	return s.goBack()
+	s.ending = true
 }
 
 // suspects are the IDs of the holders that may be the reason why a piece is slow, in ascending

@@ -17,7 +17,6 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testcreds"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -26,18 +25,15 @@ import (
 func TestRDMACheckpoint(t *testing.T) {
 	testutil.Slow(t)
 	for _, device := range []string{"RXE", "SIW"} {
-		t.Run(device+"/local", func(t *testing.T) {
-			c := newCheckpointCluster(t, device, creds)
+		t.Run(device, func(t *testing.T) {
+			c := newCheckpointCluster(t, device)
+
 			local := c.save(t, "local.pt", overAuto)
 			require.InDelta(t, 1, local.received["shm"], 0.01)
 			require.InDelta(t, 1, local.received["verbs"], 0.01)
 			require.Less(t, local.writerSent, 0.01)
 			require.Less(t, local.partnerRead, 0.01)
-		})
-		t.Run(device+"/remote", func(t *testing.T) {
-			// With TLS, an emulated CPU takes so long for a batch that the writer sends it again, in
-			// search of faster holders.
-			c := newCheckpointCluster(t, device, nil)
+
 			remote := c.save(t, "remote.pt", onOtherHost)
 			require.InDelta(t, 1, remote.received["grpc"], 0.01)
 			require.InDelta(t, 1, remote.received["verbs"], 0.01)
@@ -58,15 +54,15 @@ type checkpointCluster struct {
 	origin string
 }
 
-func newCheckpointCluster(t *testing.T, device string, creds *testcreds.Set) checkpointCluster {
+func newCheckpointCluster(t *testing.T, device string) checkpointCluster {
 	origin := tempDir(t)
-	c := newClusterWith(t, tempDir(t), creds, devcluster.Config{
+	c := newCluster(t, devcluster.Config{
 		Nodes: 2,
 		Hosts: strings.Split(guestEnv(t, "KVD_GUEST_"+device+"_ADDRS"), ",")[:2],
 		Args: []string{
 			"--transports", "shm,verbs", "--require-rdma", "--rdma-devices", guestEnv(t, "KVD_GUEST_"+device),
 			"--tick", "400ms", "--replication", "1", "--arena-size", "256MiB", "--max-region-size", "8MiB",
-			"--store", "file://" + origin, fmt.Sprint("--insecure=", creds == nil),
+			"--store", "file://" + origin,
 		},
 	})
 	ctx, cancel := withTimeout(waitTimeout)
