@@ -53,6 +53,8 @@ type Rail struct {
 	RemotePort   int    `json:"remote_port"`
 	// BitsPerSecond is the speed of the slower port, or zero if it is unknown.
 	BitsPerSecond uint64 `json:"bits_per_second"`
+	// TrafficClass is that of the rail's packets if it uses RoCE. The target chooses it.
+	TrafficClass int `json:"traffic_class"`
 	// Bytes counts the bytes read since the rail was opened.
 	Bytes uint64 `json:"bytes"`
 }

@@ -6,6 +6,7 @@ import (
 	"math"
 	"strings"
 	"sync"
+	"sync/atomic"
 )
 
 // HugePageSize is the size in bytes of the huge pages that this package asks for. amd64 and arm64
@@ -16,17 +17,17 @@ const HugePageSize = 2 << 20
 // Memory is an allocation outside the Go heap that can be exposed to peers. It is page aligned,
 // initially zero and surrounded by guard pages, and it never moves.
 //
-// Only this process writes to it. Words that peers may read concurrently must be stored with
-// sync/atomic.
+// Only this process writes to it, unless it is Writable. Words that peers may read concurrently must be
+// stored with sync/atomic.
 type Memory struct {
 	name      string
 	size      uint64
 	bytes     []byte
-	fd        int // memfd, or -1 if not shareable
-	huge      bool
-	hugeErr   error
+	fd        int  // memfd, or -1 if not shareable
+	reserved  bool // the memory consists of reserved huge pages
 	unmap     func() error
-	populated []sync.Once // one for each HugePageSize bytes
+	populated []sync.Once   // one for each HugePageSize bytes
+	small     atomic.Uint64 // see SmallPageBytes
 	mu        struct {
 		sync.Mutex
 		freed bool
@@ -35,11 +36,14 @@ type Memory struct {
 
 // MemoryOptions configures AllocMemory.
 type MemoryOptions struct {
-	// HugePages requests huge pages, falling back to regular pages. See Memory.HugeErr.
+	// HugePages takes reserved huge pages if the process may have enough, and then rounds the size up to
+	// them. Otherwise it asks for transparent ones. See Memory.SmallPageBytes.
 	HugePages bool
 	// Shareable backs the memory with a memfd that can be passed to other processes. The memfd is
 	// sealed against resizing and new writable mappings.
 	Shareable bool
+	// Writable lets those processes write to shareable memory.
+	Writable bool
 	// Interleave places successive allocations on the host's NUMA nodes in turn, so that memory
 	// read through NICs on all sockets does not depend on the bandwidth of one.
 	Interleave bool
@@ -54,15 +58,23 @@ func (m *Memory) Size() uint64 { return m.size }
 // Name returns the name passed to AllocMemory.
 func (m *Memory) Name() string { return m.name }
 
-// FD returns the file descriptor of shareable memory, or -1. Free closes the descriptor.
+// FD returns the file descriptor of shareable memory. Free closes the descriptor.
 func (m *Memory) FD() int { return m.fd }
 
-// Huge reports whether the memory uses huge pages.
-func (m *Memory) Huge() bool { return m.huge }
+// TakeFD is like FD, but the caller must close the descriptor, and FD then returns -1.
+func (m *Memory) TakeFD() int {
+	fd := m.fd
+	m.fd = -1
+	return fd
+}
 
-// HugeErr returns the reason why requested huge pages were unavailable, or nil. Callers should log
-// it, because READs and registration are slower with regular pages.
-func (m *Memory) HugeErr() error { return m.hugeErr }
+// SmallPageBytes returns how much of the memory Populate has failed to put in huge pages. It leaves out
+// a remainder that is too short for one.
+func (m *Memory) SmallPageBytes() uint64 { return m.small.Load() }
+
+// HugePageRemedy says how to get huge pages on a host whose kernel does not form them.
+const HugePageRemedy = "use Linux 6.1 or later, or write advise to /sys/kernel/mm/transparent_hugepage/shmem_enabled, " +
+	"or reserve enough in /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages (in Kubernetes, request hugepages-2Mi)"
 
 // Populate faults in the huge pages that overlap the given range of bytes, without changing their
 // contents. It is best effort, handles each huge page once, and is safe for concurrent use.
@@ -71,10 +83,17 @@ func (m *Memory) HugeErr() error { return m.hugeErr }
 // a NIC needs 512 times as many address translations, and a shared memory client takes a page fault
 // for each 64 KiB, which costs almost as much as the copy.
 func (m *Memory) Populate(offset, length uint64) {
+	if m.reserved {
+		return
+	}
 	for page := offset / HugePageSize; page*HugePageSize < offset+length; page++ {
 		start := page * HugePageSize
 		end := min(start+HugePageSize, m.size)
-		m.populated[page].Do(func() { populate(m.bytes[start:end]) })
+		m.populated[page].Do(func() {
+			if isHuge := populate(m.bytes[start:end]); !isHuge && end-start == HugePageSize {
+				m.small.Add(HugePageSize)
+			}
+		})
 	}
 }
 
@@ -114,9 +133,6 @@ func AllocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	m, err := allocMemory(name, size, opt)
 	if err != nil {
 		return nil, err
-	}
-	if opt.Interleave {
-		interleave(m.bytes)
 	}
 	m.populated = make([]sync.Once, roundUp(m.size, HugePageSize)/HugePageSize)
 	return m, nil

@@ -4,42 +4,68 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
+	"sync/atomic"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
 
 func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
-	var hugeErr error
 	if opt.HugePages {
-		m, err := mapMemory(name, roundUp(size, HugePageSize), opt.Shareable, true)
-		if err == nil {
+		if m, err := allocReserved(name, roundUp(size, HugePageSize), opt); err == nil {
 			return m, nil
 		}
-		hugeErr = err
 	}
-	m, err := mapMemory(name, roundUp(size, uint64(os.Getpagesize())), opt.Shareable, false)
+	return allocRegular(name, roundUp(size, uint64(os.Getpagesize())), opt)
+}
+
+// allocReserved takes its pages at once. Mapping them checks only the host's pool, so a process whose
+// cgroup allows fewer, as in any pod that has not requested them, would get SIGBUS on first use.
+func allocReserved(name string, size uint64, opt MemoryOptions) (*Memory, error) {
+	m, err := mapMemory(name, size, opt, true)
 	if err != nil {
 		return nil, err
 	}
-	m.hugeErr = hugeErr
-	if hugeErr != nil {
-		// Fall back to transparent huge pages, if enabled.
-		_ = unix.Madvise(m.bytes, unix.MADV_HUGEPAGE)
+	err = madvise(m.bytes, unix.MADV_POPULATE_WRITE)
+	if errors.Is(err, unix.EINVAL) { // before Linux 5.14; this call ignores the NUMA policy of the mapping
+		err = unix.Fallocate(m.fd, 0, 0, int64(size))
+	}
+	if err != nil {
+		return nil, errors.Join(err, m.Free())
 	}
 	return m, nil
 }
 
+func allocRegular(name string, size uint64, opt MemoryOptions) (*Memory, error) {
+	m, err := mapMemory(name, size, opt, false)
+	if err == nil && opt.HugePages {
+		_ = unix.Madvise(m.bytes, unix.MADV_HUGEPAGE) // a kernel without MADV_COLLAPSE may need it
+	}
+	return m, err
+}
+
+// FormsHugePages reports whether the kernel forms transparent huge pages in shareable memory. It tries
+// one, because that depends on the kernel's version, several settings and any seccomp filter.
+func FormsHugePages() bool {
+	m, err := allocRegular("kvd-huge-page", HugePageSize, MemoryOptions{HugePages: true, Shareable: true})
+	if err != nil {
+		return false
+	}
+	defer func() { _ = m.Free() }()
+	return populate(m.bytes)
+}
+
 // mapMemory maps the given number of bytes between two guard pages, so that an overrun crashes
-// instead of corrupting a neighboring exposed region.
-func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) {
+// instead of corrupting a neighboring exposed region. Reserved huge pages always get a memfd.
+func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Memory, error) {
 	refused := func(step string, err error) error {
 		return fmt.Errorf("%w: %s %d bytes for %q: %w", ErrNoMemory, step, size, name, err)
 	}
 	fd := -1
-	if shareable {
+	if opt.Shareable || reserved {
 		var err error
-		if fd, err = makeMemfd(name, size, huge); err != nil {
+		if fd, err = makeMemfd(name, size, reserved); err != nil {
 			return nil, err
 		}
 	}
@@ -59,21 +85,19 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 		return nil, release(refused("reserve address space of", err))
 	}
 	at := unsafe.Add(base, roundUp(uint64(uintptr(base))+guard, guard)-uint64(uintptr(base)))
-	flags := unix.MAP_FIXED
-	switch {
-	case shareable:
-		flags |= unix.MAP_SHARED
-	case huge:
-		flags |= unix.MAP_PRIVATE | unix.MAP_ANONYMOUS | unix.MAP_HUGETLB | unix.MAP_HUGE_2MB
-	default:
-		flags |= unix.MAP_PRIVATE | unix.MAP_ANONYMOUS
+	flags := unix.MAP_FIXED | unix.MAP_SHARED
+	if fd < 0 {
+		flags = unix.MAP_FIXED | unix.MAP_PRIVATE | unix.MAP_ANONYMOUS
 	}
 	if _, err := unix.MmapPtr(fd, 0, at, uintptr(size), unix.PROT_READ|unix.PROT_WRITE, flags); err != nil {
 		return nil, release(errors.Join(refused("map", err), unix.MunmapPtr(base, whole)))
 	}
 	b := unsafe.Slice((*byte)(at), size)
-	if shareable {
-		if err := sealMemfd(name, fd); err != nil {
+	if opt.Interleave {
+		interleave(b)
+	}
+	if opt.Shareable {
+		if err := sealMemfd(name, fd, opt.Writable); err != nil {
 			return nil, release(errors.Join(err, unix.MunmapPtr(base, whole)))
 		}
 	} else {
@@ -84,24 +108,26 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 	// effort.
 	_ = unix.Madvise(b, unix.MADV_DONTFORK)
 	_ = unix.Madvise(b, unix.MADV_DONTDUMP)
-	return &Memory{
-		name:  name,
-		size:  size,
-		bytes: b,
-		fd:    fd,
-		huge:  huge,
-		unmap: func() error {
-			if err := release(unix.MunmapPtr(base, whole)); err != nil {
-				return fmt.Errorf("rdma: free memory %q: %w", name, err)
-			}
-			return nil
-		},
-	}, nil
+	m := &Memory{
+		name:     name,
+		size:     size,
+		bytes:    b,
+		fd:       fd,
+		reserved: reserved,
+	}
+	m.unmap = func() error {
+		fd = m.fd // which TakeFD may have reset
+		if err := release(unix.MunmapPtr(base, whole)); err != nil {
+			return fmt.Errorf("rdma: free memory %q: %w", name, err)
+		}
+		return nil
+	}
+	return m, nil
 }
 
-func makeMemfd(name string, size uint64, huge bool) (int, error) {
+func makeMemfd(name string, size uint64, reserved bool) (int, error) {
 	flags := unix.MFD_CLOEXEC | unix.MFD_ALLOW_SEALING
-	if huge {
+	if reserved {
 		flags |= unix.MFD_HUGETLB | unix.MFD_HUGE_2MB
 	}
 	fd, err := unix.MemfdCreate(name, flags)
@@ -114,10 +140,14 @@ func makeMemfd(name string, size uint64, huge bool) (int, error) {
 	return fd, nil
 }
 
-// sealMemfd prevents holders of fd from modifying the file in any way. Existing writable mappings
-// keep working, so the owner must map the file first.
-func sealMemfd(name string, fd int) error {
-	seals := unix.F_SEAL_GROW | unix.F_SEAL_SHRINK | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL
+// sealMemfd prevents holders of fd from resizing the file, which would crash the owner, and unless it is
+// writable, from modifying it. Existing writable mappings keep working, so the owner must map the file
+// first.
+func sealMemfd(name string, fd int, writable bool) error {
+	seals := unix.F_SEAL_GROW | unix.F_SEAL_SHRINK | unix.F_SEAL_SEAL
+	if !writable {
+		seals |= unix.F_SEAL_FUTURE_WRITE
+	}
 	if _, err := unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals); err != nil {
 		return fmt.Errorf("%w: seal memory %q (requires Linux 5.1 or later): %w", ErrUnsupported, name, err)
 	}
@@ -136,12 +166,29 @@ func nameMapping(name string, b []byte) {
 		uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)), uintptr(unsafe.Pointer(p)))
 }
 
+// madvise is a variable so that tests can imitate older kernels.
+var madvise = unix.Madvise
+
 // populate maps b, an aligned range of at most HugePageSize bytes, as one huge page if possible.
 //
 // MADV_COLLAPSE (Linux 6.1) works without reserved huge pages and with the default shmem_enabled
-// setting, but it rejects a range that has no page yet. All calls are best effort.
-func populate(b []byte) {
-	_ = unix.Madvise(b[:1], unix.MADV_POPULATE_WRITE)
-	_ = unix.Madvise(b, unix.MADV_COLLAPSE)
-	_ = unix.Madvise(b, unix.MADV_POPULATE_WRITE)
+// setting, but it rejects a range that has no page yet. An older kernel makes a huge page only on the
+// first fault, which then brings in the whole range. All calls are best effort.
+func populate(b []byte) (isHuge bool) {
+	if errors.Is(madvise(b[:1], unix.MADV_POPULATE_WRITE), unix.EINVAL) {
+		// Before Linux 5.14, only an access faults a page in. This one changes nothing.
+		atomic.AddUint32((*uint32)(unsafe.Pointer(&b[0])), 0)
+	}
+	err := madvise(b, unix.MADV_COLLAPSE)
+	isHuge = err == nil || (errors.Is(err, unix.EINVAL) && isResident(b))
+	_ = madvise(b, unix.MADV_POPULATE_WRITE)
+	return isHuge
+}
+
+// isResident reports whether all pages of b are in memory.
+func isResident(b []byte) bool {
+	pages := make([]byte, len(b)/os.Getpagesize())
+	_, _, errno := unix.Syscall(unix.SYS_MINCORE,
+		uintptr(unsafe.Pointer(&b[0])), uintptr(len(b)), uintptr(unsafe.Pointer(&pages[0])))
+	return errno == 0 && !slices.ContainsFunc(pages, func(state byte) bool { return state&1 == 0 })
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"unsafe"
@@ -155,8 +156,68 @@ func TestReservedHugePages(t *testing.T) {
 		m, err := AllocMemory("huge", HugePageSize, MemoryOptions{HugePages: true, Shareable: shareable})
 		require.NoError(t, err)
 		if available {
-			require.NoError(t, m.HugeErr())
+			require.True(t, m.reserved)
 		}
 		require.NoError(t, m.Free())
 	}
+}
+
+// hugeMappedBytes returns how much of m the kernel says that it maps with transparent huge pages.
+func hugeMappedBytes(t *testing.T, m *Memory) (size uint64) {
+	smaps, err := os.ReadFile("/proc/self/smaps")
+	require.NoError(t, err)
+	_, mapping, found := strings.Cut(string(smaps), fmt.Sprintf("\n%x-", uintptr(unsafe.Pointer(&m.Bytes()[0]))))
+	require.True(t, found)
+	for _, field := range []string{"AnonHugePages:", "ShmemPmdMapped:"} {
+		_, value, _ := strings.Cut(mapping, field)
+		var kib uint64
+		_, err = fmt.Sscan(value, &kib)
+		require.NoError(t, err)
+		size += kib << 10
+	}
+	return size
+}
+
+// SmallPageBytes agrees with the kernel, whichever calls that has.
+func TestSmallPageBytes(t *testing.T) {
+	const size = 2 * HugePageSize
+	for kernel, missing := range map[string][]int{
+		"6.1":  nil,
+		"5.15": {unix.MADV_COLLAPSE},
+		"5.4":  {unix.MADV_COLLAPSE, unix.MADV_POPULATE_WRITE},
+	} {
+		t.Run(kernel, func(t *testing.T) {
+			madvise = func(b []byte, advice int) error {
+				if slices.Contains(missing, advice) {
+					return unix.EINVAL
+				}
+				return unix.Madvise(b, advice)
+			}
+			defer func() { madvise = unix.Madvise }()
+			for _, shareable := range []bool{true, false} {
+				m, err := AllocMemory("counted", size, MemoryOptions{HugePages: true, Shareable: shareable})
+				require.NoError(t, err)
+				m.Populate(0, size)
+				if m.reserved {
+					require.Zero(t, m.SmallPageBytes())
+				} else {
+					require.Equal(t, size-hugeMappedBytes(t, m), m.SmallPageBytes(), "shareable: %v", shareable)
+				}
+				require.NoError(t, m.Free())
+			}
+		})
+	}
+}
+
+// A peer can write to writable memory, but cannot crash the owner by shrinking it.
+func TestWritableMemory(t *testing.T) {
+	m, err := AllocMemory("writable", 8192, MemoryOptions{Shareable: true, Writable: true})
+	require.NoError(t, err)
+	defer func() { require.NoError(t, m.Free()) }()
+	peer, err := unix.Mmap(m.FD(), 0, 8192, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, unix.Munmap(peer)) }()
+	peer[0] = 42
+	require.EqualValues(t, 42, m.Bytes()[0])
+	require.ErrorIs(t, unix.Ftruncate(m.FD(), 0), unix.EPERM)
 }

@@ -22,8 +22,7 @@ func TestMemoryAlloc(t *testing.T) {
 			require.Zero(t, uintptr(unsafe.Pointer(&m.Bytes()[0]))%uintptr(page), "page aligned")
 			require.Equal(t, make([]byte, want), m.Bytes(), "zeroed")
 			require.Equal(t, "kvd-test", m.Name())
-			require.False(t, m.Huge())
-			require.NoError(t, m.HugeErr())
+			require.False(t, m.reserved)
 			m.Bytes()[want-1] = 1
 			require.NoError(t, m.Free())
 			require.NoError(t, m.Free(), "idempotent")
@@ -57,17 +56,15 @@ func TestMemoryInvalidArguments(t *testing.T) {
 	}
 }
 
-// An allocation either gets huge pages or falls back and reports why, depending on the host.
+// An allocation either gets huge pages or falls back, depending on the host.
 func TestMemoryHugePages(t *testing.T) {
 	for _, shareable := range []bool{false, true} {
 		m, err := AllocMemory("kvd-huge", 3<<20, MemoryOptions{HugePages: true, Shareable: shareable})
 		require.NoError(t, err)
-		require.Equal(t, m.Huge(), m.HugeErr() == nil)
-		if m.Huge() {
+		if m.reserved {
 			require.EqualValues(t, 4<<20, m.Size())
 		} else {
 			require.EqualValues(t, 3<<20, m.Size())
-			t.Log(m.HugeErr())
 		}
 		clear(m.Bytes())
 		require.NoError(t, m.Free())

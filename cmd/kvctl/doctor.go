@@ -24,16 +24,15 @@ import (
 var errProblems = errors.New("problems found")
 
 type doctorFlags struct {
-	local     bool
-	loadTest  bool
-	hosts     []string
-	launcher  string
-	file      string
-	nodes     []uint
-	duration  time.Duration
-	reads     int
-	arena     string
-	hugePages bool
+	local    bool
+	loadTest bool
+	hosts    []string
+	launcher string
+	file     string
+	nodes    []uint
+	duration time.Duration
+	reads    int
+	arena    string
 }
 
 func newDoctor(s *settings) *cobra.Command {
@@ -41,8 +40,9 @@ func newDoctor(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Test a host's RDMA setup, its connections and its network",
-		Long: `Check this host's RDMA libraries, devices, kernel modules, memlock limit, huge pages and NUMA
-layout, then test and time every transport to every node. Each finding includes a remedy.
+		Long: `Check this host's RDMA libraries, devices, kernel modules, memlock limit, huge pages, NUMA layout,
+neighbor table and traffic class, then test and time every transport to every node. Each finding
+includes a remedy.
 
 The connections are made exactly as in a job, so run this in the environment of one. Like every
 client, it reads KVD_RDMA_DEVICES, KVD_RDMA_DENY_DEVICES, KVD_RDMA_GID_INDEX and
@@ -77,7 +77,7 @@ if there are problems. Notices do not affect it.`,
 			if len(f.hosts) > 0 {
 				return s.examineSite(cmd, f)
 			}
-			req := doctor.Requirements{RequireRDMA: s.rdma, ArenaBytes: arenaBytes, HugePages: f.hugePages}
+			req := doctor.Requirements{RequireRDMA: s.rdma, ArenaBytes: arenaBytes}
 			return s.examineHost(cmd, f, req)
 		},
 	}
@@ -94,7 +94,6 @@ if there are problems. Notices do not affect it.`,
 	fs.IntVar(&f.reads, "reads", doctor.DefaultReads,
 		"number of test reads used to measure the latency of each transport to each node")
 	fs.StringVar(&f.arena, "arena-size", "", "check that this host can run a node with this arena size")
-	fs.BoolVar(&f.hugePages, "huge-pages", false, "check that huge pages are available")
 	return cmd
 }
 
@@ -160,7 +159,7 @@ func (s *settings) examineSite(cmd *cobra.Command, f doctorFlags) error {
 		Flags: []string{
 			"--duration", f.duration.String(), "--timeout", timeout.String(), "--transport", s.transport,
 			"--reads", fmt.Sprint(f.reads), "--arena-size", f.arena,
-			fmt.Sprint("--require-rdma=", s.rdma), fmt.Sprint("--huge-pages=", f.hugePages),
+			fmt.Sprint("--require-rdma=", s.rdma),
 		},
 		Progress: func(step string) { fmt.Fprintln(cmd.ErrOrStderr(), step) },
 	}

@@ -74,7 +74,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"maximum registered memory for one-sided reads (default: derived from --memory)")
 		fs.BoolVar(&s.Prefault, "prefault", false,
 			"take the arena's memory from the host at startup instead of on first use (default: true if --memory is set)")
-		fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
+		fs.BoolVar(&s.HugePages, "huge-pages", false,
+			"put the arena in the host's reserved huge pages while they last (default: true if the host has an RDMA device)")
 		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
 			"reject writes when free disk space falls below this size")
 	})
@@ -276,10 +277,16 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	clearFixedDefaults(&cfg, fs)
-	if err := s.checkMemory(fs, cfg.Memory, machine.Detect(), log); err != nil {
+	cfg.HugePages = s.wantsHugePages(fs)
+	// Reserved huge pages count against neither a cgroup's limit on memory nor the host's available memory.
+	regular := cfg.Memory
+	if cfg.HugePages {
+		regular.Total -= min(regular.Arena, freeHugePageBytes())
+	}
+	if err := s.checkMemory(fs, regular, machine.Detect(), log); err != nil {
 		return err
 	}
-	cfg.Prefault = s.prefaults(fs, cfg.Memory.Total, availableMemory(), log)
+	cfg.Prefault = s.prefaults(fs, regular.Total, availableMemory(), log)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
 		return err
@@ -306,7 +313,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		// Inspect the RDMA devices only after Start, because the data directory must be locked
 		// before any device is opened (see datadir.Dir.Fence).
 		report := doctor.Inspect(version, s.verbs,
-			doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: budget.Arena, HugePages: cfg.HugePages})
+			doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: budget.Arena, TrafficClass: &s.verbs.TrafficClass})
 		report.Log(log)
 	}
 	switch {
@@ -476,6 +483,22 @@ func (s *startSettings) prefaults(fs *pflag.FlagSet, budget, available uint64, l
 		return false
 	}
 	return wanted
+}
+
+// wantsHugePages reports whether the node takes reserved huge pages. They may be meant for other
+// programs, so by default it does only if a device will register them.
+func (s *startSettings) wantsHugePages(fs *pflag.FlagSet) bool {
+	if fs.Changed("huge-pages") {
+		return s.HugePages
+	}
+	return slices.Contains(s.transports, "verbs") && s.verbs.HasDevice()
+}
+
+// freeHugePageBytes returns the size of the host's unused reserved huge pages, or 0 if that is unknown.
+func freeHugePageBytes() uint64 {
+	text, _ := os.ReadFile("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages")
+	pages, _ := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 64)
+	return pages * rdma.HugePageSize
 }
 
 // availableMemory returns the bytes that this process can take within its cgroup's limit and beside

@@ -388,6 +388,7 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 		RemoteDevice:  a.remote.device,
 		RemotePort:    a.remote.number,
 		BitsPerSecond: a.speed,
+		TrafficClass:  int(a.fabric.trafficClass),
 	})
 	endCreation()
 	if err != nil {

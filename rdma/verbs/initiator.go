@@ -28,7 +28,6 @@ type initiator struct {
 	// devices.
 	registering sync.RWMutex
 	sinks       atomic.Pointer[[]*sink] // sorted by address; copy-on-write
-	noHuge      sync.Once
 	spins       spinBudget
 	history     pathHistory
 	numaNodes   []int // the NUMA nodes that the process runs on

@@ -92,7 +92,7 @@ func (t *target) TryPin(size uint64) error {
 		return nil
 	}
 	trialBytes := min(size, max(minTrialBytes, size/maxTrialRegions))
-	trial, err := rdma.AllocMemory("kvd-trial", trialBytes, rdma.MemoryOptions{Shareable: true})
+	trial, err := rdma.AllocMemory("kvd-trial", trialBytes, rdma.MemoryOptions{Shareable: true, HugePages: true})
 	if err != nil {
 		return fmt.Errorf("verbs: trial registration: %w", err)
 	}

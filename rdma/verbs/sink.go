@@ -52,11 +52,7 @@ func (in *initiator) AllocSink(size int) (rdma.Sink, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: verbs: allocate READ buffer: %w", rdma.ErrExhausted, err)
 	}
-	if err := mem.HugeErr(); err != nil {
-		in.noHuge.Do(func() {
-			in.log.Info("verbs: huge pages unavailable; using regular pages for registered buffers", "err", err)
-		})
-	}
+	mem.Populate(0, mem.Size())
 	return in.newSink(mem.Bytes(), mem.Free)
 }
 

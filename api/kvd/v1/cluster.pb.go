@@ -1365,9 +1365,9 @@ func (x *StatusResponse) GetRdma() *RDMAStatus {
 type RDMAStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	HasDevice     bool                   `protobuf:"varint,1,opt,name=has_device,json=hasDevice,proto3" json:"has_device,omitempty"`
-	Fault         string                 `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`                                        // Why the node does not serve all of its memory over its device.
-	Clients       []*RDMAStatus_Client   `protobuf:"bytes,3,rep,name=clients,proto3" json:"clients,omitempty"`                                    // A limited number, with distinct faults.
-	HugePageFault string                 `protobuf:"bytes,4,opt,name=huge_page_fault,json=hugePageFault,proto3" json:"huge_page_fault,omitempty"` // Why registered memory has small pages.
+	Fault         string                 `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`                              // Why the node does not serve all of its memory over its device.
+	Clients       []*RDMAStatus_Client   `protobuf:"bytes,3,rep,name=clients,proto3" json:"clients,omitempty"`                          // A limited number, with distinct faults.
+	SmallPages    bool                   `protobuf:"varint,4,opt,name=small_pages,json=smallPages,proto3" json:"small_pages,omitempty"` // Much of the registered memory lacks huge pages.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1423,11 +1423,11 @@ func (x *RDMAStatus) GetClients() []*RDMAStatus_Client {
 	return nil
 }
 
-func (x *RDMAStatus) GetHugePageFault() string {
+func (x *RDMAStatus) GetSmallPages() bool {
 	if x != nil {
-		return x.HugePageFault
+		return x.SmallPages
 	}
-	return ""
+	return false
 }
 
 // PairCounts describes the cluster's pairs of partners. Such a pair has the two copies of the large
@@ -3648,14 +3648,15 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x04rdma\x18F \x01(\v2\x12.kvd.v1.RDMAStatusR\x04rdma\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd2\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcb\x01\n" +
 	"\n" +
 	"RDMAStatus\x12\x1d\n" +
 	"\n" +
 	"has_device\x18\x01 \x01(\bR\thasDevice\x12\x14\n" +
 	"\x05fault\x18\x02 \x01(\tR\x05fault\x123\n" +
-	"\aclients\x18\x03 \x03(\v2\x19.kvd.v1.RDMAStatus.ClientR\aclients\x12&\n" +
-	"\x0fhuge_page_fault\x18\x04 \x01(\tR\rhugePageFault\x1a2\n" +
+	"\aclients\x18\x03 \x03(\v2\x19.kvd.v1.RDMAStatus.ClientR\aclients\x12\x1f\n" +
+	"\vsmall_pages\x18\x04 \x01(\bR\n" +
+	"smallPages\x1a2\n" +
 	"\x06Client\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05fault\x18\x02 \x01(\tR\x05fault\"\\\n" +

@@ -3,19 +3,18 @@
 package agent
 
 import (
-	"errors"
 	"fmt"
 	"log/slog"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/rdma"
 )
 
 // buffer is memory that the agent shares with the Python client of one connection. The zero value
 // is an empty buffer.
 type buffer struct {
-	mem        []byte
+	mapping    *rdma.Memory
+	mem        []byte       // the requested part of mapping
 	deregister func() error // undoes the RDMA registration; nil if registration failed
 }
 
@@ -34,32 +33,22 @@ func (b *buffer) bytes(r block) ([]byte, bool) {
 // close. The memory is a memfd, so it does not count against /dev/shm and cannot outlive its users.
 func (b *buffer) alloc(size int, owner *backend) (fd int, err error) {
 	b.free()
-	if fd, err = unix.MemfdCreate("kvd-buffer", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING); err != nil {
-		return -1, fmt.Errorf("%w: create shared memory: %w", kvd.ErrExhausted, err)
+	// A device pins all of the buffer anyway. Python could not unmap a part of a reserved huge page.
+	huge := size%rdma.HugePageSize == 0 && owner.client.RegistersMemory()
+	options := rdma.MemoryOptions{Shareable: true, Writable: true, HugePages: huge}
+	if b.mapping, err = rdma.AllocMemory("kvd-buffer", uint64(max(size, 0)), options); err != nil {
+		return -1, fmt.Errorf("%w: map %d bytes of shared memory: %w", kvd.ErrExhausted, size, err)
 	}
-	if b.mem, err = mapSealed(fd, size); err != nil {
-		err = fmt.Errorf("%w: map %d bytes of shared memory: %w", kvd.ErrExhausted, size, err)
-		return -1, errors.Join(err, unix.Close(fd))
+	b.mem = b.mapping.Bytes()[:size]
+	if huge {
+		b.mapping.Populate(0, b.mapping.Size())
 	}
 	if b.deregister, err = owner.client.RegisterMemory(b.mem); err != nil {
 		owner.pinWarn.Do(func() {
 			owner.log.Warn("failed to register a buffer; RDMA reads will need a copy", slog.Any("err", err))
 		})
 	}
-	return fd, nil
-}
-
-// mapSealed sets the size of a memfd, seals it and maps it. Without the seal, one client could
-// crash the agent by truncating the file.
-func mapSealed(fd, size int) ([]byte, error) {
-	if err := unix.Ftruncate(fd, int64(size)); err != nil {
-		return nil, err
-	}
-	const seals = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_SEAL
-	if _, err := unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals); err != nil {
-		return nil, err
-	}
-	return unix.Mmap(fd, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	return b.mapping.TakeFD(), nil
 }
 
 // free unmaps the buffer in the agent. The contents remain valid in the Python process, which has
@@ -68,8 +57,8 @@ func (b *buffer) free() {
 	if b.deregister != nil {
 		_ = b.deregister()
 	}
-	if b.mem != nil {
-		_ = unix.Munmap(b.mem)
+	if b.mapping != nil {
+		_ = b.mapping.Free()
 	}
 	*b = buffer{}
 }

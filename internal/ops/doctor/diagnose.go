@@ -20,9 +20,11 @@ func diagnose(r *Report, req Requirements) []Finding {
 	if r.RDMA.Usable {
 		out.ports(r.Host, r.RDMA)
 		out.memlock(r.RDMA, req)
+		out.hugePages(r.Host, req)
+		out.neighbors(r)
+		out.trafficClass(r, req)
 	}
 	out.arena(r.Host, req)
-	out.hugePages(r.Host, req)
 	if r.Cluster != nil {
 		out.cluster(r.Host, r.RDMA, r.Cluster, req)
 	}
@@ -313,18 +315,26 @@ func (out *findings) arena(h Host, req Requirements) {
 	}
 }
 
+// maxSmallPageBytes is the most memory in small pages that some devices can register.
+const maxSmallPageBytes = 4 << 30
+
+// hugePages reports a host on which registered memory would have small pages.
 func (out *findings) hugePages(h Host, req Requirements) {
-	if !req.HugePages {
-		return
-	}
+	var reserved uint64
 	for _, p := range h.HugePages {
-		if p.Bytes == rdma.HugePageSize && p.Free > 0 {
-			return
+		if p.Bytes == rdma.HugePageSize {
+			reserved = p.Total * p.Bytes // a running node has taken the free ones
 		}
 	}
-	out.add(Notice, "memory", "reserve them in /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages, "+
-		"or request hugepages-2Mi in Kubernetes",
-		"huge pages of 2 MiB were requested but none is free; regular pages will be used")
+	if !h.SmallPages || (reserved > 0 && reserved >= req.ArenaBytes) {
+		return
+	}
+	level := Notice
+	if req.ArenaBytes > reserved+maxSmallPageBytes {
+		level = Problem
+	}
+	out.add(level, "memory", rdma.HugePageRemedy, "the kernel forms no huge pages in shared memory, and %s are reserved; "+
+		"small pages slow down RDMA, and some devices take only 4 GiB of them", humanize.IBytes(reserved))
 }
 
 // isBenign reports whether a probe's reason code means success or an inapplicable transport.

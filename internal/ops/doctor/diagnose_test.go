@@ -335,16 +335,22 @@ func TestDiagnoseHost(t *testing.T) {
 				{level: Notice, area: "devices", message: "no RDMA device"},
 			},
 		},
-		"no huge pages": {
-			base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
-				h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}, {Bytes: 512 << 20, Total: 1, Free: 1}}
-			},
-			want: []want{
-				{level: Notice, area: "memory", message: "none is free", advice: "nr_hugepages"},
-			},
+		"small pages": {base: roce, change: func(h *Host, _ *verbs.Report) { h.SmallPages = true }, want: []want{
+			{level: Notice, area: "memory", message: "no huge pages", advice: "nr_hugepages"},
+		}},
+		"small pages without a device": {base: bare, change: func(h *Host, _ *verbs.Report) { h.SmallPages = true },
+			want: []want{{level: Notice, area: "devices", message: "no RDMA device"}},
 		},
-		"huge pages": {base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
-			h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8, Free: 1}}
+		"too few reserved huge pages": {
+			base: roce, req: Requirements{ArenaBytes: 8 << 30}, change: func(h *Host, _ *verbs.Report) {
+				h.SmallPages = true
+				h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}, {Bytes: 1 << 30, Total: 8, Free: 8}}
+			},
+			want: []want{{level: Problem, area: "memory", message: "16 MiB are reserved", advice: "nr_hugepages"}},
+		},
+		"reserved huge pages": {base: roce, req: Requirements{ArenaBytes: 16 << 20}, change: func(h *Host, _ *verbs.Report) {
+			h.SmallPages = true
+			h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}}
 		}},
 		"cgroup limits": {base: roce, change: func(h *Host, _ *verbs.Report) {
 			h.CgroupRDMA = []string{"mlx5_0 hca_handle=2 hca_object=max"}

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
@@ -22,6 +23,7 @@ type hostView struct {
 	access      func(path string) error     // checks read and write permission
 	process     func() (procfs.Proc, error) // returns this process
 	memoryBytes uint64
+	smallPages  bool // see Host.SmallPages
 	env         func(string) string
 	uid         int
 	hostID      string
@@ -36,6 +38,7 @@ func thisHost() hostView {
 		},
 		process:     procfs.Self,
 		memoryBytes: memoryBytes,
+		smallPages:  !rdma.FormsHugePages(),
 		env:         os.Getenv,
 		uid:         os.Getuid(),
 		hostID:      shm.HostID(),
@@ -82,6 +85,9 @@ func (s hostView) collect() Host {
 	h.CgroupRDMA = s.cgroupLimits()
 	h.MemoryBytes = s.memoryBytes
 	h.HugePages = s.hugePages()
+	h.SmallPages = s.smallPages
+	h.NeighborLimits = s.neighborLimits()
+	h.TrafficClasses = s.trafficClasses()
 	h.NUMA = s.numa()
 	for _, name := range s.names("sys/class/net") {
 		at := path.Join("sys/class/net", name)

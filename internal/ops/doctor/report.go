@@ -49,8 +49,8 @@ type Requirements struct {
 	RequireRDMA bool
 	// ArenaBytes is the arena size of a node on this host, or 0 for a client-only host.
 	ArenaBytes uint64
-	// HugePages is true if the node requests huge pages.
-	HugePages bool
+	// TrafficClass is the --rdma-traffic-class of that node, or nil if it is unknown.
+	TrafficClass *int
 }
 
 // Host describes the local machine or container.
@@ -71,8 +71,21 @@ type Host struct {
 	HugePages   []HugePages `json:"huge_pages"`
 	THP         string      `json:"transparent_huge_pages"`        // always, madvise or never
 	THPShared   string      `json:"transparent_huge_pages_shared"` // the mode for shared memory
-	NUMA        []NUMANode  `json:"numa_nodes"`
-	Interfaces  []Interface `json:"interfaces"` // network interfaces that are up
+	// SmallPages is true if the kernel has failed to form a transparent huge page in shared memory.
+	SmallPages bool        `json:"small_pages"`
+	NUMA       []NUMANode  `json:"numa_nodes"`
+	Interfaces []Interface `json:"interfaces"` // network interfaces that are up
+
+	// NeighborLimits holds gc_thresh3 for "ipv4" and "ipv6". Only the host's own network namespace shows it.
+	NeighborLimits map[string]int `json:"neighbor_limits,omitempty"`
+	// TrafficClasses lists the settings with which other programs choose RoCE's traffic class.
+	TrafficClasses []TrafficClass `json:"traffic_classes,omitempty"`
+}
+
+// TrafficClass is a setting of RoCE's traffic class.
+type TrafficClass struct {
+	Setting string `json:"setting"` // an environment variable or a file
+	Value   int    `json:"value"`
 }
 
 // DeviceFile describes an RDMA character device.

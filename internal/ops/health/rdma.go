@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/kvd-io/kvd/rdma"
 )
 
 // checkRDMA reports the hosts that have an RDMA device, but whose reads do not use it.
@@ -13,15 +15,15 @@ func (c *checker) checkRDMA() {
 		level Verdict
 	}
 	faults := map[string][]uint64{}
-	smallPages := map[string][]uint64{}
+	var smallPages []uint64
 	listed := map[client]int{} // index into report.Reasons
 	for _, n := range c.cluster.Nodes {
 		status := n.Status.GetRdma()
 		if fault := status.GetFault(); fault != "" {
 			faults[fault] = append(faults[fault], n.NodeID)
 		}
-		if fault := status.GetHugePageFault(); fault != "" {
-			smallPages[fault] = append(smallPages[fault], n.NodeID)
+		if status.GetSmallPages() {
+			smallPages = append(smallPages, n.NodeID)
 		}
 		for _, cl := range status.GetClients() {
 			level, cause := Degraded, cl.GetFault()+"; run kvctl doctor on the client's host"
@@ -43,9 +45,9 @@ func (c *checker) checkRDMA() {
 			"reads from %s do not use the host's RDMA device: %s; run kvctl doctor --local there, "+
 				"or accept this by leaving verbs out of --transports", formatNodes(faults[fault]), fault))
 	}
-	for _, fault := range slices.Sorted(maps.Keys(smallPages)) {
-		c.add(Info, SmallPages, smallPages[fault], fmt.Sprintf(
-			"registered memory on %s lacks huge pages, so RDMA devices read it more slowly and may not take all of it: %s",
-			formatNodes(smallPages[fault]), fault))
+	if len(smallPages) > 0 {
+		c.add(Info, SmallPages, smallPages, fmt.Sprintf(
+			"registered memory on %s has small pages, of which some RDMA devices take only 4 GiB; %s",
+			formatNodes(smallPages), rdma.HugePageRemedy))
 	}
 }

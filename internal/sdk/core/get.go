@@ -101,6 +101,16 @@ func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (kvd.
 	return c.objects.Stat(ctx, c.fullKey(key), c.readOptions(opts).Consistency, askOrigin)
 }
 
+// RegistersMemory reports whether the client has an RDMA device, without which RegisterMemory does nothing.
+func (c *Client) RegistersMemory() bool {
+	layers, err := c.backend.layers()
+	if err != nil {
+		return false
+	}
+	a, _ := layers.Cluster.Transports.Allocator()
+	return a != nil
+}
+
 // RegisterMemory lets an RDMA device write directly to mem, which saves [Client.GetMany] a copy.
 func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error) {
 	layers, err := c.backend.layers()

@@ -375,6 +375,17 @@ func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 	return current
 }
 
+// memories returns the memory of all regions, whether or not they are registered.
+func (d *domain) memories() []*rdma.Memory {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	var all []*rdma.Memory
+	for _, r := range d.mu.regions {
+		all = append(all, r.memory)
+	}
+	return all
+}
+
 // regionCounts counts regions by registration state.
 type regionCounts struct{ registered, pending, failed int }
 

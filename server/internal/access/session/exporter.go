@@ -40,14 +40,13 @@ type ExporterConfig struct {
 // namespace and transport, containing the control table as region 0 and the namespace's own memory
 // regions.
 type Exporter struct {
-	cfg             ExporterConfig
-	targets         []*target        // in order of preference; immutable after Open
-	unavailable     map[string]error // why the other providers have no target, by name; immutable after Open
-	control         *rdma.Memory     // the control table, which shows clients the state of each replica
-	closing         chan struct{}
-	work            sync.WaitGroup // memory registrations running in the background
-	hugePageWarning sync.Once
-	mu              struct {
+	cfg         ExporterConfig
+	targets     []*target        // in order of preference; immutable after Open
+	unavailable map[string]error // why the other providers have no target, by name; immutable after Open
+	control     *rdma.Memory     // the control table, which shows clients the state of each replica
+	closing     chan struct{}
+	work        sync.WaitGroup // memory registrations running in the background
+	mu          struct {
 		sync.Mutex
 		domains map[domainKey]*domain
 		// retired holds protection domains that are closing and may still have memory registered.
@@ -238,12 +237,6 @@ func (e *Exporter) Transports() []string {
 // If the ID is that of a removed region, AddRegion first closes the connections that may know that
 // region. Calls for one namespace must not overlap.
 func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
-	if err := m.HugeErr(); err != nil {
-		e.hugePageWarning.Do(func() {
-			e.cfg.Logger.Warn("huge pages are unavailable, which slows down RDMA; reserve them in "+
-				"/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages", "reason", err)
-		})
-	}
 	e.mu.Lock()
 	if e.mu.regions[namespace] == nil {
 		e.mu.regions[namespace] = map[rdma.RegionID]*rdma.Memory{}

@@ -9,8 +9,12 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// maxRDMAFaults is the number of clients that RDMAStatus lists.
-const maxRDMAFaults = 8
+const (
+	// maxRDMAFaults is the number of clients that RDMAStatus lists.
+	maxRDMAFaults = 8
+	// maxSmallPagePercent is the share of registered memory that may lack huge pages without a report.
+	maxSmallPagePercent = 25
+)
 
 // RDMAStatus says what keeps reads from this node off RDMA devices. It returns nil if no configured
 // transport uses one.
@@ -23,6 +27,7 @@ func (m *Manager) RDMAStatus() *kvdv1.RDMAStatus {
 		}
 		isOpen := e.unavailable[p.Name()] == nil
 		status := &kvdv1.RDMAStatus{HasDevice: isOpen || finder.HasDevice()}
+		status.SmallPages = e.hasSmallPages(p.Name())
 		if err := e.fault(p.Name()); err != nil && status.HasDevice {
 			status.Fault = err.Error() // which explains the faults of its clients too
 			return status
@@ -49,6 +54,19 @@ func (e *Exporter) fault(transport string) error {
 		}
 	}
 	return nil
+}
+
+// hasSmallPages reports whether much of the memory in a transport's domains has small pages. A few
+// are normal, because the kernel cannot always find contiguous memory.
+func (e *Exporter) hasSmallPages(transport string) bool {
+	var small, total uint64
+	for _, d := range e.domainsOf(transport) {
+		for _, m := range d.memories() {
+			small += m.SmallPageBytes()
+			total += m.Size()
+		}
+	}
+	return 100*small > maxSmallPagePercent*total
 }
 
 // domainsOf returns the protection domains of a transport, ordered by namespace.
