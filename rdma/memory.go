@@ -72,10 +72,6 @@ func (m *Memory) TakeFD() int {
 // a remainder that is too short for one.
 func (m *Memory) SmallPageBytes() uint64 { return m.small.Load() }
 
-// HugePageRemedy says how to get huge pages on a host whose kernel does not form them.
-const HugePageRemedy = "use Linux 6.1 or later, or write advise to /sys/kernel/mm/transparent_hugepage/shmem_enabled, " +
-	"or reserve enough in /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages (in Kubernetes, request hugepages-2Mi)"
-
 // Populate faults in the huge pages that overlap the given range of bytes, without changing their
 // contents. It is best effort, handles each huge page once, and is safe for concurrent use.
 //

@@ -333,7 +333,9 @@ func (out *findings) hugePages(h Host, req Requirements) {
 	if req.ArenaBytes > reserved+maxSmallPageBytes {
 		level = Problem
 	}
-	out.add(level, "memory", rdma.HugePageRemedy, "the kernel forms no huge pages in shared memory, and %s are reserved; "+
+	advice := "use Linux 6.1 or later, or write advise to /sys/kernel/mm/transparent_hugepage/shmem_enabled, " +
+		"or reserve enough in /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages (in Kubernetes, request hugepages-2Mi)"
+	out.add(level, "memory", advice, "the kernel forms no huge pages in shared memory, and %s are reserved; "+
 		"small pages slow down RDMA, and some devices take only 4 GiB of them", humanize.IBytes(reserved))
 }
 

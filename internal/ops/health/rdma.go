@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-
-	"github.com/kvd-io/kvd/rdma"
 )
 
 // checkRDMA reports the hosts that have an RDMA device, but whose reads do not use it.
@@ -47,7 +45,7 @@ func (c *checker) checkRDMA() {
 	}
 	if len(smallPages) > 0 {
 		c.add(Info, SmallPages, smallPages, fmt.Sprintf(
-			"registered memory on %s has small pages, of which some RDMA devices take only 4 GiB; %s",
-			formatNodes(smallPages), rdma.HugePageRemedy))
+			"registered memory on %s has small pages, of which some RDMA devices take only 4 GiB; "+
+				"reserve huge pages, or see docs/reference/rdma.md for other ways", formatNodes(smallPages)))
 	}
 }

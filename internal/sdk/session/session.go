@@ -351,7 +351,10 @@ func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 	}
 	accept := func(ctx context.Context, offer []byte) ([]byte, error) {
 		resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{
-			SessionId: s.id, Transport: t.name, Offer: offer, AwaitRegistration: s.c.cfg.RequireRDMA,
+			SessionId:         s.id,
+			Transport:         t.name,
+			Offer:             offer,
+			AwaitRegistration: s.c.cfg.RequireRDMA,
 		})
 		if err != nil {
 			return nil, conn.FromRPC(s.remote.Addr, err)

@@ -82,7 +82,7 @@ var allowed = map[string][]string{
 
 	// Front ends and diagnostics do not import each other.
 	"internal/frontend/agent": {core, "internal/frontend/local",
-		"internal/frontend/revisionfile"},
+		"internal/frontend/revisionfile", "rdma"}, // for the memory that it shares with Python and a device
 	"internal/frontend/local": {core, "storage/layout", "storage/origin/..."},
 	"internal/frontend/local/node": {"internal/frontend/local", core, admin, "raft", "rdma/...",
 		"server", "storage/..."},
