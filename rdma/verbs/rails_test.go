@@ -38,6 +38,7 @@ var fakeTests = []struct {
 	{"LatePorts", testLatePorts},
 	{"SlowRegistration", testSlowRegistration},
 	{"RefusedRegion", testRefusedRegion},
+	{"TryPin", testTryPin},
 	{"DeviceVanishes", testDeviceVanishes},
 	{"ImpossibleSettings", testImpossibleSettings},
 	{"UnreachableClients", testUnreachableClients},

@@ -95,12 +95,12 @@ func TestChartRDMA(t *testing.T) {
 	const privileged = values + "--set rdma.ipcLock=true,rdma.require=true "
 	require.Contains(t, sh.run(t, privileged+"-s templates/cache.yaml"), "IPC_LOCK")
 	others := sh.run(t, privileged+"-s templates/servers.yaml -s templates/csi.yaml")
-	for _, unwanted := range []string{"rdma/hca", "roce", "hugepages", "IPC_LOCK", "--require-rdma"} {
+	for _, unwanted := range []string{"rdma/hca", "cni.cncf.io", "hugepages", "IPC_LOCK", "--require-rdma"} {
 		require.NotContains(t, others, unwanted)
 	}
 	require.Contains(t, others, "--transports=shm,tcp")
 
 	driver := sh.run(t, template+"--set csi.rdma.resource=rdma/hca,csi.rdma.network=roce -s templates/csi.yaml")
 	require.Equal(t, 1, strings.Count(driver, "rdma/hca"), "only the mounter needs a device")
-	require.Equal(t, 1, strings.Count(driver, "roce"))
+	require.Equal(t, 1, strings.Count(driver, "cni.cncf.io"))
 }
