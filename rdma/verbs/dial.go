@@ -120,6 +120,7 @@ type attempt struct {
 	local  localPort
 	remote portInfo
 	speed  uint64
+	spare  bool
 	gid    int
 	gids   gidPair
 	fabric fabric
@@ -299,11 +300,16 @@ func (d *railDialer) next(local []localPort, pairs []portPair, tries []int) *att
 		states[i] = d.c.in.history.get(paths[i])
 	}
 	established := len(*d.c.alive.Load()) > 0
-	i := nextPair(pairs, states, func(i int) bool {
+	available := func(i int) bool {
 		// Until a rail works, the fault may lie with the choice of GIDs.
 		otherGIDs := !established && states[i].unreachable > 0 && tries[i] < len(pairs[i].gids)
 		return (tries[i] == 0 || otherGIDs) && !d.usesPortOf(paths[i])
-	})
+	}
+	i := nextPair(pairs, states, available)
+	if i < 0 && !established && !d.usesRegularPair() {
+		// Every regular pair has just failed, so the client would otherwise go without RDMA.
+		i = leastFailed(states, available)
+	}
 	if i < 0 {
 		return nil
 	}
@@ -317,6 +323,7 @@ func (d *railDialer) next(local []localPort, pairs []portPair, tries []int) *att
 		local:  local[p.client],
 		remote: d.node.ports[p.node],
 		speed:  p.speed,
+		spare:  p.spare,
 		gid:    states[i].gid,
 		fabric: d.node.fabric,
 		token:  d.node.token,
@@ -330,6 +337,10 @@ func (d *railDialer) next(local []localPort, pairs []portPair, tries []int) *att
 	}
 	d.slots[slot] = a
 	return a
+}
+
+func (d *railDialer) usesRegularPair() bool {
+	return slices.ContainsFunc(d.slots, func(a *attempt) bool { return a != nil && !a.spare })
 }
 
 func (d *railDialer) usesPortOf(p pathID) bool {

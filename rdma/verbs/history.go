@@ -129,3 +129,14 @@ func nextPair(pairs []portPair, states []pathState, available func(i int) bool) 
 	}
 	return best
 }
+
+// leastFailed returns the index of the available pair with the fewest failures, or -1.
+func leastFailed(states []pathState, available func(i int) bool) int {
+	best := -1
+	for i, s := range states {
+		if available(i) && (best < 0 || s.failures < states[best].failures) {
+			best = i
+		}
+	}
+	return best
+}

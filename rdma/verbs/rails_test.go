@@ -33,6 +33,7 @@ var fakeTests = []struct {
 	{"NoRailWorks", testNoRailWorks},
 	{"RailLostAndRegained", testRailLostAndRegained},
 	{"RailReplaced", testRailReplaced},
+	{"SpareAfterOutage", testSpareAfterOutage},
 	{"NoSparePort", testNoSparePort},
 	{"StaleOffers", testStaleOffers},
 	{"LatePorts", testLatePorts},
@@ -236,6 +237,23 @@ func testRailReplaced(t *testing.T, fake *fakeverbs.Host) {
 	require.NoError(t, p.read(c, buf, 0))
 	for _, r := range c.Rails() {
 		require.NotZero(t, r.Bytes, r.Device)
+	}
+}
+
+// A slower pair takes over while the pair that used to work is silent, and only then.
+func testSpareAfterOutage(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{Gbps: 400}, fakeverbs.Port{Ethernet: true, Gbps: 100})
+	p := newPair(t, Provider{}, Provider{}, 4096)
+	for _, step := range []struct {
+		silent int64
+		want   string
+	}{{0, "fake0"}, {1, "fake1"}, {0, "fake0"}} {
+		fake.Port(0).Silent.Store(step.silent)
+		c, _ := p.connect()
+		_ = c.AwaitRails(t.Context()) // It reports the silent rail.
+		require.Len(t, c.Rails(), 1)
+		require.Equal(t, step.want, c.Rails()[0].Device)
+		require.NoError(t, c.Close())
 	}
 }
 
