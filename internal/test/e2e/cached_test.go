@@ -29,17 +29,29 @@ type cachedDir struct {
 // There is one more chunk than there are files, because the first file has two chunks.
 const cachedFiles, cachedChunks = 60, 61
 
-func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
-	c := &cachedDir{origin: tempDir(t)}
+// cachedContents returns the names and contents of the files of every cachedDir.
+func cachedContents() (keys, values [][]byte) {
 	rng := rand.NewChaCha8([32]byte{})
 	for i := range cachedFiles {
-		key, value := fmt.Sprintf("%02d", i), make([]byte, 100*i)
+		value := make([]byte, 100*i)
 		if i == 0 {
 			value = make([]byte, layout.ChunkSize+1)
 		}
 		_, _ = rng.Read(value)
-		require.NoError(t, os.WriteFile(filepath.Join(c.origin, key), value, 0o600))
-		c.keys, c.values = append(c.keys, []byte(key)), append(c.values, value)
+		keys = append(keys, fmt.Appendf(nil, "%02d", i))
+		values = append(values, value)
+	}
+	return keys, values
+}
+
+// cachedBytes is the total size of the files.
+const cachedBytes = layout.ChunkSize + 1 + 100*cachedFiles*(cachedFiles-1)/2
+
+func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
+	c := &cachedDir{origin: tempDir(t)}
+	c.keys, c.values = cachedContents()
+	for i, key := range c.keys {
+		require.NoError(t, os.WriteFile(filepath.Join(c.origin, string(key)), c.values[i], 0o644))
 	}
 	cfg.Args = append(cfg.Args, "--store", "file://"+c.origin)
 	c.cluster = newCluster(t, cfg)

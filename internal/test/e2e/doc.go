@@ -4,7 +4,7 @@
 // corrupt files and malformed input.
 //
 //	make e2e-smoke  # the tests that run under -short
-//	make e2e        # all tests that need no RDMA device
+//	make e2e        # all tests that need no RDMA device, or only fake ones
 //	make test-rdma  # the rdmaguest-tagged tests, in QEMU
 //
 // Clusters use TLS and tokens, unless a test is about their absence or about kvd dev. SDK clients

@@ -344,8 +344,14 @@ func (c *cluster) awaitConverged(t testing.TB) {
 // await polls f until it returns nil. On timeout, it fails the test with f's last error.
 func await(t testing.TB, what string, f func() error) {
 	t.Helper()
-	deadline := time.Now().Add(waitTimeout)
-	tick := time.NewTicker(pollInterval)
+	awaitWithin(t, waitTimeout, pollInterval, what, f)
+}
+
+// awaitWithin is like await, with another timeout and interval.
+func awaitWithin(t testing.TB, timeout, interval time.Duration, what string, f func() error) {
+	t.Helper()
+	deadline := time.Now().Add(timeout)
+	tick := time.NewTicker(interval)
 	defer tick.Stop()
 	for {
 		err := f()
@@ -353,7 +359,7 @@ func await(t testing.TB, what string, f func() error) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("timed out after %v waiting for %q: %v", waitTimeout, what, err)
+			t.Fatalf("timed out after %v waiting for %q: %v", timeout, what, err)
 		}
 		<-tick.C
 	}

@@ -28,7 +28,12 @@ var kvdBin, kvctlBin string
 // creds secures every cluster, unless a test is about other credentials or none.
 var creds *testcreds.Set
 
-func TestMain(m *testing.M) { os.Exit(run(m)) }
+func TestMain(m *testing.M) {
+	if os.Getenv(readerEnv) != "" {
+		os.Exit(runReader())
+	}
+	os.Exit(run(m))
+}
 
 func run(m *testing.M) int {
 	dir, err := os.MkdirTemp("", "kvd-e2e-bin-")
