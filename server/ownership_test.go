@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"fmt"
 	"net"
 	"os"
 	"sync"
@@ -115,31 +114,91 @@ func TestWriterLeavesOtherDirectoriesAlone(t *testing.T) {
 	})
 }
 
-func TestNestedGrantsTakeTurnsAtWriting(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		grants := []string{"out", "out/a"}
-		readers := []*core.Client{u.team(grants[0], "out/a", false), u.team(grants[1], "out/a", false)}
-		require.NoError(t, u.team("out", "out", true).Close())
-		beside := u.team("out", "out/b", true)
-		for turn := range 4 {
-			other := (turn + 1) % 2
-			writer := u.team(grants[turn%2], "out/a", true)
-			_, err := u.job("out/a", true, u.grant(grants[other]))
-			require.ErrorIs(t, err, kvd.ErrDenied, "there is a writer")
-			// The upload of a log waits for a flush.
-			value := fmt.Sprint("turn ", turn)
-			_, err = writer.Put(u.ctx, []byte("0"), []byte(value), core.AsLog(true))
-			require.NoError(t, err)
-			require.NoError(t, writer.Close())
-			_, err = u.job("out/a", true, u.grant(grants[other]))
-			require.ErrorIs(t, err, kvd.ErrDenied, "there is a dirty change")
+func (u urlFixture) requireDenied(c *core.Client, key string) {
+	u.t.Helper()
+	_, err := c.Put(u.ctx, []byte(key), nil)
+	require.ErrorIs(u.t, err, kvd.ErrDenied, key)
+}
 
-			require.NoError(t, readers[other].Flush(u.ctx, nil, nil))
-			for _, c := range readers {
-				require.Equal(t, []string{"0"}, u.names(c))
-				require.Equal(t, value, u.read(c, "0"))
-			}
-			u.write(beside, "0", value)
+func TestTeamWritesAroundItsJobs(t *testing.T) {
+	for name, teamIsFirst := range map[string]bool{"team first": true, "job first": false} {
+		t.Run(name, func(t *testing.T) {
+			withURLs(t, func(t *testing.T, u urlFixture) {
+				var team *core.Client
+				if teamIsFirst {
+					team = u.team("out", "out", true)
+					// The upload of a log waits until someone needs it.
+					_, err := team.Put(u.ctx, []byte("a/config"), []byte("rate"), core.AsLog(true))
+					require.NoError(t, err)
+				}
+				job := u.team("out/a", "out/a", true)
+				u.write(job, "model", "weights")
+				if teamIsFirst {
+					require.Equal(t, "rate", u.read(job, "config"))
+				} else {
+					team = u.team("out", "out", true)
+				}
+				root, err := u.open("out", true)
+				require.NoError(t, err)
+				for _, c := range []*core.Client{team, root} {
+					u.write(c, "README", "text")
+					u.write(c, "b/README", "text")
+					u.requireDenied(c, "a/model")
+					u.requireDenied(c, "a/logs/0")
+				}
+				u.write(job, "model", "newer")
+				require.NoError(t, team.Flush(u.ctx, nil, nil))
+				require.Equal(t, "newer", u.read(team, "a/model"))
+
+				require.NoError(t, job.Close())
+				u.write(team, "a/report", "final")
+				require.Equal(t, "final", u.read(u.team("out/a", "out/a", true), "report"))
+			})
+		})
+	}
+}
+
+func TestWiderTokenJoinsAJob(t *testing.T) {
+	for _, opened := range []string{"out/a", "out/a/rank-1"} {
+		t.Run(opened, func(t *testing.T) {
+			withURLs(t, func(t *testing.T, u urlFixture) {
+				running := u.team("out/a", opened, true)
+				_, err := running.Put(u.ctx, []byte("log"), []byte("step 1"), core.AsLog(true))
+				require.NoError(t, err)
+				restarted := u.team("out", "out/a", true)
+				require.Equal(t, running.Namespace(), restarted.Namespace())
+				u.write(restarted, "done", "")
+				require.Equal(t, "step 1", u.read(u.team("out", opened, false), "log"))
+				u.write(running, "model", "weights")
+			})
+		})
+	}
+}
+
+func TestNarrowerTokenWaitsForAWriterInsideItsGrant(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		wider := u.team("out", "out/a/rank-1", true)
+		_, err := u.job("out/a", true, u.grant("out/a"))
+		require.ErrorIs(t, err, kvd.ErrDenied)
+		require.NoError(t, wider.Close())
+		u.write(u.team("out/a", "out/a", true), "rank-1/model", "weights")
+	})
+}
+
+func TestMoreRightsNeverGiveLess(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		u.write(u.team("out", "out", true), "README", "text") // The wider namespace owns everything.
+		writeAllReadSome := []admin.Grant{{Namespace: u.url("out"), Write: true}, {Namespace: u.url("out/a"), Read: true}}
+		readAllWriteSome := []admin.Grant{{Namespace: u.url("out"), Read: true}, {Namespace: u.url("out/b"), Write: true}}
+		for dir, grants := range map[string][]admin.Grant{"out/a": writeAllReadSome, "out/b": readAllWriteSome} {
+			reader, err := u.job(dir, false, grants...)
+			require.NoError(t, err)
+			require.Equal(t, dir+"/0", u.read(reader, "0"))
+			writer, err := u.job(dir, true, grants...)
+			require.NoError(t, err)
+			_, err = writer.Put(u.ctx, []byte("log"), []byte("step 1"), core.AsLog(true))
+			require.NoError(t, err)
+			require.Equal(t, "step 1", u.read(reader, "log"))
 		}
 	})
 }

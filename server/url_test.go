@@ -346,12 +346,9 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 		require.NoError(t, u.define("secret-runs", "out/secret", true))
 		require.NoError(t, u.define("out", "out", false))
 		u.dial("secret-runs")
-		for _, path := range []string{"out", "out/secret/1"} {
-			grants := []admin.Grant{{Namespace: u.url(path), Read: true, Write: true}}
-			_, err := u.job(path, true, grants...)
-			require.ErrorIs(t, err, kvd.ErrDenied)
-			require.NotContains(t, strings.ReplaceAll(err.Error(), u.url(path), ""), "secret")
-		}
+		_, err := u.team("out", "out", true).Put(u.ctx, []byte("secret/model"), nil)
+		require.ErrorIs(t, err, kvd.ErrDenied)
+		require.NotContains(t, err.Error(), "secret-runs")
 		reader, err := u.job("out", false, admin.Grant{Namespace: "out", Read: true})
 		require.NoError(t, err)
 		_, err = reader.Get(u.ctx, []byte("secret/model"))
@@ -431,7 +428,8 @@ func TestNestedURLs(t *testing.T) {
 			admin.Grant{Namespace: u.url("out"), Read: true},
 			admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true})
 		require.NoError(t, err)
-		require.Equal(t, []string{u.url("out/a")}, reader.NestedURLs())
+		require.Equal(t, []string{u.url("out/a"), u.url("out/b")}, reader.NestedURLs())
+		require.Empty(t, u.team("out/a", "out/a", false).NestedURLs())
 		require.Equal(t, []string{u.url("out/a"), u.url("out/b")}, u.mustOpen("out").NestedURLs())
 	})
 }

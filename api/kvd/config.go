@@ -73,8 +73,9 @@ type Config struct {
 	// to reach, or that names an object. A URL without objects is an empty directory.
 	Namespace string
 	// Writable lets the Client write under its URL. Dial returns ErrDenied unless the token has a grant to
-	// write there, and while a client with another grant writes to any part of it. Writable is implied in a
-	// namespace that an operator has made writable.
+	// write there, and while a client with a wider grant writes inside the token's own. Changes fail likewise
+	// in the directory of a writer with a narrower grant. Writable is implied in a namespace that an operator
+	// has made writable.
 	Writable bool
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See client.Dial for successors.

@@ -317,16 +317,79 @@ func (x *NamespacePrefix) GetPrefix() string {
 	return ""
 }
 
+type ReleaseRequest struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Prefix      string                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Only the writers that have opened this directory, or one inside it, keep the prefix. It is where the namespace
+	// that asks begins, or empty if that is wider.
+	Scope         string `protobuf:"bytes,3,opt,name=scope,proto3" json:"scope,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseRequest) Reset() {
+	*x = ReleaseRequest{}
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseRequest) ProtoMessage() {}
+
+func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
+func (*ReleaseRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ReleaseRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ReleaseRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *ReleaseRequest) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
 type PrefixUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	InUse         bool                   `protobuf:"varint,1,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
+	Ending        bool                   `protobuf:"varint,2,opt,name=ending,proto3" json:"ending,omitempty"` // The use may end without anyone's action, as when it is only that of uploads.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PrefixUse) Reset() {
 	*x = PrefixUse{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -338,7 +401,7 @@ func (x *PrefixUse) String() string {
 func (*PrefixUse) ProtoMessage() {}
 
 func (x *PrefixUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -351,12 +414,19 @@ func (x *PrefixUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixUse.ProtoReflect.Descriptor instead.
 func (*PrefixUse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PrefixUse) GetInUse() bool {
 	if x != nil {
 		return x.InUse
+	}
+	return false
+}
+
+func (x *PrefixUse) GetEnding() bool {
+	if x != nil {
+		return x.Ending
 	}
 	return false
 }
@@ -391,13 +461,18 @@ const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\aapplied\x18\x01 \x01(\bR\aapplied\"L\n" +
 	"\x0fNamespacePrefix\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"\"\n" +
+	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"a\n" +
+	"\x0eReleaseRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x14\n" +
+	"\x05scope\x18\x03 \x01(\tR\x05scope\":\n" +
 	"\tPrefixUse\x12\x15\n" +
-	"\x06in_use\x18\x01 \x01(\bR\x05inUse2\xbd\x01\n" +
+	"\x06in_use\x18\x01 \x01(\bR\x05inUse\x12\x16\n" +
+	"\x06ending\x18\x02 \x01(\bR\x06ending2\xbb\x01\n" +
 	"\tOwnership\x12>\n" +
-	"\x06Change\x12\x13.kvd.v1.OwnershipOp\x1a\x1f.kvd.v1.ChangeOwnershipResponse\x125\n" +
-	"\aRelease\x12\x17.kvd.v1.NamespacePrefix\x1a\x11.kvd.v1.PrefixUse\x129\n" +
-	"\vFindWriters\x12\x17.kvd.v1.NamespacePrefix\x1a\x11.kvd.v1.PrefixUseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x06Change\x12\x13.kvd.v1.OwnershipOp\x1a\x1f.kvd.v1.ChangeOwnershipResponse\x124\n" +
+	"\aRelease\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUse\x128\n" +
+	"\vFindWriters\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_ownership_proto_rawDescOnce sync.Once
@@ -412,25 +487,26 @@ func file_kvd_v1_ownership_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_ownership_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_kvd_v1_ownership_proto_goTypes = []any{
 	(OwnershipOp_Action)(0),         // 0: kvd.v1.OwnershipOp.Action
 	(*WriteOwnership)(nil),          // 1: kvd.v1.WriteOwnership
 	(*OwnershipOp)(nil),             // 2: kvd.v1.OwnershipOp
 	(*ChangeOwnershipResponse)(nil), // 3: kvd.v1.ChangeOwnershipResponse
 	(*NamespacePrefix)(nil),         // 4: kvd.v1.NamespacePrefix
-	(*PrefixUse)(nil),               // 5: kvd.v1.PrefixUse
-	nil,                             // 6: kvd.v1.WriteOwnership.PrefixesEntry
+	(*ReleaseRequest)(nil),          // 5: kvd.v1.ReleaseRequest
+	(*PrefixUse)(nil),               // 6: kvd.v1.PrefixUse
+	nil,                             // 7: kvd.v1.WriteOwnership.PrefixesEntry
 }
 var file_kvd_v1_ownership_proto_depIdxs = []int32{
-	6, // 0: kvd.v1.WriteOwnership.prefixes:type_name -> kvd.v1.WriteOwnership.PrefixesEntry
+	7, // 0: kvd.v1.WriteOwnership.prefixes:type_name -> kvd.v1.WriteOwnership.PrefixesEntry
 	0, // 1: kvd.v1.OwnershipOp.action:type_name -> kvd.v1.OwnershipOp.Action
 	2, // 2: kvd.v1.Ownership.Change:input_type -> kvd.v1.OwnershipOp
-	4, // 3: kvd.v1.Ownership.Release:input_type -> kvd.v1.NamespacePrefix
-	4, // 4: kvd.v1.Ownership.FindWriters:input_type -> kvd.v1.NamespacePrefix
+	5, // 3: kvd.v1.Ownership.Release:input_type -> kvd.v1.ReleaseRequest
+	5, // 4: kvd.v1.Ownership.FindWriters:input_type -> kvd.v1.ReleaseRequest
 	3, // 5: kvd.v1.Ownership.Change:output_type -> kvd.v1.ChangeOwnershipResponse
-	5, // 6: kvd.v1.Ownership.Release:output_type -> kvd.v1.PrefixUse
-	5, // 7: kvd.v1.Ownership.FindWriters:output_type -> kvd.v1.PrefixUse
+	6, // 6: kvd.v1.Ownership.Release:output_type -> kvd.v1.PrefixUse
+	6, // 7: kvd.v1.Ownership.FindWriters:output_type -> kvd.v1.PrefixUse
 	5, // [5:8] is the sub-list for method output_type
 	2, // [2:5] is the sub-list for method input_type
 	2, // [2:2] is the sub-list for extension type_name
@@ -449,7 +525,7 @@ func file_kvd_v1_ownership_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_ownership_proto_rawDesc), len(file_kvd_v1_ownership_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

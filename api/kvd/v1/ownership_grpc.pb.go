@@ -35,9 +35,9 @@ type OwnershipClient interface {
 	Change(ctx context.Context, in *OwnershipOp, opts ...grpc.CallOption) (*ChangeOwnershipResponse, error)
 	// Release makes a namespace give up a prefix, unless that is in use. The leader of the namespace's
 	// upload queue serves it.
-	Release(ctx context.Context, in *NamespacePrefix, opts ...grpc.CallOption) (*PrefixUse, error)
-	// FindWriters reports whether a client that writes under a prefix has a session with the node.
-	FindWriters(ctx context.Context, in *NamespacePrefix, opts ...grpc.CallOption) (*PrefixUse, error)
+	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error)
+	// FindWriters reports whether a client that keeps a prefix from being released has a session with the node.
+	FindWriters(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error)
 }
 
 type ownershipClient struct {
@@ -58,7 +58,7 @@ func (c *ownershipClient) Change(ctx context.Context, in *OwnershipOp, opts ...g
 	return out, nil
 }
 
-func (c *ownershipClient) Release(ctx context.Context, in *NamespacePrefix, opts ...grpc.CallOption) (*PrefixUse, error) {
+func (c *ownershipClient) Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PrefixUse)
 	err := c.cc.Invoke(ctx, Ownership_Release_FullMethodName, in, out, cOpts...)
@@ -68,7 +68,7 @@ func (c *ownershipClient) Release(ctx context.Context, in *NamespacePrefix, opts
 	return out, nil
 }
 
-func (c *ownershipClient) FindWriters(ctx context.Context, in *NamespacePrefix, opts ...grpc.CallOption) (*PrefixUse, error) {
+func (c *ownershipClient) FindWriters(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PrefixUse)
 	err := c.cc.Invoke(ctx, Ownership_FindWriters_FullMethodName, in, out, cOpts...)
@@ -89,9 +89,9 @@ type OwnershipServer interface {
 	Change(context.Context, *OwnershipOp) (*ChangeOwnershipResponse, error)
 	// Release makes a namespace give up a prefix, unless that is in use. The leader of the namespace's
 	// upload queue serves it.
-	Release(context.Context, *NamespacePrefix) (*PrefixUse, error)
-	// FindWriters reports whether a client that writes under a prefix has a session with the node.
-	FindWriters(context.Context, *NamespacePrefix) (*PrefixUse, error)
+	Release(context.Context, *ReleaseRequest) (*PrefixUse, error)
+	// FindWriters reports whether a client that keeps a prefix from being released has a session with the node.
+	FindWriters(context.Context, *ReleaseRequest) (*PrefixUse, error)
 	mustEmbedUnimplementedOwnershipServer()
 }
 
@@ -105,10 +105,10 @@ type UnimplementedOwnershipServer struct{}
 func (UnimplementedOwnershipServer) Change(context.Context, *OwnershipOp) (*ChangeOwnershipResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Change not implemented")
 }
-func (UnimplementedOwnershipServer) Release(context.Context, *NamespacePrefix) (*PrefixUse, error) {
+func (UnimplementedOwnershipServer) Release(context.Context, *ReleaseRequest) (*PrefixUse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
 }
-func (UnimplementedOwnershipServer) FindWriters(context.Context, *NamespacePrefix) (*PrefixUse, error) {
+func (UnimplementedOwnershipServer) FindWriters(context.Context, *ReleaseRequest) (*PrefixUse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindWriters not implemented")
 }
 func (UnimplementedOwnershipServer) mustEmbedUnimplementedOwnershipServer() {}
@@ -151,7 +151,7 @@ func _Ownership_Change_Handler(srv interface{}, ctx context.Context, dec func(in
 }
 
 func _Ownership_Release_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(NamespacePrefix)
+	in := new(ReleaseRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -163,13 +163,13 @@ func _Ownership_Release_Handler(srv interface{}, ctx context.Context, dec func(i
 		FullMethod: Ownership_Release_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(OwnershipServer).Release(ctx, req.(*NamespacePrefix))
+		return srv.(OwnershipServer).Release(ctx, req.(*ReleaseRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
 func _Ownership_FindWriters_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(NamespacePrefix)
+	in := new(ReleaseRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -181,7 +181,7 @@ func _Ownership_FindWriters_Handler(srv interface{}, ctx context.Context, dec fu
 		FullMethod: Ownership_FindWriters_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(OwnershipServer).FindWriters(ctx, req.(*NamespacePrefix))
+		return srv.(OwnershipServer).FindWriters(ctx, req.(*ReleaseRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -33,7 +33,8 @@ import (
 //     as a mount, passes the timeline to the next one.
 //  2. The client sends the timeline with each change and flush. Service.CheckTimeline refuses it
 //     if it comes from another cluster, unless that is a predecessor since which nothing was lost.
-//     The answer never changes once this cluster holds the lease, and there is none before.
+//     The answer never changes once this cluster holds the lease, and there is none before. It also
+//     refuses it once its namespace has been dropped, because nothing then says what that has lost.
 //  3. The rollback's number becomes part of the change's log entry, which has no effect if a later
 //     rollback has discarded a key under the client's directory (see package fsm). A flush looks for
 //     such keys under its prefix, after it has read the queue.
@@ -104,8 +105,7 @@ func (s *Service) NewTimeline(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kv
 func (s *Service) ContinueTimeline(
 	ctx context.Context, t *kvdv1.Timeline, ns *kvdv1.NamespaceInfo, directory string,
 ) (*kvdv1.Timeline, error) {
-	if id := t.GetNamespaceId(); id != 0 && s.cfg.Meta.Namespaces.Dropped(id) {
-		// A collected namespace had no rollback. The next change of grants must look for those of ns.
+	if t.GetNamespaceId() == 0 { // that of a gateway
 		next := proto.CloneOf(t)
 		next.NamespaceId = ns.GetId()
 		return next, nil
@@ -133,11 +133,14 @@ func (s *Service) ContinueTimeline(
 	return next, nil
 }
 
-// CheckTimeline returns a status error if a change of clusters has fenced a timeline's clients, if that
+// CheckTimeline returns a status error if a change of clusters or a drop has fenced a timeline's clients, if that
 // is not decided yet, or if this cluster was replaced. A nil timeline stands for the initial one.
 func (s *Service) CheckTimeline(t *kvdv1.Timeline) error {
 	if s.cfg.leaseStatus() == replaced {
 		return s.cfg.checkLeaseHeld()
+	}
+	if id := t.GetNamespaceId(); id != 0 && s.cfg.Meta.Namespaces.Dropped(id) {
+		return rpcerr.Fenced("the cluster dropped its cache, along with any record of lost writes")
 	}
 	if t == nil || t.GetClusterId() == s.cfg.Spec.GetClusterId() {
 		return nil

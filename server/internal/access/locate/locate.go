@@ -1,7 +1,6 @@
 package locate
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -127,7 +126,7 @@ func (f *Finder) decisiveURLs(r request) (urls []string) {
 	}
 	var candidates []*kvdv1.NamespaceInfo
 	for _, ns := range r.all {
-		if ns.GetOrigin() != "" && r.considers(ns, r.grantedURL(ns.GetOrigin())) {
+		if r.suits(ns, ns.GetOrigin()) {
 			candidates = append(candidates, ns)
 			urls = append(urls, ns.GetOrigin())
 		}
@@ -164,13 +163,14 @@ func (r request) mayUse(ns *kvdv1.NamespaceInfo) bool {
 	return r.caller.Allows(meta.RightRead|meta.RightWrite, ns)
 }
 
-// grantedURL returns the URL of the caller's grant that decides the root of url, or "".
+// grantedURL returns the widest URL at which the caller's grants give it all the rights that they give it at url,
+// or "" if those are too few.
 func (r request) grantedURL(url string) string {
 	toWrite := r.caller.Token.GrantedURL(meta.RightWrite, url)
-	if r.writable {
-		return toWrite
+	if r.writable && toWrite == "" {
+		return ""
 	}
-	return cmp.Or(toWrite, r.caller.Token.GrantedURL(meta.RightRead, url))
+	return narrower(toWrite, r.caller.Token.GrantedURL(meta.RightRead, url))
 }
 
 // root returns the origin of the namespace that serves url, which may not exist yet, or "" if the caller has no
@@ -188,7 +188,7 @@ func (f *Finder) root(ctx context.Context, r request, url string) string {
 		root = narrower(granted, f.defaultRoot(ctx, url))
 	}
 	ns := r.choose(url, root)
-	if ns != nil && (owns(ns, url) || len(ns.GetOrigin()) >= len(root) || (granted == "" && isConfigured(ns))) {
+	if ns != nil && (ns == r.owner(url) || len(ns.GetOrigin()) >= len(root) || (granted == "" && isConfigured(ns))) {
 		return ns.GetOrigin()
 	}
 	return root
@@ -227,33 +227,47 @@ func narrower(a, b string) string { return max(a, b) }
 // choose returns the existing namespace that suits url best, or nil. own is the root that the caller's rights
 // give to url, if any.
 func (r request) choose(url, own string) *kvdv1.NamespaceInfo {
+	if owner := r.owner(url); owner != nil {
+		return owner
+	}
 	var best *kvdv1.NamespaceInfo
 	for _, ns := range r.all {
-		switch {
-		case !contains(ns, url) || !r.considers(ns, own):
-		case owns(ns, url):
-			return ns
-		case len(ns.GetOrigin()) > len(best.GetOrigin()):
+		isTenant := own != "" && !r.caller.IsOperator()
+		servesOtherGrant := isTenant && ns.GetOrigin() != own && !isConfigured(ns)
+		if r.suits(ns, url) && !servesOtherGrant && len(ns.GetOrigin()) > len(best.GetOrigin()) {
 			best = ns
 		}
 	}
 	return best
 }
 
-// considers reports whether ns can serve the caller. own is as for choose.
-func (r request) considers(ns *kvdv1.NamespaceInfo, own string) bool {
-	isTenant := own != "" && !r.caller.IsOperator()
-	servesOtherGrant := isTenant && ns.GetOrigin() != own && !isConfigured(ns)
-	return r.mayUse(ns) && !servesOtherGrant
+// owner returns the namespace through which url is written, or nil if there is none that suits the caller. Failing
+// that, a writer gets the widest that owns a part of url, since its changes must follow those that are made there.
+func (r request) owner(url string) (widest *kvdv1.NamespaceInfo) {
+	for _, ns := range r.all {
+		switch {
+		case !r.suits(ns, url):
+		case meta.OwnsURL(ns, url):
+			return ns
+		case !r.writable || !meta.OwnsAny(ns, url[len(ns.GetOrigin()):]):
+		case widest == nil || len(ns.GetOrigin()) < len(widest.GetOrigin()):
+			widest = ns
+		}
+	}
+	return widest
+}
+
+// suits reports whether ns contains url, and leaves the caller all the rights that it has there.
+func (r request) suits(ns *kvdv1.NamespaceInfo, url string) bool {
+	keeps := func(right meta.Right) bool {
+		return r.caller.Allows(right, ns) || r.caller.Token.GrantedURL(right, url) == ""
+	}
+	return contains(ns, url) && r.mayUse(ns) && keeps(meta.RightRead) && keeps(meta.RightWrite)
 }
 
 // isConfigured reports whether ns has a name or a setting that only an operator's creation gives.
 func isConfigured(ns *kvdv1.NamespaceInfo) bool {
 	return !meta.IsUnnamed(ns) || ns.GetWritable() || ns.GetRequireTls() || !ns.GetOneSided()
-}
-
-func owns(ns *kvdv1.NamespaceInfo, url string) bool {
-	return meta.OwnsKey(ns, url[len(ns.GetOrigin()):])
 }
 
 func (r request) errNoGrant(url string) error {

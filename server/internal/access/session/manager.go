@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -50,6 +51,8 @@ type Namespaces interface {
 type Timelines interface {
 	// NewTimeline returns the timeline for a client that opens a namespace now, or a status error.
 	NewTimeline(context.Context, *kvdv1.NamespaceInfo) (*kvdv1.Timeline, error)
+	// CheckTimeline returns a status error if a timeline's clients are fenced in all directories, or may be.
+	CheckTimeline(*kvdv1.Timeline) error
 	// ContinueTimeline returns the timeline for a client that opens a directory with an earlier client's timeline.
 	ContinueTimeline(_ context.Context, _ *kvdv1.Timeline, _ *kvdv1.NamespaceInfo, dir string) (*kvdv1.Timeline, error)
 	// FencedTimelines returns a function that reports whether a client is fenced.
@@ -105,10 +108,12 @@ func (m *Manager) Count() int { return m.sessions.count() }
 // session.
 func (m *Manager) OpenNamespaces() []uint32 { return m.sessions.openNamespaces() }
 
-// HasWriter reports whether a client has opened any key with a prefix for writing.
-func (m *Manager) HasWriter(namespace uint32, prefix string) bool {
+// HasWriter reports whether a client has opened a directory for writing that overlaps the request's prefix, and
+// lies within its scope.
+func (m *Manager) HasWriter(req *kvdv1.ReleaseRequest) bool {
 	return slices.ContainsFunc(m.sessions.all(), func(s *session) bool {
-		return s.namespace.GetId() == namespace && s.writer.Load() && objecturl.Overlap(s.directory, prefix)
+		isWriter := s.namespace.GetId() == req.GetNamespaceId() && s.writer.Load()
+		return isWriter && objecturl.Overlap(s.directory, req.GetPrefix()) && strings.HasPrefix(s.directory, req.GetScope())
 	})
 }
 
@@ -222,6 +227,7 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	}
 	defer m.sessions.close(s)
 	s.directory = location.Prefix
+	isFenced := rpcerr.ReasonOf(m.cfg.Timelines.CheckTimeline(timeline)) == kvdv1.ErrorDetail_REASON_CLIENT_FENCED
 	s.writer.Store(writable && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns))
 	s.timeline.Store(timeline)
 	// A collection that this node does not know of yet will find the session.
@@ -229,14 +235,14 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return err
 	}
 	// The session must count as a writer first, or another namespace could take the prefix back at once. Later
-	// sessions name no URL, so that a client that has lost its prefix can still read.
-	if asksToWrite && req.GetUrl() != "" {
+	// sessions name no URL, so that a client that has lost its prefix can still read. So can one that is fenced.
+	if asksToWrite && req.GetUrl() != "" && !isFenced {
 		if err := m.cfg.Ownership.AcquirePrefix(ctx, ns, location.Prefix); err != nil {
 			return err
 		}
 	}
 	// Only now can the namespace that had the prefix before lose no more writes there.
-	if writable && req.GetUrl() != "" && req.GetTimeline() != nil {
+	if writable && req.GetTimeline() != nil {
 		if timeline, err = m.cfg.Timelines.ContinueTimeline(ctx, timeline, ns, location.Prefix); err != nil {
 			return err
 		}

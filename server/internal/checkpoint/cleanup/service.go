@@ -49,7 +49,7 @@ type Queues interface {
 type Ownership interface {
 	TrimWritten(ctx context.Context, ns *kvdv1.NamespaceInfo, active []string) error
 	TrimExternal(context.Context, *kvdv1.NamespaceInfo) error
-	Release(context.Context, *kvdv1.NamespacePrefix) (*kvdv1.PrefixUse, error)
+	Release(context.Context, *kvdv1.ReleaseRequest) (*kvdv1.PrefixUse, error)
 }
 
 // State saves namespaces for the cluster's successor. state.Service implements it.
@@ -127,7 +127,7 @@ func (s *Service) Trim(ctx context.Context, req *kvdv1.TrimRequest) (*kvdv1.Trim
 	if open, err := s.cfg.Queues.HasOpenBlobs(ctx, ns); open || err != nil {
 		return &kvdv1.TrimResponse{}, err
 	}
-	use, err := s.cfg.Ownership.Release(ctx, &kvdv1.NamespacePrefix{NamespaceId: ns.GetId()})
+	use, err := s.cfg.Ownership.Release(ctx, &kvdv1.ReleaseRequest{NamespaceId: ns.GetId()})
 	if err != nil {
 		return nil, err
 	}

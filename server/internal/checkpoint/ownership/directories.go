@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -32,8 +33,11 @@ func (r *recordedDirs) contains(keys []string) bool {
 	return !slices.ContainsFunc(keys, func(key string) bool { return !r.written.Contains(key) })
 }
 
+// mayWrite reports whether ns owns a key, or the keys directly in a directory, and is not releasing them.
 func mayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
-	return meta.OwnsKey(ns, key) && !meta.IsReleasing(ns, key)
+	o := ns.GetOwnership()
+	isReleasing := o.GetReleaseId() != 0 && strings.HasPrefix(key, o.GetReleasePrefix())
+	return meta.OwnsKey(ns, key) && !isReleasing
 }
 
 // Admit returns once this node may propose a change of a key. The caller calls done when the proposal has ended.
@@ -96,8 +100,13 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 		if mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
 			continue
 		}
-		if err := s.Acquire(ctx, ns, dirset.Dir(key)); err != nil {
+		// A change must not wait for the other namespace's uploads, because its client has not seen them.
+		use, err := s.tryAcquire(ctx, ns, dirset.Dir(key))
+		if err != nil {
 			return err
+		}
+		if use.GetInUse() {
+			return errInUse(ns, dirset.Dir(key))
 		}
 	}
 	if err := g.recording.Acquire(ctx, 1); err != nil {
@@ -209,7 +218,7 @@ func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 		}
 		s.logUnannounced(other, err)
 	}
-	if ns.GetWritable() && !holds(ns, "") {
+	if ns.GetWritable() && !mayWrite(ns, "") {
 		_ = s.Acquire(ctx, ns, "") // its first writer tries again, and reports a failure
 	}
 }

@@ -18,15 +18,18 @@
 // # Ownership
 //
 // Two upload queues could not order their changes of one object, so only the namespace that owns a key may
-// write it. The meta group records the owned prefixes. A namespace acquires one when a client opens it for writing
-// ([Service.Acquire]), and keeps it until another namespace asks for a part of it. The leader of the owner's queue
-// then takes these steps ([Service.Release]):
+// write it. The meta group records the owned prefixes. A namespace acquires a directory when a client opens it for
+// writing ([Service.Acquire]) or changes a key in it, except for what narrower namespaces own inside. It keeps the
+// directory until another namespace asks for a part of it. The leader of the owner's queue then takes these steps
+// ([Service.Release]):
 //
 //  1. It records in the meta group that the release has begun. From then on, a client that opens or writes
 //     the prefix acquires it again, which cancels the release.
 //  2. It waits for the writes and locks that it had already admitted.
 //  3. It refuses if the prefix has a writer on any node, a dirty change, an unacknowledged loss, or a lock or
 //     reservation whose lease has not expired. It revokes expired leases, which fences their clients' writes.
+//     A writer does not count if it has opened a directory above the namespace that asks, or a team's mount
+//     would keep all of the team's jobs from starting.
 //  4. It makes the written directories under the prefix external, and removes their records, which would
 //     otherwise hide the next owner's writes.
 //  5. It finishes the release in the meta group, unless that was canceled.

@@ -33,8 +33,8 @@ type Shards interface {
 
 // Queues gives access to the upload queues that this node leads. writeback.Service implements it.
 type Queues interface {
-	// IsClean reports whether a prefix has neither dirty changes nor unacknowledged losses.
-	IsClean(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
+	// FindChanges reports whether a prefix has dirty changes or unacknowledged losses, and hastens the uploads.
+	FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (*kvdv1.PrefixUse, error)
 	// Forget removes the records of the uploaded keys under a prefix, and reports whether none is left.
 	Forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
 	// AwaitProposals waits until this node has applied the changes that it has proposed.
@@ -54,8 +54,8 @@ type Origins interface {
 
 // Sessions knows this node's clients. session.Manager implements it.
 type Sessions interface {
-	// HasWriter reports whether a client has opened any key with a prefix for writing.
-	HasWriter(namespace uint32, prefix string) bool
+	// HasWriter reports whether a client keeps a prefix from being released.
+	HasWriter(*kvdv1.ReleaseRequest) bool
 }
 
 // State saves namespaces for the cluster's successor. state.Service implements it.

@@ -52,7 +52,7 @@ type fixture struct {
 // A writer is a client that has opened everything, or nothing.
 type writer struct{ open atomic.Bool }
 
-func (w *writer) HasWriter(uint32, string) bool { return w.open.Load() }
+func (w *writer) HasWriter(*kvdv1.ReleaseRequest) bool { return w.open.Load() }
 
 func newFixture(t *testing.T) *fixture {
 	const self, peer, nodes = 1, 2, 2
@@ -91,8 +91,8 @@ func (f *fixture) AnnounceMark(context.Context, *kvdv1.NamespaceInfo)        {}
 func (f *fixture) CheckChange() error                                        { return f.leaseErr }
 func (f *fixture) AwaitSaved(context.Context, uint32) error                  { return f.saveErr }
 
-func (f *fixture) IsClean(context.Context, *kvdv1.NamespaceInfo, string) (bool, error) {
-	return f.queueErr == nil && !f.dirty.Load(), f.queueErr
+func (f *fixture) FindChanges(context.Context, *kvdv1.NamespaceInfo, string) (*kvdv1.PrefixUse, error) {
+	return &kvdv1.PrefixUse{InUse: f.dirty.Load()}, f.queueErr
 }
 
 func (f *fixture) RevokeLocks(context.Context, uint32, string) (bool, error) {
@@ -237,10 +237,9 @@ func TestIdlePrefixIsTransferred(t *testing.T) {
 
 func TestPrefixInUseKeepsItsOwner(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*fixture){
-		"local writer":   func(f *fixture) { f.localWriter.open.Store(true) },
-		"remote writer":  func(f *fixture) { f.remoteWriter.open.Store(true) },
-		"dirty change":   func(f *fixture) { f.dirty.Store(true) },
-		"records remain": func(f *fixture) { f.onForget = func() bool { return false } },
+		"local writer":  func(f *fixture) { f.localWriter.open.Store(true) },
+		"remote writer": func(f *fixture) { f.remoteWriter.open.Store(true) },
+		"dirty change":  func(f *fixture) { f.dirty.Store(true) },
 		"write that was admitted before the release": func(f *fixture) {
 			done, err := f.Admit(f.t.Context(), f.outer, sharedKey)
 			require.NoError(f.t, err)
@@ -257,9 +256,6 @@ func TestPrefixInUseKeepsItsOwner(t *testing.T) {
 				done()
 			})
 		},
-		"write just before the release finishes": func(f *fixture) {
-			f.onForget = func() bool { return assert.NoError(f.t, f.write(sharedKey)) }
-		},
 	}, func(t *testing.T, use func(*fixture)) {
 		f := newFixture(t)
 		use(f)
@@ -271,6 +267,10 @@ func TestPrefixInUseKeepsItsOwner(t *testing.T) {
 
 func TestFailedReleaseKeepsTheOwner(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*fixture){
+		"records remain": func(f *fixture) { f.onForget = func() bool { return false } },
+		"write just before the release finishes": func(f *fixture) {
+			f.onForget = func() bool { return assert.NoError(f.t, f.write(sharedKey)) }
+		},
 		"queue unavailable":   func(f *fixture) { f.queueErr = clustertest.ErrNoQuorum },
 		"catalog unavailable": func(f *fixture) { f.cluster.Shard.SetError(clustertest.ErrNoQuorum) },
 		"no meta leader":      func(f *fixture) { f.cluster.Elect(clustertest.NoLeader) },

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -27,6 +28,8 @@ const (
 	pollTimeout = time.Second
 	// closeDelay is the time that nodes get to notice that a client has closed its sessions.
 	closeDelay = 250 * time.Millisecond
+	// uploadPollInterval is how often a client asks for a directory whose changes are being uploaded.
+	uploadPollInterval = 100 * time.Millisecond
 	// maxPrefixes is the number of prefixes from which a namespace prefers to acquire their ancestors. That
 	// keeps nobody out, because any part of a prefix can be released.
 	maxPrefixes = 128
@@ -35,41 +38,72 @@ const (
 var errChanging = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 10*time.Millisecond,
 	"the directory is being prepared for writing")
 
-func holds(ns *kvdv1.NamespaceInfo, dir string) bool {
-	return meta.OwnsAll(ns, dir) && !meta.IsReleasing(ns, dir)
+// Acquire makes a namespace the owner of a directory for a client that opens it. It needs no quorum if that is so
+// already. The client is told to try again while another namespace uploads what it has written there.
+func (s *Service) Acquire(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
+	use, err := s.tryAcquire(ctx, ns, dir)
+	switch {
+	case err != nil:
+		return err
+	case use.GetEnding():
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, uploadPollInterval,
+			"%s%s has changes that were made under another grant, and await upload; try again once kvctl flush "+
+				"succeeds for this URL", ns.GetOrigin(), dir)
+	case use.GetInUse():
+		return errInUse(ns, dir)
+	}
+	return nil
 }
 
-// Acquire makes a namespace the owner of all keys under a directory. It needs no quorum if that is so already.
-func (s *Service) Acquire(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
+// errInUse does not say what is in the way, which may belong to another tenant.
+func errInUse(ns *kvdv1.NamespaceInfo, dir string) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+		"%s%s is being written under another grant; write elsewhere, or wait until that job has ended "+
+			"and kvctl flush succeeds for this URL", ns.GetOrigin(), dir)
+}
+
+// tryAcquire acquires a directory and returns nil, or else says how another namespace uses it.
+func (s *Service) tryAcquire(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) (*kvdv1.PrefixUse, error) {
 	result := s.acquiring.DoChan(fmt.Sprint(ns.GetId(), " ", dir), func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), acquireTimeout)
 		defer cancel()
-		return nil, s.acquireOrWiden(ctx, ns, dir)
+		return s.takeOver(ctx, ns, dir)
 	})
 	select {
 	case done := <-result:
-		return notProposed(done.Err)
+		return done.Val.(*kvdv1.PrefixUse), notProposed(done.Err)
 	case <-ctx.Done():
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
 }
 
-func (s *Service) acquireOrWiden(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
+// takeOver is like tryAcquire, but is not shared with other callers.
+func (s *Service) takeOver(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) (*kvdv1.PrefixUse, error) {
 	all := s.cfg.Meta.LatestList(ctx)
 	ns = current(all, ns)
-	if holds(ns, dir) {
-		return nil
+	if mayWrite(ns, dir) {
+		return nil, nil
 	}
 	if err := s.cfg.State.CheckChange(); err != nil {
-		return err
+		return nil, err
 	}
 	if len(ns.GetOwnership().GetPrefixes()) >= maxPrefixes {
 		parent := commonAncestor(ns, dir)
 		if len(meta.OtherOwners(all, ns, parent)) == 0 && s.acquire(ctx, all, ns, parent) == nil {
-			return nil
+			return nil, nil
 		}
 	}
-	return s.acquire(ctx, all, ns, dir)
+	for _, rival := range meta.Rivals(all, ns, dir) {
+		req := &kvdv1.ReleaseRequest{NamespaceId: rival.GetId()}
+		req.Prefix, _ = objecturl.Intersect(ns.GetOrigin()+dir, rival.GetOrigin())
+		req.Scope, _ = objecturl.Intersect(ns.GetOrigin(), rival.GetOrigin())
+		route := router.Route{Shard: s.shardOf(rival.GetId())}
+		use, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Ownership_Release_FullMethodName, req, s.Release)
+		if err != nil || use.GetInUse() {
+			return use, err
+		}
+	}
+	return nil, s.acquire(ctx, all, ns, dir)
 }
 
 // commonAncestor returns the deepest directory that contains dir and a key that ns owns.
@@ -82,20 +116,8 @@ func commonAncestor(ns *kvdv1.NamespaceInfo, dir string) (deepest string) {
 	return deepest
 }
 
+// acquire marks a directory that has no rivals, and records its new owner.
 func (s *Service) acquire(ctx context.Context, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, dir string) error {
-	for _, owner := range meta.OtherOwners(all, ns, dir) {
-		route := router.Route{Shard: s.shardOf(owner.GetNamespaceId())}
-		use, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Ownership_Release_FullMethodName, owner, s.Release)
-		if err != nil {
-			return err
-		}
-		if use.GetInUse() {
-			// The message does not say what is in the way, which may belong to another tenant.
-			return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-				"%s%s is being written under another grant; write elsewhere, or wait until that job has ended "+
-					"and kvctl flush succeeds for this URL", ns.GetOrigin(), dir)
-		}
-	}
 	marked, wasMarked := meta.MarkedDir(ns, dir)
 	if !wasMarked {
 		marked = s.dirToMark(ns, dir)
@@ -115,7 +137,7 @@ func (s *Service) acquire(ctx context.Context, all []*kvdv1.NamespaceInfo, ns *k
 	if !resp.GetApplied() {
 		return errChanging
 	}
-	isApplied := func() bool { return meta.OwnsAll(s.cfg.Meta.Namespaces.ByID(ns.GetId()), dir) }
+	isApplied := func() bool { return meta.OwnsKey(s.cfg.Meta.Namespaces.ByID(ns.GetId()), dir) }
 	if err := s.cfg.Meta.Await(ctx, isApplied); err != nil {
 		return err
 	}
@@ -140,7 +162,7 @@ func (s *Service) dirToMark(ns *kvdv1.NamespaceInfo, dir string) string {
 }
 
 // Release implements kvdv1.OwnershipServer.
-func (s *Service) Release(ctx context.Context, req *kvdv1.NamespacePrefix) (*kvdv1.PrefixUse, error) {
+func (s *Service) Release(ctx context.Context, req *kvdv1.ReleaseRequest) (*kvdv1.PrefixUse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if isDropped(err) {
 		return &kvdv1.PrefixUse{}, nil
@@ -149,21 +171,22 @@ func (s *Service) Release(ctx context.Context, req *kvdv1.NamespacePrefix) (*kvd
 		return nil, err
 	}
 	// Looking first keeps a request that will be refused from disturbing the prefix's writers.
-	if idle, err := s.isIdle(ctx, ns, req); !idle {
-		return &kvdv1.PrefixUse{InUse: true}, err
+	if use, err := s.findUse(ctx, ns, req); err != nil || use.GetInUse() {
+		return use, err
 	}
-	released, err := s.release(ctx, ns, req)
-	return &kvdv1.PrefixUse{InUse: !released}, err
+	return s.release(ctx, ns, req)
 }
 
-func (s *Service) release(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.NamespacePrefix) (bool, error) {
+func (s *Service) release(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.ReleaseRequest,
+) (*kvdv1.PrefixUse, error) {
 	g := s.gateOf(ns.GetId())
 	if err := g.releasing.Acquire(ctx, 1); err != nil {
-		return false, err
+		return nil, err
 	}
 	defer g.releasing.Release(1)
 	if !meta.OwnsAny(s.cfg.Meta.Latest(ctx, ns), req.GetPrefix()) {
-		return true, nil
+		return &kvdv1.PrefixUse{}, nil
 	}
 	op := &kvdv1.OwnershipOp{
 		Action:      kvdv1.OwnershipOp_ACTION_BEGIN_RELEASE,
@@ -172,33 +195,35 @@ func (s *Service) release(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvd
 		ReleaseId:   rand.Uint64() | 1,
 	}
 	if _, err := s.Change(ctx, op); err != nil {
-		return false, err
+		return nil, err
 	}
 	hasBegun := func() bool {
 		return s.cfg.Meta.Namespaces.ByID(ns.GetId()).GetOwnership().GetReleaseId() == op.GetReleaseId()
 	}
 	if err := s.cfg.Meta.Await(ctx, hasBegun); err != nil {
-		return false, err
+		return nil, err
 	}
 	if err := g.writes.Acquire(ctx, allWrites); err != nil {
-		return false, err
+		return nil, err
 	}
 	g.writes.Release(allWrites)
-	if idle, err := s.isIdle(ctx, ns, req); !idle {
-		return false, err
+	if use, err := s.findUse(ctx, ns, req); err != nil || use.GetInUse() {
+		return use, err
 	}
 	if unlocked, err := s.cfg.Shards.RevokeLocks(ctx, ns.GetId(), req.GetPrefix()); !unlocked {
-		return false, err
+		return &kvdv1.PrefixUse{InUse: true}, err
 	}
 	if forgotten, err := s.forget(ctx, ns, req.GetPrefix()); !forgotten {
-		return false, err
+		return &kvdv1.PrefixUse{InUse: true, Ending: true}, err
 	}
 	resp, err := s.Change(ctx, &kvdv1.OwnershipOp{
 		Action:      kvdv1.OwnershipOp_ACTION_FINISH_RELEASE,
 		NamespaceId: ns.GetId(),
 		ReleaseId:   op.GetReleaseId(),
 	})
-	return resp.GetApplied(), err
+	// If a client has canceled the release, the next attempt finds out whether that keeps the prefix.
+	canceled := !resp.GetApplied()
+	return &kvdv1.PrefixUse{InUse: canceled, Ending: canceled}, err
 }
 
 // forget makes the readers of the written keys under a prefix ask the origin, and reports whether all of them do.
@@ -213,23 +238,24 @@ func (s *Service) forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix st
 	return s.cfg.Queues.Forget(ctx, ns, prefix)
 }
 
-// isIdle reports whether a prefix has no dirty changes, unacknowledged losses or writers.
-func (s *Service) isIdle(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.NamespacePrefix) (bool, error) {
-	if clean, err := s.cfg.Queues.IsClean(ctx, ns, req.GetPrefix()); !clean {
-		return false, err
+// findUse looks for the writers, dirty changes and unacknowledged losses that keep a prefix from being released.
+func (s *Service) findUse(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.ReleaseRequest,
+) (*kvdv1.PrefixUse, error) {
+	if s.hasWriters(ctx, req) {
+		if !syncutil.Sleep(ctx, closeDelay) {
+			return nil, ctx.Err()
+		}
+		if s.hasWriters(ctx, req) {
+			return &kvdv1.PrefixUse{InUse: true}, nil
+		}
 	}
-	if !s.hasWriters(ctx, req) {
-		return true, nil
-	}
-	if !syncutil.Sleep(ctx, closeDelay) {
-		return false, ctx.Err()
-	}
-	return !s.hasWriters(ctx, req), nil
+	return s.cfg.Queues.FindChanges(ctx, ns, req.GetPrefix())
 }
 
 // hasWriters asks all live nodes. The clients of one that does not answer count as cut off.
-func (s *Service) hasWriters(ctx context.Context, req *kvdv1.NamespacePrefix) bool {
-	if s.cfg.Sessions.HasWriter(req.GetNamespaceId(), req.GetPrefix()) {
+func (s *Service) hasWriters(ctx context.Context, req *kvdv1.ReleaseRequest) bool {
+	if s.cfg.Sessions.HasWriter(req) {
 		return true
 	}
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
@@ -253,6 +279,6 @@ func (s *Service) hasWriters(ctx context.Context, req *kvdv1.NamespacePrefix) bo
 }
 
 // FindWriters implements kvdv1.OwnershipServer.
-func (s *Service) FindWriters(_ context.Context, req *kvdv1.NamespacePrefix) (*kvdv1.PrefixUse, error) {
-	return &kvdv1.PrefixUse{InUse: s.cfg.Sessions.HasWriter(req.GetNamespaceId(), req.GetPrefix())}, nil
+func (s *Service) FindWriters(_ context.Context, req *kvdv1.ReleaseRequest) (*kvdv1.PrefixUse, error) {
+	return &kvdv1.PrefixUse{InUse: s.cfg.Sessions.HasWriter(req)}, nil
 }

@@ -195,10 +195,21 @@ func (s *Service) checkDenied(ctx context.Context, denied []queuePrefix) error {
 	return nil
 }
 
-// IsClean implements ownership.Queues.
-func (s *Service) IsClean(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error) {
+// FindChanges implements ownership.Queues.
+func (s *Service) FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (*kvdv1.PrefixUse, error) {
 	b, err := s.ownBacklog(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: ns.GetId(), Prefix: []byte(prefix)})
-	return err == nil && b.GetChanges() == 0 && b.GetLoss() == nil, err
+	switch {
+	case err != nil:
+		return nil, err
+	case b.GetLoss() != nil:
+		return &kvdv1.PrefixUse{InUse: true}, nil
+	case b.GetChanges() == 0:
+		return &kvdv1.PrefixUse{}, nil
+	}
+	if l := s.leaderOf(ns.GetId()); l != nil {
+		l.uploader.expedite(prefix, b.GetThrough())
+	}
+	return &kvdv1.PrefixUse{InUse: true, Ending: !needsOperator(b.GetError())}, nil
 }
 
 // Forget implements ownership.Queues.

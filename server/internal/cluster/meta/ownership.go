@@ -26,6 +26,12 @@ func OwnsKey(ns *kvdv1.NamespaceInfo, key string) bool {
 	return false
 }
 
+// OwnsURL is like OwnsKey for the URL of any object or directory.
+func OwnsURL(ns *kvdv1.NamespaceInfo, url string) bool {
+	key, contains := strings.CutPrefix(url, ns.GetOrigin())
+	return contains && OwnsKey(ns, key)
+}
+
 // OwnsAll reports whether ns owns all keys with a prefix.
 func OwnsAll(ns *kvdv1.NamespaceInfo, prefix string) bool { return !hasKey(ns, prefix, false) }
 
@@ -53,6 +59,24 @@ func OtherOwners(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix str
 		}
 	}
 	return owners
+}
+
+// Rivals returns those of OtherOwners that must release their part of a directory before ns can acquire it. The
+// others are narrower namespaces, which keep the directories that they own inside it.
+func Rivals(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, dir string) []*kvdv1.NamespaceInfo {
+	url := ns.GetOrigin() + dir
+	var rivals []*kvdv1.NamespaceInfo
+	for _, other := range all {
+		theirs, contains := strings.CutPrefix(url, other.GetOrigin())
+		if !contains || other.GetId() == ns.GetId() {
+			continue
+		}
+		isNarrower := len(other.GetOrigin()) > len(ns.GetOrigin())
+		if OwnsKey(other, theirs) || (!isNarrower && OwnsAny(other, theirs)) {
+			rivals = append(rivals, other)
+		}
+	}
+	return rivals
 }
 
 // IsOwned reports whether any namespace owns any of the objects under a prefix of ns.
@@ -98,7 +122,7 @@ func withOwnership(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, op *kvdv
 	ns.Ownership = o
 	switch op.GetAction() {
 	case kvdv1.OwnershipOp_ACTION_ACQUIRE:
-		if len(OtherOwners(all, ns, op.GetPrefix())) > 0 {
+		if len(Rivals(all, ns, op.GetPrefix())) > 0 {
 			return nil
 		}
 		if IsReleasing(ns, op.GetPrefix()) {
@@ -108,7 +132,7 @@ func withOwnership(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, op *kvdv
 			isInside := func(dir string) bool { return strings.HasPrefix(dir, op.GetMarked()) }
 			o.Marked = append(slices.DeleteFunc(o.Marked, isInside), op.GetMarked())
 		}
-		setOwned(ns, op.GetPrefix(), true)
+		ownRest(all, ns, op.GetPrefix())
 	case kvdv1.OwnershipOp_ACTION_BEGIN_RELEASE:
 		o.ReleasePrefix = op.GetPrefix()
 		o.ReleaseId = op.GetReleaseId()
@@ -122,6 +146,27 @@ func withOwnership(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, op *kvdv
 		return nil
 	}
 	return ns
+}
+
+// ownRest makes ns own all keys under dir that no other namespace owns.
+func ownRest(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, dir string) {
+	others := slices.DeleteFunc(slices.Clone(all), func(other *kvdv1.NamespaceInfo) bool {
+		return other.GetId() == ns.GetId() || !objecturl.Overlap(other.GetOrigin(), ns.GetOrigin()+dir)
+	})
+	// The owner can change only at these directories.
+	boundaries := []string{dir}
+	for _, other := range others {
+		for prefix := range other.GetOwnership().GetPrefixes() {
+			if inside, ok := strings.CutPrefix(other.GetOrigin()+prefix, ns.GetOrigin()+dir); ok {
+				boundaries = append(boundaries, dir+inside)
+			}
+		}
+	}
+	slices.Sort(boundaries) // A directory precedes those inside it.
+	for _, boundary := range boundaries {
+		isOwner := func(other *kvdv1.NamespaceInfo) bool { return OwnsURL(other, ns.GetOrigin()+boundary) }
+		setOwned(ns, boundary, !slices.ContainsFunc(others, isOwner))
+	}
 }
 
 func setOwned(ns *kvdv1.NamespaceInfo, prefix string, owned bool) {
