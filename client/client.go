@@ -39,6 +39,9 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 // for it until their deadline. Writes in progress fail, and locks are lost. Later writes fail
 // with [ErrFenced], unless the cluster had stopped cleanly with everything uploaded.
 //
+// If its cache namespace is dropped, a Client opens its URL again in order to read. Its changes and flushes
+// then fail with [ErrFenced], and so do the Readers, Listings and views that it has returned before.
+//
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied] and [ErrNoRDMA].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {

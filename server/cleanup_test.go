@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -141,11 +140,6 @@ func TestCleanupKeepsWhatCannotBeRecreated(t *testing.T) {
 				_, err := s.admin.UpdateNamespace(s.ctx, cfg.Namespace, admin.NamespaceUpdate{DirtyLimit: new(uint64(1 << 30))})
 				require.NoError(t, err)
 			},
-			"fenced/": func(core.Config) {
-				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("fenced/").GetId(), RolledBack: true}
-				_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, req)
-				require.NoError(t, err)
-			},
 			"lost/": func(core.Config) {
 				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("lost/").GetId(), PossibleLoss: new("a test")}
 				_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, req)
@@ -159,6 +153,9 @@ func TestCleanupKeepsWhatCannotBeRecreated(t *testing.T) {
 		}
 		finished, _ := s.grant("finished/")
 		s.runJob(finished, "model", "weights")
+		rolledBack := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("finished/").GetId(), RolledBack: true}
+		_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, rolledBack)
+		require.NoError(t, err)
 		s.awaitCleanup()
 		require.Nil(t, s.namespace("finished/"))
 		for dir := range kept {
@@ -257,7 +254,7 @@ func TestCleanupRacesWithUse(t *testing.T) {
 	})
 }
 
-func TestCleanupFailsAClientThatWasCutOff(t *testing.T) {
+func TestCleanupFencesAClientThatWasCutOff(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
 		cfg, _ := s.grant("job/")
 		var cutOff atomic.Bool
@@ -286,31 +283,58 @@ func TestCleanupFailsAClientThatWasCutOff(t *testing.T) {
 
 		s.runJob(cfg, "model", "new")
 		cutOff.Store(false)
-		_, err := c.Get(s.ctx, []byte("model"))
-		// A request can overtake the session, and a denial does not reveal whether a namespace exists.
-		require.True(t, errors.Is(err, kvd.ErrUnknownNamespace) || errors.Is(err, kvd.ErrDenied), "%v", err)
-		_, err = c.Put(s.ctx, []byte("model"), []byte("late"))
-		require.Error(t, err)
-		require.Error(t, c.Flush(s.ctx, nil, nil))
+		s.requireFile(c, "model", "new")
+		_, err := c.Put(s.ctx, []byte("model"), []byte("late"))
+		require.ErrorIs(t, err, kvd.ErrFenced)
+		require.ErrorIs(t, c.Flush(s.ctx, nil, nil), kvd.ErrFenced)
 	})
 }
 
-func TestCleanupMovesATimelineToTheNewNamespace(t *testing.T) {
+func TestClientOutlastsItsNamespaces(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		require.NoError(t, s.bucket.Set("job/sample", []byte("data")))
+		tenant, _ := s.grant("job/")
+		operator := s.cfg
+		operator.Namespace = tenant.Namespace
+		operator.Writable = true
+		key := []byte("sample")
+		reads := map[string]func(*core.Client) error{
+			"get":     func(c *core.Client) error { return errorOf(c.Get(s.ctx, key)) },
+			"stat":    func(c *core.Client) error { return errorOf(c.Stat(s.ctx, key)) },
+			"batch":   func(c *core.Client) error { return c.GetMany(s.ctx, core.Items(key), nil)[0].Err },
+			"at":      func(c *core.Client) error { return errorOf(c.At(s.ctx, "")) },
+			"listing": func(c *core.Client) error { return errorOf(c.Listing(s.ctx, nil)) },
+		}
+		for _, cfg := range []core.Config{tenant, operator} {
+			c := s.open(cfg)
+			for name, read := range reads {
+				require.NoError(t, s.admin.ForceDropNamespace(s.ctx, cfg.Namespace))
+				time.Sleep(time.Second)
+				require.NoError(t, read(c), name)
+				require.ErrorIs(t, errorOf(c.Put(s.ctx, key, nil)), kvd.ErrFenced, name)
+			}
+			require.NoError(t, c.Close())
+		}
+	})
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func TestCleanupFencesTheTimelineOfAClosedClient(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
 		cfg, _ := s.grant("job/")
 		first := s.open(cfg)
 		s.save(first, "model", "weights")
-		timeline := first.Timeline()
+		cfg.Timeline = first.Timeline()
 		require.NoError(t, first.Close())
 		s.awaitCleanup()
 		require.Nil(t, s.namespace("job/"))
 
-		fresh := s.open(cfg)
-		defer fresh.Close()
-		cfg.Timeline = timeline
 		returning := s.open(cfg)
 		defer returning.Close()
-		require.Equal(t, fresh.Timeline(), returning.Timeline())
+		s.requireFile(returning, "model", "weights")
+		require.ErrorIs(t, errorOf(returning.Put(s.ctx, []byte("done"), nil)), kvd.ErrFenced)
+		require.ErrorIs(t, returning.Flush(s.ctx, nil, nil), kvd.ErrFenced)
 	})
 }
 

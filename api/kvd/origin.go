@@ -68,9 +68,9 @@ type WarmOptions struct {
 //
 // A job must not go on after acknowledged writes were lost, because it would mark a checkpoint as complete
 // that lacks files. The cluster therefore fences every Client that was opened before a rollback discarded a
-// key under its URL, or before its cluster was replaced, whether or not it has written anything: its changes
-// fail with [ErrFenced] from then on. A replacement fences nobody if every cluster since the Client was opened
-// has stopped cleanly, with everything uploaded.
+// key under its URL, its namespace was dropped, or its cluster was replaced, whether or not it has written
+// anything: its changes fail with [ErrFenced] from then on. A replacement fences nobody if every cluster since
+// the Client was opened has stopped cleanly, with everything uploaded.
 type Timeline string
 
 // MaxTimelineSize is the length in bytes of the longest [Timeline].

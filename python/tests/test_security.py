@@ -50,17 +50,41 @@ def test_credentials_are_per_client(secured, token):
         kvd.Client(**{**secured, "token_file": None}, token=token)
 
 
-def test_client_follows_a_narrower_token(secured, tmp_path):
-    def kvctl(*args):
-        flags = (f"--{name.replace('_', '-')}={value}" for name, value in secured.items())
-        return subprocess.check_output([BIN / "kvctl", *flags, "-o", "json", *args])
+def kvctl(secured, *args):
+    flags = (f"--{name.replace('_', '-')}={value}" for name, value in secured.items())
+    return subprocess.check_output([BIN / "kvctl", *flags, "-o", "json", *args])
 
-    def grant(name, directory):
+
+@pytest.fixture
+def grant(secured, tmp_path):
+    """A function that puts a new token into the file `token`, and returns its ID."""
+
+    def create(name, directory):
         flags = f"--grant=file://{directory}:read,write", f"--file={tmp_path / name}"
-        created = json.loads(kvctl("token", "create", name, *flags))
+        created = json.loads(kvctl(secured, "token", "create", name, *flags))
         (tmp_path / name).replace(tmp_path / "token")
         return created["id"]
 
+    return create
+
+
+def test_client_outlasts_its_namespace(secured, grant, tmp_path):
+    run = secured["ca"].parent / "store/dropped"
+    run.mkdir()
+    lapsing = grant("lapsing", run)
+    options = {**secured, "token_file": tmp_path / "token"}
+    with kvd.Client(f"file://{run}", writable=True, **options) as client:
+        client.put("model", b"1")
+        client.flush()
+        kvctl(secured, "token", "revoke", lapsing)
+        kvctl(secured, "namespace", "drop", "--yes", f"file://{run}/")
+        grant("renewed", run)
+        assert client.get("model") == b"1"
+        with pytest.raises(kvd.FencedError, match="restart the job"):
+            client.put("done", b"")
+
+
+def test_client_follows_a_narrower_token(secured, grant, tmp_path):
     run = secured["ca"].parent / "store/team/run"
     run.mkdir(parents=True)
     wide = grant("wide", run.parent)
@@ -68,7 +92,7 @@ def test_client_follows_a_narrower_token(secured, tmp_path):
     with kvd.Client(f"file://{run}", writable=True, **options) as client:
         grant("narrow", run)
         client.put("before", b"1")
-        kvctl("token", "revoke", wide)
+        kvctl(secured, "token", "revoke", wide)
         assert client.get("before") == b"1"
         client.put("after", b"2")
         client.flush()

@@ -817,7 +817,7 @@ type Timeline struct {
 	HashSeed     uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`             // Equal in the clusters that descend from one another.
 	Generation   uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`                         // The cluster's position among those.
 	LastRollback uint64                 `protobuf:"varint,4,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See Losses.last_rollback.
-	NamespaceId  uint32                 `protobuf:"varint,85,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`   // The namespace whose rollbacks last_rollback counts; zero for a gateway.
+	NamespaceId  uint32                 `protobuf:"varint,85,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`   // The namespace whose rollbacks last_rollback counts; zero until a gateway opens one.
 	// The client relays the changes of jobs that it cannot tell apart. No rollback fences it. Instead, it may
 	// change nothing in the directory of an unresolved Loss.
 	Gateway       bool `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`

@@ -87,15 +87,16 @@ func (p *pool) dial(e *entry, serial int) {
 	defer p.release(e)
 	defer close(e.dialed)
 	cfg := p.config(e.key.token)
-	cfg.Timeline, e.err = p.timeline.get(p.ctx, cfg)
+	cfg.Namespace = e.key.namespace
+	cfg.Timeline, e.err = p.timeline.of(p.ctx, cfg)
 	if e.err == nil {
-		cfg.Namespace = e.key.namespace
 		e.client, e.err = core.Dial(p.ctx, cfg)
 	}
 	if e.err != nil {
 		p.evict(e)
 		return
 	}
+	p.timeline.keep(e.key.namespace, e.client)
 	labels := prometheus.Labels{"namespace": e.key.namespace, "client": strconv.Itoa(serial)}
 	registry := prometheus.WrapRegistererWith(labels, p.registry)
 	collector := clientprom.Collector(e.client)

@@ -125,8 +125,8 @@ func (r *request) fail(err error) s3err.S3Error {
 	if errors.Is(context.Cause(r.ctx), errStalled) {
 		err = errStalled
 	}
-	if errors.Is(err, kvd.ErrUnknownNamespace) {
-		// A client is bound to one namespace, but the name may be given to another.
+	if errors.Is(err, kvd.ErrUnknownNamespace) || errors.Is(err, kvd.ErrDenied) {
+		// A client is bound to one namespace, but the name may be given to another. A denial can hide that.
 		for _, e := range r.entries {
 			r.clients.evict(e)
 		}

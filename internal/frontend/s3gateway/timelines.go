@@ -3,6 +3,7 @@ package s3gateway
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -17,15 +18,32 @@ const timelineRetryInterval = time.Second
 
 // A sharedTimeline makes a gateway count as one client that was opened when it first reached the cluster,
 // although its clients come and go. An S3 request does not say when its job began, so after the loss of a
-// cluster, only a restart of the gateway shows that the jobs were restarted too. See
+// cluster or a namespace, only a restart of the gateway shows that the jobs were restarted too. See
 // [admin.Client.GatewayTimeline].
 //
 // It is safe for concurrent use.
 type sharedTimeline struct {
 	first atomic.Pointer[kvd.Timeline]
+	// opened has the timeline of the first writer of each namespace, by name. A drop of that namespace fences it.
+	opened sync.Map
 }
 
-// get returns the timeline for a new client. It uses cfg to ask the cluster, if no call has succeeded yet.
+// of returns the timeline for a new client of cfg.Namespace.
+func (t *sharedTimeline) of(ctx context.Context, cfg core.Config) (kvd.Timeline, error) {
+	if opened, ok := t.opened.Load(cfg.Namespace); ok {
+		return opened.(kvd.Timeline), nil
+	}
+	return t.get(ctx, cfg)
+}
+
+// keep makes later clients of a namespace continue the timeline of c, if that is its first writer.
+func (t *sharedTimeline) keep(namespace string, c *core.Client) {
+	if c.WritesBack() {
+		t.opened.LoadOrStore(namespace, c.Timeline())
+	}
+}
+
+// get returns the timeline for a namespace's first client. It asks the cluster if no call has succeeded yet.
 func (t *sharedTimeline) get(ctx context.Context, cfg core.Config) (kvd.Timeline, error) {
 	if first := t.first.Load(); first != nil {
 		return *first, nil

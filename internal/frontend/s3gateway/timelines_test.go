@@ -50,3 +50,30 @@ func TestGatewayStaysFenced(t *testing.T) {
 		e.requireObject(bucket, "done", []byte("new"))
 	}
 }
+
+func TestDropFencesTheGateway(t *testing.T) {
+	t.Parallel()
+	for name, isIdle := range map[string]bool{"connected": false, "idle": true} {
+		t.Run(name, func(t *testing.T) {
+			c := startNode(t, false)
+			c.objects.Put("old", []byte("data"))
+			runs := admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true}
+			c.create(t, runs)
+			e := c.serve(t, Config{})
+			require.NoError(t, e.put("runs", "shard", nil))
+			if clients := e.gateway.clients; isIdle {
+				idle := clients.acquire(poolKey{namespace: "runs"})
+				clients.evict(idle)
+				clients.release(idle)
+			}
+			require.NoError(t, c.admin.ForceDropNamespace(t.Context(), "runs"))
+			c.create(t, runs)
+
+			for range 3 {
+				requireCode(t, "ClientFenced", e.put("runs", "done", nil))
+				e.requireObject("runs", "old", []byte("data"))
+			}
+			require.NoError(t, c.serve(t, Config{}).put("runs", "done", nil))
+		})
+	}
+}

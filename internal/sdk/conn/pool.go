@@ -81,6 +81,12 @@ type Remote struct {
 	cc      grpc.ClientConnInterface
 	reach   *reachability // belongs to cc
 	fetches fetchStreams
+	bound   boundConn
+}
+
+// FromResult is like FromRPC for the status of one request in a stream, which may be a denial to wait for.
+func (r *Remote) FromResult(ctx context.Context, err error) error {
+	return FromRPC(r.Addr, r.bound.mark(ctx, r.bound.bearer.token(TokenCheckInterval), err))
 }
 
 // Ping makes a request that costs the node almost nothing, and reports whether it was answered.
@@ -158,6 +164,7 @@ func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reacha
 		Succession: b.succession,
 		cc:         cc,
 		reach:      reach,
+		bound:      bound,
 		KV:         kvdv1.NewKVClient(bound),
 		Access:     kvdv1.NewAccessClient(bound),
 		Cluster:    kvdv1.NewClusterClient(bound),

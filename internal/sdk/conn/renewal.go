@@ -26,8 +26,27 @@ type Renewal struct {
 	onDenial atomic.Pointer[DenialFunc]
 }
 
-// A DenialFunc reports whether a call that the node at addr has denied should wait as it does in an outage.
-type DenialFunc func(ctx context.Context, addr string, denial error) bool
+// A DenialFunc decides about a call that the node at addr has denied, or whose namespace it does not know.
+type DenialFunc func(ctx context.Context, addr string, denial error) Verdict
+
+// A Verdict says what becomes of a denied call.
+type Verdict int
+
+const (
+	// Fail returns the node's error.
+	Fail Verdict = iota
+	// Await makes the call wait as it does in an outage.
+	Await
+	// Fence returns ErrDropped.
+	Fence
+)
+
+// ErrDropped is the error of a client whose namespace was dropped. It matches kvd.ErrFenced.
+var ErrDropped error = &Error{
+	Class: kvd.ErrFenced,
+	Message: "this client is fenced, because the cluster has dropped its cache; to read, open the file or revision " +
+		"again; to write, restart the job from its last complete checkpoint, with a new client, mount or kvd-s3",
+}
 
 // OnDenial makes f decide about each later denial. Otherwise a denial is final.
 func (r *Renewal) OnDenial(f DenialFunc) { r.onDenial.Store(&f) }
@@ -92,22 +111,29 @@ func (r *Renewal) mark(addr string, err error) error {
 // mark is like Renewal.mark for an RPC that began with the given token. If the token's file already
 // has another, the call is repeated even without a Renewal, so the old token can be revoked at once.
 func (c boundConn) mark(ctx context.Context, token string, err error) error {
-	switch status.Code(err) {
-	case codes.Unauthenticated:
+	switch code := status.Code(err); {
+	case code == codes.Unauthenticated:
 		if c.bearer.replace(token) {
 			return awaitedError{err}
 		}
-	case codes.PermissionDenied:
-		awaits := c.renewal.onDenial.Load()
-		isAwaited := awaits != nil && (*awaits)(ctx, c.addr, FromRPC(c.addr, err))
-		// This comes second, because the answer above may be about a token that has just been replaced.
+	case code == codes.PermissionDenied, code == codes.NotFound && isUnknownNamespace(err):
+		verdict := Fail
+		if judge := c.renewal.onDenial.Load(); judge != nil {
+			verdict = (*judge)(ctx, c.addr, FromRPC(c.addr, err))
+		}
+		if verdict == Fence {
+			return ErrDropped
+		}
+		// This comes second, because the verdict may be about a token that has just been replaced.
 		isReplaced := c.bearer.token(0) != token
-		if isAwaited || isReplaced {
+		if verdict == Await || isReplaced {
 			return awaitedError{err}
 		}
 	}
 	return c.renewal.mark(c.addr, err)
 }
+
+func isUnknownNamespace(err error) bool { return errors.Is(FromRPC("", err), kvd.ErrUnknownNamespace) }
 
 // A markingStream applies boundConn.mark to the status of a stream.
 type markingStream struct {

@@ -62,8 +62,8 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 
 // FromRPC classifies the error from an RPC to addr. It returns nil if err is nil.
 func FromRPC(addr string, err error) error {
-	if err == nil {
-		return nil
+	if err == nil || errors.Is(err, ErrDropped) {
+		return err
 	}
 	if awaited, ok := errors.AsType[awaitedError](err); ok {
 		e, _ := errors.AsType[*Error](FromRPC(addr, awaited.error))

@@ -41,14 +41,14 @@ func (c *Client) Close() error {
 	return c.backend.close()
 }
 
-// connect returns the Client that has c's sessions with nodes, which is c unless that is direct.
+// connect returns the Client that has c's sessions with nodes, which is c unless that is direct or replaced.
 func (c *Client) connect(ctx context.Context) (*Client, error) { return c.backend.connect(ctx, c) }
 
 // connected is like connect, but returns nil instead of dialing.
 func (c *Client) connected() *Client { return c.backend.connected(c) }
 
 // Origin returns the URL that the namespace caches, which ends in a slash, or "" if it is replicated.
-func (c *Client) Origin() string { return c.objects.Info().Origin }
+func (c *Client) Origin() string { return c.latest().objects.Info().Origin }
 
 // Writable reports whether the Client can write; see Config.Writable.
 func (c *Client) Writable() bool { return c.objects.Writable() }
@@ -63,7 +63,7 @@ func (c *Client) Immutable() bool { return c.objects.Info().Immutable }
 
 // Reopen makes c and its views count as dialed now, for a new user of a shared Client. See
 // [Config.TTL].
-func (c *Client) Reopen() { c.objects.Reopen() }
+func (c *Client) Reopen() { c.latest().objects.Reopen() }
 
 // ClusterID returns the ID of the cluster that the Client is bound to, or "" if there is none.
 func (c *Client) ClusterID() string {

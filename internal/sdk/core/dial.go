@@ -2,6 +2,7 @@ package core
 
 import (
 	"context"
+	"errors"
 
 	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
@@ -50,7 +51,7 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 	c := &Client{
 		cfg:     cfg,
 		objects: object.NewNamespace(layers),
-		backend: &clusterBackend{layers},
+		backend: &clusterBackend{Layers: layers, replacement: newReplacement()},
 		prefix:  []byte(cluster.Namespace().Prefix),
 	}
 	ctx, cancel := context.WithTimeout(ctx, objectCheckTimeout)
@@ -63,18 +64,23 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 }
 
 // clusterBackend is the backend of a Client that has sessions with nodes. The local cache is a cluster too.
-type clusterBackend struct{ object.Layers }
+type clusterBackend struct {
+	object.Layers
+	replacement *replacement
+}
 
 func (b *clusterBackend) layers() (*object.Layers, error) { return &b.Layers, nil }
 
-func (*clusterBackend) connect(_ context.Context, view *Client) (*Client, error) { return view, nil }
+func (*clusterBackend) connect(ctx context.Context, view *Client) (*Client, error) {
+	return view.reader(ctx)
+}
 
-func (*clusterBackend) connected(view *Client) *Client { return view }
+func (*clusterBackend) connected(view *Client) *Client { return view.latest() }
 
 func (b *clusterBackend) awaitCredentials() { b.Cluster.Renewal().Enable() }
 
 func (b *clusterBackend) close() error {
 	b.Locks.Close()
 	defer b.Blobs.Close()
-	return b.Cluster.Close()
+	return errors.Join(b.Cluster.Close(), b.replacement.close())
 }

@@ -18,7 +18,9 @@ func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (kvd.V
 
 // GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates otherwise.
 func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (kvd.Value, error) {
-	record, err := c.objects.Get(ctx, c.fullKey(key), dst, c.readOptions(opts))
+	record, err := withReader(ctx, c, func(c *Client) (read.Record, error) {
+		return c.objects.Get(ctx, c.fullKey(key), dst, c.readOptions(opts))
+	})
 	if err != nil {
 		return kvd.Value{}, err
 	}
@@ -29,6 +31,10 @@ func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOptio
 
 // GetMany reads the values of several items and returns their results in the same order.
 func (c *Client) GetMany(ctx context.Context, items []kvd.Item, dst []byte, opts ...ReadOption) []kvd.Result {
+	return batchWithReader(ctx, c, len(items), func(c *Client) []kvd.Result { return c.getMany(ctx, items, dst, opts) })
+}
+
+func (c *Client) getMany(ctx context.Context, items []kvd.Item, dst []byte, opts []ReadOption) []kvd.Result {
 	batch := object.NewBatch()
 	defer batch.Release()
 	for i := range items {
@@ -92,13 +98,17 @@ type Reader = object.Reader
 
 // Open returns a Reader for the key's current value.
 func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Reader, error) {
-	return c.objects.Open(ctx, c.fullKey(key), c.readOptions(opts).Consistency)
+	return withReader(ctx, c, func(c *Client) (*Reader, error) {
+		return c.objects.Open(ctx, c.fullKey(key), c.readOptions(opts).Consistency)
+	})
 }
 
 // Stat describes a key's value.
 func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (kvd.Info, error) {
 	askOrigin := slices.ContainsFunc(opts, func(o ReadOption) bool { return o.attributes })
-	return c.objects.Stat(ctx, c.fullKey(key), c.readOptions(opts).Consistency, askOrigin)
+	return withReader(ctx, c, func(c *Client) (kvd.Info, error) {
+		return c.objects.Stat(ctx, c.fullKey(key), c.readOptions(opts).Consistency, askOrigin)
+	})
 }
 
 // RegistersMemory reports whether the client has an RDMA device, without which RegisterMemory does nothing.

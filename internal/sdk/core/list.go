@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 
@@ -24,7 +25,18 @@ const (
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[kvd.Item, error] {
 	o := mergeListOptions(opts)
 	return func(yield func(kvd.Item, error) bool) {
-		if err := c.list(ctx, prefix, o, yield); err != nil {
+		begun := false
+		yieldItem := func(it kvd.Item, err error) bool {
+			begun = true
+			return yield(it, err)
+		}
+		_, err := withReader(ctx, c, func(c *Client) (struct{}, error) {
+			if begun { // It is not continued, because the dirty files that it has listed may be lost.
+				return struct{}{}, conn.ErrDropped
+			}
+			return struct{}{}, c.list(ctx, prefix, o, yieldItem)
+		})
+		if err != nil {
 			yield(kvd.Item{}, err)
 		}
 	}

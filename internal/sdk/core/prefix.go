@@ -23,7 +23,7 @@ const objectCheckAge = 5 * time.Second
 func IsURL(namespace string) bool { return objecturl.Is(namespace) }
 
 // Namespace returns the name of the Client's namespace.
-func (c *Client) Namespace() string { return c.objects.Info().Name }
+func (c *Client) Namespace() string { return c.latest().objects.Info().Name }
 
 // Prefix returns what the Client puts before each key.
 func (c *Client) Prefix() string { return string(cmp.Or(c.connected(), c).prefix) }

@@ -11,7 +11,9 @@ import (
 
 // GetRanges is like [Client.GetMany] for parts of values, such as the samples in tar files.
 func (c *Client) GetRanges(ctx context.Context, ranges []kvd.Range, dst []byte, opts ...ReadOption) []kvd.Result {
-	return newResults(c.objects.GetRanges(ctx, c.fullRanges(ranges), dst, c.readOptions(opts)))
+	return batchWithReader(ctx, c, len(ranges), func(c *Client) []kvd.Result {
+		return newResults(c.objects.GetRanges(ctx, c.fullRanges(ranges), dst, c.readOptions(opts)))
+	})
 }
 
 // Prefetch makes the nodes of a cache namespace fetch the ranges that they lack, in order, and waits until they have.

@@ -24,6 +24,10 @@ func ForPrefix(prefix []byte) ReadOption { return ReadOption{prefix: string(pref
 
 // At returns a view that reads exactly one revision.
 func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
+	return withReader(ctx, c, func(c *Client) (*Client, error) { return c.at(ctx, name, opts) })
+}
+
+func (c *Client) at(ctx context.Context, name string, opts []ReadOption) (*Client, error) {
 	c, err := c.connect(ctx)
 	if err != nil {
 		return nil, err
@@ -137,7 +141,7 @@ func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption)
 	if err != nil {
 		return nil, err
 	}
-	return c.listing(ctx, prefix, opts, nil)
+	return withReader(ctx, c, func(c *Client) (*Listing, error) { return c.listing(ctx, prefix, opts, nil) })
 }
 
 func (c *Client) listing(

@@ -16,7 +16,7 @@ func addChunks(s *kvd.Stats, c chunk.Stats) {
 }
 
 // Stats returns a snapshot of the Client's counters.
-func (c *Client) Stats() kvd.Stats { return c.backend.stats() }
+func (c *Client) Stats() kvd.Stats { return c.latest().backend.stats() }
 
 func (b *clusterBackend) stats() kvd.Stats {
 	reads := b.Records.Stats()

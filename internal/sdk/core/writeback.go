@@ -31,8 +31,8 @@ func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(kvd.Bac
 	return c.objects.Flush(ctx, []byte(layout.ExactPrefix(string(key))), progress)
 }
 
-// Timeline returns the Client's timeline, which never changes. It is Config.Timeline if that is set, and
-// otherwise empty unless [Client.WritesBack].
+// Timeline returns the Client's timeline, which never changes. It continues Config.Timeline if that is set, and
+// is otherwise empty unless [Client.WritesBack].
 func (c *Client) Timeline() kvd.Timeline {
 	return conn.FormatTimeline(c.objects.Info().Timeline)
 }
@@ -132,5 +132,5 @@ func (c *Client) IsWritten(prefix string) bool {
 
 // CheckWritten is like [Client.IsWritten], but asks the cluster.
 func (c *Client) CheckWritten(ctx context.Context, prefix string) (bool, error) {
-	return c.objects.CheckWritten(ctx, c.Prefix()+prefix)
+	return withReader(ctx, c, func(c *Client) (bool, error) { return c.objects.CheckWritten(ctx, c.Prefix()+prefix) })
 }

@@ -73,6 +73,7 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 	routes := &Routes{env: env, members: members}
 	connector.members = members
 	connector.routes = routes
+	connector.grants = newGrantWatcher(connector)
 	return &Cluster{Env: env, Members: members, Routes: routes, Transports: transports, connector: connector}
 }
 

@@ -23,6 +23,7 @@ type connector struct {
 	transports *Transports
 	members    memberList
 	routes     routeTable
+	grants     *grantWatcher
 
 	lineage         lineage
 	verdicts        verdictBudget
@@ -53,6 +54,9 @@ type routeTable interface {
 func (c *connector) openSession(
 	ctx, lifetime context.Context, addr string, want uint64, timeout time.Duration,
 ) (*Session, error) {
+	if err := c.grants.endedError(); err != nil {
+		return nil, err
+	}
 	r, err := c.pool.Get(addr)
 	if err != nil {
 		return nil, err
@@ -222,9 +226,9 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		return nil
 	}
 	have := c.namespace.Load()
-	if have.ID != k.ID && objecturl.Is(have.Name) {
-		return fmt.Errorf("%w: the cache of %s was dropped while this client was away; open the URL again",
-			kvd.ErrUnknownNamespace, have.Origin)
+	if replaces(o, have) {
+		c.grants.end(errNewNamespace)
+		return c.grants.endedError()
 	}
 	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
 		have.Immutable != k.Immutable || have.Unconfined != k.Unconfined {

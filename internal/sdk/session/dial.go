@@ -36,6 +36,7 @@ func Dial(ctx context.Context, cfg Config) (*Cluster, error) {
 		_ = c.Close() // the dial error is more useful
 		return nil, fmt.Errorf("dial: %w", err)
 	}
+	pool.Renewal.OnDenial(c.connector.grants.judge)
 	return c, nil
 }
 

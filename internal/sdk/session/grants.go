@@ -3,19 +3,28 @@ package session
 import (
 	"context"
 	"errors"
+	"fmt"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
-// A client can read all the memory of its namespace, so its token must grant the whole of that. A narrower
-// token may still cover the client's URL, which another namespace then serves. The client cannot move there,
-// because its keys, blobs and locks belong to the first. Its front end can dial a new client, as it does after
-// a crash, and a GrantWatch says when.
+// A client cannot move to another namespace, because its keys, blobs and locks belong to the first. It has two
+// reasons to need one:
+//
+//   - Its namespace was dropped, perhaps while it was cut off or had no valid token.
+//   - Its new token is narrower. A client can read all the memory of its namespace, so its token must grant the
+//     whole of that.
+//
+// A denial hides whether a namespace exists, so the client asks what its token can open now. A front end then
+// dials a new client, as it does after a crash, and a GrantWatch says when. Other callers learn only of a drop,
+// from Cluster.Dropped.
 
 // A GrantWatch follows the changes of a client's grants.
 type GrantWatch struct {
@@ -26,26 +35,52 @@ type GrantWatch struct {
 	Ended context.Context
 }
 
-var errGrantsChanged = errors.New("the token's grants have changed, so another namespace serves the URL")
+var errNewNamespace = errors.New("the cluster has dropped its cache of the URL, or the token's grants have changed")
 
+// A grantWatcher decides about a client's denials.
 type grantWatcher struct {
-	c       *connector
+	c *connector
+	// ended is done once the client needs another namespace. Without a GrantWatch, that is only after a drop.
 	ended   context.Context
 	end     context.CancelCauseFunc
+	watched atomic.Bool
 	warnEnd context.CancelFunc // cancels GrantWatch.Ending
+}
+
+func newGrantWatcher(c *connector) *grantWatcher {
+	ended, end := context.WithCancelCause(context.Background())
+	return &grantWatcher{c: c, ended: ended, end: end}
 }
 
 // WatchGrants starts to follow the client's grants, until it is closed. It must be called at most once.
 func (c *Cluster) WatchGrants() GrantWatch {
-	ending, warnEnd := context.WithCancel(context.Background())
-	ended, end := context.WithCancelCause(context.Background())
-	w := &grantWatcher{c: c.connector, ended: ended, end: end, warnEnd: warnEnd}
-	c.Renewal().OnDenial(w.awaitsDenial)
+	w := c.connector.grants
+	w.watched.Store(true)
+	var ending context.Context
+	ending, w.warnEnd = context.WithCancel(context.Background())
 	if c.cfg.TokenFile != "" && objecturl.Is(c.cfg.Namespace) {
 		c.connector.pool.HoldToken()
 		c.tasks.Go(w.checkTokens)
 	}
-	return GrantWatch{Ending: ending, Ended: ended}
+	return GrantWatch{Ending: ending, Ended: w.ended}
+}
+
+// Dropped reports whether the client has found its namespace dropped, so that its calls fail with conn.ErrDropped.
+// A new client can open its URL. It is false for a client with a GrantWatch.
+func (c *Cluster) Dropped() bool {
+	w := c.connector.grants
+	return w.ended.Err() != nil && !w.watched.Load()
+}
+
+// endedError returns the error of an attempt to open a session once the client needs another namespace, or nil.
+func (w *grantWatcher) endedError() error {
+	switch {
+	case w.ended.Err() == nil:
+		return nil
+	case w.watched.Load():
+		return fmt.Errorf("%w: %w", kvd.ErrUnavailable, errNewNamespace)
+	}
+	return conn.ErrDropped
 }
 
 // access is what a token lets the client use.
@@ -55,6 +90,7 @@ const (
 	accessUnknown access = iota // the node has not said
 	accessSameNamespace
 	accessOtherNamespace
+	accessDropped // like accessOtherNamespace, and the client's own is gone
 	accessNone
 )
 
@@ -74,7 +110,7 @@ func (w *grantWatcher) checkTokens() {
 		switch w.probe(c.ctx, sessions[turn%len(sessions)].remote.Addr, c.pool.WithToken(token)) {
 		case accessSameNamespace:
 			c.pool.UseToken(token)
-		case accessOtherNamespace:
+		case accessOtherNamespace, accessDropped:
 			refused = token
 			w.warnEnd()
 		case accessNone:
@@ -85,39 +121,59 @@ func (w *grantWatcher) checkTokens() {
 	}
 }
 
-// awaitsDenial reports whether a request that the node at addr has denied should be repeated. That is never so
-// if the denial concerns only the request, and not the whole client.
-func (w *grantWatcher) awaitsDenial(ctx context.Context, addr string, denial error) bool {
-	if w.ended.Err() != nil {
-		return true
+// judge is a conn.DenialFunc. It leaves a denial alone that concerns only the request, and not the whole client.
+func (w *grantWatcher) judge(ctx context.Context, addr string, denial error) conn.Verdict {
+	watched := w.watched.Load()
+	if !watched && w.c.Namespace().Origin == "" { // nothing can replace it
+		return conn.Fail
 	}
-	switch w.probe(ctx, addr) {
-	case accessSameNamespace:
-		return false
-	case accessNone:
+	found := accessDropped
+	if w.ended.Err() == nil {
+		found = w.probe(ctx, addr)
+	}
+	switch {
+	case found == accessDropped && !watched:
+		w.end(errNewNamespace)
+		return conn.Fence
+	case found == accessUnknown:
+		return conn.Await
+	case found == accessSameNamespace, !watched:
+		return conn.Fail
+	case found == accessNone:
 		if next := w.c.pool.NextToken(); next != "" {
 			w.c.pool.UseToken(next)
-			return true
+		} else if !errors.Is(denial, kvd.ErrDenied) || !w.c.pool.Renewal.AwaitsGrant(denial) {
+			return conn.Fail
 		}
-		return w.c.pool.Renewal.AwaitsGrant(denial)
-	case accessOtherNamespace:
-		w.end(errGrantsChanged)
+	default:
+		w.end(errNewNamespace)
 	}
-	return true
+	return conn.Await
+}
+
+// replaces reports whether a session shows that ns was dropped. An origin has at most one namespace, and
+// IDs only grow.
+func replaces(opened *kvdv1.SessionOpened, ns *Namespace) bool {
+	return ns.Origin != "" && opened.GetOrigin() == ns.Origin && opened.GetNamespaceId() > ns.ID
 }
 
 // probe asks the node at addr what the token lets the client use.
 func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.CallOption) access {
+	ns := w.c.Namespace()
 	req := w.c.sessionRequest()
 	opened, err := w.trySession(ctx, addr, req, opts)
-	lostReads := w.c.Namespace().OneSided && !opened.GetOneSided() // a grant to write opens a session too
+	lostReads := ns.OneSided && !opened.GetOneSided() // a grant to write opens a session too
 	switch {
-	case err == nil && !lostReads:
+	case replaces(opened, ns):
+		return accessDropped
+	case err == nil && opened.GetNamespaceId() == ns.ID && !lostReads:
 		return accessSameNamespace
 	case err != nil && !conn.Permanent(err):
 		return accessUnknown
 	case !objecturl.Is(w.c.cfg.Namespace):
 		return accessNone
+	case errors.Is(err, kvd.ErrUnknownNamespace):
+		return accessDropped
 	}
 	// A request to write would be refused, because this client's own sessions still use the directory.
 	req = &kvdv1.OpenSessionRequest{
@@ -127,7 +183,9 @@ func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.Call
 	}
 	opened, err = w.trySession(ctx, addr, req, opts)
 	switch {
-	case err == nil && opened.GetOrigin() != w.c.Namespace().Origin:
+	case replaces(opened, ns):
+		return accessDropped
+	case err == nil && opened.GetOrigin() != ns.Origin:
 		return accessOtherNamespace
 	case w.c.cfg.Writable && conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED:
 		return accessOtherNamespace // its directory does not exist yet, so only a writer can create it

@@ -239,7 +239,7 @@ func (p Pending) Wait(ctx context.Context) (*kvdv1.WriteResponse, error) {
 	if a.err != nil {
 		return nil, a.err
 	}
-	return s.response(a.result)
+	return s.response(ctx, a.result)
 }
 
 // timeoutMs returns the time until ctx's deadline, rounded up so that the server does not time out
@@ -255,7 +255,7 @@ func timeoutMs(ctx context.Context) uint32 {
 }
 
 // response converts a result to a response or a classified error.
-func (s *stream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, error) {
+func (s *stream) response(ctx context.Context, r *kvdv1.WriteResult) (*kvdv1.WriteResponse, error) {
 	if resp := r.GetResponse(); resp != nil {
 		return resp, nil
 	}
@@ -269,7 +269,7 @@ func (s *stream) response(r *kvdv1.WriteResult) (*kvdv1.WriteResponse, error) {
 			st = with
 		}
 	}
-	return nil, conn.FromRPC(s.r.Addr, st.Err())
+	return nil, s.r.FromResult(ctx, st.Err())
 }
 
 // send sends the frame, or queues it if sending could block or concurrent writes could share its

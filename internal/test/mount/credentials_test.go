@@ -75,6 +75,39 @@ func TestMountWaitsForANewToken(t *testing.T) {
 	}
 }
 
+func TestMountOutlastsItsNamespace(t *testing.T) {
+	b := newBucket(t)
+	c := ownCluster(t, 1, "--store="+b.url(""))
+	operator := c.admin(t)
+	for _, mode := range []string{"read-only", "snapshot", "writable"} {
+		t.Run(mode, func(t *testing.T) {
+			for i := range 40 {
+				b.Put(fmt.Sprintf("%s/data/%d/%d", mode, i%4, i), []byte("x"))
+			}
+			url := "s3://bucket/" + mode + "/"
+			grant := func(name string) (text, id string) {
+				text, token, err := operator.CreateToken(t.Context(), admin.TokenSpec{
+					Name: name + mode, Grants: []admin.Grant{{Namespace: url, Read: true, Write: true}},
+				})
+				require.NoError(t, err)
+				return text, token.ID
+			}
+			lapsing, id := grant("lapsing")
+			file := tokenFile(t, lapsing)
+			m := start(t, tempDir(t), nil, url, "--"+mode, "--token-file", file, "--endpoints", c.Endpoints()[0])
+			walk := startCounting(t, m)
+			require.NoError(t, operator.RevokeToken(t.Context(), id))
+			require.NoError(t, operator.DropNamespace(t.Context(), url))
+
+			renewed, _ := grant("renewed")
+			writeFile(t, file, renewed)
+			walk.resume()
+			require.Contains(t, walk.finish(), "40")
+			require.ErrorIs(t, os.WriteFile(m.path("done"), nil, 0o600), syscall.EROFS)
+		})
+	}
+}
+
 // The old token is revoked at once, so the mount has no time for a planned restart.
 func TestMountFollowsANarrowerToken(t *testing.T) {
 	b := newBucket(t)

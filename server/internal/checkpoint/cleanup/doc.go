@@ -28,5 +28,5 @@
 //
 // Suppose that a job opens the URL after step 3. If its cancellation is committed before step 5, the namespace
 // stays. Otherwise the client tries again, and so creates a new one. A client that was cut off throughout has the ID
-// of the old namespace, which is never reused, so its requests fail.
+// of the old namespace, which is never reused. It is fenced, and opens its URL again in order to read.
 package cleanup

@@ -16,9 +16,6 @@ import (
 
 // IsImplicit reports whether opening the URL of ns would create an equivalent namespace, so that its record has
 // no setting, loss or acknowledgment of a loss to keep. A field that is not named here counts as a setting.
-//
-// A namespace that was rolled back is not implicit. A front end can open the URL again at any time with the
-// timeline of a closed client, and only this namespace's losses say whether that is fenced.
 func IsImplicit(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) bool {
 	implicit := &kvdv1.NamespaceInfo{
 		Id:            ns.GetId(),
@@ -28,6 +25,7 @@ func IsImplicit(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) bool {
 		CreatedUnixMs: ns.GetCreatedUnixMs(),
 		Ownership:     ns.GetOwnership(),
 		CollectionId:  ns.GetCollectionId(),
+		RolledBack:    ns.GetRolledBack(), // The drop fences all the clients that a rollback has.
 	}
 	if ns.GetRestored() {
 		isSame := func(other *kvdv1.NamespaceInfo) bool { return other.GetId() == ns.GetId() }
