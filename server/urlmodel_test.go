@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -50,18 +51,26 @@ func runURLModel(t *testing.T, seed uint64) {
 	var link faultyLink
 	bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
 	store := bucket.Store("lab", link.route)
-	prune := func(cfg *server.Config) { cfg.EagerPruning = seed%4 != 0 }
+	var idleTime time.Duration
+	if seed%3 == 0 {
+		idleTime = 4 * time.Second
+	}
+	configure := func(cfg *server.Config) {
+		cfg.EagerPruning = seed%4 != 0
+		cfg.IdleTime = cmp.Or(idleTime, cfg.IdleTime)
+	}
 	urlmodel.Run(t, urlmodel.Config{
 		Seed:      seed,
 		Steps:     100,
 		Bucket:    bucket,
 		URL:       store.URL,
-		Operator:  server.StartWithStore(t, nodes, store, prune),
+		Operator:  server.StartWithStore(t, nodes, store, configure),
 		Open:      urlmodel.OpenSDK,
 		OpenLocal: startLocalCache(t, store).open,
 		TTLs:      []time.Duration{200 * time.Millisecond, 5 * time.Second, time.Minute},
 		MaxPause:  maxPause,
 		Inject:    link.inject,
+		IdleTime:  idleTime,
 	})
 }
 

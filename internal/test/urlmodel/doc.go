@@ -9,15 +9,17 @@
 // may delay a result but not change it.
 //
 // Each result is compared with a model: a map of objects and a list of tags, which knows no
-// namespaces. Users with grants on the same URL are a team. Operators share the caches of the tenants
-// whose URLs they open, so each of their sessions is a team of its own, unless the cluster has no
-// tenants. The model allows only these differences from one map:
+// namespaces. Users with grants on the same URL are a team. A session that may share the cache of a
+// narrower grant, as an operator's or one in a job's directory does, is a team of its own.
+// The model allows only these differences from one map:
 //
 //   - A change in the cluster may be missed by other teams, and by sessions without the cluster, until
 //     it is flushed or a new revision in the cluster includes it.
 //   - A session may miss what has reached the bucket by another way since it opened, for at most its
 //     TTL. If it is writable, only its listings may.
-//   - A writer may be refused, and a flush may fail, while another team writes an overlapping URL.
+//   - A writer may be refused where another team writes, but only as the rule for nested grants says
+//     (grants.go). A flush may fail there too.
+//   - A session whose token has lapsed until its cache was collected is fenced, but reads again.
 //   - A revision may lose the bytes of an object that was replaced, because the bucket has no versioning.
 //
 // No listing, tag or error may reveal anything outside a user's grant, and no error may mention a

@@ -78,9 +78,10 @@ func (s state) String() string {
 
 // A change is a write or delete that no flush has covered.
 type change struct {
-	team string
-	dir  string // that its writer had opened
-	key  string
+	team  string
+	grant string // the directory of its writer's grant
+	dir   string // that its writer had opened
+	key   string
 }
 
 type tag struct {

@@ -74,12 +74,16 @@ type Config struct {
 	MaxPause time.Duration
 	// Inject, if set, makes the bucket misbehave for kvd. The Bucket's own methods are not affected.
 	Inject func(Fault)
+	// IdleTime, if set, is that after which the cluster collects a namespace. Tokens then lapse for longer,
+	// and Open gets a TokenFile.
+	IdleTime time.Duration
 }
 
 // A user has a token with one grant.
 type user struct {
 	name           string
 	token, tokenID string
+	tokenFile      string // empty unless the token can lapse
 	dir            string // of the grant
 	mayWrite       bool
 }
@@ -94,6 +98,9 @@ type handle struct {
 	writable bool
 	opened   time.Time
 	ttl      time.Duration
+
+	namespace uint32 // the ID of the one that it has opened, if its token can lapse
+	fenced    bool
 }
 
 func (h *handle) inCluster() bool { return h.team != noTeam }
@@ -127,6 +134,7 @@ type run struct {
 	model   model
 	users   []*user // the operator first
 	handles []*handle
+	writers []*handle // all that have been opened in the cluster
 	serial  int
 	granted map[string]bool   // the directories that have ever had a grant
 	ids     map[string]string // of revisions, by directory and objects
@@ -157,7 +165,7 @@ func Run(t *testing.T, cfg Config) {
 	r.fillBucket()
 	r.hasTenants = !r.oneIn(6)
 	if r.hasTenants {
-		r.take(r.grant)
+		r.take(pick(r, []step{r.grant, r.grantProject}))
 	}
 	steps := r.chooseSteps()
 	for i := range cfg.Steps {

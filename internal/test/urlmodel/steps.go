@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -37,8 +36,8 @@ func (r *run) chooseSteps() []step {
 	}
 	anyone := func(*handle) bool { return true }
 	writers := func(h *handle) bool { return h.writable }
-	taggers := func(h *handle) bool { return h.inCluster() && h.user.mayWrite }
-	readers := func(h *handle) bool { return !h.user.mayWrite }
+	taggers := func(h *handle) bool { return h.inCluster() && h.user.mayWrite && !h.fenced }
+	readers := func(h *handle) bool { return !h.user.mayWrite && !h.fenced }
 	if r.hasTenants {
 		add(3, r.grant)
 		add(1, r.revoke)
@@ -46,6 +45,9 @@ func (r *run) chooseSteps() []step {
 	}
 	if r.cfg.Inject != nil {
 		add(1, r.by(anyone, r.resumeDuringFault))
+	}
+	if r.hasTenants && r.cfg.IdleTime > 0 {
+		add(1, r.by(func(h *handle) bool { return h.user.tokenFile != "" }, r.lapse))
 	}
 	add(8, r.open)
 	add(2, r.probe)
@@ -80,17 +82,11 @@ func (r *run) by(suits func(*handle) bool, f func(context.Context, *handle)) ste
 }
 
 func (r *run) grant(ctx context.Context) {
-	u := &user{name: fmt.Sprint("user", r.nextSerial()), dir: pick(r, dirs), mayWrite: !r.oneIn(4)}
+	dir := pick(r, dirs)
 	if r.oneIn(2) {
-		u.dir = pick(r, []string{dirs[1], pick(r, r.users).dir})
+		dir = pick(r, []string{dirs[1], pick(r, r.users).dir})
 	}
-	r.logf("%s is granted /%s (write: %t)", u.name, u.dir, u.mayWrite)
-	grant := admin.Grant{Namespace: r.cfg.URL + u.dir, Read: true, Write: u.mayWrite}
-	token, info, err := r.admin.CreateToken(ctx, admin.TokenSpec{Name: u.name, Grants: []admin.Grant{grant}})
-	require.NoError(r.t, err)
-	u.token, u.tokenID = token, info.ID
-	r.users = append(r.users, u)
-	r.granted[u.dir] = true
+	r.addUser(ctx, dir, !r.oneIn(4))
 }
 
 // revoke removes a user, whose changes and tags remain.
@@ -119,6 +115,10 @@ func (r *run) connect(ctx context.Context, h *handle) (err error) {
 		cfg = r.cfg.Operator
 		cfg.Endpoints = []string{pick(r, cfg.Endpoints)}
 		cfg.Token = h.user.token
+		if h.user.tokenFile != "" {
+			cfg.Token = ""
+			cfg.TokenFile = h.user.tokenFile
+		}
 	}
 	cfg.TTL = h.ttl
 	cfg.Writable = h.writable
@@ -166,21 +166,24 @@ func (r *run) open(ctx context.Context) {
 // tryOpen returns nil if the user is refused with good reason.
 func (r *run) tryOpen(ctx context.Context, u *user, dir string, writable bool) *handle {
 	h := &handle{id: r.nextSerial(), user: u, dir: dir, writable: writable, ttl: pick(r, r.cfg.TTLs)}
-	h.team = r.cfg.URL + u.dir
-	if u == r.users[0] && r.hasTenants {
-		h.team = h.String()
-	}
+	h.team = r.teamOf(h)
 	r.logf("%v opens (writable: %t, TTL: %v)", h, writable, h.ttl)
 	err := r.connect(ctx, h)
 	switch {
 	case !strings.HasPrefix(dir, u.dir), writable && !u.mayWrite:
 		r.requireFailure(h, err, kvd.ErrDenied)
 		return nil
-	case err != nil && writable && r.writtenByOthers(h):
+	case err != nil && writable && r.mayRefuseOpen(h):
 		r.requireFailure(h, err, kvd.ErrDenied)
 		return nil
 	}
 	require.NoError(r.t, err)
+	if writable {
+		r.writers = append(r.writers, h)
+	}
+	if u.tokenFile != "" {
+		h.namespace = r.namespaceID(ctx, h)
+	}
 	return h
 }
 
@@ -391,6 +394,10 @@ func (r *run) exceedGrant(ctx context.Context, h *handle) {
 func (r *run) tryFlush(ctx context.Context, h *handle) bool {
 	r.logf("%v flushes", h)
 	err := h.Flush(ctx)
+	if h.fenced {
+		r.requireFailure(h, err, kvd.ErrFenced)
+		return false
+	}
 	if err != nil && h.user != r.users[0] && r.writtenByOthers(h) {
 		r.requireFailure(h, err, kvd.ErrDenied)
 		return false

@@ -41,7 +41,12 @@ func (r *run) changeBucket(ctx context.Context, key string) {
 // write changes a key in some way. Every way must act on the key's latest version, whoever wrote that.
 func (r *run) write(ctx context.Context, h *handle) {
 	ways := []func(context.Context, *handle, string){r.put, r.put, r.delete, r.create, r.swap, r.append, r.rename}
-	pick(r, ways)(ctx, h, r.pickKeyToWrite(ctx, h))
+	key := r.pickKeyToWrite(ctx, h)
+	if r.mayRefuseChange(h, key) {
+		r.tryPut(ctx, h, key)
+		return
+	}
+	pick(r, ways)(ctx, h, key)
 }
 
 func (r *run) pickKeyToWrite(ctx context.Context, h *handle) string {
@@ -55,7 +60,7 @@ func (r *run) pickKeyToWrite(ctx context.Context, h *handle) string {
 // record tells the model of a change that was acknowledged to h.
 func (r *run) record(h *handle, key string, v version) {
 	if h.inCluster() {
-		r.model.write(change{team: h.team, dir: h.dir, key: key}, v)
+		r.model.write(change{team: h.team, grant: h.user.dir, dir: h.dir, key: key}, v)
 	} else {
 		r.model.store(key, v)
 	}
@@ -128,6 +133,9 @@ func (r *run) append(ctx context.Context, h *handle, key string) {
 
 func (r *run) rename(ctx context.Context, h *handle, src string) {
 	dst := r.pickKeyToWrite(ctx, h)
+	if r.mayRefuseChange(h, dst) {
+		return
+	}
 	v := r.model.objects[src].latest()
 	// Origins differ in whether a value that returns to a key is the same version as before.
 	if dst == src || (v != absent && r.model.objects[dst].hasHad(v)) {
