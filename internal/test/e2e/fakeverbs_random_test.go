@@ -329,10 +329,13 @@ func (s *verbsSite) awaitSettled() {
 	// A node retries a registration after 30 s, and a client may then take as long to try again.
 	timeout := time.Minute + waitTimeout
 	const interval = 500 * time.Millisecond
+	hasPair := func(client *modelHost) bool { return haveUsablePair(client, s.node) }
+	withoutPair := slices.DeleteFunc(slices.Clone(s.clients), hasPair)
 	for i, client := range s.clients {
-		transport := "tcp"
-		if haveUsablePair(client, s.node) {
-			transport = "verbs"
+		// Health names only the first of the clients that have the same fault.
+		transport, subjects := "tcp", withoutPair
+		if hasPair(client) {
+			transport, subjects = "verbs", []*modelHost{client}
 		}
 		what := fmt.Sprintf("%s reads over %s", client.name, transport)
 		var reasons []string
@@ -340,7 +343,7 @@ func (s *verbsSite) awaitSettled() {
 			if err := s.readers[i].epoch(s.t).over(transport); err != nil {
 				return err
 			}
-			reasons = s.reasonsAbout(client)
+			reasons = s.reasonsAbout(subjects)
 			switch {
 			case transport == "tcp" && len(reasons) == 0:
 				return errors.New("health does not say why")
@@ -353,11 +356,12 @@ func (s *verbsSite) awaitSettled() {
 	}
 }
 
-// reasonsAbout returns what health says about why a client does not read from the node over RDMA.
-func (s *verbsSite) reasonsAbout(client *modelHost) (texts []string) {
+// reasonsAbout returns what health says about why the clients do not read from the node over RDMA.
+func (s *verbsSite) reasonsAbout(clients []*modelHost) (texts []string) {
 	report, _ := s.cluster.health(s.t)
 	for _, reason := range report.Reasons {
-		aboutClient := reason.Code == health.ClientWithoutRDMA && strings.Contains(reason.Text, client.name)
+		isNamed := func(c *modelHost) bool { return strings.Contains(reason.Text, c.name) }
+		aboutClient := reason.Code == health.ClientWithoutRDMA && slices.ContainsFunc(clients, isNamed)
 		if aboutClient || reason.Code == health.RDMAUnused {
 			require.Equal(s.t, health.Degraded, report.Verdict, reason.Text)
 			texts = append(texts, reason.Text)
