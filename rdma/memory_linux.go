@@ -56,6 +56,13 @@ func FormsHugePages() bool {
 	return populate(m.bytes)
 }
 
+// GetsReservedPages reports whether this process can take a reserved huge page. It tries one, because a
+// container cannot see the limits of the cgroups above it.
+func GetsReservedPages() bool {
+	m, err := allocReserved("kvd-huge-page", HugePageSize, MemoryOptions{})
+	return err == nil && m.Free() == nil
+}
+
 // mapMemory maps the given number of bytes between two guard pages, so that an overrun crashes
 // instead of corrupting a neighboring exposed region. Reserved huge pages always get a memfd.
 func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Memory, error) {
@@ -74,6 +81,11 @@ func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Mem
 			err = errors.Join(err, unix.Close(fd))
 		}
 		return err
+	}
+	if reserved {
+		if err := reservePages(fd, size); err != nil {
+			return nil, release(refused("reserve huge pages for", err))
+		}
 	}
 	// The mapping is aligned to the size of its guard areas. Use the huge page size so that the
 	// kernel can later merge regular pages into huge ones.
@@ -123,6 +135,17 @@ func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Mem
 		return nil
 	}
 	return m, nil
+}
+
+// reservePages takes a file's huge pages from the pool. They stay with the file. Leaving that to a
+// MAP_FIXED mapping is unsafe: if the pool is short, it fails after removing what was at its address,
+// and another thread may then map something into the hole.
+func reservePages(fd int, size uint64) error {
+	at, err := unix.MmapPtr(fd, 0, nil, uintptr(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return err
+	}
+	return unix.MunmapPtr(at, uintptr(size))
 }
 
 func makeMemfd(name string, size uint64, reserved bool) (int, error) {

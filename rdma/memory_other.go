@@ -23,3 +23,6 @@ func populate([]byte) (isHuge bool) { return false }
 
 // FormsHugePages reports whether the kernel forms transparent huge pages in shareable memory.
 func FormsHugePages() bool { return false }
+
+// GetsReservedPages reports whether this process can take a reserved huge page.
+func GetsReservedPages() bool { return false }

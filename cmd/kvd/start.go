@@ -280,8 +280,8 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	cfg.HugePages = s.wantsHugePages(fs)
 	// Reserved huge pages count against neither a cgroup's limit on memory nor the host's available memory.
 	regular := cfg.Memory
-	if cfg.HugePages {
-		regular.Total -= min(regular.Arena, freeHugePageBytes())
+	if cfg.HugePages && rdma.GetsReservedPages() {
+		regular.Total -= min(regular.Arena, freeHugePageBytes(os.DirFS("/")))
 	}
 	if err := s.checkMemory(fs, regular, machine.Detect(), log); err != nil {
 		return err
@@ -492,13 +492,6 @@ func (s *startSettings) wantsHugePages(fs *pflag.FlagSet) bool {
 		return s.HugePages
 	}
 	return slices.Contains(s.transports, "verbs") && s.verbs.HasDevice()
-}
-
-// freeHugePageBytes returns the size of the host's unused reserved huge pages, or 0 if that is unknown.
-func freeHugePageBytes() uint64 {
-	text, _ := os.ReadFile("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages")
-	pages, _ := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 64)
-	return pages * rdma.HugePageSize
 }
 
 // availableMemory returns the bytes that this process can take within its cgroup's limit and beside
