@@ -353,7 +353,8 @@ func (x *WriteChunksResponse) GetDeparting() bool {
 type HolderProgressRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	CopyId        uint64                 `protobuf:"fixed64,2,opt,name=copy_id,json=copyId,proto3" json:"copy_id,omitempty"` // Of the first holder's copy.
+	CopyId        uint64                 `protobuf:"fixed64,2,opt,name=copy_id,json=copyId,proto3" json:"copy_id,omitempty"`            // Of the first holder's copy.
+	FirstChunk    int64                  `protobuf:"varint,3,opt,name=first_chunk,json=firstChunk,proto3" json:"first_chunk,omitempty"` // Of the batch for which the writer waits.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -402,10 +403,18 @@ func (x *HolderProgressRequest) GetCopyId() uint64 {
 	return 0
 }
 
+func (x *HolderProgressRequest) GetFirstChunk() int64 {
+	if x != nil {
+		return x.FirstChunk
+	}
+	return 0
+}
+
 type HolderProgressResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The time since the piece's holders together last completed a full batch's worth of any writers' chunks.
 	StalledMs     int64 `protobuf:"varint,1,opt,name=stalled_ms,json=stalledMs,proto3" json:"stalled_ms,omitempty"`
+	HeldMs        int64 `protobuf:"varint,2,opt,name=held_ms,json=heldMs,proto3" json:"held_ms,omitempty"` // The time since the batch arrived, or zero if it is not here.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -447,6 +456,13 @@ func (x *HolderProgressResponse) GetStalledMs() int64 {
 	return 0
 }
 
+func (x *HolderProgressResponse) GetHeldMs() int64 {
+	if x != nil {
+		return x.HeldMs
+	}
+	return 0
+}
+
 var File_kvd_v1_holder_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_holder_proto_rawDesc = "" +
@@ -478,13 +494,16 @@ const file_kvd_v1_holder_proto_rawDesc = "" +
 	"\vfailed_node\x18\x02 \x01(\x04R\n" +
 	"failedNode\x12\x18\n" +
 	"\afailure\x18\x03 \x01(\tR\afailure\x12\x1c\n" +
-	"\tdeparting\x18\x04 \x01(\bR\tdeparting\"S\n" +
+	"\tdeparting\x18\x04 \x01(\bR\tdeparting\"t\n" +
 	"\x15HolderProgressRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
-	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\"7\n" +
+	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\x12\x1f\n" +
+	"\vfirst_chunk\x18\x03 \x01(\x03R\n" +
+	"firstChunk\"P\n" +
 	"\x16HolderProgressResponse\x12\x1d\n" +
 	"\n" +
-	"stalled_ms\x18\x01 \x01(\x03R\tstalledMs2\xa5\x02\n" +
+	"stalled_ms\x18\x01 \x01(\x03R\tstalledMs\x12\x17\n" +
+	"\aheld_ms\x18\x02 \x01(\x03R\x06heldMs2\xa5\x02\n" +
 	"\x06Holder\x12@\n" +
 	"\x05Write\x12\x1a.kvd.v1.WriteChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponse\x12H\n" +
 	"\tWriteLent\x12\x1e.kvd.v1.WriteLentChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponse\x12D\n" +

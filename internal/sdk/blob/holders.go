@@ -35,7 +35,8 @@ type holders interface {
 		*kvdv1.WriteChunksResponse, error)
 	// stalled asks the node with an open piece's first copy how long the piece's holders have made no
 	// progress for any writer.
-	stalled(ctx context.Context, namespace uint32, first *kvdv1.PieceCopy) (time.Duration, error)
+	// It also returns for how long the node has held the batch, which is zero if that has not arrived.
+	stalled(ctx context.Context, node uint64, batch *kvdv1.ChunkBatch) (stalled, held time.Duration, err error)
 	// permanent reports whether an error of write would recur on any node.
 	permanent(err error) bool
 	close()
@@ -111,17 +112,25 @@ func sendBatch(
 	return r.Holder.Write(ctx, req, grpc.ForceCodecV2(codec))
 }
 
-func (h *clusterHolders) stalled(ctx context.Context, namespace uint32, first *kvdv1.PieceCopy) (time.Duration, error) {
-	n, err := h.member(first.GetNodeId())
+func (h *clusterHolders) stalled(
+	ctx context.Context, node uint64, batch *kvdv1.ChunkBatch,
+) (stalled, held time.Duration, err error) {
+	n, err := h.member(node)
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	r, err := n.Remote()
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
-	resp, err := r.Holder.Progress(ctx, &kvdv1.HolderProgressRequest{NamespaceId: namespace, CopyId: first.GetId()})
-	return time.Duration(resp.GetStalledMs()) * time.Millisecond, err
+	resp, err := r.Holder.Progress(ctx, &kvdv1.HolderProgressRequest{
+		NamespaceId: batch.GetNamespaceId(),
+		CopyId:      batch.GetCopyId(),
+		FirstChunk:  batch.GetFirstChunk(),
+	})
+	stalled = time.Duration(resp.GetStalledMs()) * time.Millisecond
+	held = time.Duration(resp.GetHeldMs()) * time.Millisecond
+	return stalled, held, err
 }
 
 func (h *clusterHolders) member(id uint64) (*session.Node, error) {

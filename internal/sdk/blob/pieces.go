@@ -45,7 +45,7 @@ const (
 // The protocol is go-back-N. A batch is confirmed once it and all earlier batches are in the memory
 // of all holders, and the sink keeps the batch until then. If a request fails, the sink seals the
 // piece after its last confirmed chunk, which makes the leader replace any missing copy. It then
-// sends all unconfirmed chunks to a new piece. Slow holders are left without that (slow.go).
+// sends all unconfirmed chunks to a new piece. It also leaves slow holders (slow.go).
 type pieceSink struct {
 	ctx          context.Context // the Writer's context
 	fail         func(error)
@@ -208,7 +208,7 @@ func (s *pieceSink) step() error {
 		case <-answered:
 			batches = nil
 		default:
-			if s.flights[0].piece.leaveIfSlow && !s.ending {
+			if s.flights[0].piece.leaveIfSlow {
 				slow = s.slowTimer.C
 			}
 		}
@@ -225,7 +225,7 @@ func (s *pieceSink) step() error {
 		}
 		s.confirmFirst()
 	case <-slow:
-		s.checkHolders(s.flights[0])
+		return s.checkHolders(s.flights[0])
 	case <-drains:
 		s.endPieces()
 	case <-idle:

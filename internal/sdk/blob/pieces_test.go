@@ -36,6 +36,7 @@ type pieceCluster struct {
 	writeTime   time.Duration // for which each write occupies the link
 	link        chan struct{} // has an element while it is occupied
 	othersUntil time.Time     // until when other writers make progress on the link
+	hungSince   time.Time     // see hangs
 	loan        loan
 
 	mu     sync.Mutex
@@ -137,6 +138,10 @@ func (c *pieceCluster) write(
 	c.link <- struct{}{}
 	syncutil.Sleep(ctx, c.writeTime)
 	<-c.link
+	if c.hangs(batch) {
+		syncutil.Sleep(ctx, writeTimeout)
+		return nil, kvd.ErrUnavailable
+	}
 	luck := c.arrive(ctx)
 	defer c.mu.Unlock()
 	c.sent += int(batch.GetSize())
@@ -160,8 +165,18 @@ func (c *pieceCluster) write(
 	return &kvdv1.WriteChunksResponse{}, nil
 }
 
-func (c *pieceCluster) stalled(context.Context, uint32, *kvdv1.PieceCopy) (time.Duration, error) {
-	return max(time.Since(c.othersUntil), 0), nil
+func (c *pieceCluster) stalled(
+	_ context.Context, _ uint64, batch *kvdv1.ChunkBatch,
+) (stalled, held time.Duration, err error) {
+	if c.hangs(batch) {
+		held = time.Since(c.hungSince)
+	}
+	return max(time.Since(c.othersUntil), 0), held, nil
+}
+
+// hangs reports whether the batch's holder receives it but never answers. Only the first piece's does.
+func (c *pieceCluster) hangs(batch *kvdv1.ChunkBatch) bool {
+	return !c.hungSince.IsZero() && batch.GetCopyId() == 1
 }
 
 func (*pieceCluster) count() int                                      { return 2 * maxSlowSets }
@@ -277,6 +292,14 @@ func TestSlowLinkCarriesEachBatchOnce(t *testing.T) {
 		require.Equal(c.t, []uint64{1, 2, 3}, w.client.slow.recent().nodes())
 		time.Sleep(slowMemory)
 		require.Empty(c.t, w.client.slow.recent())
+	})
+}
+
+func TestWriterLeavesAHolderThatHangs(t *testing.T) {
+	withPieces(t, 3, 0, func(c *pieceCluster, w *Writer) {
+		c.hungSince = time.Now().Add(time.Second) // when the batch arrives
+		c.writeTime = time.Second
+		require.Equal(c.t, slowAfter+2*c.writeTime, c.save(w, []byte("weights")))
 	})
 }
 

@@ -18,7 +18,8 @@ import (
 // cost: once copies are outside their pairs, more failures of two hosts lose data. Only if the holders
 // have made no progress for anyone does the writer leave the piece, and ask the leader for other
 // holders. It first lets its flights finish. The slow link may be its own, which sending them again
-// would only load further.
+// would only load further. But once the first holder has had a batch for slowAfter, the cause lies beyond
+// that link, as with a drive that hangs, and the writer goes back as it does after a failure.
 //
 // The writer cannot tell which holder is slow, or whether it is itself. So it suspects all that it
 // reaches over the network, and the leader prefers the nodes that have been suspected least often.
@@ -37,21 +38,26 @@ const (
 
 // checkHolders is called when no flight has succeeded for slowAfter. It decides to leave the open pieces
 // if the holders of the oldest flight are slow.
-func (s *pieceSink) checkHolders(oldest *flight) {
+func (s *pieceSink) checkHolders(oldest *flight) error {
 	ctx, cancel := context.WithTimeout(s.ctx, progressTimeout)
 	defer cancel()
-	stalled, err := s.client.holders.stalled(ctx, s.target.GetNamespaceId(), oldest.piece.GetCopies()[0])
+	stalled, held, err := s.client.holders.stalled(ctx, oldest.piece.GetCopies()[0].GetNodeId(), oldest.chunks)
 	if err == nil && stalled < slowAfter {
 		s.slowTimer.Reset(slowAfter - stalled)
-		return
+		return nil
 	}
 	select {
 	case <-oldest.done: // The answer has arrived meanwhile.
-		return
+		return nil
 	default:
 	}
 	s.client.slow.add(oldest.piece.suspects)
+	if held >= slowAfter {
+		return s.goBack()
+	}
 	s.ending = true
+	s.slowTimer.Reset(slowAfter - held)
+	return nil
 }
 
 // suspects are the IDs of the holders that may be the reason why a piece is slow, in ascending

@@ -119,6 +119,8 @@ type openCopy struct {
 	owner string
 	// departing is set if the node has begun to depart since it created the file.
 	departing atomic.Bool
+	// arrivals maps the first chunk of each unanswered batch from the writer to its time.Time of arrival.
+	arrivals sync.Map
 }
 
 // isFirst reports whether this node is the piece's first holder, which receives the chunks from the

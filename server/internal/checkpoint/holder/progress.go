@@ -23,7 +23,11 @@ func (s *Service) Progress(
 		return nil, err
 	}
 	stalled := s.chains.stalled(c.lastHolder())
-	return &kvdv1.HolderProgressResponse{StalledMs: stalled.Milliseconds()}, nil
+	resp := &kvdv1.HolderProgressResponse{StalledMs: stalled.Milliseconds()}
+	if arrival, ok := c.arrivals.Load(req.GetFirstChunk()); ok {
+		resp.HeldMs = time.Since(arrival.(time.Time)).Milliseconds()
+	}
+	return resp, nil
 }
 
 // chainProgress records the progress of the chains of holders that begin at this node. The zero value

@@ -2,6 +2,7 @@ package holder
 
 import (
 	"context"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -74,6 +75,8 @@ func (s *Service) fromWriter(
 	if p := auth.FromContext(ctx); d.owner != p.Owner() || !d.isFirst() {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v has not opened this piece on this node", p)
 	}
+	d.arrivals.Store(batch.GetFirstChunk(), time.Now())
+	defer d.arrivals.Delete(batch.GetFirstChunk())
 	s.writes.begin()
 	defer s.writes.end(d.batch.GetSize())
 	b, err := s.receive(ctx, d, s.buffer.fromWriters, from)
