@@ -17,6 +17,8 @@ type Port struct {
 	Number int // from 1, or 0 if the state is that of the whole device
 	State  PortState
 	Reason string // why the port is not used
+	// LacksMemory is set if the port works, but its device has not registered all of the exposed memory.
+	LacksMemory bool
 }
 
 // PortState says whether a port can carry READs.

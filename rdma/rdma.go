@@ -37,8 +37,8 @@ type Provider interface {
 
 // DeviceFinder is implemented by providers that need an RDMA device.
 type DeviceFinder interface {
-	// HasDevice reports whether the host has a device that the settings do not exclude, whether or
-	// not it works. It opens no device.
+	// HasDevice reports whether the host has a device of a supported kind that the settings do not
+	// exclude, whether or not it works. It opens no device.
 	HasDevice() bool
 }
 
@@ -214,9 +214,9 @@ type Confidential interface {
 // RLIMIT_MEMLOCK and device limits and takes time proportional to the region size, so
 // latency-sensitive callers should register in the background.
 type Pinning interface {
-	// TryPin checks that every device can register the given amount of memory, which briefly takes as
-	// much of the devices' resources. It returns ErrExhausted, naming the limit to raise.
-	TryPin(bytes uint64) error
+	// TryPin checks that every device can register the given amount and kind of memory, which briefly
+	// takes as much of the devices' resources. It returns ErrExhausted, naming the limit to raise.
+	TryPin(bytes uint64, kind MemoryOptions) error
 }
 
 // AttrSource is implemented by domains whose region descriptors change when another device registers

@@ -139,6 +139,7 @@ func (n *Node) newAccess() *access.Access {
 			TransportsByDefault: cfg.TransportsByDefault,
 			RequireRDMA:         cfg.RequireRDMA,
 			ArenaBytes:          cfg.ArenaBytes,
+			HugePages:           cfg.HugePages,
 			BootID:              n.bootID,
 			Clock:               cfg.Clock,
 			Logger:              n.log,

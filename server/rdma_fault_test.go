@@ -23,6 +23,7 @@ type card struct {
 	missing bool        // the host has no device
 	down    atomic.Bool // the transport cannot be opened
 	full    atomic.Bool // no region with values can be registered
+	slow    atomic.Bool // regions with values are not registered until this is cleared
 }
 
 var errCardDown = fmt.Errorf("%w: port 1 is down", rdma.ErrUnsupported)
@@ -50,7 +51,7 @@ type cardTarget struct {
 	card *card
 }
 
-func (cardTarget) TryPin(uint64) error { return nil }
+func (cardTarget) TryPin(uint64, rdma.MemoryOptions) error { return nil }
 
 func (t cardTarget) NewDomain(name string) (rdma.Domain, error) {
 	d, err := t.Target.NewDomain(name)
@@ -63,6 +64,9 @@ type cardDomain struct {
 }
 
 func (d cardDomain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
+	for id != rdma.ControlRegion && d.card.slow.Load() {
+		time.Sleep(100 * time.Millisecond)
+	}
 	if id != rdma.ControlRegion && d.card.full.Load() {
 		time.Sleep(50 * time.Millisecond) // longer than a handshake
 		return nil, fmt.Errorf("%w: the card is full", rdma.ErrExhausted)
@@ -157,6 +161,21 @@ func TestNodeThatCannotRegisterIsReadOverTCP(t *testing.T) {
 		c.node.full.Store(false)
 		c.requireCarrier(cl, "verbs")
 		c.requireReason("", "", "")
+	})
+}
+
+func TestNodeIsReadOverTCPWhileItRegisters(t *testing.T) {
+	withCards(t, func(_ *testing.T, c *cardFixture) { c.node.slow.Store(true) }, func(t *testing.T, c *cardFixture) {
+		defer c.node.slow.Store(false)
+		c.epoch(c.sdk, c.key)
+		cl := c.dial("data")
+		c.requireCarrier(cl, "tcp")
+		c.requireReason(health.Degraded, health.ClientWithoutRDMA, "still registering")
+
+		time.AfterFunc(time.Second, func() { c.node.slow.Store(false) })
+		c.cfg.RequireRDMA = true
+		require.Equal(t, "verbs", c.dial("data").Stats().Peers[0].Transport)
+		c.requireCarrier(cl, "verbs")
 	})
 }
 

@@ -99,6 +99,14 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 	if !ok {
 		return railAnswer{}, errPortUnavailable
 	}
+	if _, err := d.endpoint(peer, o.token); err != nil {
+		return railAnswer{}, err
+	}
+	endSlot, err := port.n.handshakes.beginSlot(ctx, slotID{o.token, o.slot})
+	if err != nil {
+		return railAnswer{}, err
+	}
+	defer endSlot()
 	end, err := port.n.handshakes.beginWith(ctx, o.addr)
 	if err != nil {
 		return railAnswer{}, err
@@ -107,7 +115,7 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 
 	d.life.RLock()
 	defer d.life.RUnlock()
-	ep, err := d.endpoint(peer, o.token)
+	ep, err := d.endpoint(peer, o.token) // it may have ended meanwhile
 	if err != nil {
 		return railAnswer{}, err
 	}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -119,6 +120,7 @@ func testRefusedRegion(t *testing.T, fake *fakeverbs.Host) {
 	attr, err := p.domain.Register(added, p.mem)
 	require.NoError(t, err)
 	awaitPort(t, p.rig.Target, 1, "failed to register")
+	require.True(t, p.rig.Target.(rdma.PortReporter).Ports()[1].LacksMemory)
 	require.NoError(t, c.AddRegion(added, p.mem.Size(), attr))
 	require.Equal(t, "fake0", awaitRails(t, c, 1)[0].Device)
 
@@ -132,6 +134,46 @@ func testRefusedRegion(t *testing.T, fake *fakeverbs.Host) {
 	awaitPort(t, p.rig.Target, 1, "")
 	awaitRails(t, c, 2)
 	requireAllRailsCarry(t, c, added, make([]byte, 1<<20))
+}
+
+// A limit on locked memory that is too low for all devices costs only as many as it must.
+func testSharedMemlock(t *testing.T, fake *fakeverbs.Host) {
+	const devices, size, limit = 4, 16 << 20, 10 * 16 << 20
+	fake.Reset(fakeverbs.Rails(devices)...)
+	var soft atomic.Int64
+	setLimit := func(bytes int64) {
+		fake.SetMaxPages(bytes / fakeverbs.PageBytes)
+		soft.Store(bytes)
+	}
+	currentMemlock = func() Memlock {
+		m := Memlock{Soft: soft.Load()}
+		for i := range devices {
+			m.Pinned += fake.Device(i).Pages.Load() * fakeverbs.PageBytes
+		}
+		return m
+	}
+	t.Cleanup(func() { currentMemlock = memlock })
+	setLimit(limit + size/2) // the client shares the host
+	p := newPair(t, prompt, prompt, size)
+	first, _ := p.connect()
+	for id := range rdma.RegionID(limit/size - 1) {
+		_, err := p.domain.Register(pairRegion+1+id, p.mem)
+		require.NoError(t, err)
+	}
+	_, err := p.domain.Register(pairRegion+limit/size, p.mem)
+	require.ErrorIs(t, err, rdma.ErrExhausted)
+	require.NoError(t, rdma.CheckPorts(p.rig.Target.(rdma.PortReporter).Ports()))
+	<-first.Done() // it has keys that are no longer valid
+
+	setLimit(2 * devices * limit)
+	for port := range devices {
+		awaitPort(t, p.rig.Target, port, "")
+	}
+	p.attr, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
+	require.NoError(t, err)
+	c, _ := p.connect()
+	awaitRails(t, c, devices)
+	requireAllRailsCarry(t, c, pairRegion, make([]byte, 1<<20))
 }
 
 // The loss of a device closes everything, after which the others work again. Its return closes nothing.
@@ -205,6 +247,34 @@ func testUnreachableClients(t *testing.T, fake *fakeverbs.Host) {
 	}
 	// The fault affects every address, so the test can show only that no offer waits for another.
 	testutil.Eventually(t, "all offers to be resolving", func() bool { return device.Delayed.Load() == offers })
+}
+
+// One connection cannot take all of a device's handshakes.
+func testOfferFlood(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{Ethernet: true})
+	p := newPair(t, Provider{AcceptTimeout: time.Hour}, Provider{}, 4096)
+	b, _, err := p.domain.Accept(t.Context(), rdma.Peer{}, offer{}.encode())
+	require.NoError(t, err)
+	a, err := decodeAnswer(b)
+	require.NoError(t, err)
+	send := func(ctx context.Context, serial byte) error {
+		own := side{mtu: ibv.MTU1024, depth: 1, addr: ibv.GID{1, serial}}
+		o := railOffer{token: a.token, serial: uint32(serial), port: 1, side: own}
+		_, _, err := p.domain.Accept(ctx, rdma.Peer{}, o.encode())
+		return err
+	}
+	device := fake.Device(0)
+	device.Unresolved.Store(1)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer device.Unresolved.Store(0)
+	wg.Go(func() { _ = send(context.Background(), 1) })
+	testutil.Eventually(t, "the first offer to be resolving", func() bool { return device.Delayed.Load() == 1 })
+
+	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	require.ErrorIs(t, send(ctx, 2), rdma.ErrTimeout)
+	require.EqualValues(t, 1, device.Delayed.Load())
 }
 
 // At MaxQueuePairs, newcomers are refused, and existing connections are not affected.

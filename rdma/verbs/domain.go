@@ -21,6 +21,8 @@ import (
 // stop serving. Such a device, like one whose port has come up late, catches up in the background and
 // then starts to serve. Registering a large arena takes minutes, so no handshake waits for that.
 //
+// All devices and domains share RLIMIT_MEMLOCK; see evict.go.
+//
 // At least one device serves each open domain, although its ports may be down.
 
 // domain implements rdma.Domain: a protection domain on each device of the target.
@@ -59,8 +61,8 @@ var errCatchingUp = errors.New("the device is still registering the node's memor
 type region struct {
 	id    rdma.RegionID
 	bytes []byte
-	// catchingUp counts the devices that are registering the region in the background.
-	catchingUp sync.WaitGroup
+	// busy counts the devices that are registering or deregistering the region in the background.
+	busy sync.WaitGroup
 
 	// Guarded by domain.mu.
 	pending bool // Register has not returned yet
@@ -112,6 +114,21 @@ func (d *domain) checkServing(n *nic) error {
 // Register implements rdma.Domain. It fails if no device that serves the domain accepts the region.
 // Concurrent calls run in parallel.
 func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
+	evicted := make(map[*domainNIC]bool)
+	for {
+		attr, err := d.register(id, m)
+		needsRoom := errors.Is(err, rdma.ErrExhausted) && exceedsMemlock(m.Size())
+		if needsRoom && d.t.evictOne(evicted) {
+			continue
+		}
+		for device := range evicted {
+			device.tn.behind.Notify()
+		}
+		return attr, err
+	}
+}
+
+func (d *domain) register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	d.life.RLock()
 	defer d.life.RUnlock()
 	r := &region{id: id, bytes: m.Bytes(), pending: true, mrs: make(map[*nic]*ibv.MR)}
@@ -206,13 +223,15 @@ func (d *domain) catchUp(tn *targetNIC) error {
 		return err
 	}
 	for missing := d.serveIfComplete(device); len(missing) > 0; missing = d.serveIfComplete(device) {
-		for _, r := range missing {
-			if err := d.registerMissing(device, r); err != nil {
-				d.mu.Lock()
-				device.fault = err
-				d.mu.Unlock()
-				return err
-			}
+		err := checkRoom(missing)
+		if err == nil {
+			err = d.registerMissing(device, missing[0])
+		}
+		if err != nil {
+			d.mu.Lock()
+			device.fault = err
+			d.mu.Unlock()
+			return err
 		}
 	}
 	return nil
@@ -274,8 +293,8 @@ func (d *domain) registerMissing(device *domainNIC, r *region) error {
 		d.mu.Unlock()
 		return nil
 	}
-	r.catchingUp.Add(1)
-	defer r.catchingUp.Done()
+	r.busy.Add(1)
+	defer r.busy.Done()
 	d.mu.Unlock()
 	return d.registerOn(device, r)
 }
@@ -322,7 +341,7 @@ func (d *domain) Deregister(id rdma.RegionID) error {
 	}
 	delete(d.mu.regions, id)
 	d.mu.Unlock()
-	r.catchingUp.Wait()
+	r.busy.Wait()
 	return r.release()
 }
 
@@ -386,11 +405,7 @@ func (d *domain) close(why bye) error {
 	d.mu.regions = nil
 	d.mu.devices = nil
 	d.mu.Unlock()
-	var wg sync.WaitGroup
-	for _, ep := range endpoints {
-		wg.Go(func() { ep.end(why, true) })
-	}
-	wg.Wait()
+	endAll(endpoints, why)
 	var errs []error
 	for _, r := range regions {
 		errs = append(errs, r.release())

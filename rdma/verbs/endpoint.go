@@ -179,6 +179,15 @@ func (ep *endpoint) end(why bye, notify bool) {
 	close(ep.done)
 }
 
+// endAll ends the endpoints in parallel, and tells their clients.
+func endAll(endpoints []*endpoint, why bye) {
+	var wg sync.WaitGroup
+	for _, ep := range endpoints {
+		wg.Go(func() { ep.end(why, true) })
+	}
+	wg.Wait()
+}
+
 // sayBye sends a bye message on each rail, and waits up to goodbyeTimeout for the acknowledgments.
 func sayBye(rails []*servedRail, why bye) {
 	limit := time.NewTimer(goodbyeTimeout)

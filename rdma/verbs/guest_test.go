@@ -144,17 +144,17 @@ func TestSinks(t *testing.T) {
 func TestMemlockPreflight(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 4096)
 	pin := p.rig.Target.(rdma.Pinning)
-	require.NoError(t, pin.TryPin(300<<20))
+	require.NoError(t, pin.TryPin(300<<20, rdma.MemoryOptions{}))
 	var old unix.Rlimit
 	require.NoError(t, unix.Getrlimit(unix.RLIMIT_MEMLOCK, &old))
 	require.NoError(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &unix.Rlimit{Cur: 1 << 20, Max: old.Max}))
 	defer func() { require.NoError(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &old)) }()
-	err := withoutIPCLock(t, func() error { return pin.TryPin(64 << 20) })
+	err := withoutIPCLock(t, func() error { return pin.TryPin(64<<20, rdma.MemoryOptions{}) })
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 	for _, want := range []string{"64 MiB", "RLIMIT_MEMLOCK is 1 MiB", "ulimit -l", "LimitMEMLOCK=", "Kubernetes"} {
 		require.ErrorContains(t, err, want)
 	}
-	require.NoError(t, pin.TryPin(64<<20), "pinning must succeed with CAP_IPC_LOCK")
+	require.NoError(t, pin.TryPin(64<<20, rdma.MemoryOptions{}), "pinning must succeed with CAP_IPC_LOCK")
 }
 
 // Removing a device ends its connections and domains. When the device comes back, new ones work, and

@@ -23,7 +23,8 @@ const (
 // Connecting a RoCE queue pair blocks until the kernel has resolved the peer's address, which takes a
 // second or more if the peer is unreachable. A handshake must not hold anything meanwhile that other
 // peers need. So it counts against maxCreations only while it creates its queue pair, and otherwise
-// waits only for handshakes with the same address.
+// waits only for handshakes with the same address. A client chooses its addresses freely, so each slot of
+// an endpoint has only one handshake at a time, or a single connection could use up maxPeers.
 type handshakeLimits struct {
 	device    string
 	creations chan struct{} // semaphore
@@ -31,8 +32,14 @@ type handshakeLimits struct {
 
 	mu struct {
 		sync.Mutex
-		running map[ibv.GID]chan struct{} // closed when the handshake with the address ends
+		running map[any]chan struct{} // by slotID and by ibv.GID; closed when the handshake ends
 	}
+}
+
+// slotID identifies a rail slot of an endpoint.
+type slotID struct {
+	token nonce
+	slot  uint8
 }
 
 func newHandshakeLimits(device string) *handshakeLimits {
@@ -41,7 +48,7 @@ func newHandshakeLimits(device string) *handshakeLimits {
 		creations: make(chan struct{}, maxCreations),
 		peers:     make(chan struct{}, maxPeers),
 	}
-	l.mu.running = make(map[ibv.GID]chan struct{})
+	l.mu.running = make(map[any]chan struct{})
 	return l
 }
 
@@ -50,9 +57,14 @@ func (l *handshakeLimits) beginCreation(ctx context.Context) (end func(), err er
 	return l.acquire(ctx, l.creations)
 }
 
+// beginSlot waits for the turn to open a rail in a slot. The target calls it before beginWith.
+func (l *handshakeLimits) beginSlot(ctx context.Context, slot slotID) (end func(), err error) {
+	return l.lock(ctx, slot)
+}
+
 // beginWith waits for the turn to connect a queue pair to the given address.
 func (l *handshakeLimits) beginWith(ctx context.Context, peer ibv.GID) (end func(), err error) {
-	unlock, err := l.lockAddress(ctx, peer)
+	unlock, err := l.lock(ctx, peer)
 	if err != nil {
 		return nil, err
 	}
@@ -67,13 +79,13 @@ func (l *handshakeLimits) beginWith(ctx context.Context, peer ibv.GID) (end func
 	}, nil
 }
 
-func (l *handshakeLimits) lockAddress(ctx context.Context, peer ibv.GID) (unlock func(), err error) {
+func (l *handshakeLimits) lock(ctx context.Context, key any) (unlock func(), err error) {
 	own := make(chan struct{})
 	for {
 		l.mu.Lock()
-		other := l.mu.running[peer]
+		other := l.mu.running[key]
 		if other == nil {
-			l.mu.running[peer] = own
+			l.mu.running[key] = own
 		}
 		l.mu.Unlock()
 		if other == nil {
@@ -88,7 +100,7 @@ func (l *handshakeLimits) lockAddress(ctx context.Context, peer ibv.GID) (unlock
 	return func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		delete(l.mu.running, peer)
+		delete(l.mu.running, key)
 		close(own)
 	}, nil
 }

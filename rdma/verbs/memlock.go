@@ -51,6 +51,15 @@ func memlock() Memlock {
 	return m
 }
 
+// exceedsMemlock reports whether RLIMIT_MEMLOCK lacks the room to pin more bytes.
+func exceedsMemlock(more uint64) bool {
+	m := currentMemlock()
+	return m.Soft >= 0 && !m.Exempt && uint64(m.Pinned)+more > uint64(m.Soft)
+}
+
+// currentMemlock is a variable so that tests can impose a limit.
+var currentMemlock = memlock
+
 func limitBytes(v uint64) int64 {
 	if v > 1<<62 {
 		return -1
@@ -87,12 +96,12 @@ const (
 // TryPin implements rdma.Pinning. No device reports how many pages it can translate, so TryPin has to
 // ask for them. It registers one buffer many times, which counts against the limits like as many
 // buffers, but takes neither their memory nor the minutes to fault it in.
-func (t *target) TryPin(size uint64) error {
+func (t *target) TryPin(size uint64, kind rdma.MemoryOptions) error {
 	if size == 0 {
 		return nil
 	}
 	trialBytes := min(size, max(minTrialBytes, size/maxTrialRegions))
-	trial, err := rdma.AllocMemory("kvd-trial", trialBytes, rdma.MemoryOptions{Shareable: true, HugePages: true})
+	trial, err := rdma.AllocMemory("kvd-trial", trialBytes, kind)
 	if err != nil {
 		return fmt.Errorf("verbs: trial registration: %w", err)
 	}

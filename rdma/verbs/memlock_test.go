@@ -21,9 +21,9 @@ func testTryPin(t *testing.T, fake *fakeverbs.Host) {
 	defer func() { require.NoError(t, target.Close()) }()
 	pins := target.(rdma.Pinning)
 
-	err = pins.TryPin(limit + 4096)
+	err = pins.TryPin(limit+4096, rdma.MemoryOptions{})
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 	require.ErrorContains(t, err, "fake1")
-	require.NoError(t, pins.TryPin(limit))
+	require.NoError(t, pins.TryPin(limit, rdma.MemoryOptions{}))
 	require.Zero(t, fake.Device(0).Pages.Load())
 }

@@ -9,10 +9,8 @@ import (
 
 var _ rdma.DeviceFinder = Provider{}
 
-// HasDevice implements rdma.DeviceFinder. It ignores Devices, so that a misspelled name does not pass
-// for a decision to do without RDMA.
+// HasDevice implements rdma.DeviceFinder.
 func (p Provider) HasDevice() bool {
-	p.Devices = nil
 	return slices.ContainsFunc(ibv.DeviceNames(), func(name string) bool {
 		allowed, _ := p.allows(name)
 		return allowed

@@ -114,6 +114,7 @@ func portStates(ports *portSet, domains ...*domain) []rdma.Port {
 			if err := d.checkServing(p.n); err != nil {
 				states[i].State = rdma.PortUnavailable
 				states[i].Reason = err.Error()
+				states[i].LacksMemory = true
 			}
 		}
 	}

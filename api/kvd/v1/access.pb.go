@@ -753,14 +753,12 @@ func (x *SessionClosing) GetReason() string {
 }
 
 type ConnectRequest struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	SessionId []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
-	Transport string                 `protobuf:"bytes,2,opt,name=transport,proto3" json:"transport,omitempty"`
-	Offer     []byte                 `protobuf:"bytes,3,opt,name=offer,proto3" json:"offer,omitempty"`
-	// Whether to answer only when the memory that the namespace had at its first connection is registered.
-	AwaitRegistration bool `protobuf:"varint,4,opt,name=await_registration,json=awaitRegistration,proto3" json:"await_registration,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	SessionId     []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
+	Transport     string                 `protobuf:"bytes,2,opt,name=transport,proto3" json:"transport,omitempty"`
+	Offer         []byte                 `protobuf:"bytes,3,opt,name=offer,proto3" json:"offer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConnectRequest) Reset() {
@@ -812,13 +810,6 @@ func (x *ConnectRequest) GetOffer() []byte {
 		return x.Offer
 	}
 	return nil
-}
-
-func (x *ConnectRequest) GetAwaitRegistration() bool {
-	if x != nil {
-		return x.AwaitRegistration
-	}
-	return false
 }
 
 type ConnectResponse struct {
@@ -1567,14 +1558,18 @@ type ClientUsage struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Reads          uint64                 `protobuf:"varint,1,opt,name=reads,proto3" json:"reads,omitempty"`
 	ReadBytes      uint64                 `protobuf:"varint,2,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
-	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"` // The one that has carried the most bytes, or else that of the connection.
+	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"` // That of the one-sided connection, or grpc if there is none.
 	Fallback       string                 `protobuf:"bytes,4,opt,name=fallback,proto3" json:"fallback,omitempty"`   // Code for why a preferred transport is not in use; empty if it is.
 	FallbackDetail string                 `protobuf:"bytes,5,opt,name=fallback_detail,json=fallbackDetail,proto3" json:"fallback_detail,omitempty"`
 	LookupNs       uint64                 `protobuf:"varint,6,opt,name=lookup_ns,json=lookupNs,proto3" json:"lookup_ns,omitempty"` // Time in requests for what the origin has, summed over concurrent ones.
 	// Why the client does not use its host's RDMA device. Empty if it does, has none, or is configured not to.
-	RdmaFault     string `protobuf:"bytes,7,opt,name=rdma_fault,json=rdmaFault,proto3" json:"rdma_fault,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RdmaFault string `protobuf:"bytes,7,opt,name=rdma_fault,json=rdmaFault,proto3" json:"rdma_fault,omitempty"`
+	// The bytes of values that the one-sided connection and gRPC have carried. Unlike read_bytes, they
+	// include those that the node had to load.
+	ConnectionBytes uint64 `protobuf:"varint,8,opt,name=connection_bytes,json=connectionBytes,proto3" json:"connection_bytes,omitempty"`
+	RpcBytes        uint64 `protobuf:"varint,9,opt,name=rpc_bytes,json=rpcBytes,proto3" json:"rpc_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ClientUsage) Reset() {
@@ -1654,6 +1649,20 @@ func (x *ClientUsage) GetRdmaFault() string {
 		return x.RdmaFault
 	}
 	return ""
+}
+
+func (x *ClientUsage) GetConnectionBytes() uint64 {
+	if x != nil {
+		return x.ConnectionBytes
+	}
+	return 0
+}
+
+func (x *ClientUsage) GetRpcBytes() uint64 {
+	if x != nil {
+		return x.RpcBytes
+	}
+	return 0
 }
 
 type ReportReadsResponse struct {
@@ -2004,13 +2013,12 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x04role\x18\x05 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x17\n" +
 	"\ahost_id\x18\x06 \x01(\tR\x06hostId\"(\n" +
 	"\x0eSessionClosing\x12\x16\n" +
-	"\x06reason\x18\x01 \x01(\tR\x06reason\"\x92\x01\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\"c\n" +
 	"\x0eConnectRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1c\n" +
 	"\ttransport\x18\x02 \x01(\tR\ttransport\x12\x14\n" +
-	"\x05offer\x18\x03 \x01(\fR\x05offer\x12-\n" +
-	"\x12await_registration\x18\x04 \x01(\bR\x11awaitRegistration\")\n" +
+	"\x05offer\x18\x03 \x01(\fR\x05offer\")\n" +
 	"\x0fConnectResponse\x12\x16\n" +
 	"\x06answer\x18\x01 \x01(\fR\x06answer\"g\n" +
 	"\x0eRegionsRequest\x12\x1d\n" +
@@ -2072,7 +2080,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"blocked_ns\x18\a \x01(\x04R\tblockedNs\x12&\n" +
 	"\x0floop_elapsed_ns\x18\b \x01(\x04R\rloopElapsedNs\x12 \n" +
 	"\floop_wait_ns\x18\t \x01(\x04R\n" +
-	"loopWaitNs\"\xe1\x01\n" +
+	"loopWaitNs\"\xa9\x02\n" +
 	"\vClientUsage\x12\x14\n" +
 	"\x05reads\x18\x01 \x01(\x04R\x05reads\x12\x1d\n" +
 	"\n" +
@@ -2082,7 +2090,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\x12\x1b\n" +
 	"\tlookup_ns\x18\x06 \x01(\x04R\blookupNs\x12\x1d\n" +
 	"\n" +
-	"rdma_fault\x18\a \x01(\tR\trdmaFault\"Y\n" +
+	"rdma_fault\x18\a \x01(\tR\trdmaFault\x12)\n" +
+	"\x10connection_bytes\x18\b \x01(\x04R\x0fconnectionBytes\x12\x1b\n" +
+	"\trpc_bytes\x18\t \x01(\x04R\brpcBytes\"Y\n" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +

@@ -1368,6 +1368,7 @@ type RDMAStatus struct {
 	Fault         string                 `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`                              // Why the node does not serve all of its memory over its device.
 	Clients       []*RDMAStatus_Client   `protobuf:"bytes,3,rep,name=clients,proto3" json:"clients,omitempty"`                          // A limited number, with distinct faults.
 	SmallPages    bool                   `protobuf:"varint,4,opt,name=small_pages,json=smallPages,proto3" json:"small_pages,omitempty"` // Much of the registered memory lacks huge pages.
+	IdlePorts     []string               `protobuf:"bytes,5,rep,name=idle_ports,json=idlePorts,proto3" json:"idle_ports,omitempty"`     // The ports that work but do not serve all memory, each with the reason.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1428,6 +1429,13 @@ func (x *RDMAStatus) GetSmallPages() bool {
 		return x.SmallPages
 	}
 	return false
+}
+
+func (x *RDMAStatus) GetIdlePorts() []string {
+	if x != nil {
+		return x.IdlePorts
+	}
+	return nil
 }
 
 // PairCounts describes the cluster's pairs of partners. Such a pair has the two copies of the large
@@ -3648,7 +3656,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x04rdma\x18F \x01(\v2\x12.kvd.v1.RDMAStatusR\x04rdma\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcb\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xea\x01\n" +
 	"\n" +
 	"RDMAStatus\x12\x1d\n" +
 	"\n" +
@@ -3656,7 +3664,9 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x05fault\x18\x02 \x01(\tR\x05fault\x123\n" +
 	"\aclients\x18\x03 \x03(\v2\x19.kvd.v1.RDMAStatus.ClientR\aclients\x12\x1f\n" +
 	"\vsmall_pages\x18\x04 \x01(\bR\n" +
-	"smallPages\x1a2\n" +
+	"smallPages\x12\x1d\n" +
+	"\n" +
+	"idle_ports\x18\x05 \x03(\tR\tidlePorts\x1a2\n" +
 	"\x06Client\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05fault\x18\x02 \x01(\tR\x05fault\"\\\n" +

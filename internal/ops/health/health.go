@@ -62,6 +62,7 @@ const (
 	TransportMissing    Code = "transport_missing"
 	RDMAUnused          Code = "rdma_unused"
 	ClientWithoutRDMA   Code = "client_without_rdma"
+	IdlePorts           Code = "idle_ports"
 	SmallPages          Code = "small_pages"
 	MembersUnknown      Code = "members_unknown"
 	Placement           Code = "placement"

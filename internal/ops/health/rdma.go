@@ -1,6 +1,7 @@
 package health
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -13,12 +14,17 @@ func (c *checker) checkRDMA() {
 		level Verdict
 	}
 	faults := map[string][]uint64{}
-	var smallPages []uint64
+	var smallPages, idlePorts []uint64
+	var firstIdle string
 	listed := map[client]int{} // index into report.Reasons
 	for _, n := range c.cluster.Nodes {
 		status := n.Status.GetRdma()
 		if fault := status.GetFault(); fault != "" {
 			faults[fault] = append(faults[fault], n.NodeID)
+		}
+		if ports := status.GetIdlePorts(); len(ports) > 0 {
+			idlePorts = append(idlePorts, n.NodeID)
+			firstIdle = cmp.Or(firstIdle, fmt.Sprintf("node %d has %d, such as %s", n.NodeID, len(ports), ports[0]))
 		}
 		if status.GetSmallPages() {
 			smallPages = append(smallPages, n.NodeID)
@@ -42,6 +48,10 @@ func (c *checker) checkRDMA() {
 		c.add(Degraded, RDMAUnused, faults[fault], fmt.Sprintf(
 			"reads from %s do not use the host's RDMA device: %s; run kvctl doctor --local there, "+
 				"or accept this by leaving verbs out of --transports", formatNodes(faults[fault]), fault))
+	}
+	if len(idlePorts) > 0 {
+		c.add(Info, IdlePorts, idlePorts, fmt.Sprintf(
+			"some active RDMA ports of %s carry no reads; %s", formatNodes(idlePorts), firstIdle))
 	}
 	if len(smallPages) > 0 {
 		c.add(Info, SmallPages, smallPages, fmt.Sprintf(

@@ -15,6 +15,7 @@ func TestRDMAReasonsAreMerged(t *testing.T) {
 	for code, status := range map[Code]*kvdv1.RDMAStatus{
 		RDMAUnused:        {HasDevice: true, Fault: "port 1 is down"},
 		ClientWithoutRDMA: {HasDevice: true, Clients: clients},
+		IdlePorts:         {HasDevice: true, IdlePorts: []string{"mlx5_1 port 1: the card is full"}},
 		SmallPages:        {HasDevice: true, SmallPages: true},
 	} {
 		affected := &kvdv1.StatusResponse{Rdma: status}

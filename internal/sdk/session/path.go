@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/rdma"
@@ -67,6 +68,9 @@ func (r pathReason) transient() bool { return r == pathLost || r == pathStalled 
 // classifyPath maps a connection error to a pathReason.
 func classifyPath(err error) pathReason {
 	if e, ok := errors.AsType[*conn.Error](err); ok && e.TimedOut {
+		return pathTimeout
+	}
+	if conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY { // the node needs longer than it lets a handshake wait
 		return pathTimeout
 	}
 	for _, c := range [...]struct {

@@ -161,9 +161,8 @@ func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	keys, usage := s.reads.drain()
 	usage.LookupNs = uint64(s.lookupTime.Swap(0))
 	usage.Transport = s.c.transports.names[s.Via]
-	if s.reads.rpcBytes.Swap(0) > s.reads.connBytes.Swap(0) {
-		usage.Transport = TransportGRPC
-	}
+	usage.ConnectionBytes = s.reads.connBytes.Swap(0)
+	usage.RpcBytes = s.reads.rpcBytes.Swap(0)
 	usage.Fallback = s.fallback()
 	if usage.Fallback != "" {
 		usage.FallbackDetail = s.reason()

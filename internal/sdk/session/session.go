@@ -298,7 +298,7 @@ func (s *Session) skip(i int) (pathReason, string) {
 // handshakeTimedOut reports whether the session uses gRPC because a transport was too slow to connect.
 func (s *Session) handshakeTimedOut() bool {
 	timedOut := func(p skippedTransport) bool { return p.why == pathTimeout }
-	return s.Conn == nil && slices.ContainsFunc(s.skipped, timedOut)
+	return s.Conn == nil && slices.ContainsFunc(s.stillSkipped(), timedOut)
 }
 
 func (s *Session) describeChoice() string {
@@ -351,10 +351,9 @@ func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 	}
 	accept := func(ctx context.Context, offer []byte) ([]byte, error) {
 		resp, err := s.remote.Access.Connect(ctx, &kvdv1.ConnectRequest{
-			SessionId:         s.id,
-			Transport:         t.name,
-			Offer:             offer,
-			AwaitRegistration: s.c.cfg.RequireRDMA,
+			SessionId: s.id,
+			Transport: t.name,
+			Offer:     offer,
 		})
 		if err != nil {
 			return nil, conn.FromRPC(s.remote.Addr, err)

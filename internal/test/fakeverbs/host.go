@@ -137,6 +137,7 @@ type Device struct {
 
 type hostState struct {
 	retryNanos  atomic.Int64
+	maxPages    atomic.Int64
 	deviceCount int64
 	devices     [maxDevices]Device
 }
@@ -251,6 +252,10 @@ func (h *Host) Counters() Counters {
 
 // SetRetryTime sets how long a request that nothing answers takes to fail. The default is 20 ms.
 func (h *Host) SetRetryTime(d time.Duration) { h.state.retryNanos.Store(int64(d)) }
+
+// SetMaxPages sets a budget of pages that all devices share, as they share RLIMIT_MEMLOCK. Zero means
+// no limit.
+func (h *Host) SetMaxPages(pages int64) { h.state.maxPages.Store(pages) }
 
 // SetActive brings a port's link up or down, and announces it. An InfiniBand port that is down has
 // no LID and only the default partition, as before a subnet manager has configured it.

@@ -2,6 +2,7 @@ package ibv
 
 import (
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -62,20 +63,33 @@ func Devices() ([]DeviceInfo, error) {
 	return out, nil
 }
 
-// DeviceNames returns the names of the host's devices. If the library finds none, it asks the kernel,
-// which also knows those whose library, driver or device file is missing.
+// DeviceNames returns the names of the host's devices, except those of a kind that kvd cannot use. If
+// the library finds none, it asks the kernel, which also knows those whose library, driver or device
+// file is missing.
 func DeviceNames() []string {
 	var names []string
 	devices, _ := Devices()
 	for _, d := range devices {
-		names = append(names, d.Name)
+		if d.Unusable == "" {
+			names = append(names, d.Name)
+		}
 	}
 	if len(names) > 0 {
 		return names
 	}
-	entries, _ := os.ReadDir(sysfsDevices) // missing on a host without devices
+	return kernelDeviceNames(os.DirFS(sysfsDevices))
+}
+
+// kernelDeviceNames lists the devices in sysfs whose node type has reliable connections.
+func kernelDeviceNames(sysfs fs.FS) []string {
+	var names []string
+	entries, _ := fs.ReadDir(sysfs, ".") // missing on a host without devices
 	for _, e := range entries {
-		names = append(names, e.Name())
+		text, _ := fs.ReadFile(sysfs, e.Name()+"/node_type") // such as "1: CA"
+		switch nodeType, _, _ := strings.Cut(string(text), ":"); nodeType {
+		case "1", "2", "3", "4": // see nodeTypeName
+			names = append(names, e.Name())
+		}
 	}
 	return names
 }

@@ -73,7 +73,7 @@ struct device {
 };
 
 struct host {
-	shared_int retry_ns;
+	shared_int retry_ns, max_pages;
 	int64_t device_count;
 	struct device devices[MAX_DEVICES];
 };
@@ -778,6 +778,14 @@ static bool has_room(struct device *d, int64_t pages)
 	return d->pages + pages <= d->max_pages;
 }
 
+// host_has_room is like has_room for the budget that a host's devices share.
+static bool host_has_room(struct host *h, int64_t pages)
+{
+	for (int i = 0; i < h->device_count; i++)
+		pages += h->devices[i].pages;
+	return h->max_pages == 0 || pages <= h->max_pages;
+}
+
 struct ibv_mr *ibv_reg_mr(struct ibv_pd *pd, void *addr, size_t length, int access)
 {
 	struct device *d = device_of(owner_of(pd->context));
@@ -790,7 +798,8 @@ struct ibv_mr *ibv_reg_mr(struct ibv_pd *pd, void *addr, size_t length, int acce
 		return NULL;
 
 	lock();
-	if (!has_room(d, pages_of((uintptr_t)addr, length))) {
+	int64_t pages = pages_of((uintptr_t)addr, length);
+	if (!has_room(d, pages) || !host_has_room(&hosts[owner_of(pd->context)->host], pages)) {
 		unlock();
 		d->refusals++;
 		errno = ENOMEM;

@@ -1,12 +1,14 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
@@ -15,14 +17,15 @@ import (
 // A domain is an RDMA protection domain. It holds the memory regions of one namespace that clients
 // may read over one transport.
 //
-// While the registration of any region has failed, the domain has no connections. Its clients would
-// otherwise read that region over gRPC, which costs several times as much as the next transport. The
-// other regions stay registered, so that a retry is cheap.
+// Until its initial regions are registered, and while the registration of any region has failed, the
+// domain has no connections. Its clients would otherwise read those regions over gRPC, which costs several
+// times as much as the next transport. The other regions stay registered, so that a retry is cheap.
 type domain struct {
 	rdma.Domain // nil until the open method has created it
 	exporter    *Exporter
 	key         domainKey
 	target      *target
+	created     time.Time
 
 	// initial holds the pending registrations of the memory regions that existed when the domain
 	// was created. The open method must close the done channel of each, even if its region has
@@ -60,6 +63,7 @@ type registration struct {
 
 func newDomain(e *Exporter, key domainKey, t *target, regions map[rdma.RegionID]*rdma.Memory) *domain {
 	d := &domain{exporter: e, key: key, target: t, opened: make(chan struct{}), closeDone: make(chan struct{})}
+	d.created = time.Now()
 	d.mu.regions = map[rdma.RegionID]*registration{}
 	d.mu.endpoints = map[rdma.Endpoint]struct{}{}
 	d.mu.removed = map[rdma.RegionID]bool{}
@@ -113,13 +117,26 @@ func (d *domain) open() error {
 	return d.openErr
 }
 
-// awaitInitial waits until the registrations of the initial regions have ended.
+// registrationGrace is how long after a domain's creation handshakes wait for its initial regions. The
+// first client creates the domain, and should not be turned away for a registration that is brief.
+const registrationGrace = time.Second
+
+var errRegistering = errors.New("the node is still registering its memory")
+
+// awaitInitial returns errRegistering unless the registrations of the initial regions have ended, or do
+// so within registrationGrace.
 func (d *domain) awaitInitial(ctx context.Context) error {
+	ctx, cancel := context.WithDeadline(ctx, d.created.Add(registrationGrace))
+	defer cancel()
 	for _, r := range d.initial {
 		select {
 		case <-r.done:
 		case <-ctx.Done():
-			return ctx.Err()
+		}
+		select {
+		case <-r.done:
+		default:
+			return errRegistering
 		}
 	}
 	return nil
@@ -142,7 +159,8 @@ func (d *domain) firstFailedLocked() rdma.RegionID {
 
 // accept is like Accept, and keeps the connection in d.mu.endpoints for as long as it is open.
 func (d *domain) accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]byte, rdma.Endpoint, error) {
-	if err := d.fault(); err != nil {
+	pending := d.awaitInitial(ctx)
+	if err := cmp.Or(d.fault(), pending); err != nil {
 		return nil, nil, err
 	}
 	answer, ep, err := d.Accept(ctx, peer, offer)

@@ -30,6 +30,7 @@ type ExporterConfig struct {
 	// RequireRDMA makes Open fail unless an RDMA transport can pin ArenaBytes of memory.
 	RequireRDMA bool
 	ArenaBytes  uint64
+	HugePages   bool // the arena takes reserved huge pages
 	BootID      uint64
 
 	Clock  clock.Clock
@@ -172,13 +173,14 @@ func (e *Exporter) checkRDMA(unsupported []error) error {
 	if !e.cfg.RequireRDMA {
 		return nil
 	}
+	kind := rdma.MemoryOptions{Shareable: true, HugePages: e.cfg.HugePages}
 	hasRDMA := false
 	for _, t := range e.targets {
 		if t.pins == nil {
 			continue
 		}
 		hasRDMA = true
-		if err := t.pins.TryPin(e.cfg.ArenaBytes); err != nil {
+		if err := t.pins.TryPin(e.cfg.ArenaBytes, kind); err != nil {
 			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena (sized by --memory or --arena-size): %w",
 				t.name, humanize.IBytes(e.cfg.ArenaBytes), err)
 		}

@@ -233,7 +233,7 @@ type pinningTarget struct {
 	pinErr error // returned by TryPin
 }
 
-func (t *pinningTarget) TryPin(uint64) error { return t.pinErr }
+func (t *pinningTarget) TryPin(uint64, rdma.MemoryOptions) error { return t.pinErr }
 
 // AddRegion does not wait for memory registration on transports that pin memory. Failed
 // registrations are retried in the background.

@@ -32,6 +32,7 @@ func (m *Manager) RDMAStatus() *kvdv1.RDMAStatus {
 			status.Fault = err.Error() // which explains the faults of its clients too
 			return status
 		}
+		status.IdlePorts = e.idlePorts(p.Name())
 		status.Clients = m.clientsWithoutRDMA()
 		return status
 	}
@@ -54,6 +55,23 @@ func (e *Exporter) fault(transport string) error {
 		}
 	}
 	return nil
+}
+
+// idlePorts describes the ports of a transport that work, but cannot serve all of the node's memory.
+func (e *Exporter) idlePorts(transport string) []string {
+	var idle []string
+	for _, t := range e.targets {
+		reporter, ok := t.Target.(rdma.PortReporter)
+		if !ok || t.name != transport {
+			continue
+		}
+		for _, p := range reporter.Ports() {
+			if p.LacksMemory {
+				idle = append(idle, p.String())
+			}
+		}
+	}
+	return idle
 }
 
 // hasSmallPages reports whether much of the memory in a transport's domains has small pages. A few

@@ -338,11 +338,6 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 	if err != nil {
 		return nil, err
 	}
-	if req.GetAwaitRegistration() {
-		if err := d.awaitInitial(ctx); err != nil {
-			return nil, status.FromContextError(err).Err()
-		}
-	}
 	if err := s.reserve(); err != nil {
 		return nil, err
 	}
@@ -409,6 +404,8 @@ func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string
 
 func transportError(op string, err error) error {
 	switch {
+	case errors.Is(err, errRegistering):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s: %v", op, err)
 	case errors.Is(err, rdma.ErrUnsupported), errors.Is(err, rdma.ErrHandshake):
 		return rpcerr.Invalid("%s: %v", op, err)
 	case errors.Is(err, rdma.ErrExhausted):

@@ -94,11 +94,14 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	defer s.mu.Unlock()
 	u := &s.mu.usage
 	u.transport = transport
+	if r.GetRpcBytes() > r.GetConnectionBytes() {
+		u.transport = "grpc" // a client is listed under what carries most of its bytes
+	}
 	u.fallback = knownOrOther(cmp.Or(r.GetFallback(), "none"), fallbackCodes)
 	u.detail = printable(r.GetFallbackDetail())
 	u.rdmaFault = printable(r.GetRdmaFault())
 	u.reads += reads
-	u.bytes += bytes
+	u.bytes += bytes + float64(r.GetRpcBytes())
 	u.lookupSeconds += seconds(r.GetLookupNs())
 	u.advance(time.Now())
 }

@@ -37,6 +37,16 @@ func TestClientRates(t *testing.T) {
 	})
 }
 
+func TestOneSidedBytesKeepTheirTransport(t *testing.T) {
+	m := newTestManager(t)
+	m.cfg.Exporter.targets = []*target{newTarget("verbs", newFakeTarget())}
+	report := &kvdv1.ClientUsage{Transport: "verbs", Reads: 1, ReadBytes: 10, ConnectionBytes: 10, RpcBytes: 20}
+	openReporter(t, m, "reader", report)
+	require.Equal(t, "grpc", m.Clients()[0].GetTransport())
+	require.False(t, m.readBytes.DeleteLabelValues("train", "grpc"))
+	require.True(t, m.readBytes.DeleteLabelValues("train", "verbs"))
+}
+
 func TestClientsAreBounded(t *testing.T) {
 	m := newTestManager(t)
 	for i := range 2 * targetReportRate {
