@@ -19,7 +19,10 @@ import (
 )
 
 // fakeCluster is a cluster with two shards, seen from a node that has no replicas.
-type fakeCluster struct{ auth.Namespaces }
+type fakeCluster struct {
+	auth.Namespaces
+	Timelines
+}
 
 func (fakeCluster) NodeID() uint64                         { return 2 }
 func (fakeCluster) Members() ([]*kvdv1.Member, uint64)     { return nil, 0 }
@@ -41,6 +44,7 @@ func newTestManager(t *testing.T) *Manager {
 	return NewManager(Config{
 		Members:    c,
 		Namespaces: c,
+		Timelines:  c,
 		Exporter:   e,
 		Topology:   topology,
 		Life:       lifecycle.New(e.cfg.Logger),
@@ -49,6 +53,8 @@ func newTestManager(t *testing.T) *Manager {
 }
 
 func (fakeCluster) CancelKnownCollection(context.Context, uint32) error { return nil }
+
+func (fakeCluster) CheckTimeline(*kvdv1.Timeline) error { return nil }
 
 // touch records a change to a shard's route.
 func (t *Topology) touch(shard uint32) {
