@@ -167,9 +167,9 @@ func awaitListing(ctx context.Context, fs *filesystem.FS, cfg Config) (empty boo
 	for {
 		attempt, cancel := context.WithTimeout(ctx, checkTimeout)
 		empty, err = fs.CheckRead(attempt)
-		expired := attempt.Err() != nil
 		cancel()
-		if err == nil || !expired || ctx.Err() != nil {
+		mayBeOutage := errors.Is(err, kvd.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
+		if !mayBeOutage || !syncutil.Sleep(ctx, time.Second) {
 			return empty, err
 		}
 		cfg.Logger.Warn("still waiting for a listing of "+cfg.Source, "cause", err.Error())

@@ -8,6 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -24,15 +25,14 @@ import (
 // All indexes are fixed before the wait, so a writer that keeps writing cannot delay the revision. Each
 // client waits by itself, because a shared wait would include the writes that precede its last member.
 
-// quorumTimeout outlasts an election. Upload queues that do not answer within it count as having no quorum.
+// quorumTimeout outlasts an election. If the upload queues do not answer within it, the client checks whether
+// it may do without them.
 const quorumTimeout = 5 * time.Second
 
-// tryAwaitUploads finds and awaits the uploads under the prefix. It returns false if there is no quorum to
-// find them.
+// tryAwaitUploads finds and awaits the uploads under the prefix. It returns false if it knows of none, and there
+// is no quorum to say more. Only a stored revision can then be opened.
 func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error) {
-	head := l.store.Known()
-	isWritten := head.Written.Overlaps(l.prefix) || head.External.Overlaps(l.prefix)
-	if l.store.outage.Load() != nil && !isWritten {
+	if l.store.outage.Load() != nil && !l.isWritten(l.store.Known()) {
 		return false, nil // a dataset that nobody writes does not wait for the quorum a second time
 	}
 	timeout := quorumTimeout
@@ -43,12 +43,35 @@ func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error)
 	defer cancel()
 	queues, err := l.findUploads(finding)
 	if err != nil && finding.Err() != nil && ctx.Err() == nil {
-		return false, nil
+		if len(queues) == 0 && l.mayIgnoreQueues(ctx) {
+			return false, nil
+		}
+		queues, err = l.findUploads(ctx)
 	}
 	if err != nil {
 		return false, err
 	}
 	return true, l.awaitUploads(ctx, queues)
+}
+
+func (l *lister) isWritten(head *Head) bool {
+	return head.Written.Overlaps(l.prefix) || head.External.Overlaps(l.prefix)
+}
+
+// mayIgnoreQueues reports whether a stored revision will do although the upload queues have not answered. For a
+// written prefix, that takes a catalog without a quorum, since a queue alone may just be slow.
+func (l *lister) mayIgnoreQueues(ctx context.Context) bool {
+	head, err := l.store.Head(ctx, read.Newest)
+	if err != nil {
+		return false
+	}
+	if !l.isWritten(head) {
+		return true
+	}
+	if head.Unconfirmed {
+		l.warn("cannot reach a quorum, so a stored revision may lack writes that have not reached the bucket")
+	}
+	return head.Unconfirmed
 }
 
 // A queue is the part of one namespace's upload queue that a revision waits for.
@@ -58,12 +81,12 @@ type queue struct {
 	changes int64 // when it was found
 }
 
-// findUploads returns the queues that have changes under the prefix.
+// findUploads returns the queues that have changes under the prefix. With an error, it returns those found so far.
 func (l *lister) findUploads(ctx context.Context) (queues []queue, err error) {
 	for overlaps := []uint32{0}; len(overlaps) > 0; overlaps = overlaps[1:] {
 		b, err := l.getBacklog(ctx, &kvdv1.BacklogRequest{Overlap: overlaps[0]})
 		if err != nil {
-			return nil, err
+			return queues, err
 		}
 		if b.GetChanges() > 0 {
 			queues = append(queues, queue{overlap: overlaps[0], through: b.GetThrough(), changes: b.GetChanges()})

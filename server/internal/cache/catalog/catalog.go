@@ -39,7 +39,7 @@ func (c Catalog) Next() uint64 {
 }
 
 // Invalidate makes live clients stop using the origin's earlier answers about some directories. Their other
-// answers stay, because a running job needs them during an outage.
+// answers stay, so that other jobs need not ask again.
 func (c Catalog) Invalidate(dirs dirset.Set) {
 	if len(dirs) == 0 {
 		return
