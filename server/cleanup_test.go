@@ -5,6 +5,8 @@ import (
 	"crypto/rand"
 	"fmt"
 	"net"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -315,6 +317,43 @@ func TestClientOutlastsItsNamespaces(t *testing.T) {
 			}
 			require.NoError(t, c.Close())
 		}
+	})
+}
+
+func TestReplacementOfAWriterReadsCurrentData(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		cfg, _ := s.grant("job/")
+		c := s.open(cfg)
+		defer c.Close()
+		require.NoError(t, s.admin.ForceDropNamespace(s.ctx, cfg.Namespace))
+		for _, step := range []string{"100", "900"} {
+			require.NoError(t, s.bucket.Set("job/last", []byte(step)))
+			time.Sleep(time.Second)
+			value, err := c.Get(s.ctx, []byte("last"))
+			require.NoError(t, err)
+			require.Equal(t, step, string(value.Data))
+		}
+	})
+}
+
+func TestClientReadsWithANarrowerTokenAfterADrop(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		require.NoError(t, s.bucket.Set("team/job/sample", []byte("data")))
+		cfg, wideID := s.grant("team/")
+		narrow, _ := s.grant("team/job/")
+		cfg.Namespace = narrow.Namespace
+		cfg.TokenFile = filepath.Join(t.TempDir(), "token")
+		require.NoError(t, os.WriteFile(cfg.TokenFile, []byte(cfg.Token), 0o600))
+		cfg.Token = ""
+		c := s.open(cfg)
+		defer c.Close()
+
+		require.NoError(t, s.admin.RevokeToken(s.ctx, wideID))
+		require.NoError(t, s.admin.ForceDropNamespace(s.ctx, labURL+"team/"))
+		require.NoError(t, os.WriteFile(cfg.TokenFile, []byte(narrow.Token), 0o600))
+		time.Sleep(5 * time.Second)
+		require.NoError(t, errorOf(c.Get(s.ctx, []byte("sample"))))
+		require.ErrorIs(t, errorOf(c.Put(s.ctx, []byte("sample"), nil)), kvd.ErrFenced)
 	})
 }
 

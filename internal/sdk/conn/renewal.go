@@ -41,11 +41,13 @@ const (
 	Fence
 )
 
-// ErrDropped is the error of a client whose namespace was dropped. It matches kvd.ErrFenced.
+// ErrDropped is the error of a client whose namespace was dropped, or is too wide for its new token. It matches
+// kvd.ErrFenced.
 var ErrDropped error = &Error{
 	Class: kvd.ErrFenced,
-	Message: "this client is fenced, because the cluster has dropped its cache; to read, open the file or revision " +
-		"again; to write, restart the job from its last complete checkpoint, with a new client, mount or kvd-s3",
+	Message: "this client is fenced, because the cluster has dropped its cache or its grants have changed; " +
+		"to read, open the file or revision again; " +
+		"to write, restart the job from its last complete checkpoint, with a new client, mount or kvd-s3",
 }
 
 // OnDenial makes f decide about each later denial. Otherwise a denial is final.

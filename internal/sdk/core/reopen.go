@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 
@@ -37,6 +38,9 @@ func (r *replacement) open(ctx context.Context, cfg Config) (*Client, error) {
 		return nil, kvd.ErrClosed
 	}
 	if r.client.Load() == nil {
+		if cfg.Writable {
+			cfg.TTL = time.Nanosecond // a writer's reads accept no earlier answers
+		}
 		cfg.Writable = false
 		cfg.Timeline = ""
 		c, err := dialCluster(ctx, cfg)

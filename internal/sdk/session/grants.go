@@ -23,8 +23,8 @@ import (
 //     whole of that.
 //
 // A denial hides whether a namespace exists, so the client asks what its token can open now. A front end then
-// dials a new client, as it does after a crash, and a GrantWatch says when. Other callers learn only of a drop,
-// from Cluster.Dropped.
+// dials a new client, as it does after a crash, and a GrantWatch says when. Other callers learn of it from
+// Cluster.Dropped.
 
 // A GrantWatch follows the changes of a client's grants.
 type GrantWatch struct {
@@ -40,7 +40,7 @@ var errNewNamespace = errors.New("the cluster has dropped its cache of the URL, 
 // A grantWatcher decides about a client's denials.
 type grantWatcher struct {
 	c *connector
-	// ended is done once the client needs another namespace. Without a GrantWatch, that is only after a drop.
+	// ended is done once the client needs another namespace.
 	ended   context.Context
 	end     context.CancelCauseFunc
 	watched atomic.Bool
@@ -65,8 +65,9 @@ func (c *Cluster) WatchGrants() GrantWatch {
 	return GrantWatch{Ending: ending, Ended: w.ended}
 }
 
-// Dropped reports whether the client has found its namespace dropped, so that its calls fail with conn.ErrDropped.
-// A new client can open its URL. It is false for a client with a GrantWatch.
+// Dropped reports whether only another namespace can serve the client's URL, so that its calls fail with
+// conn.ErrDropped. A new client can open that URL.
+// It is false for a client with a GrantWatch.
 func (c *Cluster) Dropped() bool {
 	w := c.connector.grants
 	return w.ended.Err() != nil && !w.watched.Load()
@@ -90,7 +91,6 @@ const (
 	accessUnknown access = iota // the node has not said
 	accessSameNamespace
 	accessOtherNamespace
-	accessDropped // like accessOtherNamespace, and the client's own is gone
 	accessNone
 )
 
@@ -110,7 +110,7 @@ func (w *grantWatcher) checkTokens() {
 		switch w.probe(c.ctx, sessions[turn%len(sessions)].remote.Addr, c.pool.WithToken(token)) {
 		case accessSameNamespace:
 			c.pool.UseToken(token)
-		case accessOtherNamespace, accessDropped:
+		case accessOtherNamespace:
 			refused = token
 			w.warnEnd()
 		case accessNone:
@@ -127,12 +127,12 @@ func (w *grantWatcher) judge(ctx context.Context, addr string, denial error) con
 	if !watched && w.c.Namespace().Origin == "" { // nothing can replace it
 		return conn.Fail
 	}
-	found := accessDropped
+	found := accessOtherNamespace
 	if w.ended.Err() == nil {
 		found = w.probe(ctx, addr)
 	}
 	switch {
-	case found == accessDropped && !watched:
+	case found == accessOtherNamespace && !watched:
 		w.end(errNewNamespace)
 		return conn.Fence
 	case found == accessUnknown:
@@ -165,7 +165,7 @@ func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.Call
 	lostReads := ns.OneSided && !opened.GetOneSided() // a grant to write opens a session too
 	switch {
 	case replaces(opened, ns):
-		return accessDropped
+		return accessOtherNamespace
 	case err == nil && opened.GetNamespaceId() == ns.ID && !lostReads:
 		return accessSameNamespace
 	case err != nil && !conn.Permanent(err):
@@ -173,7 +173,7 @@ func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.Call
 	case !objecturl.Is(w.c.cfg.Namespace):
 		return accessNone
 	case errors.Is(err, kvd.ErrUnknownNamespace):
-		return accessDropped
+		return accessOtherNamespace
 	}
 	// A request to write would be refused, because this client's own sessions still use the directory.
 	req = &kvdv1.OpenSessionRequest{
@@ -183,9 +183,7 @@ func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.Call
 	}
 	opened, err = w.trySession(ctx, addr, req, opts)
 	switch {
-	case replaces(opened, ns):
-		return accessDropped
-	case err == nil && opened.GetOrigin() != ns.Origin:
+	case replaces(opened, ns), err == nil && opened.GetOrigin() != ns.Origin:
 		return accessOtherNamespace
 	case w.c.cfg.Writable && conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED:
 		return accessOtherNamespace // its directory does not exist yet, so only a writer can create it
