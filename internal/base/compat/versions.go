@@ -1,7 +1,7 @@
 package compat
 
 // protocol is a string so that the upgrade test can link the builds of future releases with -X.
-var protocol = "20-20"
+var protocol = "21-21"
 
 // Protocol has the versions that this build speaks with other processes: as a client, a node, a
 // local cache or a part of the CSI driver.
@@ -21,7 +21,7 @@ var Agent = Range{Min: 2, Max: 2}
 var (
 	// DataDir covers all that a node keeps in its data directory and its write directories.
 	DataDir = Format{
-		Range:   Range{Min: 8, Max: 8},
+		Range:   Range{Min: 9, Max: 9},
 		IfOlder: "flush its writes with the kvd that wrote it, and then start with an empty directory",
 		IfNewer: upgrade,
 	}
