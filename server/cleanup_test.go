@@ -173,8 +173,10 @@ func TestCleanupLeavesARunningJobItsAnswers(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
 		cfg, _ := s.grant("runs/")
 		cfg.Namespace = labURL + "runs/running/"
-		running := s.open(cfg)
-		defer running.Close()
+		cfg.TTL = 24 * time.Hour
+		client := s.open(cfg)
+		defer client.Close()
+		running := client.CacheListings(cfg.TTL)
 		s.save(running, "model", "weights")
 		_, err := running.Stat(s.ctx, []byte("next"))
 		require.ErrorIs(t, err, kvd.ErrNotFound)

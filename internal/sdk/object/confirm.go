@@ -1,7 +1,6 @@
 package object
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -67,7 +66,7 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 	call := session.LeaderCall{Cluster: o.cluster, Shard: shard, Op: "compare with the bucket", Bulk: true}
 	var asked stamp
 	var resp *kvdv1.ConfirmResponse
-	var refusal error // another attempt would not do better
+	var failure error // in the latest response
 	err := call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) (err error) {
 		asked = o.horizon.now()
 		req := &kvdv1.ConfirmRequest{NamespaceId: namespace.ID}
@@ -81,14 +80,18 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 		if err != nil {
 			return conn.Idempotent(conn.FromRPC(r.Addr, err))
 		}
-		err = o.checkConfirmed(r.Addr, resp, len(names))
-		if errors.Is(err, kvd.ErrOriginUnavailable) {
-			return err
+		failure = o.checkConfirmed(r.Addr, resp, len(names))
+		if errors.Is(failure, kvd.ErrOriginUnavailable) {
+			return failure
 		}
-		refusal = err
-		return nil
+		return nil // another attempt would not do better
 	})
-	if err := cmp.Or(err, refusal); err != nil {
+	switch {
+	case failure != nil && err == nil:
+		return nil, fmt.Errorf("%s: %w", call.Op, failure)
+	case failure != nil && errors.Is(err, context.DeadlineExceeded): // the origin is to blame, and not the shard
+		return nil, fmt.Errorf("%s: %w (%w)", call.Op, failure, context.DeadlineExceeded)
+	case err != nil:
 		return nil, err
 	}
 	versions := make([]uint64, len(names))
