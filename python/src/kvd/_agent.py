@@ -77,10 +77,12 @@ def _socket_name(environment: str | None) -> str:
 
     The name depends on the process group, which data loader workers always inherit. It depends on
     the host and the Linux namespaces in case the temporary directory is shared, and the executable
-    because different builds may use different protocols.
+    because different builds may use different protocols. It depends on the variables that choose
+    RDMA devices, because an agent takes those from its own environment.
     """
     executable = os.stat(_EXECUTABLE)
     namespaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("pid", "net", "mnt")]
-    group = (os.getpgrp(), environment)
+    rdma = sorted(item for item in os.environ.items() if item[0].startswith("KVD_RDMA_"))
+    group = (os.getpgrp(), environment, rdma)
     identity = (group, socket.gethostname(), namespaces, executable.st_ino, executable.st_mtime_ns)
     return f"{hashlib.sha256(repr(identity).encode()).hexdigest()[:24]}.sock"
