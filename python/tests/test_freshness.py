@@ -81,3 +81,16 @@ def test_stored_revisions_are_named_while_a_listing_waits(s3_url, s3, write, cap
         finally:
             s3.set_faults()
         assert view.result().revision == stored
+
+
+@pytest.mark.parametrize("kind", ["tag", "file"])
+def test_new_file_system_reads_a_revision_during_an_outage(s3_url, s3, write, tmp_path, kind):
+    write({"train/a": b"1"})
+    with kvd.Client(s3_url) as client:
+        client.warm()
+        client.tag("v1")
+        client.save_revision(tmp_path / "saved")
+    revision = "v1" if kind == "tag" else str(tmp_path / "saved")
+    s3.set_faults(Failure="unavailable")
+    fs = fsspec.filesystem("kvd", revision=revision, skip_instance_cache=True)
+    assert fs.cat_file(f"{s3_url}/train/a") == b"1"

@@ -224,3 +224,17 @@ def test_new_revision_warns_of_dirty_files(remote, caplog):
         file.write(b"2")
     assert remote.at().get("log") == b"1"
     assert "flush" in caplog.text
+
+
+def test_fsspec_saves_in_a_directory_during_an_outage(writable_s3, key):
+    run = f"s3://writable/{key}"
+    fs = fsspec.filesystem("kvd", writable=run, timeout=10)
+    fs.pipe_file(f"{run}/first", b"")
+    writable_s3.set_faults(Failure="unavailable")
+    try:
+        with fsspec.open(f"kvd://{run}/step/model", "wb", writable=run, timeout=10) as file:
+            file.write(b"weights")
+        assert fs.cat_file(f"{run}/step/model") == b"weights"
+    finally:
+        writable_s3.set_faults()
+    fs.flush(run)

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 
 from ._client import Client
-from ._errors import InvalidError, NotFoundError, OriginError
+from ._errors import InvalidError, NotFoundError, NotListedError, OriginError, UnknownRevisionError
 
 
 def to_path(url: str) -> str:
@@ -38,15 +38,17 @@ class Roots:
     """Finds the *root* of a path: the directory whose client serves it.
 
     That is the writable directory, or else the widest one that shares the path's cache, so that few
-    clients are needed. Without `widen` it is the path's own, as a tag is unknown above its URL.
+    clients are needed. At a `revision` it is the path's own, as a tag is unknown above its URL.
 
     A root does not serve the directories *nested* in it, which may belong to other namespaces. Its
     client would miss the files there that await upload. It is safe for concurrent use.
     """
 
-    def __init__(self, connect: Callable[[str], Client], writable: str | None, widen: bool) -> None:
+    def __init__(
+        self, connect: Callable[[str], Client], writable: str | None, revision: str | None
+    ) -> None:
         self._connect = connect
-        self._widen = widen
+        self._revision = revision
         self._lock = threading.Lock()
         self._writable = writable
         self._roots: set[str] = set()
@@ -90,9 +92,16 @@ class Roots:
         with self._connect(to_url(directory)) as client:
             assert client.origin is not None  # it was opened by URL
             root = to_path(client.origin)
-            if self._widen and _contains(root, directory):  # not so behind a symbolic link
+            if not self._revision and _contains(root, directory):  # not so behind a symbolic link
                 self._nested.update(to_path(url) for url in client._pool.nested_urls)
                 return max(root, self._closest(directory), key=len)
-            if not any(client.list(delimiter="/", limit=1)):
+            if not self._has_files(client):
                 raise NotFoundError(f"{to_url(directory)} is not a directory with files")
             return directory
+
+    def _has_files(self, client: Client) -> bool:
+        """Ask the revision if that is known here, since it can answer while the bucket is down."""
+        if self._revision:
+            with contextlib.suppress(UnknownRevisionError, InvalidError, NotListedError):
+                return any(client.at(self._revision).list(delimiter="/", limit=1))
+        return any(client.list(delimiter="/", limit=1))

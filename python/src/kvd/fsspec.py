@@ -111,7 +111,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._options = {name: options[name] for name in options.keys() - _IGNORED_OPTIONS}
         inspect.signature(Client).bind("namespace", **self._options)  # reject misspelled options
         self._clients: dict[str, Client] = {}
-        self._roots = Roots(self._probe, self._writable, widen=not options.get("revision"))
+        self._roots = Roots(self._probe, self._writable, options.get("revision"))
         cluster = str(options.get("endpoints") or os.getenv("KVD_ENDPOINTS"))
         self._empty_directories = _empty_directories.setdefault(cluster, set())
         self._timelines = _timelines.setdefault(cluster, {})
@@ -282,11 +282,13 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with contextlib.suppress(OriginDeniedError):  # a role that may not read can still save
             if self.exists(path):
                 return
-        with self._resolve(path):  # the namespace must exist
-            self._empty_directories.update([path, *_ancestors(path)])
+        self.makedirs(path)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        self.mkdir(path)
+        # fsspec.open calls this before each save, which must not wait for the bucket.
+        path = self._strip_protocol(path)
+        with self._resolve(path):  # the namespace must exist
+            self._empty_directories.update([path, *_ancestors(path)])
 
     def rmdir(self, path: str) -> None:
         if self.ls(path):
