@@ -366,7 +366,7 @@ func TestFirstOpenFindsAVersionThatCanBeRead(t *testing.T) {
 		},
 	}
 	for name, look := range looks {
-		for _, size := range []int{100, 20 * layout.ChunkSize} {
+		for _, size := range []int{0, 100, 20 * layout.ChunkSize} {
 			t.Run(fmt.Sprint(name, "/", size), func(t *testing.T) {
 				withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 					c.write("file", size)

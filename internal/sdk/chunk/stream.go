@@ -88,10 +88,10 @@ func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []by
 	return s
 }
 
-// Preload reads a value of at most one chunk ahead, and reports whether it has. It must precede any other read.
+// Preload reads a value of exactly one chunk ahead, and reports whether it has. It must precede any other read.
 func (s *Stream) Preload() bool {
 	if s.manifest.Size == 0 || s.manifest.Size > layout.ChunkSize {
-		return s.manifest.Size == 0
+		return false
 	}
 	size := int(s.manifest.Size)
 	if !s.budget.reserve(bufferSize(size), s.budget.limit/warmShare) {

@@ -15,7 +15,7 @@ import (
 //
 // So the first time that a live client opens a version, it does not rely on an answer from before the call. It
 // reads a value of one chunk ahead, which asks the origin only for bytes that it would soon be asked for. If
-// that fails, or the value is larger, it gets a new answer.
+// that fails, or the value is empty or larger, it gets a new answer.
 //
 // Opening that version again within the TTL is like keeping it open, and costs no request. Some programs open
 // a large file for each sample.
