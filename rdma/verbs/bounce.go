@@ -182,7 +182,7 @@ func (p *blockPool) growLocked() error {
 	populate(mem.Bytes())
 	mr, err := registerRelaxed(p.pd, mem.Bytes(), ibv.AccessLocalWrite)
 	if err != nil {
-		return errors.Join(registrationError(err, p.n.name, size, len(p.slabs)+1, p.n.attr), mem.Free())
+		return errors.Join(registrationError(err, p.n, size, len(p.slabs)+1), mem.Free())
 	}
 	p.slabs = append(p.slabs, slab{mem, mr})
 	p.free = append(p.free, splitBlocks(mem.Bytes()[:size], mr.LKey())...)

@@ -67,7 +67,7 @@ func (l *cmConnector) createQP(r *rail, c *cmRail) (err error) {
 	b := c.mem.Bytes()
 	populate(b)
 	if c.mr, err = c.pd.RegMR(b, ibv.AccessLocalWrite|ibv.AccessRemoteWrite); err != nil {
-		return registrationError(err, l.n.name, uint64(len(b)), 1, l.n.attr)
+		return registrationError(err, l.n, uint64(len(b)), 1)
 	}
 	c.recvBuf = b[size:]
 	r.pd = c.pd

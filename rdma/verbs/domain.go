@@ -320,7 +320,7 @@ func (d *domain) registerOn(device *domainNIC, r *region) error {
 	}
 	d.mu.Unlock()
 	if err != nil {
-		return registrationError(err, n.name, size, count, n.attr)
+		return registrationError(err, n, size, count)
 	}
 	return nil
 }

@@ -117,7 +117,7 @@ func (t *target) TryPin(size uint64, kind rdma.MemoryOptions) error {
 			continue
 		}
 		if err := held.register(n, trial.Bytes(), size); err != nil {
-			return registrationError(err, n.name, size, len(held.mrs)+1, n.attr)
+			return registrationError(err, n, size, len(held.mrs)+1)
 		}
 	}
 	return nil
@@ -160,19 +160,22 @@ func (r *trialRegions) release() {
 
 // registrationError explains a failed memory registration, including the relevant limits and how to
 // raise them. The need parameter is the requested size in bytes.
-func registrationError(err error, device string, need uint64, regions int, limits ibv.DeviceAttr) error {
+func registrationError(err error, n *nic, need uint64, regions int) error {
+	failure := fmt.Errorf("%w: verbs: %s: failed to register %s", rdma.ErrExhausted, n.name, sizeText(need))
 	if !errors.Is(err, syscall.ENOMEM) && !errors.Is(err, syscall.EAGAIN) && !errors.Is(err, syscall.EPERM) {
-		return fmt.Errorf("%w: verbs: %s: failed to register %s: %w", rdma.ErrExhausted, device, sizeText(need), err)
+		return fmt.Errorf("%w: %w", failure, err)
 	}
+	allowed := fmt.Sprintf("the device allows %d regions (%d needed) of up to %s",
+		n.attr.MaxMR, regions, sizeText(n.attr.MaxMRSize))
 	m := memlock()
-	have := "unlimited"
-	if m.Soft >= 0 {
-		have = sizeText(uint64(m.Soft))
+	isExempt := m.Exempt && n.info.Transport != ibv.TransportIWARP
+	if m.Soft < 0 || isExempt {
+		return fmt.Errorf("%w, although no limit on locked memory applies; some devices take little memory in "+
+			"small pages, so reserve huge pages, or give kvd less memory; %s: %w", failure, allowed, err)
 	}
-	return fmt.Errorf("%w: verbs: %s: failed to register %s with %s already pinned; RLIMIT_MEMLOCK is %s and "+
-		"must cover the arena size times the number of devices; %s; the device allows %d regions (%d needed) of up to %s: %w",
-		rdma.ErrExhausted, device, sizeText(need), sizeText(uint64(m.Pinned)), have, memlockRemedy,
-		limits.MaxMR, regions, sizeText(limits.MaxMRSize), err)
+	return fmt.Errorf("%w with %s already pinned; RLIMIT_MEMLOCK is %s and must cover the arena size times the "+
+		"number of devices; %s; %s: %w",
+		failure, sizeText(uint64(m.Pinned)), sizeText(uint64(m.Soft)), memlockRemedy, allowed, err)
 }
 
 func sizeText(n uint64) string {

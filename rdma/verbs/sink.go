@@ -115,7 +115,7 @@ func (s *sink) registerLocked(n *nic) error {
 	// The local device writes READ responses, so no remote access is needed.
 	mr, err := registerRelaxed(s.in.device(n).pd, s.bytes, ibv.AccessLocalWrite)
 	if err != nil {
-		return registrationError(err, n.name, size, 1, n.attr)
+		return registrationError(err, n, size, 1)
 	}
 	s.mu.mrs[n] = mr
 	keys := slices.Clone(*s.keys.Load())
