@@ -175,10 +175,19 @@ func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
 		t.AppendRow([]any{
 			st.GetNodeId(), st.GetAddress(), state, leaders, humanize.Comma(int64(a.GetObjects())),
 			fmt.Sprintf("%s of %s", humanize.IBytes(a.GetRegisteredBytes()), humanize.IBytes(a.GetLimitBytes())),
-			strings.Join(st.GetTransports(), " "), time.Since(time.UnixMilli(st.GetStartedUnixMs())).Round(time.Second),
+			describeTransports(st), time.Since(time.UnixMilli(st.GetStartedUnixMs())).Round(time.Second),
 			st.GetVersion(),
 		})
 	}
 	fmt.Fprintf(cmd.OutOrStdout(), "cluster %s\n", cluster)
 	t.Render()
+}
+
+// describeTransports lists a node's transports, and says if reads cannot use its RDMA devices.
+func describeTransports(st *kvdv1.StatusResponse) string {
+	transports := strings.Join(st.GetTransports(), " ")
+	if st.GetRdma().GetFault() != "" {
+		return transports + " (RDMA unused)"
+	}
+	return transports
 }
