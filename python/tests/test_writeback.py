@@ -215,15 +215,12 @@ def test_dirty_limit(cluster, remote, writable_s3, caplog):
     assert "waiting for room" in caplog.text
 
 
-def test_new_revision_warns_of_dirty_files(remote, caplog):
+def test_new_revision_has_a_dirty_log(remote):
     remote.put("log", b"1")
     remote.flush()
-    remote.at()
-    assert not caplog.text
     with remote.open("log", "ab") as file:  # logs are uploaded late
         file.write(b"2")
-    assert remote.at().get("log") == b"1"
-    assert "flush" in caplog.text
+    assert remote.at().get("log") == b"12"
 
 
 def test_fsspec_saves_in_a_directory_during_an_outage(writable_s3, key):
