@@ -3,8 +3,9 @@ package writeback
 import (
 	"context"
 	"fmt"
-	"sync"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
@@ -114,15 +115,22 @@ type originClock struct {
 	local     clock.Clock
 	originNow func(context.Context) (time.Time, error)
 
-	mu      sync.Mutex // held during a measurement, so that all tasks share one
-	reading time.Time  // the latest result of originNow
-	readAt  interval
+	// measuring guards the fields below, and is held during a measurement, so that all tasks share one.
+	measuring *semaphore.Weighted
+	reading   time.Time // the latest result of originNow
+	readAt    interval
+}
+
+func newOriginClock(local clock.Clock, originNow func(context.Context) (time.Time, error)) *originClock {
+	return &originClock{local: local, originNow: originNow, measuring: semaphore.NewWeighted(1)}
 }
 
 // toLocal returns the interval in which the origin's clock showed t.
 func (c *originClock) toLocal(ctx context.Context, t time.Time) (interval, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	if err := c.measuring.Acquire(ctx, 1); err != nil {
+		return interval{}, err
+	}
+	defer c.measuring.Release(1)
 	if now := c.local.Now(); now.Sub(c.readAt.latest).Abs() > offsetLifetime {
 		reading, err := c.originNow(ctx)
 		if err != nil {

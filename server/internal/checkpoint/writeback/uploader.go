@@ -166,7 +166,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 	u := &uploader{
 		uploaderConfig:   cfg,
 		queue:            cfg.shard.Queue(cfg.scope.Namespace),
-		originClock:      &originClock{local: cfg.clock, originNow: cfg.origin.Now},
+		originClock:      newOriginClock(cfg.clock, cfg.origin.Now),
 		serverSideCopies: semaphore.NewWeighted(maxServerSideCopies),
 		sharedParts:      make(chan struct{}, maxSharedParts),
 		pauses:           make(chan pause),
