@@ -51,6 +51,8 @@ func runURLModel(t *testing.T, seed uint64) {
 	var link faultyLink
 	bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
 	store := bucket.Store("lab", link.route)
+	store.Classifier = &origin.Classifier{}
+	store.Classifier.AssumeWorked() // so that a fault is not taken for a mistyped endpoint
 	var idleTime time.Duration
 	if seed%3 == 0 {
 		idleTime = 4 * time.Second
@@ -136,7 +138,7 @@ func (l localCache) open(ctx context.Context, cfg core.Config) (urlmodel.Session
 	}
 	url := strings.TrimSuffix(cfg.Namespace, "/") + "/"
 	dir := strings.TrimSuffix(strings.TrimPrefix(url, l.store.URL), "/")
-	writer := core.Config{Config: kvd.Config{Namespace: url, TTL: cfg.TTL}}
+	writer := core.Config{Config: kvd.Config{Namespace: url, TTL: cfg.TTL, CallTimeout: time.Minute}}
 	writer.Direct = &core.DirectConfig{
 		Store:     origin.Store{URL: url, Open: func(string) (origin.Driver, error) { return l.store.Open(dir) }},
 		DialCache: func(ctx context.Context) (*core.Client, error) { return core.Dial(ctx, reader) },

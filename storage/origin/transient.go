@@ -38,6 +38,12 @@ type Classifier struct {
 	worked atomic.Bool
 }
 
+// HasWorked reports whether the store that contains a URL is known to have served a request.
+func HasWorked(stores []Store, url string) bool {
+	s, _ := storeOf(stores, url)
+	return s.Classifier != nil && s.Classifier.worked.Load()
+}
+
 // AssumeWorked records that the configuration has worked, although c has not seen that.
 func (c *Classifier) AssumeWorked() { c.worked.Store(true) }
 

@@ -220,6 +220,7 @@ func (s *Service) check(
 	if s.cfg.Local {
 		node = ""
 	}
+	isOutage := errors.Is(err, origin.ErrUnavailable) && origin.HasWorked(s.cfg.Stores, ns.GetOrigin())
 	switch {
 	case err == nil:
 		return nil
@@ -231,7 +232,7 @@ func (s *Service) check(
 		// because they do wait until the throttling ends.
 		s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
 		return nil
-	case errors.Is(err, origin.ErrTransient), errors.Is(err, origin.ErrRateLimited):
+	case isOutage, errors.Is(err, origin.ErrTransient), errors.Is(err, origin.ErrRateLimited):
 		// The store has worked, so its configuration is no mistake, and the caller should retry.
 		return ToStatus(fmt.Errorf("%s%w", node, err))
 	case errors.Is(err, origin.ErrDenied):
