@@ -2,22 +2,32 @@ package client
 
 import (
 	"context"
-	"crypto/tls"
+	"fmt"
 
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Client reads and writes one namespace. It is safe for concurrent use. It does not retain keys or
 // values after a call returns.
-type Client struct{ core *core.Client }
+type Client struct {
+	core    *core.Client
+	release func() // of the local cache; nil with a cluster, and in a view
+}
+
+func init() { core.Unwrap = func(c any) *core.Client { return c.(*Client).core } }
 
 // Close releases all locks and closes all connections. In-flight calls fail with [ErrClosed],
 // [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].
-func (c *Client) Close() error { return c.core.Close() }
+func (c *Client) Close() error {
+	if c.release != nil {
+		defer c.release()
+	}
+	return c.core.Close()
+}
 
-// Origin returns the URL that the namespace caches, which ends in a slash, or "" if it is replicated.
+// Origin returns the URL that the namespace caches, which ends in a slash, or "" if it has no origin.
 //
-// Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;
+// Reads may wait for the origin. Only the context's deadline limits that wait;
 // Config.CallTimeout applies only while no node responds.
 func (c *Client) Origin() string { return c.core.Origin() }
 
@@ -34,37 +44,40 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 // endpoints report different clusters. It waits only briefly for slow endpoints, so a mismatch
 // found after Dial has returned is only logged.
 //
-// Unless Config.ClusterID is set, a Client of a cache namespace moves on to a successor: a cluster that
+// Unless Config.ClusterID is set, a Client of a URL moves on to a successor: a cluster that
 // has started at the same addresses from the lost one's state. Views keep their revision, and reads wait
 // for it until their deadline. Writes in progress fail, and locks are lost. Later writes fail
 // with [ErrFenced], unless the cluster had stopped cleanly with everything uploaded.
 //
-// If its cache namespace is dropped, a Client opens its URL again in order to read. Its changes and flushes
+// If the namespace of its URL is dropped, a Client opens its URL again in order to read. Its changes and flushes
 // then fail with [ErrFenced], and so do the Readers, Listings and views that it has returned before.
+//
+// With a URL and no endpoints, Dial uses no cluster. The program must then import
+// [github.com/kvd-io/kvd/client/local].
 //
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied] and [ErrNoRDMA].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
-	return wrap[Client](core.Dial(ctx, core.Config{Config: cfg}))
+	if len(cfg.Endpoints) > 0 || !core.IsURL(cfg.Namespace) {
+		return newClient(core.Dial(ctx, core.Config{Config: cfg}))
+	}
+	if core.DialLocal == nil {
+		return nil, fmt.Errorf("dial: %w: no endpoints; set Config.Endpoints or KVD_ENDPOINTS, "+
+			`or import _ "github.com/kvd-io/kvd/client/local" to use the URL without a cluster`, ErrInvalid)
+	}
+	c, release, err := core.DialLocal(ctx, core.Config{Config: cfg})
+	if err != nil {
+		return nil, fmt.Errorf("dial: %w", err)
+	}
+	return &Client{core: c, release: release}, nil
 }
 
-// LoadTLS builds a TLS configuration from files. Any error that it returns matches [ErrInvalid].
-func LoadTLS(f TLSFiles) (*tls.Config, error) { return core.LoadTLS(f) }
-
-// FromEnv fills the unset fields of cfg from environment variables:
-//
-//   - KVD_ENDPOINTS is a comma-separated list of endpoints. The default is 127.0.0.1:7400, where
-//     "kvd dev" listens.
-//   - KVD_TOKEN or KVD_TOKEN_FILE provides the token.
-//   - KVD_CA, KVD_CERT, KVD_KEY and KVD_SERVER_NAME enable TLS; see [TLSFiles].
-//   - KVD_TLS=1 enables TLS with the system's root certificates.
-func FromEnv(cfg Config) (Config, error) {
-	full, err := core.FromEnv(core.Config{Config: cfg})
-	return full.Config, err
+func newClient(c *core.Client, err error) (*Client, error) {
+	if err != nil {
+		return nil, err
+	}
+	return &Client{core: c}, nil
 }
-
-// IsURL reports whether a Config.Namespace is the URL of data instead of a name.
-func IsURL(namespace string) bool { return core.IsURL(namespace) }
 
 // Namespace returns the name of the Client's namespace.
 func (c *Client) Namespace() string { return c.core.Namespace() }
@@ -75,17 +88,6 @@ func (c *Client) Namespace() string { return c.core.Namespace() }
 // Errors, and descriptions of the whole namespace such as a [Job], a [Backlog] or a [RevisionInfo], have keys
 // with the prefix.
 func (c *Client) Prefix() string { return c.core.Prefix() }
-
-// Stats returns a snapshot of the Client's counters.
-func (c *Client) Stats() Stats { return c.core.Stats() }
-
-// Retryable reports whether a call that failed with err is safe to repeat and may succeed. It is
-// false for [ErrOutcomeUnknown], since repeating the write could apply it twice.
-func Retryable(err error) bool { return core.Retryable(err) }
-
-// Cause describes why a request failed, for a caller that names the operation and the node itself. It
-// returns the whole message of an error that has no such parts.
-func Cause(err error) string { return core.Cause(err) }
 
 // wrap returns the public form of a result of package core.
 func wrap[Public ~struct{ core *Core }, Core any](value *Core, err error) (*Public, error) {

@@ -6,13 +6,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// StartForTest returns a client of a fake cluster, for external tests. transport is TransportAuto,
-// "fake" or TransportGRPC.
+// StartForTest returns a client of a fake cluster, for external tests. transport is "fake" or "grpc".
 func StartForTest(t testing.TB, transport string) *Client {
 	cluster := clienttest.NewCluster(t, clienttest.Options{})
 	cfg := Config{
@@ -22,7 +22,7 @@ func StartForTest(t testing.TB, transport string) *Client {
 		Dialer:    clienttest.Network.Dial,
 	}
 	fake := &clienttest.Net{Cluster: cluster, Transport: "fake", Sync: true}
-	c, err := wrap[Client](core.Dial(context.Background(), core.Config{Config: cfg, Providers: []rdma.Provider{fake}}))
+	c, err := newClient(core.Dial(context.Background(), core.Config{Config: cfg, Providers: []rdma.Provider{fake}}))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.Close()) })
 	c.core.ConnectAll(t.Context())
@@ -34,4 +34,30 @@ func TestReadOptionsDoNotAllocate(t *testing.T) {
 	var last core.ReadOption
 	require.Zero(t, testing.AllocsPerRun(100, func() { last = readOptions(opts)[1] }))
 	require.Equal(t, core.WithAttributes(), last)
+}
+
+func TestGetIntoAllocatesNoMoreThanCore(t *testing.T) {
+	c := StartForTest(t, "fake")
+	ctx, key, dst := t.Context(), []byte("k"), make([]byte, 16)
+	_, err := c.Put(ctx, key, []byte("v"))
+	require.NoError(t, err)
+	inCore := testing.AllocsPerRun(100, func() { _, err = c.core.GetInto(ctx, key, dst) })
+	require.LessOrEqual(t, testing.AllocsPerRun(100, func() { _, err = c.GetInto(ctx, key, dst) }), inCore)
+	require.NoError(t, err)
+}
+
+// The limits are spelled out, so that the documentation shows them.
+func TestLimits(t *testing.T) {
+	require.Equal(t,
+		[]int64{kvd.MaxKeySize, kvd.MaxContentTypeSize, kvd.MaxMetadataSize, kvd.MaxParts, kvd.MaxPartSize},
+		[]int64{MaxKeySize, MaxContentTypeSize, MaxMetadataSize, MaxParts, MaxPartSize})
+}
+
+func TestURLWithoutClusterNamesTheImport(t *testing.T) {
+	t.Setenv("KVD_ENDPOINTS", "")
+	cfg, err := FromEnv(Config{Namespace: "s3://bucket/prefix"})
+	require.NoError(t, err)
+	_, err = Dial(t.Context(), cfg)
+	require.ErrorIs(t, err, ErrInvalid)
+	require.ErrorContains(t, err, "client/local")
 }

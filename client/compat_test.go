@@ -34,7 +34,7 @@ func TestDialRefusesOldNodes(t *testing.T) {
 		defer server.Stop()
 		kvdv1.RegisterClusterServer(server, unversionedNode{})
 		kvdv1.RegisterAccessServer(server, unversionedNode{})
-		cfg := Config{Dialer: network.Dial, Transport: TransportGRPC}
+		cfg := Config{Dialer: network.Dial, Transport: "grpc"}
 		for range 2 { // With several endpoints, a client begins with another request.
 			l, err := network.Listen("tcp", network.FreeAddr())
 			require.NoError(t, err)

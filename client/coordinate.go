@@ -31,12 +31,6 @@ func (c *Client) Add(ctx context.Context, key []byte, delta int64, opts ...Write
 	return c.core.Add(ctx, key, delta, unwrap(opts)...)
 }
 
-// A LockOption configures [Client.Lock].
-type LockOption struct{ core core.LockOption }
-
-// NoWait makes [Client.Lock] return [ErrLocked] instead of waiting.
-func NoWait() LockOption { return LockOption{core.NoWait()} }
-
 // Lock takes the exclusive, advisory lock of a key, which need not exist. It excludes other callers of
 // any Client, including this one, and flock on mounts. It waits as [Client.Wait] does, and waiters get
 // the lock in no particular order. Like [Client.Add], it returns [ErrInvalid] in a namespace that has an
@@ -46,8 +40,13 @@ func NoWait() LockOption { return LockOption{core.NoWait()} }
 // [Lock.Lost], and only then can another Client take one of them. From that moment the cluster rejects
 // all of this Client's writes, of any key, with [ErrLockLost]. That lasts until all its locks have been
 // unlocked, and for good for the Writers that are open by then.
-func (c *Client) Lock(ctx context.Context, key []byte, opts ...LockOption) (*Lock, error) {
-	return wrap[Lock](c.core.Lock(ctx, key, unwrap(opts)...))
+func (c *Client) Lock(ctx context.Context, key []byte) (*Lock, error) {
+	return wrap[Lock](c.core.Lock(ctx, key))
+}
+
+// TryLock is like [Client.Lock], but returns [ErrLocked] instead of waiting.
+func (c *Client) TryLock(ctx context.Context, key []byte) (*Lock, error) {
+	return wrap[Lock](c.core.Lock(ctx, key, core.NoWait()))
 }
 
 // A Lock is a lock that [Client.Lock] has taken. It must be unlocked even if it is lost. It is safe for

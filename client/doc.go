@@ -1,23 +1,27 @@
-// Package client is the Go SDK of kvd.
+// Package client is the Go SDK of kvd, a replicated key-value store and a cache of buckets.
 //
 //	c, err := client.Dial(ctx, client.Config{Endpoints: []string{"127.0.0.1:7400"}})
 //	...
 //	defer c.Close()
 //	version, err := c.Put(ctx, []byte("greeting"), []byte("hello"))
-//	v, err := c.Get(ctx, []byte("greeting"))
+//	item, err := c.Get(ctx, []byte("greeting"))
+//	fmt.Printf("%s\n", item.Value)
 //
-// A [Client] accesses the keys of one namespace of the store or, if Config.Namespace is a URL, the
-// files under that URL. It reads values straight from the nodes' memory, and writes over gRPC.
-// [Dial] reads no environment variables; [FromEnv] does.
+// A [Client] accesses the keys of one namespace. A namespace either stores its values in the cluster, as
+// "default" does, or caches a bucket or directory, which is its origin. To use one of the second kind, set
+// Config.Namespace to a URL such as s3://bucket/prefix. [Dial] reads no environment variables for a cluster;
+// [FromEnv] does.
 //
-// This package is public, as are its subpackages admin and clientprom, and
-// [github.com/kvd-io/kvd/api/kvd], which documents [Config], the results of calls and the errors.
+// This package is public, as are those below it.
 //
 // # Keys and values
 //
-// [Client.Put], [Client.Get], [Client.Delete] and [Client.Stat] take one key, and [Client.List] a
-// prefix. Each write gives its key a new version, and an absent key has version zero. [IfVersion] makes
-// a write conditional, and [TTL] lets its value expire.
+// [Client.Put], [Client.Get], [Client.Delete] and [Client.Stat] take one key. Each write gives its key a new
+// version, and an absent key has version zero. [IfVersion] makes a write conditional, and [TTL] lets its value
+// expire. There are no transactions, so keep what must change together in one value.
+//
+// [Client.List] scans a prefix, or the range between [StartAt] and [EndBefore], and [Client.DeletePrefix]
+// removes a prefix. [Client.FS] shows the keys as an [io/fs.FS].
 //
 // [Client.PutMany], [Client.GetMany] and [Client.DeleteMany] take a batch. GetMany and
 // [Client.GetInto] can fill the caller's buffer, which [Client.RegisterMemory] opens to an RDMA device.
@@ -27,6 +31,10 @@
 // [Client.Wait] waits for a key to change, [Client.Add] counts, and [Client.Lock] elects one holder. The
 // [Lock] has a fencing token, and tells its holder when it may be lost.
 //
+//	lock, err := c.Lock(ctx, []byte("leader"))
+//	...
+//	defer lock.Unlock(ctx)
+//
 // # Large values
 //
 // [Client.Open] and [Client.Create] stream a value of any size, and [Client.GetRanges] reads parts of
@@ -35,15 +43,38 @@
 //
 // # Reading a dataset
 //
-// The bucket or directory behind a URL is its origin, and a revision is an immutable listing of the
-// URL. [Client.Listing] makes a revision, [Client.Tag] names it, and [Client.At] and [Client.AtFile]
-// read it. [Client.Listing] numbers its files, and [Client.Diff] compares it with another.
-// [Client.Warm], [Client.Prefetch] and [Client.Release] control what is cached.
+// A revision is an immutable listing of a URL. [Client.At] makes or finds one, and returns a Client that reads
+// only that. [Client.Tag] names a revision, [Client.Listing] numbers its files, and [Client.Diff] compares it
+// with another. [Client.Warm], [Client.Prefetch] and [Client.Release] control what is cached.
 //
 // # Saving to a bucket
 //
-// With Config.Writable, writes under a URL return once two nodes have them, and reach the origin later.
-// [Client.Flush] waits for that, and [Client.Backlog] says what is left.
+// With Config.Writable, a write or delete under a URL returns once it is on the disks of two nodes. It is dirty
+// until the cluster has repeated it in the origin. [Client.Flush] waits for that, and [Client.Backlog] says what
+// is left. Keys must be relative paths. At the namespace's dirty limit, writes wait for the origin and then fail
+// with [ErrDirtyLimit]. The Client logs a warning once a minute while its writes wait or uploads are blocked.
+//
+// A change takes effect in the origin only after all that were acknowledged before it began, except for appends.
+// That holds between writers if the URL of one contains that of the other, so open one that has all of a job's
+// checkpoints, and no other job's. A new value above 1 MiB begins when its [Writer] is created, so create a
+// completion marker of that size last.
+//
+// A change replaces whatever the origin has, unless it has a condition, appends, or has waited for more than ten
+// minutes. Nor does it replace an object that kvd has written without this cluster, unless that is known to be
+// older.
+//
+// # Without a cluster
+//
+// A program that imports [github.com/kvd-io/kvd/client/local] can also read and save under a URL without any
+// endpoints. Other programs link no library of a cloud provider.
+//
+// # Testing
+//
+// Package [github.com/kvd-io/kvd/client/kvdtest] runs a cluster inside a test:
+//
+//	cluster := kvdtest.NewCluster()
+//	defer cluster.Close()
+//	c := cluster.Client()
 //
 // # Guarantees
 //
@@ -60,10 +91,14 @@
 // # Errors
 //
 // Use [errors.Is] to compare errors with this package's Err variables, and [Retryable] to decide
-// whether to repeat a call.
+// whether to repeat a call. Errors also match those of [io/fs] that mean the same: ErrNotExist, ErrExist,
+// ErrPermission, ErrInvalid and ErrClosed.
+//
+// A call that runs out of time also matches [context.DeadlineExceeded], and one that is canceled matches
+// [context.Canceled]. Such a write may have been applied if it matches ErrOutcomeUnknown too.
 //
 // # Other packages
 //
 // [github.com/kvd-io/kvd/client/admin] administers a cluster, and
-// [github.com/kvd-io/kvd/client/clientprom] exports [Client.Stats].
+// [github.com/kvd-io/kvd/client/clientprom] exports a Client's counters to Prometheus.
 package client

@@ -5,21 +5,16 @@ import (
 	"errors"
 	"fmt"
 	"log"
-	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/kvdtest"
 )
 
 // Publish a checkpoint under its final name, unless another job already has.
 func ExampleClient_Rename() {
-	endpoint, stop := startNode()
-	defer stop()
-	ctx := context.Background()
-	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute})
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer c.Close()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	ctx, c := context.Background(), cluster.Client()
 
 	if _, err := c.Put(ctx, []byte("ckpt/100.tmp"), make([]byte, 3<<20)); err != nil {
 		log.Fatal(err)
@@ -38,14 +33,9 @@ func ExampleClient_Rename() {
 
 // Write one value in parts. Any process that knows the key and the ID can write a part.
 func ExampleClient_CreateMultipart() {
-	endpoint, stop := startNode()
-	defer stop()
-	ctx := context.Background()
-	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute})
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer c.Close()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	ctx, c := context.Background(), cluster.Client()
 
 	key := []byte("ckpt/100")
 	m, err := c.CreateMultipart(ctx, key)

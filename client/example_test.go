@@ -6,39 +6,38 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/client/kvdtest"
 )
 
 func Example() {
-	endpoint, stop := startNode()
-	defer stop()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
 
 	ctx := context.Background()
-	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute})
+	c, err := client.Dial(ctx, cluster.Config()) // or client.Config{Endpoints: []string{"host:7400"}}
 	check(err)
 	defer c.Close()
 
 	_, err = c.Put(ctx, []byte("greeting"), []byte("hello"), client.TTL(time.Hour))
 	check(err)
-	v, err := c.Get(ctx, []byte("greeting"))
+	item, err := c.Get(ctx, []byte("greeting"))
 	check(err)
-	fmt.Printf("%s\n", v.Data)
+	fmt.Printf("%s\n", item.Value)
 	// Output: hello
 }
 
 // IfVersion implements compare-and-swap.
 func ExampleIfVersion() {
-	c, stop := startClient()
-	defer stop()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
 
 	ctx, key := context.Background(), []byte("checkpoint/latest")
 	version, err := c.Put(ctx, key, []byte("step-100"), client.IfAbsent())
@@ -48,22 +47,25 @@ func ExampleIfVersion() {
 
 	// The version is now out of date.
 	_, err = c.Put(ctx, key, []byte("step-150"), client.IfVersion(version))
-	fmt.Println(errors.Is(err, client.ErrConflict))
-	// Output: true
+	current, _ := client.ConflictVersion(err)
+	fmt.Println(errors.Is(err, client.ErrConflict), current != version)
+	// Output: true true
 }
 
 func ExampleClient_GetMany() {
-	c, stop := startClient()
-	defer stop()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
+	put(c, "sample/1", "cat")
 
 	keys := [][]byte{[]byte("sample/1"), []byte("sample/9")}
-	for i, r := range c.GetMany(context.Background(), client.Items(keys...), nil) {
+	for _, r := range c.GetMany(context.Background(), client.Items(keys...), nil) {
 		if errors.Is(r.Err, client.ErrNotFound) {
-			fmt.Printf("%s is missing\n", keys[i])
+			fmt.Printf("%s is missing\n", r.Key)
 			continue
 		}
 		check(r.Err)
-		fmt.Printf("%s = %s\n", keys[i], r.Value.Data)
+		fmt.Printf("%s = %s\n", r.Key, r.Value)
 	}
 	// Output:
 	// sample/1 = cat
@@ -71,8 +73,11 @@ func ExampleClient_GetMany() {
 }
 
 func ExampleClient_List() {
-	c, stop := startClient()
-	defer stop()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
+	put(c, "sample/1", "cat")
+	put(c, "sample/2", "dog")
 
 	for item, err := range c.List(context.Background(), []byte("sample/")) {
 		check(err)
@@ -83,22 +88,98 @@ func ExampleClient_List() {
 	// sample/2 = dog
 }
 
+// A scan includes its start, and excludes its end.
+func ExampleClient_List_scan() {
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
+	for _, name := range []string{"ada", "bob", "cy", "dee"} {
+		put(c, "user/"+name, "")
+	}
+
+	start, end := client.StartAt([]byte("user/bob")), client.EndBefore([]byte("user/dee"))
+	for item, err := range c.List(context.Background(), nil, start, end) {
+		check(err)
+		fmt.Printf("%s\n", item.Key)
+	}
+	// Output:
+	// user/bob
+	// user/cy
+}
+
+func ExampleClient_DeletePrefix() {
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
+	for _, key := range []string{"job-1/a", "job-1/b", "job-10/a"} {
+		put(c, key, "")
+	}
+
+	deleted, err := c.DeletePrefix(context.Background(), []byte("job-1/"))
+	check(err)
+	fmt.Println("deleted", deleted)
+	// Output: deleted 2
+}
+
+func ExampleClient_Lock() {
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	ctx, c := context.Background(), cluster.Client()
+
+	lock, err := c.Lock(ctx, []byte("leader"))
+	check(err)
+	_, err = c.TryLock(ctx, []byte("leader"))
+	fmt.Println("others are excluded:", errors.Is(err, client.ErrLocked))
+
+	// This write fails with ErrLockLost if another client may have taken the lock.
+	_, err = c.Put(ctx, []byte("plan"), []byte("step 1"))
+	check(err)
+	check(lock.Unlock(ctx))
+	// Output: others are excluded: true
+}
+
+func ExampleClient_FS() {
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
+	put(c, "train/1.txt", "cat")
+	put(c, "train/2.txt", "dog")
+
+	fsys := c.FS(context.Background())
+	names, err := fs.Glob(fsys, "train/*.txt")
+	check(err)
+	for _, name := range names {
+		data, err := fs.ReadFile(fsys, name)
+		check(err)
+		fmt.Printf("%s: %s\n", name, data)
+	}
+	_, err = fsys.Open("test")
+	fmt.Println(errors.Is(err, fs.ErrNotExist))
+	// Output:
+	// train/1.txt: cat
+	// train/2.txt: dog
+	// true
+}
+
 func ExampleClient_GetInto() {
-	c, stop := startClient()
-	defer stop()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
+	put(c, "sample/1", "cat")
+	put(c, "sample/2", "dog")
 
 	buf := make([]byte, 1<<20)
 	for _, key := range []string{"sample/1", "sample/2"} {
-		v, err := c.GetInto(context.Background(), []byte(key), buf)
+		item, err := c.GetInto(context.Background(), []byte(key), buf)
 		check(err)
-		fmt.Printf("%s\n", v.Data) // valid until the next get into buf
+		fmt.Printf("%s\n", item.Value) // valid until the next get into buf
 	}
 	// Output:
 	// cat
 	// dog
 }
 
-// A cache namespace reads through to an origin, here a directory. A job lists its dataset once and
+// A URL is read through the cache from its origin, here a directory. A job lists a revision once and
 // then reads the listed items, so every epoch sees the same version of each sample.
 func Example_cache() {
 	dir, err := os.MkdirTemp("", "kvd-origin")
@@ -107,33 +188,29 @@ func Example_cache() {
 	check(os.Mkdir(filepath.Join(dir, "train"), 0o755))
 	check(os.WriteFile(filepath.Join(dir, "train", "1.txt"), []byte("cat"), 0o644))
 	check(os.WriteFile(filepath.Join(dir, "train", "2.txt"), []byte("dog"), 0o644))
-	endpoint, stop := startNode(origin.DirStore(dir))
-	defer stop()
+	cluster := kvdtest.NewCluster(dir)
+	defer cluster.Close()
 
 	ctx := context.Background()
-	cfg := client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute}
-	operator, err := admin.Dial(cfg)
-	check(err)
-	defer operator.Close()
-	_, err = operator.CreateNamespace(ctx, admin.NamespaceSpec{Name: "pets", Origin: "file://" + dir})
-	check(err)
-
-	cfg.Namespace = "pets"
+	cfg := cluster.Config()
+	cfg.Namespace = "file://" + dir
 	c, err := client.Dial(ctx, cfg)
 	check(err)
 	defer c.Close()
+	revision, err := c.At(ctx, "")
+	check(err)
 	var samples []client.Item
-	for item, err := range c.List(ctx, []byte("train/"), client.KeysOnly()) {
+	for item, err := range revision.List(ctx, []byte("train/"), client.KeysOnly()) {
 		check(err)
 		samples = append(samples, item)
 	}
 	for epoch := range 2 {
-		for i, r := range c.GetMany(ctx, samples, nil) {
+		for _, r := range revision.GetMany(ctx, samples, nil) {
 			check(r.Err)
-			fmt.Printf("epoch %d: %s = %s\n", epoch, samples[i].Key, r.Value.Data)
+			fmt.Printf("epoch %d: %s = %s\n", epoch, r.Key, r.Value)
 		}
 	}
-	fmt.Println("reads from the origin:", c.Stats().Chunks.Origin)
+	fmt.Println("reads from the origin:", c.Stats().Chunks["origin"])
 	// Output:
 	// epoch 0: train/1.txt = cat
 	// epoch 0: train/2.txt = dog
@@ -144,8 +221,9 @@ func Example_cache() {
 
 // Create and Open stream a value of any size in bounded memory.
 func Example_streaming() {
-	c, stop := startClient()
-	defer stop()
+	cluster := kvdtest.NewCluster()
+	defer cluster.Close()
+	c := cluster.Client()
 
 	ctx := context.Background()
 	key := []byte("checkpoint/step-100")
@@ -173,40 +251,9 @@ func Example_streaming() {
 	// streamed: 3145728
 }
 
-// startNode runs a single-node cluster in this process.
-func startNode(stores ...origin.Store) (endpoint string, stop func()) {
-	dir, err := os.MkdirTemp("", "kvd-example")
+func put(c *client.Client, key, value string) {
+	_, err := c.Put(context.Background(), []byte(key), []byte(value))
 	check(err)
-	node, err := server.Start(context.Background(), server.Config{
-		DataDir:     dir,
-		ListenAddr:  "127.0.0.1:0",
-		Shards:      1,
-		Stores:      stores,
-		ArenaBytes:  64 << 20,
-		MinFreeDisk: 1,
-		Logger:      slog.New(slog.DiscardHandler),
-	})
-	check(err)
-	return node.Address(), func() {
-		check(node.Stop(context.Background()))
-		check(os.RemoveAll(dir))
-	}
-}
-
-// startClient returns a client of a new cluster that contains two samples.
-func startClient() (c *client.Client, stop func()) {
-	endpoint, stopNode := startNode()
-	ctx := context.Background()
-	c, err := client.Dial(ctx, client.Config{Endpoints: []string{endpoint}, CallTimeout: time.Minute})
-	check(err)
-	for key, value := range map[string]string{"sample/1": "cat", "sample/2": "dog"} {
-		_, err := c.Put(ctx, []byte(key), []byte(value))
-		check(err)
-	}
-	return c, func() {
-		check(c.Close())
-		stopNode()
-	}
 }
 
 func check(err error) {

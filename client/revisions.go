@@ -4,19 +4,21 @@ import (
 	"context"
 	"io"
 	"iter"
+	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // ForPrefix tells [Client.At] that the dataset is a prefix under the Client's URL, and not all of it.
-func ForPrefix(prefix []byte) ReadOption { return ReadOption{core.ForPrefix(prefix)} }
+func ForPrefix(prefix []byte) ReadOption { return ReadOption{core: core.ForPrefix(prefix)} }
 
 // At returns a view that reads exactly one revision: the keys and versions that a dataset had when it
 // was listed. The dataset is the Client's URL, or the prefix given to [ForPrefix]. The name is one of:
 //
 //   - Empty, for what the origin has now. At lists it, as [Client.Listing] does.
 //   - A tag of the dataset, or of a URL that contains it. If two of them have the tag, At returns
-//     [ErrInvalidTag].
+//     [ErrInvalid].
 //   - An ID. That is a hash of a URL and its objects, and so is the same on every host and cluster. If
 //     the cache does not know it, At lists the origin, and succeeds if nothing has changed there.
 //
@@ -34,7 +36,7 @@ func ForPrefix(prefix []byte) ReadOption { return ReadOption{core.ForPrefix(pref
 // nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only to
 // store a new revision, or if the consistency is Linearizable and the name is not an ID.
 func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
-	return wrap[Client](c.core.At(ctx, name, readOptions(opts)...))
+	return newClient(c.core.At(ctx, name, readOptions(opts)...))
 }
 
 // AtFile is like [Client.At] for the revision in a file that [Listing.Save] has written, on any host or
@@ -45,19 +47,19 @@ func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Clie
 // Only the view, and views made from it, learn the revision. The file thus affects no other reader and
 // grants no access. [Client.Tag] and [Client.Warm] work only if the cache can find the revision by its ID.
 func (c *Client) AtFile(ctx context.Context, file io.Reader) (*Client, error) {
-	return wrap[Client](c.core.AtFile(ctx, file))
+	return newClient(c.core.AtFile(ctx, file))
 }
 
 // Revision returns the ID of the revision that a view from [Client.At] reads. It returns "" for a
 // Client from [Dial], which is live.
 func (c *Client) Revision() string { return c.core.Revision() }
 
-// Listing numbers the objects with one prefix in one revision, from zero and in key order. It reads
+// A Listing numbers the objects with one prefix in one revision, from zero and in key order. It reads
 // the revision's index as needed, so its size and the time to open it do not depend on the number of
 // objects. It is safe for concurrent use.
 type Listing struct{ core *core.Listing }
 
-// Listing returns a revision of a prefix in a cache namespace, from a listing of the origin that began
+// Listing returns a revision of a prefix under a URL, from a listing of the origin that began
 // after the call. Concurrent callers share listings, but can get different revisions if the origin is
 // changing. Read permission is enough. Listing logs the progress if it takes long. During an outage it
 // waits, and names the stored revisions.
@@ -93,12 +95,16 @@ func (l *Listing) Digest() string { return l.core.Digest() }
 
 // Skipped describes the names with the prefix that the origin had, but that the listing lacks. Unless its
 // Count is zero, the listing is not the whole dataset.
-func (l *Listing) Skipped(ctx context.Context) (Skipped, error) { return l.core.Skipped(ctx) }
+func (l *Listing) Skipped(ctx context.Context) (Skipped, error) {
+	skipped, err := l.core.Skipped(ctx)
+	return Skipped(skipped), err
+}
 
 // Items returns the objects at the given positions, for use with [Client.GetMany]. It returns
 // [ErrInvalid] for a position that is negative or not less than Len.
 func (l *Listing) Items(ctx context.Context, positions []int64) ([]Item, error) {
-	return l.core.Items(ctx, positions)
+	items, err := l.core.Items(ctx, positions)
+	return convert(items, itemOf), err
 }
 
 // Position returns the number of objects whose keys are less than key.
@@ -111,18 +117,49 @@ func (l *Listing) Position(ctx context.Context, key []byte) (int64, error) {
 // the number of changes rather than on the size of the revisions. If one revision is of a longer prefix,
 // only the objects under that are compared.
 func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.Seq2[Change, error] {
-	return c.core.Diff(ctx, from, to, prefix)
+	optional := func(it *kvd.Item) *Item {
+		if it == nil {
+			return nil
+		}
+		return new(itemOf(it))
+	}
+	return func(yield func(Change, error) bool) {
+		for change, err := range c.core.Diff(ctx, from, to, prefix) {
+			if !yield(Change{Key: change.Key, Old: optional(change.Old), New: optional(change.New)}, err) {
+				return
+			}
+		}
+	}
+}
+
+// A Change is a difference between two revisions.
+type Change struct {
+	Key []byte
+	Old *Item // nil if the object was added
+	New *Item // nil if it was removed
+}
+
+// RevisionInfo describes a revision.
+type RevisionInfo struct {
+	ID         string
+	Tags       []string
+	Prefix     string // relative to the Client's URL
+	Created    time.Time
+	Objects    int64
+	Bytes      int64
+	IndexBytes int64 // the size of one replica of the revision's index, which it may share with others
 }
 
 // Revisions returns the revisions of the Client's URL and of the prefixes under it. Those of one prefix
 // start with the latest. Of a revision of a wider URL, it describes the part under the Client's.
 func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionInfo, error) {
-	return c.core.Revisions(ctx, readOptions(opts)...)
+	revisions, err := c.core.Revisions(ctx, readOptions(opts)...)
+	return convert(revisions, func(r *kvd.RevisionInfo) RevisionInfo { return RevisionInfo(*r) }), err
 }
 
 // Tag gives a name to a revision, which is named as for [Client.At], and returns its ID. A tagged
 // revision is never collected. A tag does not move: Tag returns [ErrAlreadyExists] if the name
-// belongs to another revision, and [ErrInvalidTag] if it is not valid. It requires write permission.
+// belongs to another revision, and [ErrInvalid] if it is not valid. It requires write permission.
 //
 // The tag belongs to the Client's URL. Everyone in the cluster who may read that URL, or a part of it,
 // can use the tag there.
@@ -148,11 +185,54 @@ func (c *Client) DeleteTag(ctx context.Context, name string) error {
 // Warm continues past objects that cannot be read. It then returns their number in Job.Failed,
 // together with the first error.
 func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job, error) {
-	return c.core.Warm(ctx, prefix, opts)
+	unwrapped := kvd.WarmOptions{BytesPerSecond: opts.BytesPerSecond, MeasureOnly: opts.MeasureOnly}
+	if opts.Progress != nil {
+		unwrapped.Progress = func(job kvd.Job) { opts.Progress(Job(job)) }
+	}
+	job, err := c.core.Warm(ctx, prefix, unwrapped)
+	return Job(job), err
+}
+
+// WarmOptions configures [Client.Warm].
+type WarmOptions struct {
+	// BytesPerSecond limits the average rate at which the cluster reads the origin. Zero is unlimited.
+	BytesPerSecond int64
+	// MeasureOnly fetches nothing and only reports Job.CachedBytes.
+	MeasureOnly bool
+	// Progress, if set, is called several times per second and never concurrently. It must not block.
+	Progress func(Job)
+}
+
+// A Job is the state of a listing or warm-up that a node performs. A job continues if its client goes
+// away, and another node takes it over if its node fails. Ending the context of the call that started it
+// therefore only stops the wait; see [Client.CancelJob].
+type Job struct {
+	ID       string
+	Kind     string // list, warm, measure or find
+	Prefix   string
+	Node     uint64
+	Started  time.Time
+	Finished time.Time // zero while the job is running
+	Err      error
+	Revision string // the ID of the revision of Prefix that the job has listed, warmed or looked for
+
+	Objects, Bytes int64  // listed or warmed so far
+	Skipped        int64  // the origin's names that are not valid keys
+	SkippedExample string // explains one of them
+	PendingUploads int64  // the writes and deletes that must reach the origin before a warm-up lists it
+
+	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
+	TotalObjects, TotalBytes int64
+	Failed                   int64 // objects that could not be fetched
+	FetchedBytes             int64 // the part of Bytes that was not cached already
+	CachedBytes              int64 // the part of TotalBytes that was cached at the end
 }
 
 // Jobs returns the running jobs that overlap the Client's URL, and those that finished last.
-func (c *Client) Jobs(ctx context.Context) ([]Job, error) { return c.core.Jobs(ctx) }
+func (c *Client) Jobs(ctx context.Context) ([]Job, error) {
+	jobs, err := c.core.Jobs(ctx)
+	return convert(jobs, func(job *kvd.Job) Job { return Job(*job) }), err
+}
 
 // CancelJob stops a job, whose error then matches [context.Canceled]. It does nothing if the job has
 // finished. It requires write permission.

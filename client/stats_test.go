@@ -2,6 +2,8 @@ package client_test
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -16,7 +18,7 @@ import (
 func TestPrometheusMetrics(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		r := prometheus.NewPedanticRegistry()
-		for _, transport := range []string{"fake", client.TransportGRPC} {
+		for _, transport := range []string{"fake", "grpc"} {
 			c := client.StartForTest(t, transport)
 			prometheus.WrapRegistererWith(prometheus.Labels{"client": transport}, r).MustRegister(clientprom.Collector(c))
 			ctx := context.Background()
@@ -30,6 +32,11 @@ func TestPrometheusMetrics(t *testing.T) {
 			require.ErrorIs(t, err, client.ErrNotFound)
 			_, err = c.Get(ctx, []byte("a"), client.WithConsistency(client.Stale))
 			require.NoError(t, err)
+
+			stats := c.Stats()
+			require.EqualValues(t, 5, stats.Gets)
+			require.EqualValues(t, 1, stats.Writes)
+			require.Equal(t, []string{transport, transport, transport}, slices.Collect(maps.Values(stats.Transports)))
 		}
 		families, err := r.Gather()
 		require.NoError(t, err)

@@ -5,6 +5,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -23,19 +24,43 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 	return c.core.Delete(ctx, key, unwrap(opts)...)
 }
 
-// PutMany stores the entries concurrently and returns their results in the same order. The batch is
-// not atomic: each entry succeeds or fails like a [Client.Put] with opts. Entries with the same key
-// are written in order.
+// PutMany stores the Value of each item under its Key, concurrently, and returns their results in the same
+// order. The batch is not atomic: each item succeeds or fails like a [Client.Put] with opts. Items with the
+// same key are written in order. The other fields of an item are ignored.
 //
 // PutMany bounds the data in flight and waits for overloaded nodes, so a batch may have any size.
 // If ctx has no deadline, Config.CallTimeout applies to each write.
-func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOption) []WriteResult {
-	return c.core.PutMany(ctx, entries, unwrap(opts)...)
+func (c *Client) PutMany(ctx context.Context, items []Item, opts ...WriteOption) []Result {
+	entries := convert(items, func(it *Item) kvd.Entry { return kvd.Entry{Key: it.Key, Value: it.Value} })
+	return writeResults(c.core.PutMany(ctx, entries, unwrap(opts)...), func(i int) []byte { return items[i].Key })
 }
 
 // DeleteMany is like [Client.PutMany], but each key is removed as by [Client.Delete].
-func (c *Client) DeleteMany(ctx context.Context, keys [][]byte, opts ...WriteOption) []WriteResult {
-	return c.core.DeleteMany(ctx, keys, unwrap(opts)...)
+func (c *Client) DeleteMany(ctx context.Context, keys [][]byte, opts ...WriteOption) []Result {
+	return writeResults(c.core.DeleteMany(ctx, keys, unwrap(opts)...), func(i int) []byte { return keys[i] })
+}
+
+// writeResults is like readResults for a batch of writes.
+func writeResults(written []kvd.WriteResult, key func(i int) []byte) []Result {
+	results := make([]Result, len(written))
+	for i, w := range written {
+		results[i].Key = key(i)
+		results[i].Version = w.Version
+		results[i].Err = w.Err
+	}
+	return results
+}
+
+// DeletePrefix removes the keys with the given prefix, and returns how many it has removed. It is not atomic:
+// keys that are written during the call may remain, and after an error some keys are gone and others are not.
+// It is safe to repeat. If ctx has no deadline, Config.CallTimeout applies to each request.
+//
+// With an origin, it removes one key at a time, from the newest to the oldest, so that a checkpoint loses its
+// completion marker before its data. Names that [Client.List] omits remain.
+//
+// An empty prefix is [ErrInvalid], because it is usually a mistake that would remove everything.
+func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
+	return c.core.DeletePrefix(ctx, prefix)
 }
 
 // IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [ErrConflict] unless the source
@@ -50,7 +75,7 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{core.IfSou
 // [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically and
 // keeps its expiry time: if another write intervenes, Copy starts over instead of undoing that write.
 //
-// In a namespace that [Client.WritesBack], a value that only the origin has is copied inside the origin.
+// A value that only the origin has is copied inside the origin.
 // If another program changes src there before that, the copy is lost: reading it gives [ErrChanged], and
 // uploads stop until "kvctl resolve". A copy onto itself that sets no attribute changes only the
 // modification time, and only in the cluster.
@@ -58,7 +83,7 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{core.IfSou
 // Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not
 // exist, and otherwise the same errors as [Client.Put].
 func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
-	return c.core.Copy(ctx, src, dst, unwrap(opts)...)
+	return described(c.core.Copy(ctx, src, dst, unwrap(opts)...))
 }
 
 // Rename is like [Client.Copy], but also keeps the modification and expiry times, and then deletes
@@ -70,19 +95,21 @@ func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption)
 // Rename returns [ErrInvalid] if the keys are equal. If it wrote dst but failed to delete src, it
 // describes dst and returns [ErrSourceRemains].
 func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
-	return c.core.Rename(ctx, src, dst, unwrap(opts)...)
+	return described(c.core.Rename(ctx, src, dst, unwrap(opts)...))
 }
 
 // Append adds data to the end of a key's value, or creates the key, and describes the result as
 // [Writer.Info] does. It is atomic: if another write intervenes, Append starts over, unless
 // [IfVersion] or [IfAbsent] forbids that. See [Client.OpenAppend] for what is kept and moved.
 func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOption) (Info, error) {
-	return c.core.Append(ctx, key, data, unwrap(opts)...)
+	return described(c.core.Append(ctx, key, data, unwrap(opts)...))
 }
 
 // OpenAppend is like [Client.Create], but the Writer starts with the key's current value, if any.
-// It fails with [ErrConflict], at the latest in Close, if the key is written to in the meantime. The
-// value becomes a log; see [AsLog].
+// It fails with [ErrConflict], at the latest in Close, if the key is written to in the meantime.
+//
+// An origin gets the newest version of an appended value about every 30 seconds, and at once for a flush or a
+// later delete. Later puts of other keys do not wait for it.
 //
 // The value keeps its attributes and expiry time unless opts set them. The bytes of a
 // large value are not moved, except that a run of small appends is rewritten as one piece from time
@@ -91,7 +118,7 @@ func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption
 	return wrap[Writer](c.core.OpenAppend(ctx, key, unwrap(opts)...))
 }
 
-// Writer streams a value of any size in bounded memory. Nothing is visible until Close, which
+// A Writer streams a value of any size in bounded memory. Nothing is visible until Close, which
 // replaces the key's value atomically. After any error the Writer is aborted and Close returns that
 // error. A Writer is not safe for concurrent use.
 type Writer struct{ core *core.Writer }
@@ -116,19 +143,6 @@ func (w *Writer) Write(p []byte) (n int, err error) { return w.core.Write(p) }
 // storage quota, for as long as the new value exists. Any other source is read and written.
 func (w *Writer) CopyRange(r *Reader, off, n int64) error { return w.core.CopyRange(r.core, off, n) }
 
-// Rewind empties the Writer and returns a Reader of the bytes that it held, without making them
-// visible. It lets a caller revise what it has streamed, by passing the ranges to keep to
-// [Writer.CopyRange]. The Reader is valid until the Writer is closed or aborted, and its Info has
-// only a size. The caller must close it.
-//
-// The discarded bytes, rounded up to a chunk, count against the storage quota for as long as the
-// value exists. A Writer of a part cannot be rewound.
-func (w *Writer) Rewind() (*Reader, error) { return wrap[Reader](w.core.Rewind()) }
-
-// SetModTime is like the option [ModTime], for a time that is not known when the Writer is created.
-// An invalid time aborts the Writer.
-func (w *Writer) SetModTime(t time.Time) { w.core.SetModTime(t) }
-
 // Size returns the length in bytes of the value so far.
 func (w *Writer) Size() int64 { return w.core.Size() }
 
@@ -142,12 +156,12 @@ func (w *Writer) Close() error { return w.core.Close() }
 
 // Info returns the size, version, ETag and digest of the value after a successful Close. A part has
 // no version.
-func (w *Writer) Info() Info { return w.core.Info() }
+func (w *Writer) Info() Info { return infoOf(w.core.Info()) }
 
 // Abort discards the data and leaves the key unchanged. It does nothing after Close.
 func (w *Writer) Abort() { w.core.Abort() }
 
-// Multipart is a value that is written in parts, in any order and by any number of clients that may
+// A Multipart is a value that is written in parts, in any order and by any number of clients that may
 // write to the namespace. The key is unchanged until [Multipart.Complete].
 //
 // The cluster stores it as a multipart blob and has all of its state, so a Multipart is only a name
@@ -167,10 +181,12 @@ func (c *Client) Multipart(key []byte, id string) *Multipart {
 	return &Multipart{c.core.Multipart(key, id)}
 }
 
-// ListMultiparts returns the open multipart blobs whose keys start with prefix, in order of key
-// and then age. It asks every shard.
-func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
-	return c.core.ListMultiparts(ctx, prefix)
+// A Part describes one part of a [Multipart].
+type Part struct {
+	Number  int       // from 1 to MaxParts
+	Size    int64     // in bytes
+	ETag    string    // as in Info
+	ModTime time.Time // set only by Multipart.Parts
 }
 
 // ID returns the string by which other clients can name the blob. See [Client.Multipart].
@@ -178,50 +194,59 @@ func (m *Multipart) ID() string { return m.core.ID() }
 
 // CreatePart returns a Writer for the part with the given number. Close commits the part and
 // replaces any other with that number. [Writer.CopyRange] fills a part from an existing value. The
-// Writer fails with [ErrValueTooLarge] beyond [MaxPartSize].
+// Writer fails with [ErrInvalid] beyond [MaxPartSize].
 func (m *Multipart) CreatePart(ctx context.Context, number int) (*Writer, error) {
 	return wrap[Writer](m.core.CreatePart(ctx, number))
 }
 
 // PutPart is like [Multipart.CreatePart] for data that is in memory.
 func (m *Multipart) PutPart(ctx context.Context, number int, data []byte) (Part, error) {
-	return m.core.PutPart(ctx, number, data)
+	part, err := m.core.PutPart(ctx, number, data)
+	return Part(part), err
 }
 
 // Parts returns the committed parts in order of their numbers.
-func (m *Multipart) Parts(ctx context.Context) ([]Part, error) { return m.core.Parts(ctx) }
+func (m *Multipart) Parts(ctx context.Context) ([]Part, error) {
+	parts, err := m.core.Parts(ctx)
+	return convert(parts, func(p *kvd.Part) Part { return Part(*p) }), err
+}
 
 // Complete atomically stores the concatenation of the given parts, in the given order, and discards
 // all other parts. It moves no bytes. It describes the value as [Writer.Info] does, and can be
 // repeated for as long as the key has that value.
 //
 // Each part needs a Number; its ETag and Size are checked unless they are zero. A part that is
-// missing, listed twice or different gives [ErrInvalidPart]. After that error or [ErrConflict], the
+// missing, listed twice or different gives [ErrInvalid]. After that error or [ErrConflict], the
 // blob is still open and has all its parts.
 func (m *Multipart) Complete(ctx context.Context, parts []Part, opts ...WriteOption) (Info, error) {
-	return m.core.Complete(ctx, parts, unwrap(opts)...)
+	unwrapped := convert(parts, func(p *Part) kvd.Part { return kvd.Part(*p) })
+	return described(m.core.Complete(ctx, unwrapped, unwrap(opts)...))
 }
 
 // Abort discards the blob and its parts. It does not undo a Complete that runs at the same time.
 func (m *Multipart) Abort(ctx context.Context) error { return m.core.Abort(ctx) }
 
-// WritesBack reports whether the Client is writable and has an origin.
-//
-// A write or delete of such a Client returns once it is on the disks of two nodes, and is dirty until
-// the cluster has repeated it in the origin. It takes effect there only after all that were acknowledged before it
-// began, except for logs (see [AsLog]). It replaces whatever the origin has, unless it has a condition,
-// appends, or has waited for more than ten minutes. Nor does it replace an object that kvd has written
-// without this cluster, unless that is known to be older. Keys must be relative paths, and values cannot
-// expire. At the namespace's dirty limit, writes wait for the origin and then fail with [ErrDirtyLimit].
-// The Client logs a warning once a minute while its writes wait, or while uploads are blocked.
-//
-// A Client that opens a URL declares that as its directory. Changes are ordered only if the directory of one
-// writer contains that of the other, so open one that has all of a job's checkpoints, and no other job's.
-// A new value above 1 MiB begins when its [Writer] is created, so create a completion file of that size last.
-func (c *Client) WritesBack() bool { return c.core.WritesBack() }
+// A Backlog describes writes and deletes that the origin does not have yet.
+type Backlog struct {
+	Changes    int64         // the number of writes and deletes
+	Bytes      int64         // their size
+	SentBytes  int64         // the part of Bytes sent ahead as parts of large values
+	Age        time.Duration // of the oldest
+	Limit      int64         // the namespace's dirty limit, in bytes
+	BlockedKey string        // the key of the oldest change that is failing
+	Err        error         // why it fails, or nil
+	Loss       error         // an ErrPossibleLoss that has not been acknowledged, or nil
+
+	// The next two describe the namespace's whole life.
+	Replaced     int64  // other programs' objects that it overwrote or deleted
+	LastReplaced string // the key of the latest
+}
 
 // Backlog describes all dirty writes and deletes in the Client's namespace.
-func (c *Client) Backlog(ctx context.Context) (Backlog, error) { return c.core.Backlog(ctx) }
+func (c *Client) Backlog(ctx context.Context) (Backlog, error) {
+	backlog, err := c.core.Backlog(ctx)
+	return Backlog(backlog), err
+}
 
 // Flush waits until the origin has every write and delete under prefix that was acknowledged before the
 // call. That includes those of other clients, whatever their grants, so the Client need not be writable.
@@ -237,5 +262,8 @@ func (c *Client) Backlog(ctx context.Context) (Backlog, error) { return c.core.B
 // earlier loss that has not been acknowledged, it waits for the other changes and then returns
 // [ErrPossibleLoss]. With Config.Writable it ignores earlier rollbacks, so that a job can restart unattended.
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
-	return c.core.Flush(ctx, prefix, progress)
+	if progress == nil {
+		return c.core.Flush(ctx, prefix, nil)
+	}
+	return c.core.Flush(ctx, prefix, func(b kvd.Backlog) { progress(Backlog(b)) })
 }

@@ -80,7 +80,7 @@ func fromKVD(c *client.Client) batchReader {
 			if r.Err != nil {
 				return nil, fmt.Errorf("read %s: %w", batch[i].Key, r.Err)
 			}
-			contents[i] = r.Value.Data
+			contents[i] = r.Value
 		}
 		return contents, nil
 	}

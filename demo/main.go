@@ -62,7 +62,7 @@ func main() {
 	pflag.StringVar(&s.tree, "tree", "", "directory whose files are the dataset (default: Go's source tree)")
 	pflag.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
 	pflag.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one for each of the three nodes (default: loopback)")
-	pflag.BoolVar(&s.counters, "counters", false, "also print the read protocol's counters for each epoch")
+	pflag.BoolVar(&s.counters, "counters", false, "also print the client's counters after each epoch")
 	pflag.Parse()
 
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.

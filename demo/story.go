@@ -42,7 +42,7 @@ func (s *story) tell(ctx context.Context) error {
 	if err := s.readEpochs(ctx); err != nil {
 		return err
 	}
-	transports := describeTransports(s.reader.Stats().Peers)
+	transports := describeTransports(s.reader.Stats().Transports)
 	if err := s.saveCheckpoint(ctx); err != nil {
 		return err
 	}
@@ -85,11 +85,11 @@ func (s *story) surviveFailures(ctx context.Context) error {
 		return err
 	}
 	start := time.Now()
-	value, err := s.writer.Get(ctx, []byte(c.key))
+	item, err := s.writer.Get(ctx, []byte(c.key))
 	if err != nil {
 		return fmt.Errorf("read %s after killing a node: %w", c.key, err)
 	}
-	if !bytes.Equal(value.Data, c.content) {
+	if !bytes.Equal(item.Value, c.content) {
 		return fmt.Errorf("read %s after killing a node: the contents differ", c.key)
 	}
 	s.print("read it from the other two nodes", start, "nothing lost")
@@ -108,16 +108,14 @@ func (s *story) print(step string, start time.Time, outcome string) {
 
 func (s *story) epoch(ctx context.Context, step string, read batchReader) error {
 	requests := s.s3.Counts().Requests()
-	before := s.reader.Stats()
 	start := time.Now()
 	if err := s.data.epoch(ctx, read); err != nil {
 		return fmt.Errorf("%s: %w", step, err)
 	}
 	s.print(step, start, humanize.Comma(s.s3.Counts().Requests()-requests)+" requests to the bucket")
-	if stats := s.reader.Stats().Sub(before); s.counters && stats.ChunkBytes > 0 {
-		fmt.Fprintf(s.out,
-			"      chunks: %+v\n      %d one-sided READs, %d index queries, %d of %d bytes over gRPC, retries: %v\n",
-			stats.Chunks, stats.TotalReads(), stats.Queries, stats.ChunkRPCBytes, stats.ChunkBytes, stats.Retries)
+	if s.counters {
+		stats := s.reader.Stats()
+		fmt.Fprintf(s.out, "      so far, chunks by source: %v; bytes by transport: %v\n", stats.Chunks, stats.Bytes)
 	}
 	return nil
 }
@@ -155,12 +153,10 @@ func (s *story) flush(ctx context.Context, step string, c checkpoint) error {
 
 var transportNames = map[string]string{"shm": "shared memory", "verbs": "RDMA", "tcp": "TCP", "grpc": "gRPC"}
 
-func describeTransports(peers []client.PeerStats) string {
+func describeTransports(transports map[string]string) string {
 	var names []string
-	for _, p := range peers {
-		if p.Transport != "" {
-			names = append(names, transportNames[p.Transport])
-		}
+	for _, transport := range transports {
+		names = append(names, transportNames[transport])
 	}
 	slices.Sort(names)
 	return strings.Join(slices.Compact(names), " and ")

@@ -173,10 +173,10 @@ func TestCleanupLeavesARunningJobItsAnswers(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
 		cfg, _ := s.grant("runs/")
 		cfg.Namespace = labURL + "runs/running/"
-		cfg.TTL = 24 * time.Hour
+		cfg.MaxAge = 24 * time.Hour
 		client := s.open(cfg)
 		defer client.Close()
-		running := client.CacheListings(cfg.TTL)
+		running := client.CacheListings(cfg.MaxAge)
 		s.save(running, "model", "weights")
 		_, err := running.Stat(s.ctx, []byte("next"))
 		require.ErrorIs(t, err, kvd.ErrNotFound)
@@ -388,7 +388,7 @@ func TestCleanupSplitsWrittenDirectoriesAgain(t *testing.T) {
 		for _, cfg := range []core.Config{team, wide} {
 			cfg.Namespace = team.Namespace
 			cfg.Writable = false
-			cfg.TTL = time.Hour
+			cfg.MaxAge = time.Hour
 			c := s.open(cfg)
 			defer c.Close()
 			s.requireFile(c, "0/model", "old")

@@ -423,7 +423,7 @@ func TestOldAnswerEndsWithRecord(t *testing.T) {
 		for i := range keys {
 			keys[i] = w.write(fmt.Sprint("run/old-", i), 1)
 		}
-		w.cfg.TTL = time.Hour
+		w.cfg.MaxAge = time.Hour
 		reader := w.dial("runs").CacheListings(time.Hour)
 		time.Sleep(time.Second)
 		_, err := reader.Stat(w.ctx, keys[0])

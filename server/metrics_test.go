@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/client/clientprom"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/internal/sdk/promstats"
 )
 
 // Metrics can be gathered from a running node and from a stopped one.
@@ -74,7 +74,7 @@ func TestReferenceMetrics(t *testing.T) {
 	require.NoError(t, err)
 	defer func() { require.NoError(t, cl.Close()) }()
 	clientRegistry := prometheus.NewRegistry()
-	clientRegistry.MustRegister(clientprom.Collector(cl))
+	clientRegistry.MustRegister(promstats.Collector(cl.Stats))
 
 	want := fmt.Sprintf(metricsReference, metricsTable(t, n.metrics.registry.Registry), metricsTable(t, clientRegistry))
 	if os.Getenv("KVD_UPDATE_DOCS") == "1" {

@@ -39,7 +39,7 @@ func (w placedFixture) openGateway() directoryClient {
 	timeline, err := w.admin.GatewayTimeline(w.ctx)
 	require.NoError(w.t, err)
 	defer func() { w.cfg.Timeline = "" }()
-	w.cfg.Timeline = timeline
+	w.cfg.Timeline = kvd.Timeline(timeline)
 	return w.openDirectory(0, "", true)
 }
 

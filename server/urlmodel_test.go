@@ -132,13 +132,13 @@ func startLocalCache(t *testing.T, store origin.Store) localCache {
 func (l localCache) open(ctx context.Context, cfg core.Config) (urlmodel.Session, error) {
 	reader := l.node
 	reader.Namespace = cfg.Namespace
-	reader.TTL = cfg.TTL
+	reader.MaxAge = cfg.MaxAge
 	if !cfg.Writable {
 		return urlmodel.OpenSDK(ctx, reader)
 	}
 	url := strings.TrimSuffix(cfg.Namespace, "/") + "/"
 	dir := strings.TrimSuffix(strings.TrimPrefix(url, l.store.URL), "/")
-	writer := core.Config{Config: kvd.Config{Namespace: url, TTL: cfg.TTL, CallTimeout: time.Minute}}
+	writer := core.Config{Config: kvd.Config{Namespace: url, MaxAge: cfg.MaxAge, CallTimeout: time.Minute}}
 	writer.Direct = &core.DirectConfig{
 		Store:     origin.Store{URL: url, Open: func(string) (origin.Driver, error) { return l.store.Open(dir) }},
 		DialCache: func(ctx context.Context) (*core.Client, error) { return core.Dial(ctx, reader) },

@@ -2,16 +2,15 @@ package kvd
 
 import "time"
 
-// RevisionInfo describes a revision.
+// RevisionInfo is the internal form of client.RevisionInfo.
 type RevisionInfo struct {
-	ID      string    `json:"id"`
-	Tags    []string  `json:"tags"`
-	Prefix  string    `json:"prefix"` // relative to the Client's URL
-	Created time.Time `json:"created"`
-	Objects int64     `json:"objects"`
-	Bytes   int64     `json:"bytes"`
-	// IndexBytes is the size of one replica of the revision's index, which it may share with others.
-	IndexBytes int64 `json:"index_bytes"`
+	ID         string    `json:"id"`
+	Tags       []string  `json:"tags"`
+	Prefix     string    `json:"prefix"`
+	Created    time.Time `json:"created"`
+	Objects    int64     `json:"objects"`
+	Bytes      int64     `json:"bytes"`
+	IndexBytes int64     `json:"index_bytes"`
 }
 
 // Change is a difference between two revisions. Old is nil if the object was added, and New is nil
@@ -21,46 +20,33 @@ type Change struct {
 	Old, New *Item
 }
 
-// Job is the state of a task that a node performs for a cache namespace. A job continues if its
-// client goes away, and another node takes it over if its node fails. Ending the context of the call
-// that started it therefore only stops the wait; see Client.CancelJob.
+// Job is the internal form of client.Job.
 type Job struct {
-	ID       string    `json:"id"`
-	Kind     string    `json:"kind"` // list, warm, measure or find
-	Prefix   string    `json:"prefix"`
-	Node     uint64    `json:"node"`
-	Started  time.Time `json:"started"`
-	Finished time.Time `json:"finished,omitzero"` // zero while the job is running
-	Err      error     `json:"-"`
-	// Revision is the ID of the revision of Prefix that the job has listed, warmed or looked for.
-	Revision string `json:"revision"`
-
-	// Objects and Bytes count what has been listed or warmed so far.
-	Objects int64 `json:"objects"`
-	Bytes   int64 `json:"bytes"`
-	// Skipped counts the origin's names that are not valid keys, and SkippedExample explains one.
-	Skipped        int64  `json:"skipped"`
-	SkippedExample string `json:"skipped_example,omitempty"`
-
-	// PendingUploads counts the writes and deletes that must reach the origin before a warm-up lists it.
-	PendingUploads int64 `json:"pending_uploads,omitempty"`
-
-	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
-	TotalObjects int64 `json:"total_objects"`
-	TotalBytes   int64 `json:"total_bytes"`
-	Failed       int64 `json:"failed"`        // objects that could not be fetched
-	FetchedBytes int64 `json:"fetched_bytes"` // the part of Bytes that was not cached already
-	CachedBytes  int64 `json:"cached_bytes"`  // the part of TotalBytes that was cached at the end
+	ID             string    `json:"id"`
+	Kind           string    `json:"kind"`
+	Prefix         string    `json:"prefix"`
+	Node           uint64    `json:"node"`
+	Started        time.Time `json:"started"`
+	Finished       time.Time `json:"finished,omitzero"`
+	Err            error     `json:"-"`
+	Revision       string    `json:"revision"`
+	Objects        int64     `json:"objects"`
+	Bytes          int64     `json:"bytes"`
+	Skipped        int64     `json:"skipped"`
+	SkippedExample string    `json:"skipped_example,omitempty"`
+	PendingUploads int64     `json:"pending_uploads,omitempty"`
+	TotalObjects   int64     `json:"total_objects"`
+	TotalBytes     int64     `json:"total_bytes"`
+	Failed         int64     `json:"failed"`
+	FetchedBytes   int64     `json:"fetched_bytes"`
+	CachedBytes    int64     `json:"cached_bytes"`
 }
 
-// WarmOptions configures Client.Warm.
+// WarmOptions is like client.WarmOptions.
 type WarmOptions struct {
-	// BytesPerSecond limits the average rate at which the cluster reads the origin. Zero is unlimited.
 	BytesPerSecond int64
-	// MeasureOnly fetches nothing and only reports Job.CachedBytes.
-	MeasureOnly bool
-	// Progress, if set, is called several times per second and never concurrently. It must not block.
-	Progress func(Job)
+	MeasureOnly    bool
+	Progress       func(Job)
 }
 
 // A Timeline identifies the history of a namespace that Client.WritesBack, as of when a Client was
@@ -76,18 +62,16 @@ type Timeline string
 // MaxTimelineSize is the length in bytes of the longest [Timeline].
 const MaxTimelineSize = 128
 
-// Backlog describes writes and deletes that the origin does not have yet.
+// Backlog is the internal form of client.Backlog.
 type Backlog struct {
-	Changes    int64         `json:"changes"`               // the number of writes and deletes
-	Bytes      int64         `json:"bytes"`                 // their size
-	SentBytes  int64         `json:"sent_bytes"`            // the part of Bytes sent ahead as parts of large values
-	Age        time.Duration `json:"age_ns"`                // of the oldest
-	Limit      int64         `json:"limit_bytes"`           // the namespace's dirty limit, in bytes
-	BlockedKey string        `json:"blocked_key,omitempty"` // the key of the oldest change that is failing
-	Err        error         `json:"-"`                     // why it fails, or nil
-	Loss       error         `json:"-"`                     // an [ErrPossibleLoss] that has not been acknowledged, or nil
-
-	// The next two describe the namespace's whole life.
-	Replaced     int64  `json:"replaced_objects"`            // other programs' objects that it overwrote or deleted
-	LastReplaced string `json:"last_replaced_key,omitempty"` // the key of the latest
+	Changes      int64         `json:"changes"`
+	Bytes        int64         `json:"bytes"`
+	SentBytes    int64         `json:"sent_bytes"`
+	Age          time.Duration `json:"age_ns"`
+	Limit        int64         `json:"limit_bytes"`
+	BlockedKey   string        `json:"blocked_key,omitempty"`
+	Err          error         `json:"-"`
+	Loss         error         `json:"-"`
+	Replaced     int64         `json:"replaced_objects"`
+	LastReplaced string        `json:"last_replaced_key,omitempty"`
 }

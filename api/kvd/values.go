@@ -16,36 +16,22 @@ const (
 	MaxMetadataSize = layout.MaxMetadataSize
 )
 
-// Info describes one version of a value. The caller owns its maps.
+// Info is like client.Info, which documents the fields.
 type Info struct {
-	Size    int64     // in bytes
-	Version uint64    // as in [Value]
-	Expires time.Time // zero if the value does not expire
-	// ModTime is when the value was written, in whole milliseconds by the clock of its shard's
-	// leader, unless the writer chose a time with client.ModTime. In a cache namespace it is the origin's
-	// time. Clocks can go backward, so it does not order writes; see [Item.WriteOrder].
-	ModTime time.Time
-	// ETag changes whenever the contents do. Unlike Version, it survives a rename and a restore
-	// from backup. It is an opaque string of ASCII letters, digits and hyphens, without the quotes
-	// that HTTP requires. Different tags do not imply different contents.
-	ETag string
-	// Digest is the big-endian 128-bit XXH3 hash of the contents. It detects accidental
-	// differences, not deliberate ones. It is zero if it is unknown, as in a cache namespace.
-	Digest [16]byte
-
-	// These are the value's attributes, as set by client.ContentType, client.Metadata and client.Headers. For those of
-	// an origin object, use client.WithAttributes or client.Reader.Stat.
-	ContentType string
-	Metadata    map[string]string
-	Headers     map[string]string
-	// AttributesUnknown means that those were asked for, but the origin failed to answer.
+	Size              int64
+	Version           uint64
+	Expires           time.Time
+	ModTime           time.Time
+	ETag              string
+	Digest            [16]byte
+	ContentType       string
+	Metadata          map[string]string
+	Headers           map[string]string // as set by core.Headers
 	AttributesUnknown bool
-
-	// Dirty means that the origin does not have this value yet. See Client.WritesBack.
-	Dirty bool
+	Dirty             bool
 }
 
-// The names that client.Headers accepts. They and their values are those of S3, whatever the origin is.
+// The names that core.Headers accepts. They and their values are those of S3, whatever the origin is.
 const (
 	HeaderCacheControl       = layout.CacheControl       // Cache-Control
 	HeaderContentDisposition = layout.ContentDisposition // Content-Disposition
@@ -101,15 +87,13 @@ type Item struct {
 	Handle []byte
 }
 
-// Skipped describes the names in an origin that a listing omits because kvd cannot serve them: names that are
-// not valid keys, symbolic links that cannot be followed, and special files. Directory markers do not count,
-// and a directory may count as one name.
+// Skipped is the internal form of client.Skipped.
 type Skipped struct {
 	Count   int64
-	Example string // names one of them, and says why it is omitted
+	Example string
 }
 
-// A Range is the Length bytes at Offset in a key's value.
+// Range is the internal form of client.Range.
 type Range struct {
 	Key            []byte
 	Offset, Length int64
@@ -132,12 +116,12 @@ const (
 	MaxPartSize = layout.MaxPartSize // in bytes
 )
 
-// Part describes one part of a multipart blob.
+// Part is the internal form of client.Part.
 type Part struct {
 	Number  int
-	Size    int64     // in bytes
-	ETag    string    // see Info.ETag
-	ModTime time.Time // set only by Multipart.Parts
+	Size    int64
+	ETag    string
+	ModTime time.Time
 }
 
 // MultipartInfo describes an open multipart blob.

@@ -135,9 +135,10 @@ func (r *route) Abandon(ctx context.Context, last error) error {
 	case last == nil:
 		return fmt.Errorf("%s: %w: %w", r.op, client.ErrUnavailable, ctx.Err())
 	case refused: // report the cause rather than the timeout
-		return fmt.Errorf("%s: %w", r.op, last)
+		return conn.WithContextError(fmt.Errorf("%s: %w", r.op, last), ctx.Err())
 	}
-	return fmt.Errorf("%s: %w", r.op, conn.Join(sortFailures(r.a.addresses(), r.failures)))
+	failures := conn.Join(sortFailures(r.a.addresses(), r.failures))
+	return conn.WithContextError(fmt.Errorf("%s: %w", r.op, failures), ctx.Err())
 }
 
 // Permanent implements leader.Route. If a configured endpoint belongs to another cluster, the
@@ -176,7 +177,7 @@ func retriesExhausted(ctx context.Context, failures []error) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return context.Canceled
 	}
-	return conn.Join(failures)
+	return conn.WithContextError(conn.Join(failures), ctx.Err())
 }
 
 func (a *Client) call(ctx context.Context, addr string, f rpcFunc) error {
@@ -190,7 +191,7 @@ func (a *Client) callWithTimeout(ctx context.Context, addr string, limit time.Du
 		return err
 	}
 	if failures := a.pool.Discover(ctx); failures != nil {
-		return conn.Join(failures)
+		return conn.WithContextError(conn.Join(failures), ctx.Err())
 	}
 	attempt, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

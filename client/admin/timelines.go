@@ -4,17 +4,16 @@ import (
 	"context"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
-// GatewayTimeline returns a value of client.Config.Timeline for a program that serves running jobs without
-// knowing when they began. It is valid in all namespaces, and needs no quorum.
+// GatewayTimeline is for kvd-s3, which serves running jobs without knowing when they began. It returns the
+// timeline on which that opens its clients. It is valid in all namespaces, and needs no quorum.
 //
 // A later replacement of the cluster fences the clients that have it, but a rollback does not. Instead, their
-// changes fail with [client.ErrPossibleLoss] under the URL of any writer whose loss is still reported. The
+// changes fail with client.ErrPossibleLoss under the URL of any writer whose loss is still reported. The
 // timeline of such a client is also fenced by a drop of its namespace, so pass that on to the namespace's next client.
-func (a *Client) GatewayTimeline(ctx context.Context) (client.Timeline, error) {
+func (a *Client) GatewayTimeline(ctx context.Context) (string, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var timeline *kvdv1.Timeline
@@ -30,5 +29,5 @@ func (a *Client) GatewayTimeline(ctx context.Context) (client.Timeline, error) {
 		return "", err
 	}
 	timeline.Gateway = true
-	return conn.FormatTimeline(timeline), nil
+	return string(conn.FormatTimeline(timeline)), nil
 }

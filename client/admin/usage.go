@@ -62,7 +62,7 @@ func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []s
 			u.ReadFromDisk += share.GetMissBytes() - share.GetOriginBytes()
 			u.ReadFromOrigin += share.GetOriginBytes()
 			if b := share.GetBacklog(); b != nil {
-				u.Backlog = new(conn.BacklogOf(b))
+				u.Backlog = new(client.Backlog(conn.BacklogOf(b)))
 			}
 			usage[share.GetNamespaceId()] = u
 		}
@@ -88,7 +88,7 @@ func (a *Client) Backlogs(ctx context.Context) (map[string]client.Backlog, error
 		if err != nil {
 			return nil, err
 		}
-		backlogs[ns.Name] = conn.BacklogOf(b)
+		backlogs[ns.Name] = client.Backlog(conn.BacklogOf(b))
 	}
 	return backlogs, nil
 }

@@ -21,6 +21,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/shellword"
@@ -132,7 +133,7 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 		return err
 	}
 	var b *backupRun
-	var backlogs map[string]kvd.Backlog
+	var backlogs map[string]client.Backlog
 	err = s.withSteps(cmd, func(ctx, first context.Context, a *admin.Client) (err error) {
 		b = &backupRun{admin: a, out: out, progress: newProgress(cmd.ErrOrStderr(), "backup")}
 		defer b.progress.finish()

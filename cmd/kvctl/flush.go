@@ -162,7 +162,7 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 		if b := backlogs[name]; b.Changes > 0 {
 			fmt.Fprintf(out, "warning: the bucket of %s lacks %s; "+
 				"run kvctl -n %s flush before you stop the other nodes\n",
-				objecturl.Describe(name), backlogText(b), shellword.Quote(name))
+				objecturl.Describe(name), backlogText(kvd.Backlog(b)), shellword.Quote(name))
 		}
 	}
 }

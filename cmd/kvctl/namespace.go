@@ -324,6 +324,19 @@ type usageJSON struct {
 	Backlog *kvd.Backlog `json:"backlog,omitempty"`
 }
 
+func newUsageJSON(u admin.Usage) *usageJSON {
+	return &usageJSON{
+		Keys:           u.Keys,
+		StoredBytes:    u.StoredBytes,
+		MemoryBytes:    u.MemoryBytes,
+		DiskTierBytes:  u.DiskTierBytes,
+		ReadFromMemory: u.ReadFromMemory,
+		ReadFromDisk:   u.ReadFromDisk,
+		ReadFromOrigin: u.ReadFromOrigin,
+		Backlog:        (*kvd.Backlog)(u.Backlog),
+	}
+}
+
 // printNamespaces prints each namespace's settings. If usage is not nil, it also prints the usage
 // statistics.
 func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, usage map[uint32]admin.Usage) error {
@@ -348,7 +361,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 				PossibleLoss:  n.PossibleLoss,
 			}
 			if u, ok := usage[n.ID]; ok {
-				row.Usage = (*usageJSON)(&u)
+				row.Usage = newUsageJSON(u)
 			}
 			rows = append(rows, row)
 		}
@@ -411,7 +424,7 @@ func keysText(n admin.Namespace, u admin.Usage) string {
 func storedText(u admin.Usage) string {
 	text := humanize.IBytes(u.StoredBytes)
 	if b := u.Backlog; b != nil && b.Changes > 0 {
-		text += fmt.Sprintf("\nto upload: %s\noldest: %v", backlogText(*b), b.Age.Round(time.Second))
+		text += fmt.Sprintf("\nto upload: %s\noldest: %v", backlogText(kvd.Backlog(*b)), b.Age.Round(time.Second))
 	}
 	if b := u.Backlog; b != nil && b.Replaced > 0 {
 		text += "\nreplaced: " + plural(uint64(b.Replaced), "outside object")

@@ -75,7 +75,7 @@ func flushCluster(running context.Context, cfg core.Config, out io.Writer) error
 			continue
 		}
 		cfg.Namespace = name
-		errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], out))
+		errs = append(errs, flushNamespace(ctx, cfg, kvd.Backlog(backlogs[name]), out))
 	}
 	return errors.Join(errs...)
 }

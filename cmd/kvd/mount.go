@@ -250,7 +250,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	dial.ClientName = cfg.Name
 	dial.CallTimeout = cfg.Timeout
 	ttl := cmp.Or(cfg.TTL, filesystem.DefaultTTL(s.writable))
-	dial.TTL = filesystem.SplitTTL(ttl).Long
+	dial.MaxAge = filesystem.SplitTTL(ttl).Long
 	if s.writable {
 		dial.DialTimeout = time.Minute // the requests that write a test object may have to be repeated
 	}

@@ -189,7 +189,7 @@ func (s *server) dialOne(
 		Transport:      c.Transport,
 		ClientName:     c.Name,
 		Namespace:      namespace,
-		TTL:            history.TTL,
+		MaxAge:         history.TTL,
 		TLS:            s.tls,
 		Token:          s.token,
 		CallTimeout:    s.cfg.CallTimeout,

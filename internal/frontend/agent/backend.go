@@ -66,13 +66,14 @@ func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*cor
 func (s settings) config(name string, log *slog.Logger) (_ core.Config, err error) {
 	cfg := core.Config{Config: kvd.Config{
 		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, Writable: s.Writable,
-		ClusterID: s.ClusterID, Timeline: s.Timeline,
+		ClusterID: s.ClusterID,
 		Transport: s.Transport, RequireRDMA: s.RequireRDMA,
 		DialTimeout: s.Timeout, CallTimeout: s.Timeout,
 		Token: s.Token, TokenFile: s.TokenFile, AllowPlaintextToken: s.AllowPlaintextToken,
 		RequireTLS: s.RequireTLS, AllowPlaintextReads: s.AllowPlaintextReads,
 		ClientName: name, Logger: log,
 	}}
+	cfg.Timeline = s.Timeline
 	// fsspec also opens the URLs that it finds in paths, but never as writable.
 	cfg.DerivedURL = !s.Writable
 	files := kvd.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}

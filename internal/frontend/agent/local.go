@@ -16,24 +16,15 @@ import (
 var localNotice sync.Once
 
 func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*core.Client, local.Backend, error) {
-	var handle local.Backend
-	var err error
-	if s.Writable {
-		handle, err = local.OpenDirect(s.Namespace, local.Options{User: name, CheckWritable: true})
-	} else {
-		handle, err = local.Open(ctx, s.Namespace, local.Options{User: name})
-	}
-	if err != nil {
-		return nil, nil, err
-	}
-	c, err := handle.Dial(ctx, core.Config{Config: kvd.Config{
+	c, handle, err := local.Dial(ctx, core.Config{Config: kvd.Config{
+		Namespace:   s.Namespace,
+		Writable:    s.Writable,
 		DialTimeout: s.Timeout,
 		CallTimeout: s.Timeout,
 		ClientName:  name,
 		Logger:      log,
 	}})
 	if err != nil {
-		handle.Close()
 		return nil, nil, err
 	}
 	localNotice.Do(func() { log.Warn(local.Notice + "; set KVD_ENDPOINTS to use a cluster") })

@@ -26,6 +26,27 @@ type Backend interface {
 	Close()
 }
 
+// Dial returns a program's client of the URL in cfg.Namespace, and the Backend to close after it. The client
+// reads through the local cache and, if cfg.Writable, writes straight to the origin.
+func Dial(ctx context.Context, cfg core.Config) (*core.Client, Backend, error) {
+	var backend Backend
+	var err error
+	if cfg.Writable {
+		backend, err = OpenDirect(cfg.Namespace, Options{User: cfg.ClientName, CheckWritable: true})
+	} else {
+		backend, err = Open(ctx, cfg.Namespace, Options{User: cfg.ClientName})
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	c, err := backend.Dial(ctx, cfg)
+	if err != nil {
+		backend.Close()
+		return nil, nil, err
+	}
+	return c, backend, nil
+}
+
 // A DirectBackend serves one client that writes straight to the origin of a URL. It opens the local cache
 // only when that client first reads a value or a revision.
 type DirectBackend struct {
@@ -93,7 +114,7 @@ func (d *DirectBackend) Dial(ctx context.Context, cfg core.Config) (*core.Client
 		DialCache: func(ctx context.Context) (*core.Client, error) { return d.dialCache(ctx, cfg) },
 		Changed: func(key string) {
 			if err := location.Invalidate(key); err != nil {
-				direct.Logger.Warn("other programs on this host may not see a change until their TTL has passed",
+				direct.Logger.Warn("other programs on this host may not see a change until their cached answers expire",
 					"key", key, "err", err)
 			}
 		},

@@ -1,5 +1,5 @@
-// Package local serves URLs on a host that has no cluster. It is what mounts, the Python agent and kvctl link.
-// Package node has the server's side, which only kvd links.
+// Package local serves URLs on a host that has no cluster. Mounts, the Python agent, kvctl and package client/local
+// link it. Package node has the server's side, which only kvd links.
 //
 // # The local cache
 //

@@ -10,8 +10,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/clientprom"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/internal/sdk/promstats"
 )
 
 // idleTimeout is how long an unused connection, from a caller or to the cluster, is kept.
@@ -99,7 +99,7 @@ func (p *pool) dial(e *entry, serial int) {
 	p.timeline.keep(e.key.namespace, e.client)
 	labels := prometheus.Labels{"namespace": e.key.namespace, "client": strconv.Itoa(serial)}
 	registry := prometheus.WrapRegistererWith(labels, p.registry)
-	collector := clientprom.Collector(e.client)
+	collector := promstats.Collector(e.client.Stats)
 	registry.MustRegister(collector)
 	e.close = func() {
 		registry.Unregister(collector)

@@ -57,7 +57,7 @@ func (t *sharedTimeline) get(ctx context.Context, cfg core.Config) (kvd.Timeline
 	if err != nil {
 		return "", err
 	}
-	t.first.CompareAndSwap(nil, &timeline)
+	t.first.CompareAndSwap(nil, new(kvd.Timeline(timeline)))
 	return *t.first.Load(), nil
 }
 

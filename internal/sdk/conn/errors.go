@@ -58,6 +58,25 @@ func (e *Error) Is(target error) bool {
 	return target == kvd.ErrOriginCredentials && e.Detail.GetOriginCredentials()
 }
 
+// WithContextError returns err, which then also matches the error of a context if cause does. It is for an error
+// that must not wrap all of its cause, or that reports something more useful than a timeout. cause may be nil.
+func WithContextError(err, cause error) error {
+	for _, ended := range []error{context.Canceled, context.DeadlineExceeded} {
+		if errors.Is(cause, ended) {
+			return &contextError{err, ended}
+		}
+	}
+	return err
+}
+
+type contextError struct {
+	error
+	ended error
+}
+
+func (e *contextError) Unwrap() error        { return e.error }
+func (e *contextError) Is(target error) bool { return target == e.ended }
+
 // Cause describes err without the address of the node, if it came from one.
 func Cause(err error) string {
 	if e, ok := errors.AsType[*Error](err); ok {

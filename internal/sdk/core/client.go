@@ -62,7 +62,7 @@ func (c *Client) Unconfined() bool { return c.objects.Info().Unconfined }
 func (c *Client) Immutable() bool { return c.objects.Info().Immutable }
 
 // Reopen makes c and its views count as dialed now, for a new user of a shared Client. See
-// [Config.TTL].
+// client.Config.MaxAge.
 func (c *Client) Reopen() { c.latest().objects.Reopen() }
 
 // ClusterID returns the ID of the cluster that the Client is bound to, or "" if there is none.

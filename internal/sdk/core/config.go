@@ -28,6 +28,13 @@ type Config struct {
 	// and tcp. Client.Close closes each rdma.Initiator that the Client created from these
 	// providers.
 	Providers []rdma.Provider
+	// Timeline, if set, makes the Client stand in for the one that was opened on it, so
+	// that it is fenced whenever that one would be. It is for programs that dial again on behalf of a
+	// job that keeps running.
+	Timeline kvd.Timeline
+	// Requester is the ID under which the process has registered with its host's local cache, which then uses
+	// that process's credentials for the origin. Leave it empty for a cluster.
+	Requester string
 }
 
 // LocalEndpoint stands for the address of the local cache in Config.Endpoints.
@@ -50,7 +57,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DialTimeout, 30*time.Second)
 	setDefault(&c.ConnectTimeout, 2*time.Second)
 	setDefault(&c.CallTimeout, 5*time.Second)
-	setDefault(&c.TTL, time.Minute)
+	setDefault(&c.MaxAge, time.Minute)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -95,7 +102,7 @@ func (c Config) Validate() error {
 		value time.Duration
 	}{
 		{"DialTimeout", c.DialTimeout}, {"ConnectTimeout", c.ConnectTimeout}, {"CallTimeout", c.CallTimeout},
-		{"TTL", c.TTL},
+		{"MaxAge", c.MaxAge},
 	} {
 		if d.value < 0 {
 			errs = append(errs, fmt.Errorf("%w: %s %v must not be negative", kvd.ErrInvalid, d.name, d.value))

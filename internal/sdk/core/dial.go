@@ -44,7 +44,7 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 		Blobs:           blob.NewClient(cluster, window),
 		Locks:           locks,
 		Reservations:    lock.NewReservations(locks),
-		TTL:             cfg.TTL,
+		MaxAge:          cfg.MaxAge,
 		Invalidations:   cfg.Invalidations,
 		IndexCacheBytes: cfg.IndexCacheBytes,
 	}

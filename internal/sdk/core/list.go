@@ -51,13 +51,14 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 		Delimiter:  o.delimiter,
 		Limit:      o.limit,
 	}
+	c.narrow(&query, o)
 	query.Consistency = c.readOptions([]ReadOption{WithConsistency(o.consistency)}).Consistency
 	query.Skipped = (*object.Skipped)(o.skipped)
 	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {
 			return err
 		}
-		page := c.itemsOf(listed)
+		page, ended := o.clip(c.itemsOf(listed))
 		for len(page) > 0 {
 			items := nextBatch(page[:min(len(page), left)])
 			page = page[len(items):]
@@ -73,6 +74,9 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 			if err != nil || left == 0 {
 				return err
 			}
+		}
+		if ended {
+			break
 		}
 	}
 	return nil
@@ -168,6 +172,12 @@ func mergeListOptions(opts []ListOption) ListOption {
 	o := ListOption{}
 	for _, p := range opts {
 		o.keysOnly = o.keysOnly || p.keysOnly
+		if p.startAt != nil {
+			o.startAt = p.startAt
+		}
+		if p.endBefore != nil {
+			o.endBefore = p.endBefore
+		}
 		if p.startAfter != nil {
 			o.startAfter = p.startAfter
 		}

@@ -107,7 +107,9 @@ func TTL(d time.Duration) WriteOption { return WriteOption{ttl: d} }
 // ListOption configures a List call.
 type ListOption struct {
 	keysOnly    bool
+	startAt     []byte
 	startAfter  []byte
+	endBefore   []byte
 	delimiter   []byte
 	limit       int
 	skipped     *kvd.Skipped
@@ -116,6 +118,12 @@ type ListOption struct {
 
 // KeysOnly omits values from the results.
 func KeysOnly() ListOption { return ListOption{keysOnly: true} }
+
+// StartAt lists only key and greater keys. It must not be modified during the iteration.
+func StartAt(key []byte) ListOption { return ListOption{startAt: key} }
+
+// EndBefore lists only keys less than key, which must not be modified during the iteration.
+func EndBefore(key []byte) ListOption { return ListOption{endBefore: key} }
 
 // StartAfter lists only keys greater than key, which must not be modified during the iteration.
 func StartAfter(key []byte) ListOption { return ListOption{startAfter: key} }

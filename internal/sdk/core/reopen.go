@@ -39,7 +39,7 @@ func (r *replacement) open(ctx context.Context, cfg Config) (*Client, error) {
 	}
 	if r.client.Load() == nil {
 		if cfg.Writable {
-			cfg.TTL = time.Nanosecond // a writer's reads accept no earlier answers
+			cfg.MaxAge = time.Nanosecond // a writer's reads accept no earlier answers
 		}
 		cfg.Writable = false
 		cfg.Timeline = ""

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/blob"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -48,7 +49,8 @@ func (ns *Namespace) Rename(ctx context.Context, src, dst []byte, opts CopyOptio
 	_, err := ns.Delete(ctx, src, WriteOptions{IfVersion: c.sourceVersion})
 	if err != nil && !errors.Is(err, kvd.ErrConflict) {
 		// Do not wrap the cause, which may claim that the call had no effect.
-		return c.to, fmt.Errorf("rename: %w (%v); delete the source or rename it again", kvd.ErrSourceRemains, err)
+		remains := fmt.Errorf("rename: %w (%v); delete the source or rename it again", kvd.ErrSourceRemains, err)
+		return c.to, conn.WithContextError(remains, err)
 	}
 	return c.to, nil
 }

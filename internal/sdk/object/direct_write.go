@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -258,7 +259,8 @@ func (directDestination) writeMany(_ context.Context, b *write.Batch) []write.Re
 			}
 			r := &results[i]
 			if cause := context.Cause(stopped); cause != nil {
-				r.Err = fmt.Errorf("%w: not sent because another write failed: %v", kvd.ErrOriginUnavailable, cause)
+				notSent := fmt.Errorf("%w: not sent because another write failed: %v", kvd.ErrOriginUnavailable, cause)
+				r.Err = conn.WithContextError(notSent, cause)
 				return nil
 			}
 			r.Version, r.Err = b.Write(e)

@@ -18,7 +18,7 @@ import (
 // Freshness
 //
 // A client that reads no revision is live. It sees its namespace's acknowledged changes at once, and
-// otherwise what the origin had at some time after the client opened, and within its TTL.
+// otherwise what the origin had at some time after the client opened, and within its MaxAge.
 //
 // An answer is what the origin said about a key or a prefix. It is dated by when its request was
 // sent. Each lookup and listing has a cutoff, and uses only answers from that time or later, whether
@@ -170,7 +170,7 @@ type freshness struct {
 
 // maxAge returns how long before the call an answer may have been requested.
 //
-// The TTL does not apply to listings and absences, because a program often looks for a file just
+// MaxAge does not apply to listings and absences, because a program often looks for a file just
 // before another host writes it. Nor does it where checkpoints are read, which must not be a mix of
 // old and new files: in a writer, and in a directory that another namespace writes.
 func (f freshness) maxAge(name string, p purpose) time.Duration {

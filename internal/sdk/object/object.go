@@ -74,7 +74,7 @@ type Layers struct {
 	Writes    *write.Sender
 	Blobs     *blob.Client
 	Locks     *lock.Table
-	TTL       time.Duration // see freshness.go
+	MaxAge    time.Duration // see freshness.go
 
 	Reservations    *lock.Reservations
 	Invalidations   *invalidation.Table // may be nil
@@ -109,7 +109,7 @@ func NewNamespace(l Layers) *Namespace {
 		revisions: ns.revisions,
 		origin:    newLiveOrigin(l),
 		immutable: newImmutableOrigin(l, ns.revisions),
-		ages:      maxAges{ttl: l.TTL},
+		ages:      maxAges{ttl: l.MaxAge},
 	}
 	return ns
 }

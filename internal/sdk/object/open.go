@@ -17,7 +17,7 @@ import (
 // reads a value of one chunk ahead, which asks the origin only for bytes that it would soon be asked for. If
 // that fails, or the value is empty or larger, it gets a new answer.
 //
-// Opening that version again within the TTL is like keeping it open, and costs no request. Some programs open
+// Opening that version again within MaxAge is like keeping it open, and costs no request. Some programs open
 // a large file for each sample.
 
 // Open returns a Reader of the key's current value, and keeps its chunks from being collected until the

@@ -34,7 +34,7 @@ func Dial(ctx context.Context, cfg Config) (*Cluster, error) {
 	}
 	if err != nil {
 		_ = c.Close() // the dial error is more useful
-		return nil, fmt.Errorf("dial: %w", err)
+		return nil, conn.WithContextError(fmt.Errorf("dial: %w", err), ctx.Err())
 	}
 	pool.Renewal.OnDenial(c.connector.grants.judge)
 	return c, nil

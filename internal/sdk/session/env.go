@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // Env is what the components of one client share: the configuration, the clock and the lifetime.
@@ -81,7 +82,7 @@ func (e *Env) AbortError(ctx context.Context, op, why string, last error) error 
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", op, err)
 	case errors.Is(last, kvd.ErrDirtyLimit), errors.Is(last, kvd.ErrReadOnly):
-		return fmt.Errorf("%s: %w", op, last)
+		return conn.WithContextError(fmt.Errorf("%s: %w", op, last), err)
 	case last != nil:
 		return fmt.Errorf("%s: %w (%s): %w: %v", op, kvd.ErrUnavailable, why, context.DeadlineExceeded, last)
 	default:

@@ -145,11 +145,13 @@ func (s *Sender) WriteMany(ctx context.Context, b *Batch) []Result {
 			s.writeRun(ctx, b, r, results)
 			for _, i := range r.indexes {
 				switch err := results[i].Err; {
-				case errors.Is(err, context.DeadlineExceeded), errors.Is(err, kvd.ErrOutcomeUnknown):
-					down.Store(r.sh,
-						fmt.Errorf("%w: not sent because another write to shard %d failed: %v", kvd.ErrUnavailable, r.sh.ID, err))
+				case errors.Is(err, kvd.ErrDirtyLimit): // the shard answers, and may have room for later writes
 				case errors.Is(err, kvd.ErrReadOnly):
 					down.Store(r.sh, err)
+				case errors.Is(err, context.DeadlineExceeded), errors.Is(err, kvd.ErrOutcomeUnknown):
+					notSent := fmt.Errorf("%w: not sent because another write to shard %d failed: %v",
+						kvd.ErrUnavailable, r.sh.ID, err)
+					down.Store(r.sh, conn.WithContextError(notSent, err))
 				}
 			}
 		})

@@ -238,10 +238,7 @@ func (w *writeCall) finalError(err error) error {
 	if errors.Is(err, kvd.ErrOutcomeUnknown) {
 		return err
 	}
-	if errors.Is(err, context.Canceled) {
-		return fmt.Errorf("%s: %w: %w", w.op, kvd.ErrOutcomeUnknown, context.Canceled)
-	}
-	return fmt.Errorf("%s: %w (%v)", w.op, kvd.ErrOutcomeUnknown, err)
+	return conn.WithContextError(fmt.Errorf("%s: %w (%v)", w.op, kvd.ErrOutcomeUnknown, err), err)
 }
 
 // finish records what a response shows about the value's location.
@@ -277,7 +274,7 @@ func (w *writeCall) nextTicket(ctx context.Context) (Ticket, error) {
 			// but this caller has time left, try again.
 			end, bounded := ctx.Deadline()
 			late := errors.Is(r.Err, context.DeadlineExceeded) && (!bounded || time.Until(end) > 0)
-			if r.Err != nil && !late {
+			if r.Err != nil && (!late || errors.Is(r.Err, kvd.ErrReadOnly)) {
 				return Ticket{}, r.Err
 			}
 		}

@@ -51,14 +51,31 @@ func TestGuideKvctl(t *testing.T) {
 	}
 }
 
-// TestGuideSDK compiles and runs the guide's program.
+// saveGuideGo writes a block of the guide to a file, and returns its path.
+func saveGuideGo(t *testing.T, dir, name, block string) string {
+	file := filepath.Join(dir, name)
+	require.NoError(t, os.WriteFile(file, []byte(guideBlock(t, "using/store.md", block)), 0o600))
+	return file
+}
+
+// TestGuideSDK compiles and runs the guide's programs and its test.
 func TestGuideSDK(t *testing.T) {
 	c := sharedNodes(t)
 	root, err := filepath.Abs(moduleRoot)
 	require.NoError(t, err)
-	file := filepath.Join(tempDir(t), "main.go")
-	require.NoError(t, os.WriteFile(file, []byte(guideBlock(t, "using/store.md", "sdk")), 0o600))
-	r := c.runExample(t, root, "go", "run", file)
+	dir := tempDir(t)
+	program := saveGuideGo(t, dir, "main.go", "sdk")
+	r := c.runExample(t, root, "go", "run", program)
 	require.Zero(t, r.code, r.text())
-	require.Regexp(t, `^step \d+\n$`, r.stdout)
+	require.Equal(t, "[step/1 step/2]\n", r.stdout)
+
+	r = c.runExample(t, root, "go", "test", "-vet=off", program, saveGuideGo(t, dir, "main_test.go", "sdk-test"))
+	require.Zero(t, r.code, r.text())
+
+	data := tempDir(t)
+	require.NoError(t, os.WriteFile(filepath.Join(data, "a.json"), []byte("{}"), 0o600))
+	r = c.runExample(t, root, "env", "KVD_ENDPOINTS=", "KVD_CACHE_DIR="+tempDir(t),
+		"go", "run", saveGuideGo(t, dir, "local.go", "sdk-local"), "file://"+data)
+	require.Zero(t, r.code, r.text())
+	require.Equal(t, "a.json: {}\n", r.stdout)
 }

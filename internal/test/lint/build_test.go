@@ -4,6 +4,7 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -11,21 +12,36 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestClientsDoNotLinkTheServer also sees indirect imports, which TestImports does not.
-func TestClientsDoNotLinkTheServer(t *testing.T) {
-	list := exec.Command("go", "list", "-buildvcs=false", "-f", `{{.ImportPath}} {{join .Deps " "}}`,
-		"./client", "./cmd/kvctl", "./cmd/kvd-agent", "./cmd/kvd-csi", "./cmd/kvd-s3")
+// linked returns the packages that match a pattern among all that pkg imports, even indirectly, which
+// TestImports does not see.
+func linked(t *testing.T, pkg string, patterns ...string) []string {
+	list := exec.Command("go", "list", "-buildvcs=false", "-deps", modulePrefix+pkg)
 	list.Dir = "../../.."
 	list.Stderr = t.Output()
 	out, err := list.Output()
 	require.NoError(t, err)
-	require.NotEmpty(t, out)
-	for line := range strings.Lines(string(out)) {
-		packages := strings.Fields(line)
-		for _, dependency := range packages[1:] {
-			ofServer := matches(dependency, "github.com/cockroachdb/...", "go.etcd.io/raft/...", modulePrefix+"server/...")
-			assert.False(t, ofServer, "%s links %s", packages[0], dependency)
-		}
+	return slices.DeleteFunc(strings.Fields(string(out)), func(dep string) bool { return !matches(dep, patterns...) })
+}
+
+func TestClientsDoNotLinkTheServer(t *testing.T) {
+	server := []string{"github.com/cockroachdb/...", "go.etcd.io/raft/...", modulePrefix + "server/..."}
+	require.NotEmpty(t, linked(t, "client/kvdtest", server...))
+	for _, pkg := range []string{
+		"client", "client/admin", "client/clientprom", "client/local",
+		"cmd/kvctl", "cmd/kvd-agent", "cmd/kvd-csi", "cmd/kvd-s3",
+	} {
+		assert.Empty(t, linked(t, pkg, server...), pkg)
+	}
+}
+
+func TestOnlyPackageLocalLinksCloudLibraries(t *testing.T) {
+	cloud := []string{
+		"github.com/aws/...", "github.com/Azure/...", "cloud.google.com/...", "google.golang.org/api/...",
+		modulePrefix + "storage/origin/cloud",
+	}
+	for _, pkg := range sdk {
+		libraries := linked(t, pkg, cloud...)
+		assert.Equal(t, pkg == "client/local", len(libraries) > 0, "%s links %v", pkg, libraries)
 	}
 }
 

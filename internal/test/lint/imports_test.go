@@ -37,7 +37,7 @@ var layers = map[string][]string{
 
 	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
 	"internal/sdk": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
-		"listing", "blob", "revision", "object", "core", "clienttest", "sessiontest"},
+		"listing", "blob", "revision", "object", "core", "promstats", "clienttest", "sessiontest"},
 }
 
 // base may be imported by any package, so its packages import only each other.
@@ -74,7 +74,9 @@ var allowed = map[string][]string{
 	"client":            {core},
 	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "storage/origin", "internal/sdk/..."},
 	"client/admin":      {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
-	"client/clientprom": {"client"},
+	"client/clientprom": {"client", core, "internal/sdk/promstats"},
+	"client/kvdtest":    {"client", "server", "storage/origin"},
+	"client/local":      {core, "internal/frontend/local"},
 
 	"server/internal/clustertest": {"api/...", "server/internal/...", "internal/test/...", "raft", "storage/..."},
 	"internal/sdk/sessiontest":    {"internal/sdk/...", "internal/test/...", "rdma"},
@@ -90,7 +92,7 @@ var allowed = map[string][]string{
 	"internal/frontend/mount/filesystem": {core, "internal/frontend/mount/fuseconn"},
 	"internal/frontend/mount/fuseconn":   nil,
 	"internal/frontend/revisionfile":     {core, "internal/frontend/local"},
-	"internal/frontend/s3gateway":        {core, admin, "client/clientprom"},
+	"internal/frontend/s3gateway":        {core, admin, "internal/sdk/promstats"},
 
 	"internal/ops/doctor": {core, admin, "rdma/..."},
 	"internal/ops/health": {"api/...", core, admin},

@@ -56,7 +56,7 @@ func TestWriterInvalidatesItsKey(t *testing.T) {
 	handle, err := local.Open(t.Context(), b.url("/p"), local.Options{})
 	require.NoError(t, err)
 	defer handle.Close()
-	c, err := handle.Dial(t.Context(), core.Config{Config: kvd.Config{TTL: time.Hour}})
+	c, err := handle.Dial(t.Context(), core.Config{Config: kvd.Config{MaxAge: time.Hour}})
 	require.NoError(t, err)
 	defer func() { _ = c.Close() }()
 	reader := c.CacheListings(time.Hour)

@@ -86,7 +86,7 @@ func openLocal(ctx context.Context, cfg core.Config) (_ urlmodel.Session, err er
 	if err != nil {
 		return nil, err
 	}
-	c, err := url.Dial(ctx, core.Config{Config: kvd.Config{TTL: cfg.TTL}})
+	c, err := url.Dial(ctx, core.Config{Config: kvd.Config{MaxAge: cfg.MaxAge}})
 	if err != nil {
 		url.Close()
 		return nil, err

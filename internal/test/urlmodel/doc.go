@@ -16,7 +16,7 @@
 //   - A change in the cluster may be missed by other teams, and by sessions without the cluster, until
 //     it is flushed or a new revision in the cluster includes it.
 //   - A session may miss what has reached the bucket by another way since it opened, for at most its
-//     TTL. If it is writable, only its listings may.
+//     maximum age. If it is writable, only its listings may.
 //   - A writer may be refused where another team writes, but only as the rule for nested grants says
 //     (grants.go). A flush may fail there too.
 //   - A session whose token has lapsed until its cache was collected is fenced, but reads again.

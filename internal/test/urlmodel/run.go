@@ -66,7 +66,7 @@ type Config struct {
 	Operator core.Config
 	// Open opens a session, as [OpenSDK] does.
 	Open func(context.Context, core.Config) (Session, error)
-	// OpenLocal opens a session without the cluster. Its argument has only Namespace, Writable and TTL.
+	// OpenLocal opens a session without the cluster. Its argument has only Namespace, Writable and MaxAge.
 	OpenLocal func(context.Context, core.Config) (Session, error)
 	// TTLs are those from which each session chooses one.
 	TTLs []time.Duration

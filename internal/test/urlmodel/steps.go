@@ -120,7 +120,7 @@ func (r *run) connect(ctx context.Context, h *handle) (err error) {
 			cfg.TokenFile = h.user.tokenFile
 		}
 	}
-	cfg.TTL = h.ttl
+	cfg.MaxAge = h.ttl
 	cfg.Writable = h.writable
 	cfg.Namespace = r.cfg.URL + h.dir
 	if r.oneIn(2) {

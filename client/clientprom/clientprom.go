@@ -10,3 +10,16 @@
 //
 // This package is public: it is part of the Go SDK.
 package clientprom
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/internal/sdk/promstats"
+)
+
+// Collector returns a Prometheus collector for c's counters. It remains usable after c is closed.
+func Collector(c *client.Client) prometheus.Collector {
+	return promstats.Collector(core.Unwrap(c).Stats)
+}

@@ -1,11 +1,12 @@
-package clientprom
+// Package promstats exports the counters of a client to Prometheus, for package clientprom and kvd's own programs.
+package promstats
 
 import (
 	"strconv"
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 )
 
 var (
@@ -30,14 +31,11 @@ func desc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("kvd_client_"+name, help, labels, nil)
 }
 
-// Collector returns a Prometheus collector for c's Stats. It remains usable after c is closed.
-func Collector(c Source) prometheus.Collector { return collector{c.Stats} }
-
-// A Source has the counters of a client. [*client.Client] implements it.
-type Source interface{ Stats() client.Stats }
+// Collector returns a Prometheus collector of the counters that stats returns.
+func Collector(stats func() kvd.Stats) prometheus.Collector { return collector{stats} }
 
 type collector struct {
-	stats func() client.Stats
+	stats func() kvd.Stats
 }
 
 // Describe implements prometheus.Collector.

@@ -1,4 +1,4 @@
-package clientprom
+package promstats
 
 import (
 	"strings"
@@ -7,7 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -15,17 +15,17 @@ import (
 func TestCollector(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		r := prometheus.NewPedanticRegistry()
-		r.MustRegister(collector{func() client.Stats {
-			return client.Stats{
-				Gets: []client.GetCount{
-					{Consistency: client.Linearizable, Transport: "shm", Count: 1},
-					{Consistency: client.Stale, Transport: "shm", Count: 2}, {Consistency: client.Stale, Transport: "grpc", Count: 3},
+		r.MustRegister(collector{func() kvd.Stats {
+			return kvd.Stats{
+				Gets: []kvd.GetCount{
+					{Consistency: kvd.Linearizable, Transport: "shm", Count: 1},
+					{Consistency: kvd.Stale, Transport: "shm", Count: 2}, {Consistency: kvd.Stale, Transport: "grpc", Count: 3},
 				},
 				Fallbacks:          map[string]uint64{"no_transport": 15},
-				TransportFallbacks: []client.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
+				TransportFallbacks: []kvd.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
 				Writes:             16, WriteRetries: 17, UnknownOutcomes: 18,
-				Chunks: client.ChunkStats{OneSided: 24, Memory: 25, Disk: 26, Peer: 40, Origin: 27},
-				Peers: []client.PeerStats{
+				Chunks: kvd.ChunkStats{OneSided: 24, Memory: 25, Disk: 26, Peer: 40, Origin: 27},
+				Peers: []kvd.PeerStats{
 					{NodeID: 1, Address: "a:1", Transport: "shm", Reason: "any text", Connected: true},
 					{NodeID: 2, Address: "b:2", Transport: "grpc"},
 					{NodeID: 3, Address: "c:3"},

@@ -1,0 +1,199 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"path"
+	"slices"
+	"strings"
+	"time"
+)
+
+// FS returns a read-only file system of the Client's keys. Each key is a file, and a directory exists while some
+// key begins with its name and a slash. The file system of a view from [Client.At] never changes. ctx covers
+// all of its operations, including reads of open files.
+//
+// It implements [fs.StatFS] and [fs.ReadDirFS]. Files implement [io.ReaderAt], [io.Seeker] and [io.WriterTo] as
+// a [Reader] does, and the Sys method of their FileInfo returns an [Info].
+//
+// Some keys cannot be files: those that are not [fs.ValidPath], such as "a//b", and those below another key, such
+// as "a/b" if "a" exists. Reading the directory in which they would be returns its other entries and [ErrInvalid],
+// so that a walk does not silently miss them.
+func (c *Client) FS(ctx context.Context) fs.FS { return &fileSystem{ctx: ctx, client: c} }
+
+// The file system's methods take no context, so it keeps one.
+type fileSystem struct {
+	ctx    context.Context
+	client *Client
+}
+
+var errIsDirectory = fmt.Errorf("%w: is a directory", ErrInvalid)
+
+func (f *fileSystem) Open(name string) (fs.File, error) {
+	if mayBeFile(name) {
+		r, err := f.client.Open(f.ctx, []byte(name))
+		if err == nil {
+			return file{r, name}, nil
+		}
+		if !errors.Is(err, ErrNotFound) {
+			return nil, pathError("open", name, err)
+		}
+	}
+	if err := f.checkDirectory(name); err != nil {
+		return nil, pathError("open", name, err)
+	}
+	return &directory{fsys: f, name: name}, nil
+}
+
+func (f *fileSystem) Stat(name string) (fs.FileInfo, error) {
+	if mayBeFile(name) {
+		info, err := f.client.Stat(f.ctx, []byte(name))
+		if err == nil {
+			return fileInfo{name: path.Base(name), info: info}, nil
+		}
+		if !errors.Is(err, ErrNotFound) {
+			return nil, pathError("stat", name, err)
+		}
+	}
+	if err := f.checkDirectory(name); err != nil {
+		return nil, pathError("stat", name, err)
+	}
+	return fileInfo{name: path.Base(name), isDir: true}, nil
+}
+
+func mayBeFile(name string) bool { return fs.ValidPath(name) && name != "." }
+
+// keyPrefix returns the prefix of the keys in a directory.
+func keyPrefix(dir string) []byte {
+	if dir == "." {
+		return nil
+	}
+	return []byte(dir + "/")
+}
+
+// checkDirectory returns nil if a directory exists.
+func (f *fileSystem) checkDirectory(name string) error {
+	switch {
+	case !fs.ValidPath(name):
+		return fs.ErrInvalid
+	case name == ".":
+		return nil
+	}
+	for _, err := range f.client.List(f.ctx, keyPrefix(name), Delimiter([]byte("/")), KeysOnly(), Limit(1)) {
+		return err
+	}
+	return ErrNotFound
+}
+
+func (f *fileSystem) ReadDir(name string) ([]fs.DirEntry, error) {
+	if !fs.ValidPath(name) {
+		return nil, pathError("readdir", name, fs.ErrInvalid)
+	}
+	prefix := keyPrefix(name)
+	exists := name == "."
+	var entries []fs.DirEntry
+	var omitted []byte // the first key or prefix that has no entry
+	files := map[string]bool{}
+	for item, err := range f.client.List(f.ctx, prefix, Delimiter([]byte("/")), KeysOnly()) {
+		if err != nil {
+			return nil, pathError("readdir", name, err)
+		}
+		exists = true
+		base := strings.TrimSuffix(string(item.Key[len(prefix):]), "/")
+		switch {
+		case len(item.Key) == len(prefix) && item.Size == 0: // the directory's marker
+		case !mayBeFile(base) || files[base]: // a key precedes those below it
+			if omitted == nil {
+				omitted = item.Key
+			}
+		default:
+			files[base] = !item.IsPrefix
+			entries = append(entries, fs.FileInfoToDirEntry(fileInfo{name: base, isDir: item.IsPrefix, info: item.Info}))
+		}
+	}
+	// The order of keys differs from that of names, because a slash follows the name of a directory.
+	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return cmp.Compare(a.Name(), b.Name()) })
+	switch {
+	case !exists:
+		return nil, pathError("readdir", name, ErrNotFound)
+	case omitted != nil:
+		cause := fmt.Errorf("%w: %q is not a valid path, or is also a file; rename it, or use List", ErrInvalid, omitted)
+		return entries, pathError("readdir", name, cause)
+	}
+	return entries, nil
+}
+
+// pathError reports an absent key with fs.ErrNotExist itself, which is all that os.IsNotExist accepts.
+func pathError(op, name string, err error) error {
+	if errors.Is(err, ErrNotFound) {
+		err = fs.ErrNotExist
+	}
+	return &fs.PathError{Op: op, Path: name, Err: err}
+}
+
+type file struct {
+	*Reader
+	name string
+}
+
+func (f file) Stat() (fs.FileInfo, error) {
+	return fileInfo{name: path.Base(f.name), info: f.Info()}, nil
+}
+
+// A directory is listed by its first ReadDir.
+type directory struct {
+	fsys *fileSystem
+	name string
+
+	listed  bool
+	entries []fs.DirEntry // not yet returned
+	err     error         // follows the entries
+}
+
+func (d *directory) Stat() (fs.FileInfo, error) {
+	return fileInfo{name: path.Base(d.name), isDir: true}, nil
+}
+
+func (d *directory) Read([]byte) (int, error) { return 0, pathError("read", d.name, errIsDirectory) }
+func (*directory) Close() error               { return nil }
+
+func (d *directory) ReadDir(n int) ([]fs.DirEntry, error) {
+	if !d.listed {
+		d.entries, d.err = d.fsys.ReadDir(d.name)
+		d.listed = true
+	}
+	left := d.entries
+	switch {
+	case n <= 0:
+		d.entries = nil
+		return left, d.err
+	case len(left) == 0:
+		return nil, cmp.Or(d.err, io.EOF)
+	}
+	n = min(n, len(left))
+	d.entries = left[n:]
+	return left[:n:n], nil
+}
+
+type fileInfo struct {
+	name  string
+	isDir bool
+	info  Info // zero for a directory
+}
+
+func (i fileInfo) Name() string       { return i.name }
+func (i fileInfo) IsDir() bool        { return i.isDir }
+func (i fileInfo) Size() int64        { return i.info.Size }
+func (i fileInfo) ModTime() time.Time { return i.info.ModTime }
+func (i fileInfo) Sys() any           { return i.info }
+
+func (i fileInfo) Mode() fs.FileMode {
+	if i.isDir {
+		return fs.ModeDir | 0o555
+	}
+	return 0o444
+}
