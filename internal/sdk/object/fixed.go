@@ -85,6 +85,9 @@ func (f *revisionFinder) list(ctx context.Context, q Query, yield func([]Item) b
 	var page []Item
 	stopped := false
 	err := f.snapshot.Read(ctx, func(view index.View) error {
+		if len(q.Delimiter) > 0 { // as in a live listing, those who browse see empty directories
+			view = view.WithMarkers()
+		}
 		for e, err := range view.WithSkipped().After(last).Directory(ctx, prefix, string(q.Delimiter)) {
 			if err != nil {
 				return err
