@@ -82,13 +82,14 @@ func TestDerivedURLDeclaresNoDirectory(t *testing.T) {
 func TestRevisionFileDeclaresOnlyItsKey(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.write("data/sample", 1)
-		listing, err := w.dial("s3://writable/data").Listing(w.ctx, nil)
+		data := w.dial("s3://writable/data")
+		listing, err := data.Listing(w.ctx, nil)
 		require.NoError(t, err)
 		w.blockUploads(w.dialWriter("b/data.rev-job/", true))
 
 		files := revisionfile.Store{Config: w.cfg}
 		files.Config.DerivedURL = true
-		require.NoError(t, files.Save(w.ctx, listing, "s3://writable/b/data.rev"))
+		require.NoError(t, files.Save(w.ctx, data, listing, "s3://writable/b/data.rev"))
 		require.FileExists(t, filepath.Join(w.dir, "b/data.rev"))
 	})
 }

@@ -89,7 +89,8 @@ Tagged revisions are kept. Others are kept for 30 days after their last use, unl
 much space.
 
 With --save, write a revision to a file instead. Its path or URL works in place of a tag, on any host
-or cluster. A path must contain a slash, as in ./data.rev.`,
+or cluster. A path must contain a slash, as in ./data.rev. A file that has another revision
+is not replaced, because a job may need it to resume.`,
 		Example: `  kvctl revisions s3://bucket/imagenet
   kvctl revisions s3://bucket/imagenet --save s3://bucket/runs/42/data.rev`,
 		Args: exactArgs(),
@@ -133,11 +134,11 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 		if err != nil {
 			return err
 		}
-		listing, err := view.Listing(ctx, nil)
+		listing, err := view.Listing(ctx, view.RevisionPrefix())
 		if err != nil {
 			return err
 		}
-		if err := s.revisionFiles().Save(ctx, listing, file); err != nil {
+		if err := s.revisionFiles().Save(ctx, c, listing, file); err != nil {
 			return err
 		}
 		result := map[string]any{"revision": listing.Revision(), "objects": listing.Len(), "file": file}

@@ -1,10 +1,13 @@
 import pickle
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import fsspec
 import pytest
 
 import kvd
+from cluster import BIN
 
 
 @pytest.fixture
@@ -62,6 +65,37 @@ def test_tags(cache, key, versions, caplog):
     for call in cache.at, cache.delete_tag, lambda name: kvd.Client("cache", revision=name):
         with pytest.raises(kvd.UnknownRevisionError):
             call(tag)
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+@pytest.mark.parametrize("mode", ["cluster", "no_cluster"])
+def test_a_saved_revision_is_never_replaced(request, origin, key, write, mode, scheme):
+    request.getfixturevalue(mode)
+    write({"data/a": b"a", "runs/notes": b"text"})
+    url, file = f"file://{origin}/{key}/data", f"{scheme}{origin}/{key}/runs/data.rev"
+    with kvd.Client(url) as client, ThreadPoolExecutor() as ranks:
+        (saved,) = set(ranks.map(client.save_revision, [file] * 3))
+        write({"data/b": b"b"})
+        with pytest.raises(kvd.AlreadyExistsError, match=f"has revision {saved}"):
+            client.save_revision(file)
+        with pytest.raises(kvd.AlreadyExistsError, match="not a revision"):
+            client.save_revision(file.replace("data.rev", "notes"))
+        command = BIN / "kvctl", "revisions", url, "--save", file
+        result = subprocess.run(command, capture_output=True, text=True)
+        assert result.returncode and f"has revision {saved}" in result.stderr
+        assert client.at(file).revision == saved
+    assert (origin / key / "runs/notes").read_bytes() == b"text"
+
+
+def test_a_revision_has_empty_directories(cache, origin, key, write):
+    write({"a": b"a"})
+    (origin / key / "empty").mkdir()
+    view = cache.at(prefix=f"{key}/")
+    assert [item.key for item in view.list(f"{key}/", delimiter="/")] == [
+        f"{key}/a",
+        f"{key}/empty/",
+    ]
+    assert [item.key for item in view.list(f"{key}/")] == [f"{key}/a"]
 
 
 def test_diff(cache, key, versions):

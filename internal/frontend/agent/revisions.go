@@ -20,18 +20,22 @@ func (c *conn) resolve(ctx context.Context) error {
 }
 
 // saveRevision writes a revision file, and responds with the revision's ID. The request's fields are
-// the file's path or URL and a prefix.
+// the file's path or URL and a prefix, which by default is that of the request's revision.
 func (c *conn) saveRevision(ctx context.Context) error {
 	store, err := c.backend.fileStore()
 	if err != nil {
 		return err
 	}
-	listing, err := c.openListing(ctx, c.req.field(1))
+	prefix := c.req.field(1)
+	if len(prefix) == 0 {
+		prefix = c.client.RevisionPrefix()
+	}
+	listing, err := c.openListing(ctx, prefix)
 	if err != nil {
 		return err
 	}
 	c.resp.Result = listing.Revision()
-	return store.Save(ctx, listing, string(c.req.field(0)))
+	return store.Save(ctx, c.client, listing, string(c.req.field(0)))
 }
 
 // revisions responds with the fields of the Python class kvd.Revision for each revision.

@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -68,14 +69,36 @@ func (s Store) Diff(
 	return c.Diff(ctx, from, to, prefix)
 }
 
-// Save writes the revision of a listing to a file, which it replaces atomically. Once it returns, the
-// file is on its drive or in its bucket.
-func (s Store) Save(ctx context.Context, listing *core.Listing, name string) error {
+// Save writes the revision of one of c's listings to a file, which appears atomically. Once it returns,
+// the file is on its drive or in its bucket.
+//
+// A job may need an existing file to resume, so Save never replaces one. It returns
+// [kvd.ErrAlreadyExists] unless the file has that very revision, as when several ranks save it.
+func (s Store) Save(ctx context.Context, c *core.Client, listing *core.Listing, name string) error {
 	if listing.Len() == 0 {
 		return fmt.Errorf("save revision file %s: %w: the dataset has no objects", name, kvd.ErrNotFound)
 	}
-	if err := s.write(ctx, name, func(w io.Writer) error { return listing.Save(ctx, w) }); err != nil {
+	created, err := s.create(ctx, name, func(w io.Writer) error { return listing.Save(ctx, w) })
+	if err == nil && !created {
+		err = s.checkSaved(ctx, c, name, listing.Revision())
+	}
+	if err != nil {
 		return fmt.Errorf("save revision file %s: %w", name, err)
+	}
+	return nil
+}
+
+// checkSaved returns an error unless an existing file is intact and has the revision with an ID.
+func (s Store) checkSaved(ctx context.Context, c *core.Client, name, id string) error {
+	const remedy = "choose another name, or delete the file if no job needs it"
+	saved, err := s.At(ctx, c, name)
+	switch {
+	case errors.Is(err, kvd.ErrInvalid):
+		return fmt.Errorf("it %w, and is not a revision of this dataset; %s", kvd.ErrAlreadyExists, remedy)
+	case err != nil:
+		return err
+	case saved.Revision() != id:
+		return fmt.Errorf("it %w, and has revision %s, not %s; %s", kvd.ErrAlreadyExists, saved.Revision(), id, remedy)
 	}
 	return nil
 }
@@ -100,49 +123,57 @@ func (s Store) read(ctx context.Context, name string, use func(io.Reader) error)
 	})
 }
 
-func (s Store) write(ctx context.Context, name string, fill func(io.Writer) error) error {
+// create writes a file unless it exists, and reports whether it did. Either way, the file is then durable.
+func (s Store) create(ctx context.Context, name string, fill func(io.Writer) error) (created bool, err error) {
 	if !core.IsURL(name) {
-		return writeFile(name, fill)
+		return createFile(name, fill)
 	}
 	s.Config.Writable = true
-	return s.withClient(ctx, name, func(c *core.Client, key []byte) error {
-		w, err := c.Create(ctx, key)
-		if err != nil {
+	err = s.withClient(ctx, name, func(c *core.Client, key []byte) error {
+		err := createObject(ctx, c, key, fill)
+		if err != nil && !errors.Is(err, kvd.ErrConflict) {
 			return err
 		}
-		if err := fill(w); err != nil {
-			w.Abort()
-			return err
-		}
-		if err := w.Close(); err != nil {
-			return err
-		}
+		created = err == nil
 		return c.FlushTarget(ctx, string(key), core.DefaultFlushTimeout, nil)
 	})
+	return created, err
 }
 
-// writeFile replaces a file atomically. Several ranks may do so at once.
-func writeFile(name string, fill func(io.Writer) error) error {
+func createObject(ctx context.Context, c *core.Client, key []byte, fill func(io.Writer) error) error {
+	w, err := c.Create(ctx, key, core.IfAbsent())
+	if err != nil {
+		return err
+	}
+	if err := fill(w); err != nil {
+		w.Abort()
+		return err
+	}
+	return w.Close()
+}
+
+func createFile(name string, fill func(io.Writer) error) (created bool, err error) {
 	if info, err := os.Stat(name); err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("%w: it is not a regular file", kvd.ErrInvalid)
+		return false, fmt.Errorf("%w: it is not a regular file", kvd.ErrInvalid)
 	}
 	dir, err := os.Open(filepath.Dir(name))
 	if err != nil {
-		return err
+		return false, err
 	}
 	defer dir.Close()
 	f, err := os.Create(filepath.Join(dir.Name(), "."+filepath.Base(name)+"."+rand.Text()))
 	if err != nil {
-		return err
+		return false, err
 	}
 	defer func() { _ = os.Remove(f.Name()) }()
 	if err := errors.Join(fill(f), f.Sync(), f.Close()); err != nil {
-		return err
+		return false, err
 	}
-	if err := os.Rename(f.Name(), name); err != nil {
-		return err
+	err = fsutil.RenameNoReplace(f.Name(), name)
+	if err != nil && !errors.Is(err, os.ErrExist) {
+		return false, err
 	}
-	return dir.Sync()
+	return err == nil, dir.Sync()
 }
 
 // withClient calls f with a client of the directory of a URL, and the key that the URL has there.

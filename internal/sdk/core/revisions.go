@@ -60,7 +60,7 @@ func (c *Client) AtFile(ctx context.Context, file io.Reader) (*Client, error) {
 	}
 	snapshot, err := origin.OpenFile(ctx, file, string(c.prefix))
 	if errors.Is(err, index.ErrInvalidFile) || errors.Is(err, index.ErrInvalidEntry) {
-		return nil, fmt.Errorf("%w: %w; copy or save it again", kvd.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: %w; copy it again, or delete it and save a new one", kvd.ErrInvalid, err)
 	}
 	if err != nil {
 		return nil, err
@@ -125,6 +125,15 @@ func (c *Client) Revision() string {
 		return ""
 	}
 	return c.revision.ID
+}
+
+// RevisionPrefix returns the prefix whose listing a view from [Client.At] reads. It is empty if that is
+// the Client's whole URL, or if the Client is live.
+func (c *Client) RevisionPrefix() []byte {
+	if c.revision == nil {
+		return nil
+	}
+	return []byte(c.ownPrefix([]byte(c.revision.Prefix)))
 }
 
 // Listing numbers the objects with one prefix in one revision, from zero and in key order.

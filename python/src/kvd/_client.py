@@ -660,9 +660,13 @@ class Client:
     def save_revision(self, file: StrPath, *, prefix: Key = "") -> str:
         """Save the revision that this client reads as a file, and return its ID.
 
-        `file` is a path or URL, which then works in place of a tag on any host or cluster. It is
-        replaced atomically, and lists the keys, sizes and versions under `prefix`. A live client
-        lists the bucket first.
+        `file` is a path or URL, which then works in place of a tag on any host or cluster. It
+        appears atomically, and lists the keys, sizes and versions under `prefix`, by default all
+        that the revision has. A live client lists the bucket first.
+
+        Raises:
+            AlreadyExistsError: The file exists, and does not have this revision. It is never
+                replaced, because a job may need it to resume.
         """
         return str(self._call(Op.SAVE_REVISION, _file_name(file), prefix))
 

@@ -27,7 +27,7 @@ class RevisionMismatchError(Error):
 
 
 class AlreadyExistsError(Error):
-    """The tag already names another revision."""
+    """The tag or revision file already has another revision."""
 
 
 class ConflictError(Error):

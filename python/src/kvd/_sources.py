@@ -76,12 +76,13 @@ class Source(abc.ABC):
 class Listing(Source):
     """The keys with a prefix in one revision. The agent looks them up by position.
 
-    The revision is the client's, or else comes from a new listing of the origin.
+    The revision is the client's, or else comes from a new listing of the origin. The client's may
+    cover more than the prefix. Its ID is kept all the same, since the user knows it by that.
     """
 
     def __init__(self, client: Client, prefix: bytes) -> None:
         result = client._call(Op.LISTING, prefix)
-        self.client = client._view(revision=result["revision"].encode())
+        self.client = client._view(revision=client._scope.revision or result["revision"].encode())
         self.prefix = prefix
         self.digest = result["digest"]
         self.skipped: dict[str, Any] = result["skipped"]

@@ -231,8 +231,14 @@ def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:
     if not any(current):
         return "; if the dataset is now inside a wrapper class, copy its digest to the wrapper"
     if len(saved) == 1:
-        return f"; create the dataset with revision={saved[0]!r}"
-    return f"; create the datasets with the revisions {saved}, in this order"
+        return (
+            f"; create the dataset with revision={saved[0]!r} or, on another host or cluster, "
+            "with the file that has this revision"
+        )
+    return (
+        f"; create the datasets with the revisions {saved}, in this order, or, on another host or "
+        "cluster, with the files that have them"
+    )
 
 
 def _digest_of(source: Any) -> str:
