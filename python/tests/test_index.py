@@ -28,7 +28,12 @@ def index(origin, key):
 def test_hosts_share_the_work_and_repeat_none(origin, key, write, index):
     write({"a.tar": GOOD, "b/c.jsonl": b'1\n\n"two"\r\n3', "d.jsonl": b"", "README.md": b"x"})
     part = index("--part=2/2")
-    assert part.stderr == "[1/1] b/c.jsonl: 3 samples\n"
+    assert part.stderr.splitlines() == [
+        f"selected 3 files, 10.01 KiB under file://{origin}/{key}/",
+        "  ./: 2 files, 10 KiB",
+        "  b/: 1 files, 11 B",
+        "[1/1] b/c.jsonl: 3 samples",
+    ]
     rest = index()
     assert rest.stdout == "6 samples; files: 2 indexed, 1 already indexed\n"
     assert "c.jsonl" not in rest.stderr
@@ -59,11 +64,12 @@ def test_bad_files_are_named_and_the_others_indexed(write, index):
         "cut.jsonl": (b'{"a": 1}\n{"a"', "line 2 is truncated"),
         "text.jsonl": (b"{}\n\xff\n{}\n", "line 2 is not valid JSON"),
         "deep.jsonl": (b"[" * 200_000 + b"\n", "line 1 is not valid JSON"),
+        "array.jsonl": (b'[{"a": 1}, {"a": 2}]\n', "one JSON array"),
         "gzip.jsonl": (gzip.compress(b"{}\n"), "compressed"),
     }
     write({"good.tar": GOOD} | {name: data for name, (data, _) in cases.items()})
     result = index()
-    *progress, summary = result.stderr.splitlines()
+    _, *progress, summary = result.stderr.splitlines()
     outcomes = dict(line.partition(" ")[2].split(": ", 1) for line in progress)
     assert outcomes.pop("good.tar") == "3 samples"
     for name, (_, reason) in cases.items():

@@ -95,3 +95,13 @@ def test_whole_samples_may_share_a_name():
     names = "a.jpg", "a.cls", "b.jpg", "a.cls", "a.jpg"
     samples = samples_of(tar_of((name, b"") for name in names))
     assert [sample["__key__"] for sample in samples] == ["a", "b", "a"]
+
+
+@pytest.mark.parametrize("directory", ["", "./", "cats/"])
+def test_the_metadata_of_macos_is_skipped(directory):
+    names = ".DS_Store", "._a.cls", "a.cls", "._a.jpg", "a.jpg", "._b.cls", "b.cls", "._c"
+    samples = samples_of(tar_of((directory + name, b"") for name in names))
+    assert samples == [
+        {"__key__": f"{directory}a", "__url__": "url", "cls": b"", "jpg": b""},
+        {"__key__": f"{directory}b", "__url__": "url", "cls": b""},
+    ]

@@ -1,7 +1,8 @@
 """Measures what unpacking Parquet costs, and compares reading the copies with streaming the files.
 
 The text is this repository's documentation. A file has each part of it once, so it compresses as
-prose does. Images are random bytes, since JPEG hardly compresses. Results are as in bench.py.
+prose does. Images are random bytes, since JPEG hardly compresses, and tokens follow Zipf's law.
+Results are as in bench.py.
 """
 
 import argparse
@@ -15,6 +16,7 @@ from importlib import metadata
 from pathlib import Path
 
 import datasets
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 from torch.utils.data import DataLoader
@@ -26,6 +28,7 @@ from cluster import dev_cluster
 
 TEXT_SIZES = {"2 KiB of text": 2048, "200 bytes of text": 200}
 FILES, GROUP_ROWS, IMAGE_SIZE = 4, 1000, 110 << 10
+TOKENS, VOCABULARY = 2048, 50_257
 PACKAGES = "torch", "pyarrow", "datasets"
 PRINT_WORKER_KIB = """
 import resource, kvd.index
@@ -57,6 +60,20 @@ def image_table(rows, size):
     rng = random.Random(size)
     images = [{"bytes": rng.randbytes(size), "path": f"{number}.jpg"} for number in range(rows)]
     return pa.table({"image": images, "label": range(rows)})
+
+
+def token_table(rows):
+    weights = 1 / np.arange(1, VOCABULARY + 1)
+    rng = np.random.default_rng(1)
+    tokens = rng.choice(rng.permutation(VOCABULARY), (rows, TOKENS), p=weights / weights.sum())
+    return pa.table({"id": range(rows), "input_ids": list(tokens)})
+
+
+def integer_table(rows):
+    """Return rows like those of a recommender: a user, an item and a rating."""
+    rng = np.random.default_rng(1)
+    limits = {"user": 100_000, "item": 10_000, "rating": 5}
+    return pa.table({name: rng.integers(limit, size=rows) for name, limit in limits.items()})
 
 
 def repeated(table, rows):
@@ -93,13 +110,13 @@ def cpu_seconds(pids):
     return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
 
-def measure_epochs(directory, name, table, node_pids, args):
+def measure_epochs(directory, name, table, rows, node_pids, rounds, arrays=False):
     # Snappy cannot see repetitions that are this far apart, but a dictionary would.
-    tables = [repeated(table, args.rows // FILES)] * FILES
+    tables = [repeated(table, rows // FILES)] * FILES
     files = Files(directory, tables, row_group_size=GROUP_ROWS, use_dictionary=["language"])
     kvd.index.main(files.unpack_arguments)
     client = kvd.Client(files.url)
-    dataset = kvd.torch.ParquetDataset(client, index=files.index)
+    dataset = kvd.torch.ParquetDataset(client, index=files.index, arrays=arrays)
     stream = datasets.load_dataset(
         "parquet",
         data_files=f"kvd://{files.url}/*.parquet",
@@ -108,6 +125,8 @@ def measure_epochs(directory, name, table, node_pids, args):
         streaming=True,
         cache_dir=directory,
     )
+    if arrays:
+        stream = stream.with_format("numpy")
     loaders = {
         "kvd": kvd.torch.DataLoader(dataset, BATCH_SIZE, shuffle=True, collate_fn=list),
         "datasets": DataLoader(stream.shuffle(seed=1), BATCH_SIZE, collate_fn=list),
@@ -122,18 +141,18 @@ def measure_epochs(directory, name, table, node_pids, args):
     rates = {system: [] for system in loaders}
     cpu_rates = {system: [] for system in loaders}
     order = list(loaders)
-    for _ in range(args.rounds):
+    for _ in range(rounds):
         for system in order:
             start, cpu_start = time.perf_counter(), cpu_seconds(pids)
-            rows = sum(map(len, loaders[system]))
-            rates[system].append(rows / (time.perf_counter() - start))
-            cpu_rates[system].append(rows / (cpu_seconds(pids) - cpu_start))
+            count = sum(map(len, loaders[system]))
+            rates[system].append(count / (time.perf_counter() - start))
+            cpu_rates[system].append(count / (cpu_seconds(pids) - cpu_start))
         order.reverse()
     tasks = {f"Cached epoch: {name}": rates, f"Cached epoch: {name}, in CPU time": cpu_rates}
     return [
-        result(task, system, "rows/s", *rounds)
+        result(task, system, "rows/s", *values)
         for task, systems in tasks.items()
-        for system, rounds in systems.items()
+        for system, values in systems.items()
     ]
 
 
@@ -152,17 +171,25 @@ def measure(directory, args):
     texts = {name: text_table(size) for name, size in TEXT_SIZES.items()}
     with dev_cluster("--nodes=1") as cluster:
         for name, table in texts.items():
-            yield from measure_epochs(directory, name, table, cluster.pids, args)
+            yield from measure_epochs(directory, name, table, args.rows, cluster.pids, args.rounds)
+        tokens = token_table(GROUP_ROWS)
+        for form in "lists", "arrays":
+            name, rows = f"{TOKENS:,} tokens as {form}", args.rows // 4
+            yield from measure_epochs(
+                directory, name, tokens, rows, cluster.pids, args.rounds, arrays=form == "arrays"
+            )
         for name, table in texts.items():
             for codec in "Snappy", "zstd":
                 yield measure_size(directory, name, table, codec)
+        yield measure_size(directory, f"{TOKENS:,} tokens", tokens, "Snappy")
+        yield measure_size(directory, "three integers", integer_table(10 * args.rows), "Snappy")
         yield measure_size(directory, "images", image_table(100, IMAGE_SIZE), "Snappy")
         yield measure_memory(directory, args)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rows", type=int, default=16_000, help="of an epoch")
+    parser.add_argument("--rows", type=int, default=16_000, help="of an epoch of text")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--group-bytes", type=int, default=10**9, help="of the large row group")
     parser.add_argument("--group-row-bytes", type=int, default=4096, help="of each of its rows")

@@ -23,10 +23,10 @@ class Versions(NamedTuple):
             )
 
 
-SAMPLE_INDEX = Versions(1, 1)
+SAMPLE_INDEX = Versions(2, 2)
 """Covers the indexes of files, and the copies of those that are unpacked."""
 
-LOADER_STATE = Versions(1, 1)
+LOADER_STATE = Versions(2, 2)
 """Covers the states of loaders and datasets, their digests, and the order behind a position."""
 
 

@@ -23,20 +23,17 @@ whatever the order in which the objects have reached the bucket.
 
 from __future__ import annotations
 
-import fnmatch
 import hashlib
 import json
-import posixpath
 import re
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import BinaryIO, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, BinaryIO, NamedTuple
 
 from . import _tar
 from ._client import Client
 from ._compat import SAMPLE_INDEX
-from ._errors import FormatError, InvalidError
-from ._log import log
+from ._errors import FormatError
 from ._ranges import RUN_SIZE
 from ._types import Info, encode_key
 
@@ -45,14 +42,12 @@ INDEX_PREFIX = "offsets/"
 GZIP_SUFFIXES = (".gz", ".gzip")
 _ZSTD_SUFFIXES = (".zst", ".zstd")
 
-# The names of files that describe a dataset of any format, in lowercase.
-_DESCRIPTION = re.compile(
-    r"(^|/)(readme|license)[^/]*$|\.(md|yaml|yml|idx|index|md5|sha256)$"
-    rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}(\.v[0-9]+)?(-[-0-9a-f]+|\.rows)$"
-)
 _COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
 _COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
 _COMPRESSED_DATA = re.compile(rb"BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
+_PARQUET_MAGIC = b"PAR1"
+# Whitespace, and the byte-order marks that concatenated files have at the start of any line.
+_JSON_PADDING = b" \t\r\n\xef\xbb\xbf"
 MAGIC_SIZE = 4096
 """The bytes at the start of a file by which compression and headers are recognized."""
 _INDEX_NAME = re.compile(
@@ -66,6 +61,8 @@ class Suffixes(NamedTuple):
     data: tuple[str, ...]
     metadata: tuple[str, ...] = ()
     """Of the files that tools write beside the data, and that cannot be in its format."""
+    is_optional: bool = False
+    """Whether files without any suffix have data too, as those of Hive and Athena do."""
 
 
 class Format(NamedTuple):
@@ -79,19 +76,31 @@ class Format(NamedTuple):
     """
 
 
+def parse_json(line: bytes) -> Any:
+    """Return the value of a line, which may have blank lines around it."""
+    return json.loads(line.strip(_JSON_PADDING))
+
+
 def json_lines(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
     """Yield each line that is not blank, and where it ends. Raise `ValueError` unless JSON."""
     end = 0
+    count = 0
+    value = None
     for number, line in enumerate(lines, 1):
         end += len(line)
-        if not line.strip(b" \t\r\n"):
+        if not line.strip(_JSON_PADDING):
             continue
         try:
-            json.loads(line)
+            value = parse_json(line)
         except (ValueError, RecursionError) as error:
             problem = "is not valid JSON" if line.endswith(b"\n") else "is truncated"
             raise ValueError(f"line {number} {problem}: {getattr(error, 'msg', error)}") from None
+        count += 1
         yield line, end
+    if count == 1 and isinstance(value, list):
+        raise ValueError(
+            "the file is one JSON array; write each sample on its own line, as jq -c '.[]' does"
+        )
 
 
 def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
@@ -104,89 +113,36 @@ def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
 
 TAR = Format(Suffixes((".tar",), metadata=(".json", ".parquet", ".csv", ".txt")), _tar.scan)
 JSON_LINES = Format(Suffixes((".jsonl", ".ndjson")), _scan_lines)
-PARQUET = Format(Suffixes((".parquet", ".parq", ".pq"), metadata=(".json", "_metadata")))
+PARQUET = Format(Suffixes((".parquet", ".parq", ".pq"), metadata=(".json",), is_optional=True))
 
 
-def format_of(key: str) -> Format:
-    """Return the format in which a file is indexed."""
-    for kind in TAR, PARQUET:
-        if _uncompressed_name(key).endswith(kind.suffixes.data):
-            return kind
-    return JSON_LINES
+def format_of(key: str) -> Format | None:
+    """Return the format that a file's name shows, if any."""
+    name = uncompressed_name(key)
+    if name.endswith(".json"):
+        return JSON_LINES  # or JSON, which is why a pattern has to select it
+    kinds = (kind for kind in (TAR, JSON_LINES, PARQUET) if name.endswith(kind.suffixes.data))
+    return next(kinds, None)
 
 
-def needs_copy(key: str) -> bool:
-    """Report whether a file has to be unpacked, and can be."""
-    kind = format_of(key)
-    if kind is JSON_LINES:
+def detect_format(client: Client, file: Info) -> Format | None:
+    """Like `format_of`, but recognize Parquet by its first bytes if the name shows no format."""
+    if kind := format_of(file.key):
+        return kind
+    (start,) = client.get_ranges([(file.key, 0, min(file.size, len(_PARQUET_MAGIC)))])
+    return PARQUET if start == _PARQUET_MAGIC else None
+
+
+def needs_copy(kind: Format, key: str) -> bool:
+    """Report whether a file of a format has to be unpacked, and can be."""
+    if kind == JSON_LINES:
         return key.lower().endswith(GZIP_SUFFIXES + _ZSTD_SUFFIXES)
-    return kind is PARQUET
-
-
-def list_files(
-    client: Client, prefix: str, suffixes: tuple[str, ...], pattern: str | None
-) -> tuple[list[Info], list[Info]]:
-    """Return the files under `prefix` that hold samples, and the others.
-
-    The former match `pattern` after the prefix or, without a pattern, have one of `suffixes`,
-    compressed or not. Like a shell, it omits hidden names, under which editors and archivers keep
-    copies.
-    """
-    selected, others, hidden = [], [], []
-    for file in client.list(prefix):
-        if pattern is None:
-            matches = _uncompressed_name(file.key).endswith(suffixes)
-        else:
-            matches = fnmatch.fnmatchcase(file.key[len(prefix) :], pattern)
-        is_hidden = "/." in f"/{file.key}"[len(prefix) :]
-        if matches and is_hidden:
-            hidden.append(file)
-        elif matches:
-            selected.append(file)
-        elif not is_hidden:
-            others.append(file)
-    if hidden:
-        log.warning("ignoring %d hidden files, such as %r", len(hidden), hidden[0].key)
-    if pattern is None:
-        _check_no_internal_parquet(selected, prefix)
-    return selected, others
-
-
-def _check_no_internal_parquet(files: list[Info], prefix: str) -> None:
-    """Refuse the Parquet files that pyarrow and Spark ignore, but that a shell would select.
-
-    Spark leaves the output of failed tasks in _temporary/, which repeats the rows of other files.
-    """
-    for file in files:
-        if format_of(file.key) is PARQUET and "/_" in f"/{file.key}"[len(prefix) :]:
-            raise InvalidError(
-                f"{file.key!r} may not belong to the dataset, since pyarrow ignores names that "
-                "begin with an underscore; delete it, or say which files to read with a pattern"
-            )
-
-
-def check_only_metadata(selected: list[Info], others: list[Info], suffixes: Suffixes) -> None:
-    """Raise `InvalidError` if one of the files that a dataset would leave out may hold samples."""
-    unknown = [file for file in others if not _is_metadata(file, suffixes)]
-    if not unknown:
-        return
-    largest = max(unknown, key=lambda file: file.size)
-    _, extension = posixpath.splitext((selected or [largest])[0].key)
-    raise InvalidError(
-        f"{len(unknown)} of {len(selected) + len(others)} files, such as {largest.key!r}, may "
-        f"hold samples but do not end in {' or '.join(suffixes.data)}; "
-        f"say which files to read, as in pattern='*{extension}'"
-    )
-
-
-def _is_metadata(file: Info, suffixes: Suffixes) -> bool:
-    name = _uncompressed_name(file.key)
-    return not file.size or name.endswith(suffixes.metadata) or bool(_DESCRIPTION.search(name))
+    return kind == PARQUET
 
 
 def check_uncompressed(key: str, start: bytes | memoryview = b"") -> None:
     """Raise `FormatError` if a file's name or first bytes show that it is compressed."""
-    if _uncompressed_name(key) != key.lower() or _COMPRESSED_DATA.match(start) or _is_gzip(start):
+    if uncompressed_name(key) != key.lower() or _COMPRESSED_DATA.match(start) or _is_gzip(start):
         raise FormatError(
             f"{key!r} is compressed, so a sample cannot be read without all that precede it; "
             "store it uncompressed"
@@ -202,7 +158,8 @@ def _is_gzip(start: bytes | memoryview) -> bool:
         return False
 
 
-def _uncompressed_name(key: str) -> str:
+def uncompressed_name(key: str) -> str:
+    """Return a name in lowercase, and without the suffix of a compression."""
     name = _COMPRESSED_TAR_SUFFIX.sub(".tar", key.lower())
     return _COMPRESSED_SUFFIX.sub("", name)
 
@@ -239,13 +196,13 @@ def index_id(data: Client, file: Info, columns: Sequence[str] | None) -> str:
     """Identify a version of a file in any cluster, whatever URL its key is relative to.
 
     The version alone does not. In a directory, it depends only on the file's size and mtime.
-    The ID of a Parquet file also depends on the chosen columns, but not on their order.
+    The ID also depends on the chosen columns of a Parquet file, but not on their order.
     """
     url = data._pool.url or data.namespace
     root = url.split("://", 1)[-1].rstrip("/")  # a store may have several schemes
     path = encode_key(f"{root}/{file.key}")
     identity = [path, file.etag.encode()]
-    if columns and format_of(file.key) is PARQUET:
+    if columns:
         identity.append(json.dumps(sorted(columns)).encode())
     digest = hashlib.sha256(b"\0".join(identity)).hexdigest()[:32]
     return f"{digest}.v{SAMPLE_INDEX.newest}"
@@ -271,11 +228,8 @@ def run_starts(size: int) -> range:
     return range(0, size, RUN_SIZE)
 
 
-def list_indexes(
-    indexes: Client, data: Client, files: Iterable[Info], columns: Sequence[str] | None
-) -> dict[str, Index]:
+def list_indexes(indexes: Client, by_id: Mapping[str, Info]) -> dict[str, Index]:
     """Return the indexes by file, omitting those that are incomplete or lack their copy."""
-    by_id = {index_id(data, file, columns): file for file in files}
     copy_sizes: dict[str, int | None] = dict.fromkeys(map(copy_key, by_id))
     complete = []
     for item in indexes.list(INDEX_PREFIX):

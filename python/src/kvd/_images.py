@@ -30,14 +30,15 @@ class Images(Source):
     def __init__(
         self, source: Source, prefix: str, is_valid_file: Callable[[str], bool] | None
     ) -> None:
+        classes = _list_classes(source, prefix)
         if is_valid_file is None and isinstance(source, Listing):
-            ranges = _find_classes(source, prefix)
+            ranges = _find_classes(source, prefix, classes)
         else:
             ranges = _scan(source, prefix, is_valid_file or (lambda _: True))
         self._source = source
         self.client = source.client
         self.fetcher = source.fetcher
-        self.class_sizes = {}
+        self.class_sizes = dict.fromkeys(classes, 0)
         # Range i holds the indices from _bounds[i] to _bounds[i+1], and begins at _starts[i].
         self._bounds = array.array("q", [0])
         self._starts = array.array("q")
@@ -48,7 +49,7 @@ class Images(Source):
                 self._starts.append(start)
                 self._bounds.append(self._bounds[-1] + end - start)
             name = directory.partition("/")[0]
-            self.class_sizes[name] = self.class_sizes.get(name, 0) + self._bounds[-1] - first
+            self.class_sizes[name] += self._bounds[-1] - first
         contents = source.digest.encode() + self._bounds.tobytes() + self._starts.tobytes()
         self.digest = hashlib.sha256(contents).hexdigest()[:16]
 
@@ -77,13 +78,16 @@ class Images(Source):
         return self._starts[i] + index - self._bounds[i]
 
 
-def _find_classes(listing: Listing, prefix: str) -> Ranges:
+def _list_classes(source: Source, prefix: str) -> list[str]:
+    """Return the sorted directories under `prefix`. An empty one shifts the labels after it too."""
+    entries = source.client.list(prefix, delimiter="/") if source else ()
+    return sorted(entry.key[len(prefix) : -1] for entry in entries if entry.is_prefix)
+
+
+def _find_classes(listing: Listing, prefix: str, names: list[str]) -> Ranges:
     """Look up where each class directory begins and ends, without reading the keys in it."""
-    entries = listing.client.list(prefix, delimiter="/") if listing else ()
-    paths = [entry.key.removesuffix("/") for entry in entries if entry.is_prefix]
-    starts = listing.positions(path + "/" for path in paths)
-    ends = listing.positions(path + "0" for path in paths)  # "0" is the character after "/"
-    names = (path.removeprefix(prefix) for path in paths)
+    starts = listing.positions(f"{prefix}{name}/" for name in names)
+    ends = listing.positions(f"{prefix}{name}0" for name in names)  # "0" follows "/"
     return {name: [start, end] for name, start, end in zip(names, starts, ends, strict=True)}
 
 
@@ -91,11 +95,9 @@ def _scan(source: Source, prefix: str, is_valid_file: Callable[[str], bool]) -> 
     ranges: Ranges = defaultdict(list)
     for position, key in enumerate(source.keys()):
         directory = key[len(prefix) :].rpartition("/")[0]
-        if not directory:
+        if not directory or not is_valid_file(key):
             continue
-        bounds = ranges[directory]  # a directory without images still makes a class
-        if not is_valid_file(key):
-            continue
+        bounds = ranges[directory]
         if bounds and bounds[-1] == position:
             bounds[-1] += 1
         else:

@@ -29,15 +29,15 @@ from ._errors import (
 from ._formats import (
     INDEX_PREFIX,
     MAGIC_SIZE,
+    PARQUET,
     Format,
     Index,
     Suffixes,
-    check_only_metadata,
     check_uncompressed,
     copy_key,
+    detect_format,
     format_of,
     index_id,
-    list_files,
     list_indexes,
     needs_copy,
     stored_versions,
@@ -47,6 +47,7 @@ from ._log import log
 from ._offsets import Offsets
 from ._permutation import Spans
 from ._ranges import RUN_SIZE, EncodedRange, RangeFetcher
+from ._selection import check_one_split, check_only_metadata, list_files
 from ._sources import Listing, Source, run_owners
 from ._types import Info, decode_key, encode_key
 
@@ -61,7 +62,8 @@ class FileSamples(Source):
     """The samples in some files of a revision, numbered in the order of the files.
 
     It takes memory for each file, but not for each sample. Its fetcher returns each sample's
-    range in place of a key. `client` reads `files`, which are those of `source` or their copies.
+    range in place of a key. `client` reads `copies` if there are any, and otherwise `files`, which
+    belong to `source`.
     """
 
     def __init__(
@@ -71,12 +73,13 @@ class FileSamples(Source):
         files: list[Info],
         counts: Sequence[int],
         settings: object,
+        copies: list[Info] | None = None,
     ) -> None:
         self._source = source
         self.client = client
         self.fetcher = _SampleFetcher(self.client._pool, self.client._scope, views=True)
-        self._keys = [encode_key(file.key) for file in files]
-        self._sizes = np.array([file.size for file in files], np.int64)
+        self._keys = [encode_key(file.key) for file in copies or files]
+        self._sizes = np.array([file.size for file in copies or files], np.int64)
         self._counts = np.array(counts, np.int64)
         self._firsts = np.append(0, self._counts.cumsum())
         self.size = int(self._sizes.sum())
@@ -178,11 +181,12 @@ class _SampleFetcher(RangeFetcher):
 
 
 class Selection(NamedTuple):
-    """The arguments of a dataset that `python -m kvd.index` needs too."""
+    """The arguments of a dataset that choose its files and columns."""
 
     kind: Format
     pattern: str | None
     columns: Sequence[str] | None
+    arrays: bool
     revision: str | None
     """The one that the user has asked for, if any. It is used only in advice."""
 
@@ -190,17 +194,20 @@ class Selection(NamedTuple):
 class IndexedSamples(FileSamples):
     """The samples of files that have indexes, which `client` reads."""
 
-    decoder: _unpack.Decoder | None = None
-    """Decodes the samples if they are read from copies."""
+    has_copies: bool
 
     def __init__(self, source: Source, selection: Selection, client: Client) -> None:
         kind = selection.kind
         files = _find_files(source, kind.suffixes, selection.pattern)
-        has_copies = _need_copies(kind, files)
+        self.has_copies = has_copies = _need_copies(kind, files)
         if has_copies:
             _unpack.require_packages(kind)
-        client, found = _find_indexes(client, source.client, files, selection.columns)
+        by_id = {index_id(source.client, file, selection.columns): file for file in files}
+        client, found = _find_indexes(client, by_id)
+        for index in found.values():
+            _check_parquet(kind, index.file, is_parquet=bool(index.schema_size))
         if missing := [file for file in files if file.key not in found]:
+            _check_parquet(kind, missing[0], detect_format(source.client, missing[0]) == PARQUET)
             remedy = f"run {_index_command(source, selection, client.namespace, has_copies)}"
             file_id = index_id(source.client, missing[0], selection.columns)
             for version in stored_versions(client, file_id):
@@ -214,20 +221,23 @@ class IndexedSamples(FileSamples):
             )
         indexes = [found[file.key] for file in files]
         counts = [index.samples for index in indexes]
-        self._files = files
         self._offsets = Offsets(client, indexes)
         if has_copies:
-            schema = _unpack.common_schema(client, indexes)
-            self.decoder = _unpack.Decoder(schema, selection.columns)
-            # A copy keeps its file's ETag, so that unpacking it again does not change the digest.
-            # Its size is in the digest, because the order of windows depends on it.
+            prefix = decode_key(source.prefix) if isinstance(source, Listing) else ""
+            directory = prefix[: prefix.rfind("/") + 1]
+            schemas = _unpack.read_schemas(client, indexes)
+            self._decoder = _unpack.Decoder(schemas, directory, selection.columns, selection.arrays)
             copies = [
                 dataclasses.replace(index.file, key=copy_key(index.id), size=index.data_size)
                 for index in indexes
             ]
-            super().__init__(source, client, copies, counts, [copy.size for copy in copies])
+            # The digest has the sizes of the copies, because the order of windows depends on them.
+            # It must not have their names, which change when the files move to another URL.
+            settings = sorted(selection.columns or ()), [copy.size for copy in copies]
+            super().__init__(source, client, files, counts, settings, copies)
         else:
             super().__init__(source, source.client, files, counts, kind.suffixes.data[0])
+        self._file_keys = {key: file.key for key, file in zip(self._keys, files, strict=True)}
         for number, index in enumerate(indexes):
             if not index.samples:
                 self._check_empty(kind, number, index)
@@ -247,10 +257,13 @@ class IndexedSamples(FileSamples):
             raise self._offsets.mismatch(number, "it has no samples, but the file does")
 
     def describe(self, sample: EncodedRange) -> str:
-        if self.decoder is None:
+        if not self.has_copies:
             return super().describe(sample)
-        file = self._files[self._keys.index(sample[0])]
-        return f"the sample at byte {sample[1]} of the copy of {file.key!r}"
+        return f"the sample at byte {sample[1]} of the copy of {self._file_keys[sample[0]]!r}"
+
+    def decode_copy(self, sample: EncodedRange, frame: memoryview) -> Any:
+        """Return the sample in a range of a copy, or raise `ValueError`."""
+        return self._decoder(self._file_keys[sample[0]], frame)
 
     def mismatch(self, sample: EncodedRange, error: ValueError) -> FormatError:
         """Return the error for a range that does not hold exactly one sample.
@@ -272,11 +285,12 @@ def _need_copies(kind: Format, files: list[Info]) -> bool:
     """Report whether all files are read from copies. Otherwise all must be readable in place."""
     copied, in_place = [], []
     for file in files:
-        if format_of(file.key) is kind and needs_copy(file.key):
+        named = format_of(file.key)
+        if named in (kind, None) and needs_copy(kind, file.key):
             copied.append(file.key)
             continue
         check_uncompressed(file.key)
-        if not kind.scan or needs_copy(file.key):
+        if PARQUET in (kind, named):
             raise InvalidError(
                 f"{file.key!r} does not end in {' or '.join(kind.suffixes.data)}; rename it, or "
                 "leave it out with pattern="
@@ -290,13 +304,18 @@ def _need_copies(kind: Format, files: list[Info]) -> bool:
     return bool(copied)
 
 
-def _find_indexes(
-    client: Client, data: Client, files: list[Info], columns: Sequence[str] | None
-) -> tuple[Client, dict[str, Index]]:
+def _check_parquet(kind: Format, file: Info, is_parquet: bool) -> None:
+    """Refuse a file whose name has wrongly passed for that of a dataset's format."""
+    if is_parquet != (kind == PARQUET):
+        verb = "is" if is_parquet else "is not"
+        raise InvalidError(f"{file.key!r} {verb} a Parquet file; leave it out with pattern=")
+
+
+def _find_indexes(client: Client, by_id: dict[str, Info]) -> tuple[Client, dict[str, Index]]:
     """Return a client that reads the indexes, and those that exist, by file."""
     for view in _index_listings(client):
-        found = list_indexes(view, data, files, columns)
-        if len(found) == len(files):
+        found = list_indexes(view, by_id)
+        if len(found) == len(by_id):
             break
     return view, found
 
@@ -444,9 +463,10 @@ def _find_files(source: Source, suffixes: Suffixes, pattern: str | None) -> list
         )
     if isinstance(source, Listing):
         prefix = decode_key(source.prefix)
-        files, others = list_files(client, prefix, suffixes.data, pattern)
+        files, others = list_files(client, prefix, suffixes, pattern)
         if pattern is None:
-            check_only_metadata(files, others, suffixes)
+            check_only_metadata(prefix, files, others, suffixes)
+        check_one_split(client, prefix, files, others)
         where = f"under {prefix!r} in {client.namespace!r}"
     elif pattern is None:
         files = list(map(client.stat, source.keys()))

@@ -32,6 +32,8 @@ _REPACK = (
 
 _RELEVANT_PAX = re.compile(rb" (?:path=|size=|GNU\.sparse\.)")
 _METADATA = re.compile(r"__[^/]*__(?:$|/)")
+# macOS adds a member with the attributes of each file. WebDataset would take those for samples.
+_MACOS_METADATA = re.compile(r"(?:^|/)\.(?:_[^/]*|DS_Store)$")
 _BASE_AND_EXTENSION = re.compile(r"((?:.*/)?[^.]+)\.([^/]*)$")
 
 # The headers that tar programs and libraries write for a regular file with a short name.
@@ -161,7 +163,7 @@ def _members(
                 overrides = {}
             text = path.decode("utf-8", "surrogateescape")
             parts = _BASE_AND_EXTENSION.match(text)
-            if parts and not (text[0] == "_" and _METADATA.match(text)):
+            if parts and not _METADATA.match(text) and not _MACOS_METADATA.search(text):
                 if kind in _LINKS:
                     raise ValueError(f"the member {text!r} is a link and has no data; {_REPACK}")
                 yield parts[1], parts[2].lower(), start, end

@@ -9,22 +9,21 @@ from __future__ import annotations
 import gzip
 import importlib.util
 import io
-import json
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO
 
 from ._client import Client
 from ._errors import FormatError
-from ._formats import GZIP_SUFFIXES, PARQUET, Format, Index, format_of, json_lines, schema_id
+from ._formats import GZIP_SUFFIXES, PARQUET, Format, Index, json_lines, parse_json, schema_id
 from ._types import Info
 
 
 def require_packages(kind: Format) -> None:
     """Raise `ImportError` unless this process can write and read the copies of a format."""
     extra, packages = "zstd", ["zstandard"]
-    if kind is PARQUET:
-        extra, packages = "parquet", ["msgpack", "pyarrow", "zstandard"]
+    if kind == PARQUET:
+        extra, packages = "parquet", ["msgpack", "numpy", "pyarrow", "zstandard"]
     if missing := [name for name in packages if not importlib.util.find_spec(name)]:
         raise ImportError(
             f"these files need kvd's extra [{extra}]; run pip install {' '.join(missing)}"
@@ -32,7 +31,7 @@ def require_packages(kind: Format) -> None:
 
 
 def read_frames(
-    reader: BinaryIO, file: Info, columns: Sequence[str] | None
+    reader: BinaryIO, file: Info, kind: Format, columns: Sequence[str] | None
 ) -> tuple[bytes, Iterator[bytes]]:
     """Return a file's schema, if it has one, and the frames of its copy.
 
@@ -42,7 +41,7 @@ def read_frames(
 
     if not file.size:
         raise ValueError("the file is truncated")
-    if format_of(file.key) is PARQUET:
+    if kind == PARQUET:
         from . import _parquet
 
         rows = _parquet.Reader(reader, columns)
@@ -61,44 +60,54 @@ def _gzip_lines(reader: BinaryIO) -> Iterator[bytes]:
         raise ValueError(str(error)) from None
 
 
-def common_schema(client: Client, indexes: Iterable[Index]) -> bytes:
-    """Return the schema of the Parquet files, if there are any, or raise `FormatError`.
+def read_schemas(client: Client, indexes: Iterable[Index]) -> dict[str, bytes]:
+    """Return the schema of each Parquet file that has rows, by key.
 
     It reads one index for each distinct schema, and so usually one in all.
     """
-    examples: dict[str, Index] = {}
-    for index in indexes:
-        if index.schema_size:
-            examples.setdefault(index.schema_id, index)
-    if not examples:
-        return b""
-    from . import _parquet
-
+    by_id: dict[str, bytes] = {}
     schemas = {}
-    for index in examples.values():
-        (schema,) = client.get_ranges([(index.key, index.schema_offset, index.schema_size)])
-        if schema_id(schema) != index.schema_id:
-            raise FormatError(
-                f"the index {index.key!r} of {index.file.key!r} is damaged; delete it, and run "
-                "python -m kvd.index --unpack"
-            )
-        schemas[index.file.key] = schema
-    _parquet.check_same_columns(schemas)
-    return next(iter(schemas.values()))
+    for index in indexes:
+        if not index.schema_size or not index.samples:
+            continue
+        if index.schema_id not in by_id:
+            by_id[index.schema_id] = _read_schema(client, index)
+        schemas[index.file.key] = by_id[index.schema_id]
+    return schemas
+
+
+def _read_schema(client: Client, index: Index) -> bytes:
+    (schema,) = client.get_ranges([(index.key, index.schema_offset, index.schema_size)])
+    if schema_id(schema) != index.schema_id:
+        raise FormatError(
+            f"the index {index.key!r} of {index.file.key!r} is damaged; delete it, and run "
+            "python -m kvd.index --unpack"
+        )
+    return schema
 
 
 class Decoder:
-    """Turns a frame into a sample, or raises `ValueError`. Without a schema, frames hold JSON."""
+    """Turns a frame of a file's copy into a sample, or raises `ValueError`.
 
-    def __init__(self, schema: bytes, columns: Sequence[str] | None) -> None:
+    Without `schemas`, frames hold JSON. Otherwise the arguments are those of `_parquet.Decoder`.
+    """
+
+    def __init__(
+        self,
+        schemas: Mapping[str, bytes],
+        directory: str,
+        columns: Sequence[str] | None,
+        arrays: bool,
+    ) -> None:
         from . import _zstd
 
         self._decompress = _zstd.decompress
-        self._parse: Callable[[bytes], Any] = json.loads
-        if schema:
+        self._rows = None
+        if schemas:
             from . import _parquet
 
-            self._parse = _parquet.Decoder(schema, columns)
+            self._rows = _parquet.Decoder(schemas, directory, columns, arrays)
 
-    def __call__(self, frame: memoryview) -> Any:
-        return self._parse(self._decompress(frame))
+    def __call__(self, key: str, frame: memoryview) -> Any:
+        data = self._decompress(frame)
+        return self._rows(key, data) if self._rows else parse_json(data)

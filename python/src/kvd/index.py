@@ -1,8 +1,9 @@
 """Builds the indexes that TarDataset, JsonLinesDataset and ParquetDataset need.
 
-It reads each .tar, .jsonl and .ndjson file that has no index yet, checks it, and stores the offsets
-of its samples. Parquet files, and JSON Lines files that end in .gz or .zst, also need a copy, which
---unpack stores. Run it again if it is interrupted, or if files are added or replaced.
+It first prints which files it has selected. It then reads each .tar, .jsonl and .ndjson file that
+has no index yet, checks it, and stores the offsets of its samples. Parquet files, and JSON Lines
+files that end in .gz or .zst, also need a copy, which --unpack stores. Run it again if it is
+interrupted, or if files are added or replaced.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ import re
 import signal
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, as_completed
+from collections.abc import Callable
+from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
+from typing import TypeVar
 
-from . import _unpack
+from . import _survey, _unpack
 from ._client import Client
 from ._errors import Error, InvalidError, NotFoundError
 from ._formats import (
@@ -29,41 +31,48 @@ from ._formats import (
     PARQUET,
     TAR,
     Index,
+    Suffixes,
     check_uncompressed,
     copy_key,
-    format_of,
+    detect_format,
     index_id,
-    list_files,
     list_indexes,
     needs_copy,
     run_starts,
     schema_id,
 )
 from ._outage import OutagePolicy
+from ._selection import check_outside_tables, is_metadata, list_files, url_of
+from ._survey import File
 from ._types import Info
 
+T = TypeVar("T")
+R = TypeVar("R")
+
 _OUTAGE_SECONDS = 600
-_SUFFIXES = TAR.suffixes.data + JSON_LINES.suffixes.data
+_SURVEY_THREADS = 16
+_IN_PLACE = Suffixes(TAR.suffixes.data + JSON_LINES.suffixes.data)
+# Tar files often have their metadata in Parquet files, which therefore count only on request.
+_WITH_PARQUET = Suffixes(_IN_PLACE.data + PARQUET.suffixes.data, is_optional=True)
 
 
-def _scan(data: Client, file: Info) -> array.array[int]:
+def _scan(data: Client, file: File) -> array.array[int]:
     """Return the offsets of a file's samples, and of its end."""
-    scan = format_of(file.key).scan
-    assert scan
+    assert file.kind.scan
     with data.open(file.key) as reader:
         check_uncompressed(file.key, reader.peek())
-        offsets = array.array("q", scan(reader, file.size))
-    offsets.append(file.size)
+        offsets = array.array("q", file.kind.scan(reader, file.info.size))
+    offsets.append(file.info.size)
     return offsets
 
 
 def _write_copy(
-    data: Client, indexes: Client, columns: Sequence[str] | None, file: Info, key: str
+    data: Client, indexes: Client, file: File, key: str
 ) -> tuple[array.array[int], bytes]:
     """Store a file's copy. Return the offsets of its samples and of its end, and its schema."""
     offsets = array.array("q", [0])
     with data.open(file.key) as reader, indexes.open(key, "wb") as writer:
-        schema, frames = _unpack.read_frames(reader, file, columns)
+        schema, frames = _unpack.read_frames(reader, file.info, file.kind, file.columns)
         for frame in frames:
             writer.write(frame)
             offsets.append(writer.tell())
@@ -78,17 +87,18 @@ def _samples_before_runs(offsets: array.array[int]) -> list[int]:
     return [bisect.bisect_left(samples, start, key=middle) for start in run_starts(offsets[-1])]
 
 
-def _index_file(data: Client, indexes: Client, columns: Sequence[str] | None, file: Info) -> Index:
+def _index_file(data: Client, indexes: Client, file: File) -> Index:
     """Store the index of a file, and its copy if it needs one."""
-    file_id = index_id(data, file, columns)
+    file_id = index_id(data, file.info, file.columns)
     outages = OutagePolicy(data, _OUTAGE_SECONDS)
-    if needs_copy(file.key):
-        offsets, schema = outages.run(_write_copy, data, indexes, columns, file, copy_key(file_id))
-        index = Index(file, file_id, len(offsets) - 1, offsets[-1], len(schema), schema_id(schema))
+    if needs_copy(file.kind, file.key):
+        offsets, schema = outages.run(_write_copy, data, indexes, file, copy_key(file_id))
+        samples = len(offsets) - 1
+        index = Index(file.info, file_id, samples, offsets[-1], len(schema), schema_id(schema))
     else:
         offsets = outages.run(_scan, data, file)
         schema = b""
-        index = Index(file, file_id, len(offsets) - 1)
+        index = Index(file.info, file_id, len(offsets) - 1)
     offsets.extend(_samples_before_runs(offsets))
     if sys.byteorder == "big":
         offsets.byteswap()
@@ -109,7 +119,7 @@ def _start_worker() -> None:
     threading.Thread(target=exit_with_parent, daemon=True).start()
 
 
-def _index_files(build: Callable[[Info], Index], files: list[Info], jobs: int) -> dict[str, Index]:
+def _index_files(build: Callable[[File], Index], files: list[File], jobs: int) -> dict[str, Index]:
     """Return the indexes that it could build, by file. Report progress."""
     built = {}
     workers = min(jobs, max(len(files), 1))
@@ -131,50 +141,75 @@ def _index_files(build: Callable[[Info], Index], files: list[Info], jobs: int) -
     return built
 
 
-def _select_files(data: Client, args: argparse.Namespace) -> list[Info]:
-    """Return the files of all parts, having checked that the flags suit them."""
-    # Tar files often have their metadata in Parquet files, which therefore count only on request.
-    suffixes = _SUFFIXES + PARQUET.suffixes.data if args.unpack else _SUFFIXES
-    files, _ = list_files(data, args.prefix, suffixes, args.pattern)
+def _select_files(data: Client, args: argparse.Namespace) -> tuple[list[File], list[Info]]:
+    """Return the files of all parts, and those that are left out although they may hold samples."""
+    suffixes = _WITH_PARQUET if args.unpack else _IN_PLACE
+    listed, others = list_files(data, args.prefix, suffixes, args.pattern)
+    columns = sorted(set(args.columns)) if args.columns else None
+    files = []
+    for info, kind in zip(listed, _read_each(data, detect_format, listed), strict=True):
+        if kind == PARQUET:
+            files.append(File(info, kind, columns))
+        elif kind or args.pattern:
+            files.append(File(info, kind or JSON_LINES))
+        else:
+            others.append(info)
     if not files:
         where = f"{args.prefix!r} of {args.data}" if args.prefix else args.data
-        rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(suffixes)}"
+        rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(suffixes.data)}"
         remedy = "name them with --pattern" + ("" if args.unpack else ", or --unpack Parquet files")
         raise NotFoundError(f"found no files that {rule} in {where}; {remedy}")
-    copied = [file.key for file in files if needs_copy(file.key)]
+    return files, [info for info in others if not is_metadata(info, suffixes)]
+
+
+def _check_flags(files: list[File], args: argparse.Namespace) -> None:
+    copied = [file for file in files if needs_copy(file.kind, file.key)]
     if copied and not args.unpack:
         raise InvalidError(
-            f"{len(copied)} of {len(files)} files, such as {copied[0]!r}, compress many samples "
-            f"together; pass --unpack to store copies of them under {args.index}"
+            f"{len(copied)} of {len(files)} files, such as {copied[0].key!r}, compress many "
+            f"samples together; pass --unpack to store copies of them under {args.index}"
         )
-    kinds = set(map(format_of, copied))
+    kinds = {file.kind for file in copied}
     if args.columns and PARQUET not in kinds:
         raise InvalidError("--columns applies only to unpacking Parquet files; omit it")
     for kind in kinds:
         _unpack.require_packages(kind)
+
+
+def _read_each(data: Client, read: Callable[[Client, T], R], files: list[T]) -> list[R]:
+    """Call a function that reads a little of a file, for several files at a time."""
+    outages = OutagePolicy(data, _OUTAGE_SECONDS)
+    with ThreadPoolExecutor(_SURVEY_THREADS) as threads:
+        return list(threads.map(functools.partial(outages.run, read, data), files))
+
+
+def _plan(data: Client, args: argparse.Namespace) -> list[File]:
+    """Select the files of all parts, print a summary, and check all that needs no unpacking."""
+    files, left_out = _select_files(data, args)
+    if any(file.kind == PARQUET for file in files):
+        check_outside_tables(data, args.prefix)
+    _check_flags(files, args)
+    files = _read_each(data, _survey.read_footer, files)
+    for line in _survey.report(url_of(data), args.prefix, files, left_out):
+        print(line, file=sys.stderr)
     return files
 
 
 def _run(args: argparse.Namespace) -> None:
-    columns = sorted(set(args.columns)) if args.columns else None
     part, parts = args.part
     with Client(args.data) as client:
         data = client.at(args.revision or "", prefix=args.prefix)
-        files = _select_files(data, args)[part - 1 :: parts]
+        files = _plan(data, args)[part - 1 :: parts]
 
         with Client(args.index, writable="://" in args.index) as indexes:
-            existing = list_indexes(indexes, data, files, columns)
+            by_id = {index_id(data, file.info, file.columns): file.info for file in files}
+            existing = list_indexes(indexes, by_id)
             missing = [file for file in files if file.key not in existing]
-            build = functools.partial(_index_file, data, indexes, columns)
-            built = _index_files(build, missing, args.jobs)
+            built = _index_files(functools.partial(_index_file, data, indexes), missing, args.jobs)
             indexes.flush(INDEX_PREFIX)
-            if failed := [file.key for file in missing if file.key not in built]:
-                raise Error(
-                    f"failed to index {len(failed)} of {len(files)} files, such as {failed[0]!r}"
-                )
-            found = existing | built
-            _unpack.common_schema(indexes, (found[file.key] for file in files))
-    samples = sum(index.samples for index in found.values())
+    if failed := [file.key for file in missing if file.key not in built]:
+        raise Error(f"failed to index {len(failed)} of {len(files)} files, such as {failed[0]!r}")
+    samples = sum(index.samples for index in (existing | built).values())
     print(f"{samples} samples; files: {len(built)} indexed, {len(existing)} already indexed")
 
 
@@ -193,7 +228,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--prefix", default="", help="index only the keys with this prefix")
     parser.add_argument(
         "--pattern",
-        help="index the files that match, such as '*.json'; all but .tar and .parquet files must "
+        help="index the files that match, such as '*.json'; all but .tar and Parquet files must "
         "be JSON Lines",
     )
     parser.add_argument(

@@ -12,7 +12,6 @@ import contextvars
 import functools
 import io
 import itertools
-import json
 import operator
 import os
 import pickle
@@ -28,7 +27,7 @@ from . import _tar
 from ._client import Client, warn_of_skipped_names
 from ._compat import LOADER_STATE, check_state
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, TransformError
-from ._formats import JSON_LINES, PARQUET, TAR, Format
+from ._formats import JSON_LINES, PARQUET, TAR, Format, parse_json
 from ._images import Images
 from ._loader.job import placement
 from ._loader.layout import BaseDataset, advise_revisions, indexes_like
@@ -39,6 +38,7 @@ from ._meter import TRANSFORM, WAIT, Meter
 from ._outage import OutagePolicy
 from ._ranges import EncodedRange
 from ._samples import FileSamples, IndexedSamples, Selection, TokenSamples, open_indexes
+from ._selection import check_directories
 from ._sources import KeyList, Listing, Sample, Source
 from ._tokens import check_vocabulary
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
@@ -113,7 +113,9 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         UnknownRevisionError: The revision does not exist.
         NotListedError: The revision does not list the whole prefix.
         InvalidError: The prefix has names that kvd cannot serve, or lacks the slash that would tell
-            a directory from its siblings; or `keys` were listed with other versions.
+            a directory from its siblings; or `keys` were listed with other versions. Or the prefix
+            has several splits, such as train/ and test/, a Delta Lake, Iceberg or Hudi table, or
+            the directory _temporary/ of an unfinished Spark job.
     """
 
     def __init__(
@@ -138,9 +140,9 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         self._outages = OutagePolicy(client, timeout)
         client = client._view(timeout_ns=self._outages.attempt_ns)
         chosen = encode_key(keys) if isinstance(keys, str | bytes) else KeyList(client, keys)
-        self._key_prefix = chosen if isinstance(chosen, bytes) else chosen.prefix
+        prefix = chosen if isinstance(chosen, bytes) else chosen.prefix
         if revision:
-            client = self._outages.run(lambda: client.at(revision, prefix=self._key_prefix))
+            client = self._outages.run(lambda: client.at(revision, prefix=prefix))
         self._has_fixed_revision = client.revision is not None
         self._is_agreed = client._is_revision_shared
         if isinstance(chosen, bytes):
@@ -150,6 +152,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         if isinstance(source, Listing):
             _check_complete(source, skip_invalid)
             self._outages.run(_check_unambiguous, source)
+        if isinstance(chosen, bytes) and source:
+            self._outages.run(self._check_prefix, source.client, decode_key(chosen))
         self._use(self._outages.run(self._select, source))
         if isinstance(keys, str | bytes) and not source:
             raise NotFoundError(f"no keys start with {keys!r} in {client.namespace!r}")
@@ -160,6 +164,10 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             items = client.list(prefix)
             return KeyList(client, (i for i in items if i.size or not i.key.endswith("/")))
         return Listing(client, prefix)
+
+    def _check_prefix(self, client: Client, prefix: str) -> None:
+        """Raise `InvalidError` if the files under a prefix are not one split of a dataset."""
+        check_directories(client, prefix, lambda _: True, "pass a list of keys to read several")
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
@@ -182,12 +190,12 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         """Save the dataset's revision to a path or URL, and return its ID.
 
         Pass the file as `revision` to get the same samples on any host or cluster, even after the
-        dataset has grown.
+        dataset has grown. If the file exists with another revision, it is kept, and the call raises
+        `AlreadyExistsError`.
         """
         if not self.revision:
             raise InvalidError("cannot save the revision: the dataset's keys belong to none")
-        client = self._source.dataset_client
-        return self._outages.run(lambda: client.save_revision(file, prefix=self._key_prefix))
+        return self._outages.run(self._source.dataset_client.save_revision, file)
 
     def with_transform(self: D, transform: Callable[..., Any] | None) -> D:
         """Return a copy that has the same samples, as if it had been created with `transform`.
@@ -381,9 +389,7 @@ def _load_image(file: BinaryIO) -> Any:
 class ImageFolder(Dataset[tuple[Any, Any]]):
     """Pairs of image and class index, from keys of the form ROOT/CLASS/NAME.
 
-    It replaces `torchvision.datasets.ImageFolder`, and has the same samples in the same order. A
-    directory that holds no file at all does not exist in kvd, so it is not a class, and the
-    classes after it have lower indices than in torchvision.
+    It replaces `torchvision.datasets.ImageFolder`, and has the same samples in the same order.
 
     To select the images, it reads through all keys once, but keeps only the ranges that it selects.
 
@@ -402,6 +408,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
 
     Raises:
         FileNotFoundError: There are no classes, or a class has no valid file.
+        InvalidError: `root` has several splits, and there is no `is_valid_file` to choose files.
     """
 
     extensions = (".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp")
@@ -453,8 +460,18 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
             state |= {"_is_valid_file": None, "_has_fixed_revision": True}
         return state
 
+    def _has_extension(self, key: str) -> bool:
+        return key.lower().endswith(self.extensions)
+
+    def _check_prefix(self, client: Client, prefix: str) -> None:
+        def is_image(key: str) -> bool:
+            return "/" in key[len(prefix) :] and self._has_extension(key)
+
+        if not self._is_valid_file:
+            check_directories(client, prefix, is_image, "choose the files with is_valid_file")
+
     def _select(self, source: Source) -> Source:
-        is_valid_file = self._is_valid_file or (lambda key: key.lower().endswith(self.extensions))
+        is_valid_file = self._is_valid_file or self._has_extension
         images = Images(source, self._prefix, None if self._all_files else is_valid_file)
         where = f"{self.root!r} of {source.client.namespace!r}"
         if not images.class_sizes:
@@ -531,6 +548,9 @@ class _FileDataset(Dataset[T], abc.ABC):
     def _convert(self, where: Any, view: memoryview) -> T:
         """Decode a sample, and pass it to `_apply_transform`."""
 
+    def _check_prefix(self, client: Client, prefix: str) -> None:
+        """Do nothing, because selecting the files checks all their names."""
+
     def _use(self, source: Source) -> None:
         super()._use(source)
         self._monitor = FetchMonitor(self._source)
@@ -562,6 +582,7 @@ class _IndexedDataset(_FileDataset[T]):
     _format: Format
     _source: IndexedSamples
     _columns: Sequence[str] | None = None
+    _arrays = False
 
     def __init__(
         self,
@@ -584,7 +605,9 @@ class _IndexedDataset(_FileDataset[T]):
     def _select(self, source: Source) -> Source:
         with contextlib.ExitStack() as on_error:
             revision = source.client._revision_name if self._has_fixed_revision else None
-            selection = Selection(self._format, self._pattern, self._columns, revision)
+            selection = Selection(
+                self._format, self._pattern, self._columns, self._arrays, revision
+            )
             index = self._index
             if not isinstance(index, Client):
                 # An open client would keep the next attempt from seeing the URL become writable.
@@ -612,7 +635,7 @@ class TarDataset(_IndexedDataset[T]):
     A sample is a run of members whose names are equal up to the first dot of their last component.
     As in WebDataset, it is a dictionary from the lowercase rest of each name, such as "jpg", to the
     member's bytes. "__key__" is the common part of the names, and "__url__" is the key of the file.
-    Directories and names without an extension are skipped.
+    Directories, names without an extension and the metadata that macOS adds are skipped.
 
     Args:
         url: The URL of a bucket or directory, or a client for it.
@@ -626,7 +649,8 @@ class TarDataset(_IndexedDataset[T]):
         revision, timeout, skip_invalid: As for `Dataset`.
 
     Raises:
-        InvalidError: There is no pattern, and a file with another suffix may hold samples.
+        InvalidError: There is no pattern, and a file with another suffix may hold samples. Or the
+            files belong to several splits, and `keys` does not name them.
         NotFoundError: There are no such files, or one has no index.
         FormatError: A file is compressed or, when a sample is read, its index does not fit it.
     """
@@ -649,12 +673,16 @@ class JsonLinesDataset(_IndexedDataset[T]):
     _format = JSON_LINES
 
     def _decode(self, where: EncodedRange, view: memoryview) -> Any:
-        decoder = self._source.decoder
-        return decoder(view) if decoder else json.loads(view.tobytes())
+        if self._source.has_copies:
+            return self._source.decode_copy(where, view)
+        return parse_json(view.tobytes())
 
 
 class ParquetDataset(_IndexedDataset[T]):
-    """The rows of .parquet files, as the dictionaries that pyarrow's `to_pylist` returns.
+    """The rows of Parquet files, as the dictionaries that pyarrow's `to_pylist` returns.
+
+    Directories such as lang=en/ after the prefix add a column. If the files differ, each column has
+    a type that fits all of them, and is None in the files that lack it.
 
     It reads the copies that `python -m kvd.index --unpack` has stored under `index`, and needs
     kvd's extra [parquet].
@@ -662,12 +690,15 @@ class ParquetDataset(_IndexedDataset[T]):
     Args:
         url: The URL of a bucket or directory, or a client for it.
         columns: The top-level columns that were unpacked with `--columns`. The default is all.
+        arrays: Return each list of numbers as a NumPy array of the column's type, which is much
+            faster for long ones. Reading a list that has a null is then an error.
         keys, transform, index, pattern, revision, timeout, skip_invalid: As for `TarDataset`.
 
     Raises:
         NotFoundError: There are no such files, or one has no copy with exactly these columns.
-        FormatError: The files differ in the names or types of these columns or, when a sample is
-            read, its copy is damaged.
+        InvalidError: As for `TarDataset`.
+        FormatError: Two files conflict in one of these columns or, when a sample is read, its copy
+            is damaged.
     """
 
     _format = PARQUET
@@ -681,6 +712,7 @@ class ParquetDataset(_IndexedDataset[T]):
         keys: Key | Iterable[Key | Info] = "",
         index: str | Client,
         pattern: str | None = None,
+        arrays: bool = False,
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration = 600,
         skip_invalid: bool = False,
@@ -691,6 +723,7 @@ class ParquetDataset(_IndexedDataset[T]):
             self._columns = list(dict.fromkeys(columns))
             if not self._columns:
                 raise InvalidError("columns is empty; omit it to read all columns")
+        self._arrays = arrays
         super().__init__(
             url,
             keys,
@@ -703,9 +736,8 @@ class ParquetDataset(_IndexedDataset[T]):
         )
 
     def _decode(self, where: EncodedRange, view: memoryview) -> Any:
-        assert self._source.decoder
         try:
-            return self._source.decoder(view)
+            return self._source.decode_copy(where, view)
         except FormatError as error:
             raise FormatError(f"failed to decode {self._source.describe(where)}: {error}") from None
 

@@ -29,15 +29,16 @@ from kvd.torch import (
 from ranks import flatten
 
 FIXTURES = Path(__file__).parents[3] / "internal/test/fixtures/testdata"
+INDEXES = FIXTURES / f"sample-index-{SAMPLE_INDEX.oldest}.zip"
 ADDING = bool(os.environ.get("KVD_TEST_ADD_FIXTURES"))
 # The names of indexes and the digests of datasets depend on the files' URLs and ETags.
 URL = "s3://writable/fixtures"
-ROWS = [{"id": n, "text": "é" * n, "list": [n / 2, None]} for n in range(20)]
+ROWS = [{"id": n, "text": "é" * n, "list": [n / 2, None], "tokens": [n, 300]} for n in range(20)]
 
 
 def fixtures(pattern, versions, write):
-    """Return the fixture of every version so far. The first release has version 1."""
-    paths = [FIXTURES / pattern.format(n) for n in range(1, versions.newest + 1)]
+    """Return the fixture of every supported version."""
+    paths = [FIXTURES / pattern.format(n) for n in range(versions.oldest, versions.newest + 1)]
     if ADDING and not paths[-1].exists():
         write(paths[-1])
     return paths
@@ -91,11 +92,11 @@ def test_sample_indexes(tmp_path):
         assert list(ParquetDataset(URL, keys="e", index=index)) == ROWS
 
 
-@pytest.mark.parametrize(("marker", "version"), [("", 0), (".v99", 99)])
+@pytest.mark.parametrize(("marker", "version"), [("", 0), (".v1", 1), (".v99", 99)])
 def test_unsupported_sample_index(tmp_path, marker, version):
-    index = install(FIXTURES / "sample-index-1.zip", tmp_path)
+    index = install(INDEXES, tmp_path)
     for file in list((tmp_path / "index/offsets").iterdir()):
-        file.rename(file.with_name(file.name.replace(".v1", marker)))
+        file.rename(file.with_name(file.name.replace(f".v{SAMPLE_INDEX.oldest}", marker)))
     with pytest.raises(kvd.IncompatibleError, match=f"format {version}, but") as error:
         JsonLinesDataset(URL, "b", index=index)
     kvd.index.main(shlex.split(str(error.value).partition("python -m kvd.index")[2]))
@@ -121,7 +122,7 @@ def loaders(index):
 
 def test_loader_states(tmp_path):
     """A state must lead to the same samples in every version, in its epoch and in the next."""
-    index = install(FIXTURES / "sample-index-1.zip", tmp_path)
+    index = install(INDEXES, tmp_path)
 
     def write(path):
         with path.open("w") as file:
@@ -140,7 +141,7 @@ def test_loader_states(tmp_path):
 
 
 def test_unsupported_states(tmp_path):
-    install(FIXTURES / "sample-index-1.zip", tmp_path)
+    install(INDEXES, tmp_path)
     for stateful in DataLoader(range(5)), Dataset(URL):
         unversioned = stateful.state_dict()
         del unversioned["format"]

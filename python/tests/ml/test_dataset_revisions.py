@@ -71,10 +71,27 @@ def test_chosen_keys_keep_their_revision(cache, prefix, write):
 def test_saved_revision_has_the_same_samples(cache, prefix, grow, tmp_path, chosen):
     keys = [prefix + name for name in chosen] if chosen else prefix
     dataset = Dataset(cache, keys, number)
-    dataset.save_revision(tmp_path / "data.rev")
+    assert dataset.save_revision(tmp_path / "data.rev") == dataset.revision
     grow()
     again = pickle.loads(pickle.dumps(Dataset(cache, keys, number, revision=tmp_path / "data.rev")))
     assert (again.digest, list(again)) == (dataset.digest, list(dataset))
+
+
+def test_a_job_shows_the_id_of_the_saved_revision(origin, key, prefix, write, tmp_path):
+    url, file = f"file://{origin}/{key}", tmp_path / "data.rev"
+    with kvd.Client(url) as client:
+        saved = client.save_revision(file)
+        client.tag("v1", saved)
+    for name in file, saved, "v1":
+        dataset = Dataset(url, "b/", revision=name)
+        assert dataset.revision == dataset.save_revision(file) == saved
+    state = DataLoader(dataset).state_dict()
+    write({"b/new.png": b"1"})
+    with pytest.raises(kvd.InvalidError, match=f"revision='{saved}' or.* the file"):
+        DataLoader(Subset(Dataset(url, "b/"), range(len(OLD)))).load_state_dict(state)
+    loader = DataLoader(Dataset(url, "b/"))
+    loader.load_state_dict(state)
+    assert loader.dataset.revision == saved
 
 
 def test_listed_keys_keep_their_revision(cache, prefix, grow):

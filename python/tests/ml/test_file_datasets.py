@@ -171,8 +171,8 @@ def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
     ]
     texts = {
         "a.jsonl": "\n" + "".join(lines[:16]),
-        "b.jsonl": "\n",
-        "c.ndjson": "\N{BYTE ORDER MARK}" + "".join(lines[16:]).rstrip(),
+        "b.jsonl": "\N{BYTE ORDER MARK}\n",
+        "c.ndjson": "\n\N{BYTE ORDER MARK}" + "".join(lines[16:]).rstrip(),
         "README.md": "not a part of the dataset",
     }
     url = indexed({name: text.encode() for name, text in texts.items()})

@@ -152,6 +152,18 @@ def test_image_folder_of_all_files(cache, origin, images, monkeypatch):
     assert list(ours) == [((origin / key).read_bytes(), target) for key, target in ours.samples]
 
 
+@pytest.mark.parametrize("options", [{}, {"all_files": True}])
+def test_an_empty_directory_is_a_class(cache, images, options):
+    (images / "a-a").mkdir()
+    with pytest.raises(FileNotFoundError, match="classes a-a"):
+        torchvision.datasets.ImageFolder(images)
+    with pytest.raises(FileNotFoundError, match="classes a-a"):
+        kvd.torch.ImageFolder(cache, images.name, **options)
+    ours = kvd.torch.ImageFolder(cache, images.name, allow_empty=True, **options)
+    theirs = torchvision.datasets.ImageFolder(images, allow_empty=True)
+    assert (ours.classes, ours.targets[-1]) == (theirs.classes, theirs.targets[-1])
+
+
 def test_image_folder_samples_are_read_only(cache, origin, images):
     dataset = kvd.torch.ImageFolder(cache, images.relative_to(origin))
     with pytest.raises(TypeError):

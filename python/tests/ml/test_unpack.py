@@ -14,6 +14,7 @@ import uuid
 from decimal import Decimal
 
 import datasets
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -126,7 +127,7 @@ def test_rows_equal_those_of_pyarrow(url, index, unpack):
 
 def test_a_value_that_python_lacks_is_named(url, index, unpack):
     unpack({"a.parquet": parquet_of({"day": pa.array([10**8], pa.date32())})})
-    with pytest.raises(kvd.FormatError, match=r"'a\.parquet': pyarrow cannot convert.*'day'"):
+    with pytest.raises(kvd.FormatError, match=r"'a\.parquet': cannot convert.*'day'"):
         ParquetDataset(url, index=index)[0]
 
 
@@ -187,32 +188,154 @@ def test_damaged_files_are_named(unpack, origin, key, capsys):
     assert len(list((origin / f"{key}-index/offsets").iterdir())) == 2
 
 
-def test_a_differing_schema_is_named(url, index, unpack):
+@pytest.mark.parametrize(
+    ("columns", "reason"),
+    [
+        ({"id": [2], "x": ["c"], "y": ["1"]}, r"'y' is string in 'c\.parquet', but int64 in 'a\."),
+        ({"id": [2], "x": ["c"], "y": [[1]]}, r"'y' is list.* in 'c\.parquet', but int64 in 'a\."),
+        ({"id": [2], "x": ["c"], "z": [1]}, r"'z' is in 'c\.parquet' but not in 'a\.parquet'"),
+    ],
+)
+def test_a_conflict_is_named_before_unpacking(url, index, unpack, origin, key, columns, reason):
     files = {
         "a.parquet": parquet_of({"id": [0], "x": ["a"], "y": [1]}),
         "b.parquet": parquet_of({"y": [1], "x": ["b"], "id": [1]}),
-        "c.parquet": parquet_of({"id": [2], "x": ["c"], "y": [1.0]}),
+        "c.parquet": parquet_of(columns),
     }
-    reason = r"'y' is double in 'c\.parquet', but int64 in 'a\.parquet'"
     with pytest.raises(SystemExit, match=reason):
         unpack(files)
+    with pytest.raises(SystemExit, match="no file has the column 'other'"):
+        unpack({}, "--columns", "id", "other")
+    assert not (origin / f"{key}-index").exists()
+
+    for name in files:
+        unpack({}, f"--prefix={name}")
     with pytest.raises(kvd.FormatError, match=reason):
         ParquetDataset(url, index=index)
-    with pytest.raises(SystemExit, match="failed to index 3"):
-        unpack({}, "--columns", "id", "z")
     unpack({}, "--columns", "id", "x")
     rows = read_all(ParquetDataset(url, ["x", "id"], index=index))
     assert [list(row.values()) for row in rows] == [["a", 0], ["b", 1], ["c", 2]]
 
 
-def test_the_output_of_a_failed_spark_task_is_not_read(url, index, unpack):
-    data = parquet_of({"id": [0]})
-    with pytest.raises(SystemExit, match="_temporary"):
-        unpack({"part-0.parquet": data, "_temporary/0/part-0.parquet": data})
-    unpack({}, "--pattern=part-*")
-    with pytest.raises(kvd.InvalidError, match="_temporary"):
+def struct_of(**fields):
+    return pa.array([fields], pa.struct({name: pa.scalar(v).type for name, v in fields.items()}))
+
+
+DRIFTS = {
+    "offsets": (pa.array(["a"]), pa.array(["b"], pa.large_string())),
+    "view": (pa.array(["a"], pa.string_view()), pa.array(["b"])),
+    "dictionary": (pa.array(["a"]), pa.array(["b"]).dictionary_encode()),
+    "binary": (pa.array(["a"]), pa.array([b"b"])),
+    "fixed binary": (pa.array([b"a"]), pa.array([b"bb"], pa.binary(2))),
+    "text": (pa.array(["a"]), pa.array([7])),
+    "null": (pa.array(["a"]), pa.nulls(1)),
+    "typed null": (pa.array([1]), pa.nulls(1, pa.string())),
+    "width": (pa.array([1 << 40]), pa.array([2], pa.int8())),
+    "sign": (pa.array([-1]), pa.array([2], pa.uint32())),
+    "precision": (pa.array([0.1]), pa.array([0.1], pa.float32())),
+    "integer": (pa.array([0.5]), pa.array([2])),
+    "boolean": (pa.array([2]), pa.array([True])),
+    "decimal": (pa.array([Decimal("10.25")]), pa.array([Decimal("1.5")])),
+    "unit": (pa.array([1], pa.timestamp("us")), pa.array([1], pa.timestamp("ms"))),
+    "zone": (pa.array([1], pa.timestamp("us", "UTC")), pa.array([1], pa.timestamp("us", "+01:00"))),
+    "date": (pa.array([1], pa.timestamp("us")), pa.array([1], pa.date32())),
+    "list": (pa.array([[1]]), pa.array([[2, None]], pa.large_list(pa.int32()))),
+    "fixed list": (pa.array([[0.5]]), pa.array([[1, 2]], pa.list_(pa.int8(), 2))),
+    "empty list": (pa.array([[1]]), pa.array([[]])),
+    "list of text": (pa.array([["a"]]), pa.array([[1]])),
+    "order": (struct_of(a=1, b="x"), struct_of(b="y", a=2)),
+    "field": (struct_of(a=0.5, b="x"), struct_of(a=2)),
+    "map": (
+        pa.array([[("a", 0.5)]], pa.map_(pa.string(), pa.float64())),
+        pa.array([[("b", 1)]], pa.map_(pa.large_string(), pa.int8())),
+    ),
+}
+
+
+def test_drifting_columns_have_the_values_of_pyarrow(url, index, unpack, origin, key):
+    first, second = ({name: pair[n] for name, pair in DRIFTS.items()} for n in (0, 1))
+    unpack({"a.parquet": parquet_of(first | {"missing": [1]}), "b.parquet": parquet_of(second)})
+    expected = pq.read_table(origin / key).to_pylist()
+    unpack({"0.parquet": parquet_of({"list": pa.array([], pa.string()), "other": pa.nulls(0)})})
+    rows = read_all(pickle.loads(pickle.dumps(ParquetDataset(url, index=index))))
+    for row, want in zip(rows, expected, strict=True):
+        assert list(map(repr, row.items())) == list(map(repr, want.items()))
+
+
+def test_a_narrow_first_file_loses_nothing(url, index, unpack, capsys):
+    first = {"x": pa.array([1], pa.int8()), "text": pa.nulls(1)}
+    second = {"x": [0.5], "text": ["a"], "new": [1]}
+    unpack({"a.parquet": parquet_of(first), "b.parquet": parquet_of(second)})
+    assert read_all(ParquetDataset(url, index=index)) == [
+        {"x": 1.0, "text": None, "new": None},
+        {"x": 0.5, "text": "a", "new": 1},
+    ]
+    assert "'new' is None in files that lack it, such as 'a.parquet'" in capsys.readouterr().err
+
+
+def test_partitions_and_odd_names(url, index, unpack, origin, key):
+    data = parquet_of({"a.b": [1], "a": [{"b": 2, "c": 3}], "": [4], "\N{SNOWMAN} x": [5]})
+    names = [
+        "t/lang=en/day=007/000000_0",
+        "t/lang=a%2Fb%20c/day=-1/[x] 100%.PARQUET",
+        "t/lang=__HIVE_DEFAULT_PARTITION__/day=2/x=1.parquet.gzip",
+        "t/lang=7/part-0.snappy.parquet",
+    ]
+    unpack(dict.fromkeys(names, data) | {"t/_SUCCESS": b"{}", "t/_committed_1": b"{}"})
+    expected = pq.read_table(origin / key / "t").to_pylist()
+    assert read_all(ParquetDataset(url, index=index)) == expected
+    english = pq.read_table(origin / key / "t/lang=en").to_pylist()
+    assert read_all(ParquetDataset(url, keys="t/lang=en/", index=index)) == english
+    for columns in ["lang"], ["a.b"], ["a.b", "day", "a"]:
+        unpack({}, "--columns", *columns)
+        rows = read_all(ParquetDataset(url, columns, index=index, pattern="t/*"))
+        assert rows == [{name: row[name] for name in columns} for row in expected]
+
+    unpack({"t/NOTES": b"text"})
+    with pytest.raises(kvd.InvalidError, match="'t/NOTES' is not a Parquet file"):
         ParquetDataset(url, index=index)
-    assert read_all(ParquetDataset(url, index=index, pattern="part-*")) == [{"id": 0}]
+    with pytest.raises(kvd.InvalidError, match="000000_0' is a Parquet file"):
+        JsonLinesDataset(url, index=index, pattern="*_0")
+
+
+def test_lists_of_numbers_as_arrays(url, index, unpack):
+    rng = np.random.default_rng(SEED)
+    columns = {}
+    for dtype in map(np.dtype, "bBhHiIqQ"):
+        limits = np.iinfo(dtype)
+        bounds = [(limits.min, limits.max), (0, 127), (max(limits.min, -100), limits.max // 2 + 1)]
+        lists = [np.array([*ends, rng.integers(100)], dtype) for ends in bounds]
+        columns[dtype.name] = [*lists, np.array([], dtype)]
+    for dtype in map(np.dtype, "efd"):
+        columns[dtype.name] = [rng.random(size).astype(dtype) for size in range(4)]
+    nested = {
+        "audio": [{"samples": [0.5]}] * 4,
+        "boxes": [[[1, 2], None]] * 4,
+        "words": [["a"]] * 4,
+    }
+    unpack({"a.parquet": parquet_of(columns | nested)})
+    rows = read_all(ParquetDataset(url, keys="a", index=index, arrays=True))
+    for name, arrays in columns.items():
+        for row, array in zip(rows, arrays, strict=True):
+            np.testing.assert_array_equal(row[name], array, strict=True)
+            assert row[name].flags.writeable
+    assert rows[0]["audio"]["samples"].dtype == np.float64
+    assert (rows[0]["boxes"][0].shape, rows[0]["boxes"][1], rows[0]["words"]) == ((2,), None, ["a"])
+
+    unpack({"b.parquet": parquet_of({"x": [[1, None]]})}, "--prefix=b")
+    with pytest.raises(kvd.FormatError, match="column 'x': a list has a null"):
+        ParquetDataset(url, keys="b", index=index, arrays=True)[0]
+
+
+def test_a_job_resumes_on_a_copy_of_the_files(url, index, unpack, origin, key):
+    unpack({"a.parquet": parquet_of({"id": range(9)})})
+    loader = DataLoader(ParquetDataset(url, None, id_of, index=index), shuffle=True)
+    seen = flatten(itertools.islice(loader, 4))
+    shutil.copytree(origin / key, origin / f"{key}-moved")  # which keeps the files' versions
+    kvd.index.main([f"{url}-moved", index, "--unpack"])
+    resumed = DataLoader(ParquetDataset(f"{url}-moved", None, id_of, index=index), shuffle=True)
+    resumed.load_state_dict(loader.state_dict())
+    assert sorted(seen + flatten(resumed)) == list(range(9))
 
 
 def test_only_a_complete_copy_of_the_version_and_columns_is_used(url, index, write, origin, key):
@@ -245,6 +368,7 @@ def test_unpacking_continues_after_a_kill(url, index, write, unpack, capsys):
     write({"a.jsonl.gz": gzip.compress(b"1\n"), "b.jsonl.gz": slow})
     command = sys.executable, "-m", "kvd.index", url, index, "--unpack"
     with running(*command, stderr=subprocess.PIPE) as process:
+        assert process.stderr.readline().startswith("selected 2 files")
         assert process.stderr.readline() == "[1/2] a.jsonl.gz: 1 samples\n"
         process.kill()
         process.communicate(timeout=60)  # the pipe stays open for as long as a worker lives

@@ -1,0 +1,204 @@
+"""The columns of a dataset of Parquet files. Import it only when it is needed.
+
+Files that were written at different times or by different tools *drift*: they have other types for
+the same values, or lack a column. pyarrow casts each file to the types of the first, which fails or
+rounds if that has the narrower type. kvd finds a type that fits all files, which otherwise gives
+equal values.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import posixpath
+import urllib.parse
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from ._errors import FormatError
+
+Types = dict[str, Any]  # by column, in order
+
+_REMEDY = "choose other columns, or select the files with a prefix or pattern"
+_NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+
+
+def column_types(schema: bytes) -> Types:
+    """Return the canonical types in a serialized schema."""
+    return {field.name: canonical(field.type) for field in pa.ipc.read_schema(pa.py_buffer(schema))}
+
+
+def canonical(kind: Any) -> Any:
+    """Return one type for all that differ only in how Arrow lays out their values in memory."""
+    if pa.types.is_dictionary(kind):
+        return canonical(kind.value_type)
+    if pa.types.is_large_string(kind) or pa.types.is_string_view(kind):
+        return pa.string()
+    if kind in (pa.large_binary(), pa.binary_view()) or pa.types.is_fixed_size_binary(kind):
+        return pa.binary()
+    if pa.types.is_struct(kind):
+        return pa.struct([(field.name, canonical(field.type)) for field in kind])
+    if pa.types.is_map(kind):
+        return pa.map_(canonical(kind.key_type), canonical(kind.item_type))
+    if is_list(kind):
+        return pa.list_(canonical(kind.value_type))
+    return kind
+
+
+def is_list(kind: Any) -> bool:
+    lists = pa.ListType, pa.LargeListType, pa.FixedSizeListType
+    views = pa.ListViewType, pa.LargeListViewType
+    return isinstance(kind, lists + views) and not pa.types.is_map(kind)
+
+
+def is_number(kind: Any) -> bool:
+    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind))
+
+
+def storage_of(kind: Any) -> Any:
+    return canonical(kind.storage_type) if isinstance(kind, pa.BaseExtensionType) else kind
+
+
+class Schema:
+    """The columns that the rows of some files have in common.
+
+    Args:
+        schemas: The serialized schema of each file that has rows, by key.
+        directory: The start of the keys. Directories of the form NAME=VALUE after it are Hive
+            partitions, and add a column to the files that lack it.
+        columns: The chosen columns, or None for all.
+
+    Raises:
+        FormatError: The files conflict, or none has one of `columns`.
+    """
+
+    types: Types
+    """The type of each column that is stored in a file."""
+
+    def __init__(
+        self, schemas: Mapping[str, bytes], directory: str, columns: Sequence[str] | None
+    ) -> None:
+        examples: dict[bytes, str] = {}
+        for key, schema in schemas.items():
+            examples.setdefault(schema, key)
+        self._files = {key: column_types(schema) for schema, key in examples.items()}
+        _check_one_table(self._files)
+        names = dict.fromkeys(name for types in self._files.values() for name in types)
+        self.types = {name: _merge_column(name, self._files) for name in names}
+
+        directories = {posixpath.dirname(key) for key in schemas}
+        partitions = _partitions(sorted(directories), len(directory))
+        available = [*names, *partitions]
+        for name in columns or ():
+            if schemas and name not in available:
+                raise FormatError(
+                    f"no file has the column {name!r}, not even {next(iter(schemas))!r}; {_REMEDY}"
+                )
+        self._defaults = {
+            each: {name: partitions.get(name, {}).get(each) for name in columns or available}
+            for each in directories
+        }
+
+    def defaults(self, key: str) -> dict[str, Any]:
+        """Return the values of a file's rows in all columns, unless the file has its own."""
+        return self._defaults[posixpath.dirname(key)]
+
+    def describe_drift(self) -> Iterator[str]:
+        """Yield a sentence for each column in which some rows change their type or get None."""
+        for name, merged in self.types.items():
+            for key, types in self._files.items():
+                if name not in types:
+                    yield f"the column {name!r} is None in files that lack it, such as {key!r}"
+                    break
+                if types[name] not in (merged, pa.null()):
+                    yield f"the column {name!r} becomes {merged}, but is {types[name]} in {key!r}"
+                    break
+
+
+def _check_one_table(files: Mapping[str, Types]) -> None:
+    """Require a file that has all columns. Otherwise one was renamed, or these are two datasets."""
+    widest = max(files, key=lambda key: len(files[key]), default="")
+    for key, types in files.items():
+        for name in sorted(types.keys() - files[widest].keys()):
+            other = min(files[widest].keys() - types.keys())
+            raise FormatError(
+                f"the column {name!r} is in {key!r} but not in {widest!r}, which has {other!r} "
+                f"instead; {_REMEDY}"
+            )
+
+
+def _merge_column(name: str, files: Mapping[str, Types]) -> Any:
+    found = {key: types[name] for key, types in files.items() if name in types}
+    merged = pa.null()
+    for key, kind in found.items():
+        if (widened := _merge(merged, kind)) is None:
+            rivals = (other for other in found if _merge(found[other], kind) is None)
+            rival = next(rivals, next(iter(found)))
+            raise FormatError(
+                f"the column {name!r} is {kind} in {key!r}, but {found[rival]} in {rival!r}; "
+                f"{_REMEDY}"
+            )
+        merged = widened
+    return merged
+
+
+def _merge(first: Any, second: Any) -> Any:
+    """Return a type for the values of two canonical types, or None if they conflict."""
+    if first == second or pa.types.is_null(second):
+        return first
+    if pa.types.is_null(first):
+        return second
+    first, second = storage_of(first), storage_of(second)
+    if pa.types.is_struct(first) and pa.types.is_struct(second):
+        fields = {field.name: field.type for field in first}
+        for field in second:
+            fields[field.name] = _merge(fields.get(field.name, pa.null()), field.type)
+        return None if any(kind is None for kind in fields.values()) else pa.struct(fields)
+    if pa.types.is_map(first) and pa.types.is_map(second):
+        key = _merge(first.key_type, second.key_type)
+        item = _merge(first.item_type, second.item_type)
+        return None if key is None or item is None else pa.map_(key, item)
+    if is_list(first) and is_list(second):
+        item = _merge(first.value_type, second.value_type)
+        return None if item is None else pa.list_(item)
+    if pa.types.is_nested(first) or pa.types.is_nested(second):
+        return None
+    return _merge_scalars(first, second)
+
+
+def _merge_scalars(first: Any, second: Any) -> Any:
+    if pa.types.is_string(first):
+        return first  # pyarrow writes any scalar as text
+    for wide, narrow in (first, second), (second, first):
+        if is_number(wide) and pa.types.is_boolean(narrow):
+            return wide
+        if pa.types.is_timestamp(wide) and pa.types.is_date(narrow):
+            return wide
+    if pa.types.is_timestamp(first) and pa.types.is_timestamp(second):
+        second = pa.timestamp(second.unit, first.tz)  # both count from the same instant
+    schemas = [pa.schema([("value", kind)]) for kind in (first, second)]
+    try:
+        return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
+    except pa.ArrowException:
+        return None
+
+
+def _partitions(directories: Iterable[str], start: int) -> dict[str, dict[str, Any]]:
+    """Return the values of Hive partitions, by column and directory.
+
+    As in pyarrow, a column has integers if all its values fit in 32 bits, and otherwise strings.
+    """
+    columns: dict[str, dict[str, Any]] = {}
+    for directory in directories:
+        for part in directory[start:].split("/"):
+            name, equals, value = map(urllib.parse.unquote, part.partition("="))
+            if equals:
+                columns.setdefault(name, {})[directory] = (
+                    None if value == _NULL_PARTITION else value
+                )
+    for name, values in columns.items():
+        with contextlib.suppress(pa.ArrowInvalid):
+            numbers = pa.array(list(values.values()), pa.string()).cast(pa.int32())
+            columns[name] = dict(zip(values, numbers.to_pylist(), strict=True))
+    return columns

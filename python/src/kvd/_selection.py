@@ -1,0 +1,232 @@
+"""Decides which files under a prefix belong to a dataset, from their names alone.
+
+A plain listing can have rows that nobody wants to train on, and nothing in the rows would show it:
+those of another split (see _splits.py), those that a table has deleted, or those of a failed task.
+"""
+
+from __future__ import annotations
+
+import collections
+import fnmatch
+import itertools
+import posixpath
+import re
+from collections.abc import Callable, Iterable
+
+from . import _splits
+from ._client import Client
+from ._errors import Error, InvalidError, UnavailableError
+from ._formats import INDEX_PREFIX, PARQUET, Suffixes, format_of, uncompressed_name
+from ._log import log
+from ._types import Info
+
+# The names of files that describe a dataset of any format, in lowercase.
+_DESCRIPTION = re.compile(
+    r"(^|/)(readme|license)[^/]*$|\.(md|yaml|yml|py|idx|index|crc|md5|sha256)$"
+    rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}(\.v[0-9]+)?(-[-0-9a-f]+|\.rows)$"
+)
+# The files that Spark and the Hub keep for themselves. Not even a pattern selects them.
+_BOOKKEEPING = re.compile(
+    r"(^|/)(_SUCCESS|_(common_)?metadata|_(started|committed)_[0-9]+"
+    r"|README\.md|(config|dataset_infos?|dataset_dict)\.json)$"
+)
+# The keys of each table format's metadata, from the root of the table.
+_TABLES = {
+    "a Delta Lake table": re.compile(r"(?<![^/])_delta_log/"),
+    "an Iceberg table": re.compile(
+        r"(?<![^/])metadata/(v[0-9]+|[0-9]+-[-0-9a-f]{36})(\.gz)?\.metadata\.json"
+    ),
+    "a Hudi table": re.compile(r"(?<![^/])\.hoodie/"),
+}
+_TABLE_PREFIXES = "_delta_log/", "metadata/0", "metadata/v", ".hoodie/"  # at which they are found
+# The directories between the root of a table and its files.
+_BELOW_TABLE = re.compile(r"(?<=[^/]/)(data/)?([^/]+=[^/]*/)*[^/]*$")
+_TEMPORARY = re.compile(r"(?<![^/])_temporary/")
+
+# These bound the work of `check_directories`.
+_MAX_DIRECTORIES = 20
+_MAX_PAGES = 10  # of one directory
+_PAGE_SIZE = 100
+_DIGIT = re.compile("[0-9]")
+
+
+def url_of(client: Client) -> str:
+    """Return the URL that a client's keys are relative to, with a slash at its end."""
+    return (client._pool.url or client.namespace).rstrip("/") + "/"
+
+
+def list_files(
+    client: Client, prefix: str, suffixes: Suffixes, pattern: str | None
+) -> tuple[list[Info], list[Info]]:
+    """Return the files under `prefix` that hold samples, and the others.
+
+    The former match `pattern` after the prefix or, without a pattern, have one of `suffixes`,
+    compressed or not. Like a shell, it omits hidden names, under which editors and archivers keep
+    copies. It raises `InvalidError` if no selection could be trusted.
+    """
+    selected, others, hidden = [], [], []
+    for file in client.list(prefix):
+        _check_plain_directory(client, prefix, file.key)
+        if _BOOKKEEPING.search(file.key):
+            continue
+        if pattern is None:
+            matches = _has_suffix(file, suffixes)
+        else:
+            matches = fnmatch.fnmatchcase(file.key[len(prefix) :], pattern)
+        is_hidden = "/." in f"/{file.key}"[len(prefix) :]
+        if matches and is_hidden:
+            hidden.append(file)
+        elif matches:
+            selected.append(file)
+        elif not is_hidden:
+            others.append(file)
+    if hidden:
+        log.warning("ignoring %d hidden files, such as %r", len(hidden), hidden[0].key)
+    if pattern is None and suffixes.is_optional:
+        _check_no_internal_parquet(selected, prefix)
+    return selected, others
+
+
+def _has_suffix(file: Info, suffixes: Suffixes) -> bool:
+    if suffixes.is_optional and "." not in posixpath.basename(file.key):
+        return not is_metadata(file, suffixes)
+    return uncompressed_name(file.key).endswith(suffixes.data)
+
+
+def is_metadata(file: Info, suffixes: Suffixes) -> bool:
+    """Report whether a file that is not selected certainly has no samples."""
+    name = uncompressed_name(file.key)
+    return not file.size or name.endswith(suffixes.metadata) or bool(_DESCRIPTION.search(name))
+
+
+def _check_plain_directory(client: Client, prefix: str, key: str) -> None:
+    """Raise `InvalidError` if a key shows that the files around it are more than a dataset."""
+    _check_no_table(client, key)
+    if temporary := _TEMPORARY.search(key, prefix.rfind("/") + 1):
+        raise InvalidError(
+            f"{url_of(client)}{key[: temporary.end()]} belongs to a Spark or Hadoop job that is "
+            "running or has failed, so the files beside it may be incomplete; wait for the job, "
+            "or run it again"
+        )
+
+
+def _check_no_table(client: Client, key: str) -> None:
+    for table, keys in _TABLES.items():
+        if metadata := keys.search(key):
+            raise InvalidError(
+                f"{url_of(client)}{key[: metadata.start()]} is {table}, whose files also hold "
+                "rows that were deleted or replaced; read it with its own library, and export "
+                "the rows as plain Parquet files to another directory"
+            )
+
+
+def check_outside_tables(client: Client, prefix: str) -> None:
+    """Raise `InvalidError` if a prefix is a part of a table, such as one of its partitions.
+
+    The metadata of that table is in no revision of the prefix, so this asks the bucket.
+    """
+    url = url_of(client) + prefix
+    root = _BELOW_TABLE.sub("", url, count=1)
+    if root == url or not client.origin:
+        return
+    try:
+        with client._sibling(root) as parent:
+            listings = [parent.list(each, limit=_PAGE_SIZE) for each in _TABLE_PREFIXES]
+            metadata = list(itertools.chain.from_iterable(listings))
+    except UnavailableError:
+        raise
+    except Error as error:  # the caller's rights may end at its URL
+        log.warning("cannot check whether %s is a Delta Lake or Iceberg table: %s", root, error)
+        return
+    for file in metadata:
+        _check_no_table(parent, file.key)
+
+
+def _check_no_internal_parquet(files: list[Info], prefix: str) -> None:
+    """Refuse the Parquet files that pyarrow and Spark ignore, but that the Hub would read."""
+    for file in files:
+        if format_of(file.key) in (PARQUET, None) and "/_" in f"/{file.key}"[len(prefix) :]:
+            raise InvalidError(
+                f"{file.key!r} may not belong to the dataset, since pyarrow ignores names that "
+                "begin with an underscore; say which files to read with a pattern"
+            )
+
+
+def check_only_metadata(
+    prefix: str, selected: list[Info], others: list[Info], suffixes: Suffixes
+) -> None:
+    """Raise `InvalidError` if one of the files that a dataset would leave out may hold samples."""
+    unknown = [file for file in others if not is_metadata(file, suffixes)]
+    if not unknown:
+        return
+    largest = max(unknown, key=lambda file: file.size)
+    wanted, names = (_names(files, prefix) for files in (selected or unknown, selected + others))
+    pattern = _splits.exact_pattern("", wanted, names)
+    means = f"as in pattern={pattern!r}" if pattern else "with pattern= or a list of keys"
+    raise InvalidError(
+        f"{len(unknown)} of {len(names)} files, such as {largest.key!r}, may hold samples but do "
+        f"not end in {' or '.join(suffixes.data)}; say which files to read, {means}"
+    )
+
+
+def check_one_split(client: Client, prefix: str, selected: list[Info], others: list[Info]) -> None:
+    """Raise `InvalidError`, with the choices, if the selected files belong to several splits."""
+    url = url_of(client) + prefix
+    groups = _splits.group_files(url, _names(selected, prefix))
+    if len(groups) > 1:
+        choices = _splits.describe_choices(groups, _names(selected + others, prefix))
+        raise InvalidError(
+            f"the files under {url} mix splits; choose one of these, or pass a list of keys to "
+            f"read several:\n{choices}"
+        )
+
+
+def _names(files: Iterable[Info], prefix: str) -> list[str]:
+    return [file.key[len(prefix) :] for file in files]
+
+
+def check_directories(
+    client: Client, prefix: str, is_sample: Callable[[str], bool], remedy: str
+) -> None:
+    """Raise `InvalidError` if a prefix with one file for each sample has tables or several splits.
+
+    There may be a billion files, so it looks only at the directories that are nearest to the
+    prefix, which is where datasets keep their splits.
+    """
+    queue = collections.deque([prefix])
+    for _ in range(_MAX_DIRECTORIES):
+        if not queue:
+            return
+        directory = queue.popleft()
+        start = directory.rfind("/") + 1
+        names = []
+        for entry in _browse(client, directory):
+            _check_plain_directory(client, prefix, entry.key)
+            name = entry.key[start:]
+            if not name or name.startswith("."):
+                continue
+            if entry.is_prefix:
+                queue.append(entry.key)
+            if entry.is_prefix or (is_sample(entry.key) and not _DESCRIPTION.search(name.lower())):
+                names.append(name)
+        if choices := _splits.sibling_splits(names):
+            listed = ", ".join(repr(directory[:start] + choice) for choice in choices)
+            raise InvalidError(
+                f"the files under {url_of(client)}{prefix} mix splits; choose one of {listed}, "
+                f"or {remedy}"
+            )
+
+
+def _browse(client: Client, prefix: str) -> list[Info]:
+    """Return entries of a directory. Of many that are numbered alike, it returns the first few."""
+    entries: list[Info] = []
+    after = ""
+    for _ in range(_MAX_PAGES):
+        page = list(client.list(prefix, delimiter="/", start_after=after, limit=_PAGE_SIZE))
+        entries += page
+        if len(page) < _PAGE_SIZE:
+            break
+        after = page[-1].key
+        if digit := _DIGIT.search(after, len(prefix)):
+            after = after[: digit.start()] + ":"  # which follows "9"
+    return entries

@@ -1,0 +1,118 @@
+"""What `python -m kvd.index` tells its user before it starts, from a listing and Parquet's footers.
+
+Some mistakes break no rule. FineWeb, for one, repeats some rows of data/ in sample/. They are easy
+to see in a table of the directories.
+"""
+
+from __future__ import annotations
+
+import functools
+import posixpath
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from . import _splits
+from ._client import Client
+from ._formats import PARQUET, Format
+from ._types import Info
+
+_MAX_DIRECTORIES = 20
+
+
+class File(NamedTuple):
+    """A file to be indexed."""
+
+    info: Info
+    kind: Format
+    columns: Sequence[str] | None = None
+    rows: int | None = None
+    """None unless the file has a footer that is intact."""
+    schema: bytes = b""
+
+    @property
+    def key(self) -> str:
+        return self.info.key
+
+
+def read_footer(data: Client, file: File) -> File:
+    """Return the file with its rows and schema, if it records them."""
+    if file.kind != PARQUET:
+        return file
+    from . import _parquet
+
+    with data.open(file.key) as reader:
+        try:
+            footer = _parquet.Reader(reader, file.columns)
+        except ValueError:
+            return file  # unpacking it will report the damage, and the other files can go ahead
+    return file._replace(rows=footer.rows, schema=_intern(footer.schema))
+
+
+@functools.cache
+def _intern(schema: bytes) -> bytes:
+    """Keep one copy of a schema, which thousands of files may share."""
+    return schema
+
+
+def report(url: str, prefix: str, files: list[File], left_out: list[Info]) -> Iterator[str]:
+    """Yield the lines of a summary. Raise `FormatError` if the files of one split conflict."""
+    by_name = {file.key[len(prefix) :]: file for file in files}
+    groups = _splits.group_files(url + prefix, list(by_name))
+    splits = {split: [by_name[name] for name in names] for split, names in groups.items()}
+    yield f"selected {_totals(files)} under {url}{prefix}"
+    yield from _directories(splits)
+    if left_out:
+        yield f"left out {len(left_out)} files, such as {left_out[0].key!r}"
+    if len(groups) > 1:
+        all_names = [*by_name, *(file.key[len(prefix) :] for file in left_out)]
+        yield "a dataset reads only one of the splits:"
+        yield _splits.describe_choices(groups, all_names)
+    for split in splits.values():
+        yield from _check_columns(prefix, split)
+
+
+def _directories(splits: dict[str, list[File]]) -> Iterator[str]:
+    """Yield the totals of each split in each directory, at the first level where they differ."""
+    shared = posixpath.commonprefix([file.key for files in splits.values() for file in files])
+    start = shared.rfind("/") + 1
+    parts = defaultdict(list)
+    for split, files in splits.items():
+        for file in files:
+            end = file.key.find("/", start) + 1 or start
+            directory = file.key[:end] or "./"
+            parts[f"{directory} ({split})" if split else directory].append(file)
+    if len(parts) == 1:
+        return
+    by_size = sorted(parts, key=lambda name: -sum(file.info.size for file in parts[name]))
+    for name in sorted(by_size[:_MAX_DIRECTORIES]):
+        yield f"  {name}: {_totals(parts[name])}"
+    if smaller := by_size[_MAX_DIRECTORIES:]:
+        files = [file for name in smaller for file in parts[name]]
+        yield f"  {len(smaller)} smaller directories: {_totals(files)}"
+
+
+def _totals(files: list[File]) -> str:
+    size = _format_size(sum(file.info.size for file in files))
+    counts = [file.rows for file in files if file.rows is not None]
+    if not counts:
+        return f"{len(files):,} files, {size}"
+    bound = "" if len(counts) == len(files) else "at least "
+    return f"{len(files):,} files, {bound}{sum(counts):,} rows, {size}"
+
+
+def _format_size(size: int) -> str:
+    units = "B", "KiB", "MiB", "GiB", "TiB", "PiB"
+    power = min(max(size.bit_length() - 1, 0) // 10, len(units) - 1)
+    return f"{size / 1024**power:.4g} {units[power]}"
+
+
+def _check_columns(prefix: str, files: list[File]) -> Iterator[str]:
+    with_rows = [file for file in files if file.rows]
+    if not with_rows:
+        return
+    from ._schema import Schema
+
+    schemas = {file.key: file.schema for file in with_rows}
+    directory = prefix[: prefix.rfind("/") + 1]
+    yield from Schema(schemas, directory, with_rows[0].columns).describe_drift()

@@ -1,0 +1,336 @@
+"""Given only a URL, a dataset has the rows that other readers find, or says what to choose."""
+
+import ast
+import contextlib
+import datetime
+import random
+import re
+import uuid
+
+import datasets
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from datasets.data_files import SPLIT_KEYWORDS, DataFilesDict, get_data_patterns
+
+import kvd
+import kvd.index
+from archives import numbered_tar
+from kvd import _splits
+from kvd.torch import (
+    Dataset,
+    ImageFolder,
+    JsonLinesDataset,
+    ParquetDataset,
+    TarDataset,
+    TokenDataset,
+)
+from ranks import SEED
+
+
+@pytest.fixture
+def root(origin, key):
+    return origin / key
+
+
+def unpack(directory, *flags):
+    kvd.index.main([f"file://{directory}", f"file://{directory}-index", "--unpack", *flags])
+
+
+def open_rows(directory, **options):
+    return ParquetDataset(f"file://{directory}", index=f"file://{directory}-index", **options)
+
+
+def advised_patterns(error):
+    return list(map(ast.literal_eval, re.findall(r"pattern=('.*')", str(error))))
+
+
+def splits_of_the_hub(directory):
+    """Return the paths that `datasets` assigns to each split."""
+    splits = DataFilesDict.from_patterns(get_data_patterns(str(directory)), str(directory))
+    return {split: sorted(paths) for split, paths in splits.items()}
+
+
+# Each column's type, and a function that makes up a value.
+COLUMNS = {
+    "text": (pa.string(), lambda rng: rng.choice(["", "a", "\N{SNOWMAN}"])),
+    "label": (pa.int64(), lambda rng: rng.randrange(-9, 9)),
+    "score.mean": (pa.float64(), lambda rng: rng.randrange(9) / 4),
+    "is good": (pa.bool_(), lambda rng: rng.random() < 0.5),
+    "time": (pa.timestamp("us"), lambda rng: datetime.datetime(2020, 1, rng.randint(1, 9))),
+    "tokens": (pa.list_(pa.int32()), lambda rng: rng.sample(range(70_000), rng.randrange(4))),
+    "words": (pa.list_(pa.string()), lambda rng: ["a"] * rng.randrange(3)),
+    "image": (
+        pa.struct({"bytes": pa.binary(), "path": pa.string()}),
+        lambda rng: {"bytes": rng.randbytes(3), "path": rng.choice([None, "a.jpg"])},
+    ),
+}
+
+
+def write_with_duckdb(table, path):
+    with duckdb.connect(config={"threads": 1}) as connection:
+        connection.from_arrow(table).write_parquet(str(path))
+
+
+# Some get Python's values, and so infer types that differ from one file to the next.
+WRITERS = [
+    pq.write_table,
+    lambda table, path: pq.write_table(pa.Table.from_pylist(table.to_pylist()), path),
+    lambda table, path: pq.write_table(table, path, use_deprecated_int96_timestamps=True),
+    lambda table, path: pd.DataFrame(table.to_pydict()).to_parquet(path),
+    lambda table, path: pl.from_arrow(table).write_parquet(path),
+    lambda table, path: datasets.Dataset(table).to_parquet(path, batch_size=2),
+    write_with_duckdb,
+]
+
+HUB_LAYOUTS = [
+    "data/{split}-{shard:05}-of-00003.parquet",
+    "data/{split}_sft-{shard:05}-of-00003-a1b2.parquet",
+    "plain_text/{split}-{shard:05}-of-00003.parquet",
+    "{split}/{shard:04}.parquet",
+    "data/{split}2017/part.{shard}.parquet",
+    "{shard}_my_{split}_file.parquet",
+]
+
+
+class Files:
+    """Writes files with the same columns, and remembers their rows."""
+
+    def __init__(self, rng, directory):
+        self.rng = rng
+        self.directory = directory
+        self.columns = rng.sample(sorted(COLUMNS), rng.randint(1, len(COLUMNS)))
+        self.rows = {}  # by path
+
+    def write(self, name, partitions=None):
+        rng = self.rng
+        count = rng.choice([0, 1, 5, 5]) if self.rows else 5
+        columns = {"id": pa.array([rng.getrandbits(30) for _ in range(count)], pa.int64())}
+        for column in rng.sample(self.columns, len(self.columns)):
+            kind, make = COLUMNS[column]
+            nulls = rng.choice([0, 0, 0.3, 1])
+            values = [None if rng.random() < nulls else make(rng) for _ in range(count)]
+            columns[column] = pa.array(values, kind)
+        path = self.directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        table = pa.table(columns)
+        rng.choice(WRITERS)(table, path)
+        self.rows[str(path)] = [row | (partitions or {}) for row in table.to_pylist()]
+
+    def check(self, dataset, paths):
+        """Compare a dataset with what was written, and with pyarrow if that can read the files."""
+        rows = list(dataset)
+        assert rows == [row for path in paths for row in self.rows[path]]
+        with contextlib.suppress(pa.ArrowException):
+            # It takes the columns of the first file, so that must have rows.
+            reference = pq.read_table([path for path in paths if self.rows[path]] or paths)
+            assert [{name: row[name] for name in reference.column_names} for row in rows] == (
+                reference.to_pylist()
+            )
+
+
+@pytest.mark.parametrize("case", range(12))
+def test_layouts_of_the_hub(root, case):
+    rng = random.Random(f"{SEED}/{case}")
+    files = Files(rng, root)
+    keywords = [rng.choice(words) for words in SPLIT_KEYWORDS.values()]
+    for split in rng.sample(keywords, rng.randint(1, 3)):
+        for shard in range(3):
+            files.write(HUB_LAYOUTS[case % len(HUB_LAYOUTS)].format(split=split, shard=shard))
+    (root / "README.md").write_text("# A dataset")
+    (root / ".gitattributes").write_text("*.parquet filter=lfs")
+    unpack(root, "--jobs=1")
+
+    splits = sorted(splits_of_the_hub(root).values())
+    if len(splits) == 1:
+        files.check(open_rows(root), splits[0])
+        return
+    with pytest.raises(kvd.InvalidError, match="mix splits") as raised:
+        open_rows(root)
+    choices = [open_rows(root, pattern=each) for each in advised_patterns(raised.value)]
+    assert len(choices) == len(splits)
+    for dataset, paths in zip(choices, splits, strict=True):
+        files.check(dataset, paths)
+
+
+@pytest.mark.parametrize("case", range(12))
+def test_layouts_of_spark(root, case):
+    rng = random.Random(f"{SEED}/{case}")
+    files = Files(rng, root)
+    name = rng.choice(["part-{:05}-{}-c000.snappy.parquet", "{:06}_{}"])
+    choices = {"lang": ["en", "de", "pt-BR"], "year": [2023, 2024]}
+    columns = rng.sample(sorted(choices), case % 3)
+    for shard in range(5):
+        partitions = {column: rng.choice(choices[column]) for column in columns}
+        directory = "".join(f"{column}={value}/" for column, value in partitions.items())
+        files.write(directory + name.format(shard, uuid.UUID(int=rng.getrandbits(128))), partitions)
+    (root / "_SUCCESS").touch()
+    (root / "._SUCCESS.crc").write_text("crc")
+    unpack(root, "--jobs=1")
+    files.check(open_rows(root), sorted(files.rows))
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda table, path: pq.write_to_dataset(table, path, ["lang", "year"]),
+        lambda table, path: table.to_pandas().to_parquet(path, partition_cols=["lang", "year"]),
+        lambda table, path: pl.from_arrow(table).write_parquet(path, partition_by=["lang", "year"]),
+        lambda table, path: duckdb.from_arrow(table).write_parquet(
+            str(path), partition_by=["lang", "year"]
+        ),
+    ],
+    ids=["pyarrow", "pandas", "Polars", "DuckDB"],
+)
+def test_partitions_of_each_writer(root, write):
+    table = pa.table({"id": range(4), "lang": ["en", "a/b c", "en", "é=1"], "year": [1, 2, 3, 3]})
+    write(table, root)
+    unpack(root, "--jobs=1")
+    assert sorted(open_rows(root), key=lambda row: row["id"]) == table.to_pylist()
+
+
+def test_names_have_the_splits_of_the_hub(tmp_path):
+    rng = random.Random(SEED)
+    keywords = [word for words in SPLIT_KEYWORDS.values() for word in words]
+    layouts = ["{}.csv", "{}/0.csv", "a/{}/b/0.csv", "data/{}-00000-of-00001.csv"]
+    for case in range(100):
+        layout = rng.choice(layouts)
+        before = rng.choice(["", "", "my_", "7", "a.", "x"])
+        after = rng.choice(["", "", "_b", "1", "s"] + ["-b", " b"] * ("data" not in layout))
+        words = rng.sample([*keywords, "other"], rng.randint(1, 3))
+        names = [layout.format(before + word + after) for word in words]
+        directory = tmp_path / str(case)
+        for name in names:
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).touch()
+        expected = [
+            [path.removeprefix(f"{directory}/") for path in paths]
+            for paths in splits_of_the_hub(directory).values()
+        ]
+        if omitted := set(names).difference(*expected):
+            expected.append(sorted(omitted))
+        groups = _splits.group_files("s3://bucket/", names)
+        assert sorted(map(sorted, groups.values())) == sorted(expected), f"KVD_SEED={SEED}"
+
+
+@pytest.mark.parametrize(
+    ("names", "is_mixed"),
+    [
+        (["Train/a", "Test/a"], True),
+        (["split=train/a", "split=test/a"], True),
+        (["env=dev/a", "env=prod/a"], False),
+        (["train_v2/train.x", "train_v2/test.x"], True),
+        (["train_v1/train.x", "train_v2/test.x"], True),
+        (["train/a", "train/dev_tools"], False),
+    ],
+)
+def test_names_that_the_hub_does_not_tell_apart(names, is_mixed):
+    assert (len(_splits.group_files("s3://bucket/", names)) > 1) == is_mixed
+
+
+def test_each_subset_is_a_choice_of_its_own(root, write):
+    subsets = "text-103", "text-2"
+    write({f"{subset}/{split}.bin": b"1" for subset in subsets for split in ("test", "train")})
+    with pytest.raises(kvd.InvalidError) as raised:
+        TokenDataset(f"file://{root}", length=1, dtype="uint8")
+    assert advised_patterns(raised.value) == [
+        f"{subset}/{split}*.bin" for subset in subsets for split in ("test", "train")
+    ]
+
+
+def test_every_class_refuses_to_mix_splits_unless_the_files_are_named(root, write):
+    contents = {"tar": numbered_tar([0]), "json": b"1\n", "bin": b"1"}
+    for suffix, data in contents.items():
+        write({f"{suffix}/{split}/a/0.{suffix}": data for split in ("train", "val")})
+    url, index = f"file://{root}", f"file://{root}-index"
+    kvd.index.main([url, index, "--pattern=[tj]*"])
+    for suffix, make in [
+        ("tar", lambda keys, **options: TarDataset(url, keys, index=index, **options)),
+        ("json", lambda keys, **options: JsonLinesDataset(url, keys, index=index, **options)),
+        ("bin", lambda keys, **more: TokenDataset(url, keys, length=1, dtype="uint8", **more)),
+    ]:
+        with pytest.raises(kvd.InvalidError, match="mix splits") as raised:
+            make(f"{suffix}/", pattern=f"*.{suffix}")
+        patterns = advised_patterns(raised.value)
+        assert [len(make(f"{suffix}/", pattern=each)) for each in patterns] == [1, 1]
+        assert len(make([f"{suffix}/{split}/a/0.{suffix}" for split in ("train", "val")])) == 2
+    for make in Dataset, ImageFolder:
+        with pytest.raises(kvd.InvalidError, match="choose one of 'bin/train/', 'bin/val/'"):
+            make(url)
+    assert len(Dataset(url, ["bin/train/a/0.bin", "bin/val/a/0.bin"])) == 2
+    assert len(ImageFolder(url, "bin", is_valid_file=lambda _: True)) == 2
+
+
+@pytest.mark.parametrize(
+    ("names", "is_mixed"),
+    [
+        (["seg_train/a/0.png", "seg_test/a/0.png", "seg_pred/0.png"], True),
+        (["a/train/0.png", "a/test/0.png"], True),
+        ([f"a/{split}_{number}.png" for split in ("test", "train") for number in range(150)], True),
+        (["bullet_train/0.png", "test_tube/0.png", "train/0.png", "cat/0.png"], False),
+        (["a/0.png", "a/train.txt", "a/test.txt", "train.png", "test.png"], False),
+    ],
+)
+def test_classes_are_not_taken_for_splits(root, write, names, is_mixed):
+    write(dict.fromkeys(names, b"1"))
+    refusal = pytest.raises(kvd.InvalidError, match="mix splits")
+    with refusal if is_mixed else contextlib.nullcontext():
+        ImageFolder(f"file://{root}")
+
+
+@pytest.mark.parametrize(
+    ("metadata", "reason"),
+    [
+        ("_delta_log/00000000000000000010.checkpoint.parquet", "is a Delta Lake table"),
+        (f"metadata/00001-{uuid.UUID(int=1)}.metadata.json", "is an Iceberg table"),
+        ("metadata/v1.metadata.json", "is an Iceberg table"),
+        (".hoodie/hoodie.properties", "is a Hudi table"),
+        ("_temporary/0/part-0.parquet", "_temporary/ belongs to a Spark"),
+    ],
+)
+def test_tables_are_refused_by_name(root, write, metadata, reason):
+    (root / "t/data/day=1").mkdir(parents=True)
+    pq.write_table(pa.table({"id": [0]}), root / "t/data/day=1/part-0.parquet")
+    unpack(root, "--jobs=1")
+    write({f"t/{metadata}": b"{}"})
+    for pattern in None, "t/data/*":
+        with pytest.raises(SystemExit, match=reason):
+            unpack(root, *[f"--pattern={pattern}"] * bool(pattern))
+        with pytest.raises(kvd.InvalidError, match=reason):
+            open_rows(root, pattern=pattern)
+    with pytest.raises(kvd.InvalidError, match=reason):
+        Dataset(f"file://{root}")
+    if "table" in reason:
+        for directory, prefix in (root, "t/data/"), (root / "t/data/day=1", ""):
+            with pytest.raises(SystemExit, match=f"/t/ {reason}"):
+                unpack(directory, f"--prefix={prefix}")
+
+
+def test_the_summary_comes_first_and_shows_each_directory(root, capsys):
+    for name, rows in ("data/a/0", 2), ("data/b/0", 1000), ("sample/10BT/0", 1):
+        (root / name).parent.mkdir(parents=True)
+        pq.write_table(pa.table({"id": range(rows)}), root / f"{name}.parquet")
+    (root / "extra.csv").write_text("1")
+    unpack(root, "--jobs=1")
+    lines = [
+        re.sub(r"[0-9.]+ (Ki)?B\b", "SIZE", line) for line in capsys.readouterr().err.split("\n")
+    ]
+    assert lines[:4] == [
+        f"selected 3 files, 1,003 rows, SIZE under file://{root}/",
+        "  data/: 2 files, 1,002 rows, SIZE",
+        "  sample/: 1 files, 1 rows, SIZE",
+        "left out 1 files, such as 'extra.csv'",
+    ]
+
+
+def test_advice_selects_only_files_with_samples(root, write):
+    write({"a.json": b"1\n2\n", "dataset_info.json": b"{}"})
+    url, index = f"file://{root}", f"file://{root}-index"
+    with pytest.raises(kvd.InvalidError) as raised:
+        JsonLinesDataset(url, index=index)
+    (pattern,) = advised_patterns(raised.value)
+    kvd.index.main([url, index, f"--pattern={pattern}"])
+    assert list(JsonLinesDataset(url, index=index, pattern=pattern)) == [1, 2]
