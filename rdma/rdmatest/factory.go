@@ -37,6 +37,9 @@ type Factory struct {
 	// report a rejected READ as a connection failure.
 	RefusalIsLoss bool
 
+	// Connected, if set, is called with both ends of each new connection before the suite uses it.
+	Connected func(rdma.Conn, rdma.Endpoint)
+
 	// Reconnects is the number of connections that the leak test opens. The default is 1000.
 	Reconnects int
 

@@ -115,6 +115,9 @@ func (s *env) tryConnect(d rdma.Domain) (*connPair, error) {
 	if err != nil {
 		return nil, fmt.Errorf("connect: %w", errors.Join(err, ep.Close()))
 	}
+	if s.f.Connected != nil {
+		s.f.Connected(conn, ep)
+	}
 	return &connPair{env: s, conn: conn, ep: ep}, nil
 }
 

@@ -109,13 +109,23 @@ func (p *pair) connect() (*conn, rdma.Endpoint) {
 		c, ep, err = p.dial()
 	}
 	require.NoError(p.t, err)
-	// Soft-iWARP replies to a connect request before it attaches the socket to the queue pair
-	// (siw_accept), so a READ sent in between can stall. The target holds the withQP lock while it
-	// accepts, so an empty withQP call waits for the accept to finish.
+	finishAccept(c, ep)
+	return c, ep
+}
+
+// finishAccept works around a race in Soft-iWARP, which replies to a connect request before it attaches
+// the socket to the queue pair (siw_accept). What arrives in between stays unread until more follows, so
+// a READ can stall, and an idle connection can expire for want of msgHello. A client would reconnect.
+func finishAccept(c rdma.Conn, ep rdma.Endpoint) {
+	// The target holds the lock of withQP while it accepts.
 	for _, r := range ep.(*endpoint).rails() {
 		_ = r.withQP(func(*ibv.QP) error { return nil })
 	}
-	return c, ep
+	for _, r := range *c.(*conn).alive.Load() {
+		if r.n.connector.kind() == kindCM {
+			_ = r.send(msgHello, 0) // a failure shows in the test's next call
+		}
+	}
 }
 
 func (p *pair) read(c rdma.Conn, dst []byte, offset uint64) error {

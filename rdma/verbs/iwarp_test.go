@@ -29,6 +29,7 @@ func TestConformanceIWARP(t *testing.T) {
 	p.RescanInterval = time.Minute // device rescans allocate, which would skew allocation counts
 	f := factory(p, p)
 	f.RefusalIsLoss = true // Soft-iWARP sometimes reports a rejected READ as a queue pair failure
+	f.Connected = finishAccept
 	rdmatest.Run(t, f)
 	require.Equal(t, before, ibv.Live(), "leaked verbs objects")
 }
