@@ -245,8 +245,12 @@ func testUnreachableClients(t *testing.T, fake *fakeverbs.Host) {
 		o := railOffer{token: a.token, serial: 1, port: 1, side: side{mtu: ibv.MTU1024, depth: 1, addr: ibv.GID{1, i}}}
 		wg.Go(func() { _, _, _ = p.domain.Accept(context.Background(), rdma.Peer{}, o.encode()) })
 	}
-	// The fault affects every address, so the test can show only that no offer waits for another.
 	testutil.Eventually(t, "all offers to be resolving", func() bool { return device.Delayed.Load() == offers })
+
+	device.Unresolved.Store(-1)
+	other, _ := p.connect()
+	require.NoError(t, p.read(other, make([]byte, 64), 0))
+	require.EqualValues(t, offers, device.Delayed.Load())
 }
 
 // One connection cannot take all of a device's handshakes.

@@ -110,7 +110,8 @@ type Device struct {
 	MaxPages atomic.Int64
 	// RejectRelaxed refuses to register memory with relaxed ordering, as old kernels do.
 	RejectRelaxed atomic.Int64
-	// Unresolved blocks address resolution, like a missing ARP reply. It then fails.
+	// Unresolved, if positive, blocks address resolution like a missing ARP reply. A blocked call
+	// fails once it is zero, so a negative value holds up only the calls that have already begun.
 	Unresolved atomic.Int64
 	// CommandNanos is the time that it takes to create, modify or destroy a queue pair, a completion
 	// queue or a region. Each process runs one such command at a time. RegisterNanosPerMiB adds to

@@ -912,7 +912,7 @@ static int resolve(struct shared_qp *q, struct ibv_ah_attr *path)
 {
 	struct device *d = device_of(&q->owner);
 	struct port *p = port_of(q);
-	if (d->unresolved) {
+	if (d->unresolved > 0) {
 		d->delayed++;
 		while (d->unresolved)
 			usleep(1000);
