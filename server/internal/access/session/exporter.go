@@ -55,7 +55,9 @@ type Exporter struct {
 		// regions holds the memory regions of every namespace, even of one that has no protection
 		// domain yet.
 		regions map[uint32]map[rdma.RegionID]*rdma.Memory
-		closed  bool
+		// openErrs holds, by transport, the result of the latest attempt to open a protection domain.
+		openErrs map[string]error
+		closed   bool
 	}
 }
 
@@ -89,6 +91,7 @@ func NewExporter(cfg ExporterConfig) *Exporter {
 	e.mu.domains = map[domainKey]*domain{}
 	e.mu.retired = map[*domain]struct{}{}
 	e.mu.regions = map[uint32]map[rdma.RegionID]*rdma.Memory{}
+	e.mu.openErrs = map[string]error{}
 	return e
 }
 
@@ -314,7 +317,11 @@ func (e *Exporter) domain(namespace uint32, transport string) (*domain, error) {
 	e.mu.domains[key] = d
 	e.mu.Unlock()
 
-	if err := d.open(); err != nil {
+	err := d.open()
+	e.mu.Lock()
+	e.mu.openErrs[transport] = err
+	e.mu.Unlock()
+	if err != nil {
 		e.retire(d)
 		return d, errors.Join(err, d.close())
 	}

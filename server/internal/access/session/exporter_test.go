@@ -227,6 +227,20 @@ func TestRemoveRegionBeforeOpen(t *testing.T) {
 	require.Equal(t, []rdma.RegionID{0, 2}, f.registered("namespace-1"))
 }
 
+// A node that cannot register even its control table has no protection domain to report the fault.
+func TestFaultWithoutDomain(t *testing.T) {
+	e, f, _ := newFakeExporter(t)
+	f.refuse[rdma.ControlRegion] = rdma.ErrExhausted
+	_, err := e.domain(1, "fake")
+	require.ErrorIs(t, err, rdma.ErrExhausted)
+	require.ErrorIs(t, e.fault("fake"), rdma.ErrExhausted)
+
+	clear(f.refuse)
+	_, err = e.domain(1, "fake")
+	require.NoError(t, err)
+	require.NoError(t, e.fault("fake"))
+}
+
 // pinningTarget is a fakeTarget that implements rdma.Pinning, like an RDMA device.
 type pinningTarget struct {
 	*fakeTarget

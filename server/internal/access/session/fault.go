@@ -2,6 +2,8 @@ package session
 
 import (
 	"cmp"
+	"errors"
+	"fmt"
 	"maps"
 	"slices"
 
@@ -51,8 +53,16 @@ func (e *Exporter) fault(transport string) error {
 	}
 	for _, t := range e.targets {
 		if ports, ok := t.Target.(rdma.PortReporter); ok && t.name == transport {
-			return rdma.CheckPorts(ports.Ports())
+			if err := rdma.CheckPorts(ports.Ports()); err != nil {
+				return err
+			}
 		}
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	// Any other failure concerns a port or a device, whose current state was checked above.
+	if err := e.mu.openErrs[transport]; errors.Is(err, rdma.ErrExhausted) {
+		return fmt.Errorf("the node cannot register its memory: %w", err)
 	}
 	return nil
 }
