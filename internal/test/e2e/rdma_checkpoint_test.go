@@ -27,6 +27,7 @@ func TestRDMACheckpoint(t *testing.T) {
 	for _, device := range []string{"RXE", "SIW"} {
 		t.Run(device, func(t *testing.T) {
 			c := newCheckpointCluster(t, device)
+			c.connectNodes(t)
 
 			local := c.save(t, "local.pt", overAuto)
 			require.InDelta(t, 1, local.received["shm"], 0.01)
@@ -71,6 +72,24 @@ func newCheckpointCluster(t *testing.T, device string) checkpointCluster {
 	_, err := c.admin(t).CreateNamespace(ctx, spec)
 	require.NoError(t, err)
 	return checkpointCluster{c, origin}
+}
+
+// connectNodes saves small files until each node has read the other's memory. Batches take gRPC rather
+// than wait long for a connection, and an emulated machine needs seconds to open one.
+func (c checkpointCluster) connectNodes(t *testing.T) {
+	ctx, cancel := withTimeout(8 * waitTimeout)
+	defer cancel()
+	writer := c.dial(t, func(cfg *core.Config) { onOtherHost(cfg); cfg.Namespace = "runs" })
+	for _, n := range c.Nodes() {
+		for metrics(t, n.Metrics, receivedBytesMetric)["verbs"] == 0 {
+			w, err := writer.Create(ctx, []byte("small.pt"))
+			require.NoError(t, err)
+			_, err = w.Write(make([]byte, 3<<20))
+			require.NoError(t, err)
+			require.NoError(t, w.Close())
+		}
+	}
+	require.NoError(t, writer.Flush(ctx, nil, nil))
 }
 
 // saveTraffic is how a checkpoint has traveled, in multiples of its size.
