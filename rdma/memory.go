@@ -130,8 +130,13 @@ func AllocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	if err != nil {
 		return nil, err
 	}
-	m.populated = make([]sync.Once, roundUp(m.size, HugePageSize)/HugePageSize)
+	m.populated = hugePagesOf(m.size)
 	return m, nil
+}
+
+// hugePagesOf returns the initial value of Memory.populated.
+func hugePagesOf(size uint64) []sync.Once {
+	return make([]sync.Once, roundUp(size, HugePageSize)/HugePageSize)
 }
 
 func roundUp(n, to uint64) uint64 { return (n + to - 1) / to * to }

@@ -45,6 +45,23 @@ func allocRegular(name string, size uint64, opt MemoryOptions) (*Memory, error) 
 	return m, err
 }
 
+// MapMemory maps all of a memfd that another process has created, and asks for transparent huge pages.
+// The file must be sealed against shrinking, which would crash this process. The caller may close fd.
+func MapMemory(name string, fd int) (*Memory, error) {
+	var stat unix.Stat_t
+	seals, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0)
+	if err != nil || seals&unix.F_SEAL_SHRINK == 0 || unix.Fstat(fd, &stat) != nil || stat.Size == 0 {
+		return nil, fmt.Errorf("rdma: map memory %q: the file is empty or not sealed against shrinking", name)
+	}
+	size := roundUp(uint64(stat.Size), uint64(os.Getpagesize()))
+	b, unmap, err := mapGuarded(name, fd, size)
+	if err != nil {
+		return nil, err
+	}
+	_ = unix.Madvise(b, unix.MADV_HUGEPAGE) // as in allocRegular
+	return &Memory{name: name, size: size, bytes: b, fd: -1, unmap: unmap, populated: hugePagesOf(size)}, nil
+}
+
 // FormsHugePages reports whether the kernel forms transparent huge pages in shareable memory. It tries
 // one, because that depends on the kernel's version, several settings and any seccomp filter.
 func FormsHugePages() bool {
@@ -63,12 +80,8 @@ func GetsReservedPages() bool {
 	return err == nil && m.Free() == nil
 }
 
-// mapMemory maps the given number of bytes between two guard pages, so that an overrun crashes
-// instead of corrupting a neighboring exposed region. Reserved huge pages always get a memfd.
+// mapMemory allocates and maps the given number of bytes. Reserved huge pages always get a memfd.
 func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Memory, error) {
-	refused := func(step string, err error) error {
-		return fmt.Errorf("%w: %s %d bytes for %q: %w", ErrNoMemory, step, size, name, err)
-	}
 	fd := -1
 	if opt.Shareable || reserved {
 		var err error
@@ -84,42 +97,24 @@ func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Mem
 	}
 	if reserved {
 		if err := reservePages(fd, size); err != nil {
-			return nil, release(refused("reserve huge pages for", err))
+			return nil, release(fmt.Errorf("%w: reserve huge pages for %d bytes for %q: %w", ErrNoMemory, size, name, err))
 		}
 	}
-	// The mapping is aligned to the size of its guard areas. Use the huge page size so that the
-	// kernel can later merge regular pages into huge ones.
-	const guard = HugePageSize
-	// Reserve the whole range first so that no other mapping can take the guard pages.
-	whole := uintptr(size + 3*guard)
-	base, err := unix.MmapPtr(-1, 0, nil, whole, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
+	b, unmap, err := mapGuarded(name, fd, size)
 	if err != nil {
-		return nil, release(refused("reserve address space of", err))
+		return nil, release(err)
 	}
-	at := unsafe.Add(base, roundUp(uint64(uintptr(base))+guard, guard)-uint64(uintptr(base)))
-	flags := unix.MAP_FIXED | unix.MAP_SHARED
-	if fd < 0 {
-		flags = unix.MAP_FIXED | unix.MAP_PRIVATE | unix.MAP_ANONYMOUS
-	}
-	if _, err := unix.MmapPtr(fd, 0, at, uintptr(size), unix.PROT_READ|unix.PROT_WRITE, flags); err != nil {
-		return nil, release(errors.Join(refused("map", err), unix.MunmapPtr(base, whole)))
-	}
-	b := unsafe.Slice((*byte)(at), size)
 	if opt.Interleave {
 		interleave(b)
 	}
 	if opt.Shareable {
 		if err := sealMemfd(name, fd, opt.Writable); err != nil {
-			return nil, release(errors.Join(err, unix.MunmapPtr(base, whole)))
+			return nil, release(errors.Join(err, unmap()))
 		}
 	} else {
 		nameMapping(name, b)
 	}
-	// Exclude the memory from forks, because copy-on-write would move pages that a NIC is reading.
-	// Exclude it from core dumps, which would be huge and contain user data. Both calls are best
-	// effort.
-	_ = unix.Madvise(b, unix.MADV_DONTFORK)
-	_ = unix.Madvise(b, unix.MADV_DONTDUMP)
+
 	m := &Memory{
 		name:     name,
 		size:     size,
@@ -129,12 +124,45 @@ func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Mem
 	}
 	m.unmap = func() error {
 		fd = m.fd // which TakeFD may have reset
-		if err := release(unix.MunmapPtr(base, whole)); err != nil {
+		if err := release(unmap()); err != nil {
 			return fmt.Errorf("rdma: free memory %q: %w", name, err)
 		}
 		return nil
 	}
 	return m, nil
+}
+
+// mapGuarded maps a file, or anonymous memory if fd is negative, between two guard pages, so that an
+// overrun crashes instead of corrupting a neighboring exposed region.
+func mapGuarded(name string, fd int, size uint64) (b []byte, unmap func() error, err error) {
+	refused := func(step string, err error) error {
+		return fmt.Errorf("%w: %s %d bytes for %q: %w", ErrNoMemory, step, size, name, err)
+	}
+	// The mapping is aligned to the size of its guard areas. Use the huge page size so that the
+	// kernel can later merge regular pages into huge ones.
+	const guard = HugePageSize
+	// Reserve the whole range first so that no other mapping can take the guard pages.
+	whole := uintptr(size + 3*guard)
+	base, err := unix.MmapPtr(-1, 0, nil, whole, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
+	if err != nil {
+		return nil, nil, refused("reserve address space of", err)
+	}
+	unmap = func() error { return unix.MunmapPtr(base, whole) }
+	at := unsafe.Add(base, roundUp(uint64(uintptr(base))+guard, guard)-uint64(uintptr(base)))
+	flags := unix.MAP_FIXED | unix.MAP_SHARED
+	if fd < 0 {
+		flags = unix.MAP_FIXED | unix.MAP_PRIVATE | unix.MAP_ANONYMOUS
+	}
+	if _, err := unix.MmapPtr(fd, 0, at, uintptr(size), unix.PROT_READ|unix.PROT_WRITE, flags); err != nil {
+		return nil, nil, errors.Join(refused("map", err), unmap())
+	}
+	b = unsafe.Slice((*byte)(at), size)
+	// Exclude the memory from forks, because copy-on-write would move pages that a NIC is reading.
+	// Exclude it from core dumps, which would be huge and contain user data. Both calls are best
+	// effort.
+	_ = unix.Madvise(b, unix.MADV_DONTFORK)
+	_ = unix.Madvise(b, unix.MADV_DONTDUMP)
+	return b, unmap, nil
 }
 
 // reservePages takes a file's huge pages from the pool. They stay with the file. Leaving that to a

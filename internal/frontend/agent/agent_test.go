@@ -4,12 +4,14 @@ package agent
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -181,6 +183,61 @@ func TestOpenFileBelongsToItsClient(t *testing.T) {
 	require.Equal(t, "value", unix.ByteSliceToString(sibling.shared))
 	sibling.mustCall(opClose, "1")
 	require.Equal(t, "reopen", sibling.mustCall(opRead, read).Result)
+}
+
+// Python takes the end of the connection as proof that nothing writes to its tensor anymore.
+func TestCanceledFillKeepsItsConnectionUntilItHasStopped(t *testing.T) {
+	canceled, stop := make(chan struct{}), make(chan struct{})
+	fill := handlers[opFill]
+	t.Cleanup(func() { handlers[opFill] = fill })
+	handlers[opFill] = func(c *conn, ctx context.Context) error {
+		return c.withSegment(ctx, 1, func(*buffer) error {
+			<-ctx.Done()
+			close(canceled)
+			<-stop
+			return ctx.Err()
+		})
+	}
+	p := startAgent(t).connect(t, "client")
+	require.True(t, p.mustCall(opFill, "").More)
+	p.sendSegment(unix.F_SEAL_SHRINK)
+	require.NoError(t, p.CloseWrite())
+	<-canceled
+
+	require.NoError(t, p.SetReadDeadline(time.Now().Add(50*time.Millisecond)))
+	_, err := p.Read(make([]byte, 1))
+	close(stop)
+	require.ErrorIs(t, err, os.ErrDeadlineExceeded)
+	require.NoError(t, p.SetReadDeadline(time.Now().Add(testutil.WaitTimeout)))
+	_, err = io.ReadAll(p)
+	require.NoError(t, err)
+}
+
+func TestFillStaysWithinASegmentThatCannotShrink(t *testing.T) {
+	p := startAgent(t).connect(t, "client")
+	p.mustCall(opPut, "{}", "key", "value")
+	const args = `{"handle":1,"start":1,"size":%d}`
+	require.True(t, p.mustCall(opFill, fmt.Sprintf(args, 5), "key").More)
+	p.sendSegment(0)
+	require.NotNil(t, p.receive().Error)
+
+	require.True(t, p.mustCall(opFill, fmt.Sprintf(args, 5), "key").More)
+	p.sendSegment(unix.F_SEAL_SHRINK)
+	require.Nil(t, p.receive().Error)
+	require.False(t, p.mustCall(opFill, fmt.Sprintf(args, 5), "key").More, "the segment is still mapped")
+	require.Equal(t, "InvalidError", p.call(opFill, fmt.Sprintf(args, os.Getpagesize()), "key").Error.Class)
+}
+
+// sendSegment sends the descriptor of a new segment of one page.
+func (p *pythonConn) sendSegment(seals int) {
+	fd, err := unix.MemfdCreate("segment", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
+	require.NoError(p.t, err)
+	defer func() { _ = unix.Close(fd) }()
+	require.NoError(p.t, unix.Ftruncate(fd, int64(os.Getpagesize())))
+	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals)
+	require.NoError(p.t, err)
+	_, _, err = p.WriteMsgUnix([]byte{0}, unix.UnixRights(fd), nil)
+	require.NoError(p.t, err)
 }
 
 func TestDisconnectEndsTheRequestTheWriterAndTheLock(t *testing.T) {

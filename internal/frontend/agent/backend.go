@@ -91,7 +91,7 @@ type backend struct {
 	logs     logQueue
 	log      *slog.Logger // queues its records in the logs field
 	pinWarn  sync.Once
-	readers  readerTables
+	handles  handleTables
 	meters   *meterSet
 	files    revisionFiles
 

@@ -10,8 +10,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// buffer is memory that the agent shares with the Python client of one connection. The zero value
-// is an empty buffer.
+// buffer is memory that the agent shares with a Python client. The zero value is an empty buffer.
 type buffer struct {
 	mapping    *rdma.Memory
 	mem        []byte       // the requested part of mapping
@@ -43,12 +42,18 @@ func (b *buffer) alloc(size int, owner *backend) (fd int, err error) {
 	if huge {
 		b.mapping.Populate(0, b.mapping.Size())
 	}
+	b.register(owner)
+	return b.mapping.TakeFD(), nil
+}
+
+// register lets the owner's RDMA devices write to the buffer. Reads work without that.
+func (b *buffer) register(owner *backend) {
+	var err error
 	if b.deregister, err = owner.client.RegisterMemory(b.mem); err != nil {
 		owner.pinWarn.Do(func() {
 			owner.log.Warn("failed to register a buffer; RDMA reads will need a copy", slog.Any("err", err))
 		})
 	}
-	return b.mapping.TakeFD(), nil
 }
 
 // free unmaps the buffer in the agent. The contents remain valid in the Python process, which has

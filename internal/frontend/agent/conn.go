@@ -22,7 +22,8 @@ import (
 // disconnectInterval bounds how long a request keeps running after its client has disconnected.
 const disconnectInterval = 200 * time.Millisecond
 
-// conn is the state of one connection. Only the goroutine that serves the connection accesses it.
+// conn is the state of one connection. Only the goroutine that serves the connection accesses it,
+// except for sock and filling.
 type conn struct {
 	sock     *socket
 	backends *backendSet
@@ -35,9 +36,12 @@ type conn struct {
 	lastListing prefixListing
 
 	buffers [numSlots]buffer
-	readers *readerTable // set by the opHello request
+	handles *handleTable // set by the opHello request
 	writer  *core.Writer
 	held    *heldLock
+
+	// filling is held while a request may write to a segment. The socket is not shut down meanwhile.
+	filling sync.Mutex
 
 	closeMeter func() // set by the opMeter request
 
@@ -82,7 +86,7 @@ var handlers = [...]handler{
 	opAdd:          bounded((*conn).add),
 	opLock:         (*conn).lock,
 	opUnlock:       bounded((*conn).unlock),
-	opClose:        (*conn).closeReader,
+	opClose:        (*conn).closeHandle,
 	opCreate:       (*conn).create,
 	opAppend:       (*conn).openAppend,
 	opWrite:        (*conn).write,
@@ -90,6 +94,8 @@ var handlers = [...]handler{
 	opReopen:       (*conn).reopen,
 	opStats:        (*conn).stats,
 	opMeter:        (*conn).meter,
+	opFill:         (*conn).fill,
+	opFillRanges:   (*conn).fillRanges,
 }
 
 // bounded makes the request's timeout the deadline of h.
@@ -158,6 +164,8 @@ func serveConn(sock *socket, backends *backendSet) {
 				cancel()
 			}
 		}
+		c.filling.Lock()
+		defer c.filling.Unlock()
 		// Python can repeat a write that it has failed to send, but not one that has got no response.
 		sock.shutdown()
 	})
@@ -218,7 +226,7 @@ func (c *conn) close() {
 		c.buffers[i].free()
 	}
 	if c.backend != nil {
-		c.backend.readers.release(c.readers)
+		c.backend.handles.release(c.handles)
 		c.backends.release(c.backend)
 	}
 }
@@ -240,7 +248,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		return err
 	}
 	c.client = c.backend.client
-	c.readers = c.backend.readers.acquire(args.Owner)
+	c.handles = c.backend.handles.acquire(args.Owner)
 	cluster := c.client.ClusterID()
 	c.unwatch = context.AfterFunc(c.backend.ended, c.cancel)
 	if c.backend.node != nil {

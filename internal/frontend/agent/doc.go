@@ -6,7 +6,7 @@
 // Both sides ship in one wheel, so the protocol is not versioned. Its other half is
 // python/src/kvd/_connection.py. A connection carries one request at a time, starting with opHello.
 // Closing the connection cancels the request, aborts any open writer and releases any lock. A file that
-// is open for reading belongs to a Python client and stays open until that client's last
+// is open for reading, or a segment, belongs to a Python client and stays open until that client's last
 // connection closes. Integers are in native byte order.
 //
 //	request:  op u8 | consistency u8 | slot u16 | n u32 | timeout i64 | revision length u32 |
@@ -25,5 +25,6 @@
 //
 // Values are returned, and files are written, in shared memory. A connection has several buffers,
 // each in a numbered slot. The agent uses a buffer only while it executes a request that names the
-// buffer's slot, except that a lock keeps one for its deadline.
+// buffer's slot, except that a lock keeps one for its deadline. Tensors are in shared memory that Python
+// creates instead; see segment.go.
 package agent

@@ -57,6 +57,8 @@ const (
 	opUnlock
 	opSaveRevision
 	opReopen
+	opFill
+	opFillRanges
 )
 
 const (

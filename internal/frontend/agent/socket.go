@@ -92,6 +92,27 @@ func (s *socket) send(p, control []byte) error {
 	return nil
 }
 
+// receiveFD reads one byte, and returns the file descriptor that is attached to it. The caller must close that.
+func (s *socket) receiveFD() (int, error) {
+	const descriptorSize = 4
+	control := make([]byte, unix.CmsgSpace(descriptorSize))
+	for {
+		_, n, _, _, err := unix.Recvmsg(s.fd, make([]byte, 1), control, unix.MSG_CMSG_CLOEXEC)
+		if err == unix.EINTR {
+			continue
+		}
+		if err != nil {
+			return -1, err
+		}
+		if messages, _ := unix.ParseSocketControlMessage(control[:n]); len(messages) > 0 {
+			if fds, _ := unix.ParseUnixRights(&messages[0]); len(fds) > 0 {
+				return fds[0], nil
+			}
+		}
+		return -1, errors.New("no file descriptor has arrived; raise ulimit -n")
+	}
+}
+
 // disconnected reports whether the peer has closed the connection.
 func (s *socket) disconnected() bool {
 	n, _ := unix.Poll([]unix.PollFd{{Fd: int32(s.fd), Events: unix.POLLRDHUP}}, 0)

@@ -16,6 +16,19 @@ func (c *Client) GetRanges(ctx context.Context, ranges []kvd.Range, dst []byte, 
 	})
 }
 
+// GetRangesInto is like [Client.GetRanges], but stores ranges[i] in dsts[i], which must have its length.
+func (c *Client) GetRangesInto(
+	ctx context.Context, ranges []kvd.Range, dsts [][]byte, opts ...ReadOption,
+) []kvd.Result {
+	return batchWithReader(ctx, c, len(ranges), func(c *Client) []kvd.Result {
+		full := c.fullRanges(ranges)
+		for i := range full {
+			full[i].Dst = dsts[i]
+		}
+		return newResults(c.objects.GetRanges(ctx, full, nil, c.readOptions(opts)))
+	})
+}
+
 // Prefetch makes the nodes of a cache namespace fetch the ranges that they lack, in order, and waits until they have.
 func (c *Client) Prefetch(ctx context.Context, ranges []kvd.Range) error {
 	return c.sendHints(ctx, "prefetch", kvdv1.FetchRequest_MODE_PREFETCH, ranges)

@@ -15,6 +15,8 @@ import (
 type Range struct {
 	Key            []byte
 	Offset, Length int64
+	// Dst, unless it is nil, is where GetRanges stores the range. It has Length bytes.
+	Dst []byte
 }
 
 // check returns an error unless the lookup of the range's key has found a value that contains the range.
@@ -50,9 +52,9 @@ func (ns *Namespace) lookupRanges(ctx context.Context, ranges []Range, opts read
 	return found
 }
 
-// GetRanges reads ranges and returns their results in order. It packs them into dst, or allocates each if
-// dst is nil. All ranges of a key come from one version: if that is replaced and its chunks are removed
-// during the read, GetRanges starts over.
+// GetRanges reads ranges and returns their results in order. It packs those without a destination of their
+// own into dst, or allocates each if dst is nil. All ranges of a key come from one version: if that is
+// replaced and its chunks are removed during the read, GetRanges starts over.
 func (ns *Namespace) GetRanges(ctx context.Context, ranges []Range, dst []byte, opts read.Options) []read.Result {
 	found := ns.lookupRanges(ctx, ranges, opts)
 	for {
@@ -90,7 +92,11 @@ func (ns *Namespace) readRanges(
 		r := &results[i]
 		value := found[i]
 		r.Err = rg.check(value)
-		if r.Err != nil || !pack.Reserve(r, rg.Length) {
+		if r.Err != nil {
+			continue
+		}
+		r.Data = rg.Dst
+		if r.Data == nil && !pack.Reserve(r, rg.Length) {
 			continue
 		}
 		r.Version = value.Version

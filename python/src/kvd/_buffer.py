@@ -18,6 +18,11 @@ def _count_fork() -> None:
 os.register_at_fork(before=_count_fork, after_in_parent=_count_fork)
 
 
+def fork_count() -> int:
+    """Return a number that changes in both processes at each fork."""
+    return _forks
+
+
 class SharedBuffer:
     """A mapping shared with the agent. It is unmapped once it and all its views are gone."""
 

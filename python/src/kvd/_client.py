@@ -22,10 +22,10 @@ from ._errors import (
     from_failure,
 )
 from ._files import Reader, Writer, describe
-from ._into import IntoFetcher, Tensor, writable_bytes
+from ._into import Tensor, read_ranges, read_values, writable_bytes
 from ._lock import Lock
 from ._log import log
-from ._ranges import Range, RangeFetcher, encode_ranges, read_into
+from ._ranges import Range, RangeFetcher, encode_ranges
 from ._types import (
     Backlog,
     Change,
@@ -87,8 +87,9 @@ class Client:
             linearizable, except that a read-only cache namespace stays readable without a quorum.
         revision: The ID, tag or file of the revision to read. See `at`.
         timeout: Seconds to wait for the connection, and for each request of a call. A call makes
-            one request for each batch of keys, or for each few MiB of a large value. A listing
-            may take longer for as long as it makes progress.
+            one request for each batch of keys, or for each few MiB of a large value. A listing,
+            or a read into the shared memory of `kvd.torch`, may take longer for as long as it makes
+            progress. Such a read also waits until the nodes give up on a bucket that hangs.
         transport: How values are read. Fallbacks are reported to the logger "kvd".
         require_rdma: Fail unless every reachable node can be read through an RDMA device.
         cluster_id: Fail unless the cluster has this ID.
@@ -262,8 +263,11 @@ class Client:
     ) -> builtins.list[int]:
         """Store the values of `keys` back to back in `out`, and return their sizes in bytes.
 
-        Values may have any size. Each is verified and then copied once from the agent's memory.
-        Nothing writes to `out` after the call ends. If it raises, `out` may be partly written.
+        Values may have any size, and are verified. They are read straight into a tensor from
+        `kvd.torch.empty` or a view of one, and are copied once into any other memory.
+
+        Nothing writes to `out` after the call ends, so an interrupted call first waits until the
+        agent has stopped writing or has died. If it raises, the contents of `out` are undefined.
 
         Args:
             keys: The keys to read. The result is not a snapshot.
@@ -275,8 +279,8 @@ class Client:
             NotFoundError: A key does not exist.
             InvalidError: `out` is too small, not contiguous, or on a GPU.
         """
-        fetcher = IntoFetcher(self._pool, self._scope_for(consistency))
-        return fetcher.fill(encode_keys(keys), writable_bytes(out))
+        scope = self._scope_for(consistency)
+        return read_values(self._pool, scope, encode_keys(keys), writable_bytes(out))
 
     def get_ranges(
         self, ranges: Iterable[Range], *, consistency: Consistency | None = None
@@ -305,7 +309,7 @@ class Client:
         See `get_many_into` for what `out` can be.
         """
         scope = self._scope_for(consistency)
-        return read_into(self._pool, scope, encode_ranges(ranges), writable_bytes(out))
+        return read_ranges(self._pool, scope, encode_ranges(ranges), writable_bytes(out))
 
     def prefetch(
         self,

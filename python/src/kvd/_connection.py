@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import logging
 import math
@@ -41,11 +42,15 @@ COPY_SLOT = 3
 _ATTEMPTS = 3
 _MAX_IDLE = 32
 _SPIN_SECONDS = 60e-6
+_CANCEL_WARNING_MS = 10_000
 _HEADER = struct.Struct("II")
 SPAN = struct.Struct("QQ")
 _ONE_KEY = struct.Struct("BBHIqIII")
 _NO_SIGPIPE = int(socket.MSG_NOSIGNAL)
 _LOG_LEVELS = {"WARN": logging.WARNING, "ERROR": logging.ERROR}
+
+new_handle = itertools.count(1).__next__
+"""Returns an unused number, under which the agent can keep a reader or a segment open."""
 
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 
@@ -77,6 +82,7 @@ class Op:
     GET_RANGES, PREFETCH, RUN_OWNERS, WRITE_ORDER = range(29, 33)
     WAIT, ADD, LOCK, UNLOCK = range(33, 37)
     SAVE_REVISION, REOPEN = range(37, 39)
+    FILL, FILL_RANGES = range(39, 41)
 
 
 class Scope(NamedTuple):
@@ -161,6 +167,43 @@ class Connection:
             return self.receive()
         except AgentError as error:
             raise OutcomeUnknownError(f"the write may have been applied: {error}") from error
+
+    def fill(self, fd: int, op: int, fields: Fields, args: object, scope: Scope) -> Response:
+        """Like `call`, for a request that writes to the segment whose descriptor is `fd`.
+
+        Whatever it raises, it first waits until the agent has stopped writing.
+        """
+        try:
+            response = self.call(op, fields, args, scope)
+            if "more" not in response[1]:
+                return response
+            rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", fd)
+            try:
+                self._socket.sendmsg([b"\0"], [rights], _NO_SIGPIPE)
+            except ConnectionError as error:
+                raise AgentError("the kvd-agent helper process exited") from error
+            return self.receive()
+        finally:
+            if not self.ready:
+                self._cancel()
+
+    def _cancel(self) -> None:
+        """Cancel the request, and wait until the agent has ended the connection or has died.
+
+        No timeout applies, and the exception of a signal handler is raised only afterwards.
+        """
+        interruptions = []
+        while not self.closed:
+            try:
+                self._socket.shutdown(socket.SHUT_WR)
+                self._poller.modify(self._socket, select.POLLHUP)
+                while not self._poller.poll(_CANCEL_WARNING_MS):
+                    log.warning("waiting until kvd-agent stops writing to a tensor, or is killed")
+                self.close()
+            except BaseException as error:
+                interruptions = [error]
+        if interruptions:
+            raise interruptions.pop()  # a variable would keep it, and the tensor, in a cycle
 
     def send(
         self,

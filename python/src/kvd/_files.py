@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
-import itertools
 import operator
 import os
 import sys
@@ -17,7 +16,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from ._buffer import SharedBuffer
-from ._connection import Connection, Op, Pool, Scope
+from ._connection import Connection, Op, Pool, Scope, new_handle
 from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from ._log import log
 from ._types import Info, decode_items, decode_key, encode_value
@@ -28,8 +27,6 @@ if TYPE_CHECKING:
 _READ_BLOCK = 8 << 20
 _MIN_READ = 4 << 10
 _WRITE_BLOCK = 1 << 20
-
-_handles = itertools.count(1)
 
 
 def describe(connection: Connection, op: int, key: bytes, scope: Scope, args: object = 0) -> Info:
@@ -51,7 +48,7 @@ class _RawReader(io.RawIOBase):
         self._pool, self._key, self._scope = pool, key, scope
         self._position = 0
         self._sequential = 0  # bytes read since the last seek
-        self._handle = next(_handles)
+        self._handle = new_handle()
         self._pid = 0  # of the process that has opened the handle
         self.info = pool.run(describe, Op.OPEN, key, scope, self._handle)
         self._pid = os.getpid()
@@ -114,7 +111,7 @@ class _RawReader(io.RawIOBase):
 
     def _reopen(self, connection: Connection) -> None:
         """Open the value again after a fork or an agent exit."""
-        handle = next(_handles)  # the file's own handle must never name another version
+        handle = new_handle()  # the file's own handle must never name another version
         with contextlib.suppress(NotFoundError):
             if describe(connection, Op.OPEN, self._key, self._scope, handle) == self.info:
                 self._handle = handle

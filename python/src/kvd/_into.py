@@ -1,15 +1,21 @@
-"""Reads into memory that the caller owns."""
+"""Reads into memory that the caller owns.
+
+The agent writes straight to a segment. Any other memory gets a copy from the agent's buffers.
+"""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable
+import itertools
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ._batch import Fetcher, batched
-from ._connection import Pool, Scope
-from ._errors import InvalidError
+from ._connection import MAX_KEYS, SPAN, Op, Pool, Scope
+from ._errors import InvalidError, from_failure
 from ._files import Reader
+from ._ranges import EncodedRange, RangeFetcher
+from ._segment import Segment, find
 from ._types import decode_key, holds_objects
 
 if TYPE_CHECKING:
@@ -54,14 +60,67 @@ def _tensor_bytes(tensor: Any) -> memoryview:
     return memoryview((ctypes.c_char * size).from_address(tensor.data_ptr())).cast("B")
 
 
-class IntoFetcher(Fetcher):
+def read_values(pool: Pool, scope: Scope, keys: Iterable[bytes], out: memoryview) -> list[int]:
+    """Store the values back to back in `out`, and return their sizes."""
+    if found := find(out):
+        return _fill_values(pool, scope, keys, *found, len(out))
+    return _Copier(pool, scope).copy(keys, out)
+
+
+def read_ranges(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: memoryview) -> int:
+    """Store the ranges back to back in `out`, and return their total size."""
+    ranges = _fitting(ranges, len(out))
+    end = 0
+    if found := find(out):
+        segment, start = found
+        for batch in batched(ranges, MAX_KEYS):
+            lengths = (length for _, _, length in batch)
+            *offsets, end = itertools.accumulate(lengths, initial=end)
+            segment.fill_ranges(pool, scope, batch, (start + offset for offset in offsets))
+        return end
+    fetcher = RangeFetcher(pool, scope, views=True)
+    for _, values in fetcher.prefetch(batched(ranges, _BATCH), depth=1):
+        for value in values:
+            out[end : end + len(value)] = value
+            end += len(value)
+    return end
+
+
+def _fitting(ranges: Iterable[EncodedRange], left: int) -> Iterator[EncodedRange]:
+    for key, offset, length in ranges:
+        if length > left:
+            raise InvalidError(
+                f"key {decode_key(key)!r}: the range has {length} bytes, but out has {left} left"
+            )
+        left -= length
+        yield key, offset, length
+
+
+def _fill_values(
+    pool: Pool, scope: Scope, keys: Iterable[bytes], segment: Segment, start: int, left: int
+) -> list[int]:
+    sizes = []
+    for batch in batched(keys, MAX_KEYS):
+        body, trailer = segment.fill(pool, Op.FILL, batch, {"start": start, "size": left}, scope)
+        stored = [end - begin for begin, end in SPAN.iter_unpack(body)]
+        for failure in trailer.get("failures", ()):
+            index = failure["index"]
+            if failure["class"] == "TooSmallError":
+                raise _too_small(batch[index], failure["size"], left - sum(stored))
+            raise from_failure(failure, batch[index])
+        sizes += stored
+        start += sum(stored)
+        left -= sum(stored)
+    return sizes
+
+
+class _Copier(Fetcher):
     """Copies values from the agent's shared memory to a destination, with no copy in between."""
 
     def __init__(self, pool: Pool, scope: Scope) -> None:
         super().__init__(pool, scope, views=True)
 
-    def fill(self, keys: Iterable[bytes], out: memoryview) -> list[int]:
-        """Store the values back to back in `out`, and return their sizes."""
+    def copy(self, keys: Iterable[bytes], out: memoryview) -> list[int]:
         sizes = []
         for batch, values in self.prefetch(batched(keys, _BATCH), depth=1):
             for key, value in zip(batch, values, strict=True):
@@ -71,7 +130,7 @@ class IntoFetcher(Fetcher):
         return sizes
 
     def _stream(self, key: bytes) -> None:
-        """Leave a large value to `fill`, which knows where it belongs."""
+        """Leave a large value to `copy`, which knows where it belongs."""
 
     def _read_large(self, key: bytes, out: memoryview) -> int:
         with Reader(self._pool, key, self._scope) as reader:
@@ -85,8 +144,12 @@ def _copy(key: bytes, value: memoryview, out: memoryview) -> int:
 
 def _reserve(key: bytes, size: int, out: memoryview) -> memoryview:
     if size > len(out):
-        raise InvalidError(
-            f"key {decode_key(key)!r}: the value has {size} bytes, but out has {len(out)} left; "
-            "Client.stat and Client.list return sizes"
-        )
+        raise _too_small(key, size, len(out))
     return out[:size]
+
+
+def _too_small(key: bytes, size: int, left: int) -> InvalidError:
+    return InvalidError(
+        f"key {decode_key(key)!r}: the value has {size} bytes, but out has {left} left; "
+        "Client.stat and Client.list return sizes"
+    )

@@ -7,11 +7,11 @@ import operator
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from ._batch import Fetcher, batched
+from ._batch import Fetcher
 from ._connection import Connection, Op, Pool, Scope
 from ._errors import Error, InvalidError
 from ._log import log
-from ._types import Key, decode_key, encode_key
+from ._types import Key, encode_key
 
 if TYPE_CHECKING:
     from ._client import Client
@@ -23,8 +23,6 @@ CHUNK_SIZE = 1020 << 10
 """The bytes that a miss fetches from the origin."""
 RUN_SIZE = 4 * CHUNK_SIZE
 """An object is divided into runs of this size, each of which has one owner."""
-
-_INTO_BATCH = 128  # ranges per request; the agent reads one while the previous one is copied
 
 
 def encode_ranges(ranges: Iterable[Range]) -> Iterator[EncodedRange]:
@@ -59,22 +57,6 @@ class RangeFetcher(Fetcher):
     def _key(self, key: Any, result: Any) -> bytes:
         name: bytes = key[0]
         return name
-
-
-def read_into(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: memoryview) -> int:
-    """Store the ranges back to back in `out`, and return their total size."""
-    fetcher = RangeFetcher(pool, scope, views=True)
-    end = 0
-    for batch, values in fetcher.prefetch(batched(ranges, _INTO_BATCH), depth=1):
-        for (key, _, length), value in zip(batch, values, strict=True):
-            if length > len(out) - end:
-                raise InvalidError(
-                    f"key {decode_key(key)!r}: the range has {length} bytes, "
-                    f"but out has {len(out) - end} left"
-                )
-            out[end : end + length] = value
-            end += length
-    return end
 
 
 def cache_capacity(client: Client) -> int:
