@@ -311,7 +311,7 @@ $(VENV)/uv:
 	$(VENV)/pip install --quiet uv
 
 python-env-%: build | $(VENV)/uv
-	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
+	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test ./internal/tools/fakeverbs
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
 .PHONY: demo-train python-smoke training-smoke test-python test-python-oldest
@@ -319,7 +319,7 @@ demo-train: python-env-demo ## train a PyTorch model through a cache namespace, 
 	$(VENV)/python -u python/tools/demo.py
 
 python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
-	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_loader|lightning|transformers'
+	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_tensors|_loader|lightning|transformers'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
 
 training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and beside kvd, and a two-rank job under accelerate (needs root)

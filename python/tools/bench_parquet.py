@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 import kvd.index
 import kvd.torch
 from bench import BATCH_SIZE, describe_run, result, write_report
-from cluster import dev_cluster
+from cluster import cpu_seconds, dev_cluster
 
 TEXT_SIZES = {"2 KiB of text": 2048, "200 bytes of text": 200}
 FILES, GROUP_ROWS, IMAGE_SIZE = 4, 1000, 110 << 10
@@ -102,12 +102,6 @@ def measure_size(directory, name, table, codec):
     files = Files(directory, [table], compression=codec)
     kvd.index.main(files.unpack_arguments)
     return result(f"Size of the copy: {name}, {codec}", "kvd", "times", files.relative_size())
-
-
-def cpu_seconds(pids):
-    """Return the user and system time that some processes have used."""
-    stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
-    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
 
 def measure_epochs(directory, name, table, rows, node_pids, rounds, arrays=False):

@@ -1,6 +1,8 @@
 """Local servers for the tests, the demo and the benchmark. Run `make build` first."""
 
+import collections
 import contextlib
+import functools
 import json
 import os
 import random
@@ -11,6 +13,7 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
+from unittest import mock
 
 BIN = Path(__file__).resolve().parents[2] / "bin"
 
@@ -36,6 +39,12 @@ def eventually(attempt, ignore=(), timeout=60):
             last = error
         time.sleep(0.02)
     raise TimeoutError(f"condition not met within {timeout} s") from last
+
+
+def cpu_seconds(pids):
+    """Return the user and system time that some processes have used."""
+    stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
+    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
 
 def free_port():
@@ -82,6 +91,59 @@ def s3_server(*args, bucket="bucket"):
         yield S3(process, bucket)
 
 
+class Fabric:
+    """Imaginary hosts with RDMA devices. The Go package internal/test/fakeverbs describes them."""
+
+    def __init__(self, process, directory):
+        self._process = process
+        self._directory = directory
+        self._hosts = 0
+
+    def add_host(self):
+        self._hosts += 1
+        return Host(self, self._hosts - 1, tempfile.mkdtemp(dir=self._directory))
+
+    def call(self, **request):
+        print(json.dumps(request), file=self._process.stdin, flush=True)
+        return json.loads(self._process.stdout.readline())
+
+
+class Host:
+    """A host of a `Fabric`, with two devices."""
+
+    def __init__(self, fabric, number, directory):
+        self._call = functools.partial(fabric.call, Host=number)
+        self._directory = directory
+        self.environment = dict(each.split("=", 1) for each in self._call()["Env"])
+
+    def counters(self):
+        """Return fakeverbs.Counters."""
+        return collections.Counter(self._call()["Counters"])
+
+    def limit_pages(self, pages):
+        """Limit the pages of 4 KiB that the devices register in total. Zero means no limit."""
+        self._call(MaxPages=pages)
+
+    @contextlib.contextmanager
+    def enter(self):
+        """Make the clients that this process connects during the block use an agent on the host."""
+        with (
+            mock.patch.dict(os.environ, self.environment),
+            mock.patch.object(tempfile, "tempdir", self._directory),  # where agents are found
+        ):
+            yield self
+
+
+@contextlib.contextmanager
+def fake_fabric():
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        running(BIN / "fakeverbs", env={**os.environ, "TMPDIR": directory}, **pipes) as process,
+    ):
+        yield Fabric(process, directory)
+
+
 class Cluster:
     def __init__(self, process):
         self._process = process
@@ -110,10 +172,12 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def dev_cluster(*args):
-    """Run `kvd dev` and point this process and its children at it."""
+def dev_cluster(*args, host=None):
+    """Run `kvd dev`, on any `host` of a `Fabric`, and point this process and its children at it."""
     for name in [name for name in os.environ if name.startswith("KVD_")]:
         del os.environ[name]
+    if host:  # without shared memory, because the clients are only imagined to be elsewhere
+        args += "--node-arg=--transports=verbs,tcp", "--node-arg=--require-rdma"
     command = BIN / "kvd", "dev", "--temporary", *args
     with (
         # kvd dev keeps its data if too many nodes are dead to tell whether all is uploaded.
@@ -122,7 +186,7 @@ def dev_cluster(*args):
             *command,
             stop=signal.SIGTERM,
             stdout=subprocess.PIPE,
-            env={**os.environ, "TMPDIR": scratch},
+            env={**os.environ, **(host.environment if host else {}), "TMPDIR": scratch},
         ) as process,
     ):
         cluster = Cluster(process)

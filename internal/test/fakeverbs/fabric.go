@@ -86,9 +86,17 @@ var compile = sync.OnceValues(func() ([]byte, error) {
 	return os.ReadFile(library)
 })
 
+// TB is the part of testing.TB that a fabric needs. A program can implement it too.
+type TB interface {
+	require.TestingT
+	Helper()
+	Cleanup(func())
+	Skip(args ...any)
+}
+
 // A Fabric is a set of hosts. Its methods and those of its hosts fail the test on any error.
 type Fabric struct {
-	t     testing.TB
+	t     TB
 	dir   string
 	hosts *[maxHosts]hostState
 	added int
@@ -96,7 +104,7 @@ type Fabric struct {
 
 // New returns a fabric without hosts, which lasts until the test ends. It skips the test if this
 // build has no verbs transport, which needs the same compiler and headers as the library.
-func New(t testing.TB) *Fabric {
+func New(t TB) *Fabric {
 	t.Helper()
 	if status := ibv.Status(); !status.Built {
 		t.Skip(status.BuildNote)
@@ -120,7 +128,7 @@ func New(t testing.TB) *Fabric {
 	return open(t, dir)
 }
 
-func open(t testing.TB, dir string) *Fabric {
+func open(t TB, dir string) *Fabric {
 	file, err := os.OpenFile(filepath.Join(dir, "hosts"), os.O_RDWR, 0)
 	require.NoError(t, err)
 	defer func() { require.NoError(t, file.Close()) }()

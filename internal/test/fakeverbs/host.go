@@ -120,8 +120,8 @@ type Device struct {
 
 	// These count the registered memory. That of a killed process counts until its pages are needed.
 	Pages, RelaxedBytes, StrictBytes atomic.Int64
-	// Refusals counts the registrations that exceeded MaxPages.
-	Refusals atomic.Int64
+	// Registrations counts those that have ever succeeded, and Refusals those that exceeded MaxPages.
+	Registrations, Refusals atomic.Int64
 	// Delayed is the number of calls that are waiting because of Unresolved or the times above.
 	Delayed atomic.Int64
 	// InFlight counts the bytes of the READs whose completions have not been polled.
@@ -228,7 +228,7 @@ func (h *Host) Port(port int) *PortState {
 // Counters holds the sums of a host's counters, which PortState and Device describe.
 type Counters struct {
 	Reads, ReadBytes, BouncedBytes, ServedBytes int64
-	RelaxedBytes, StrictBytes                   int64
+	RelaxedBytes, StrictBytes, Registrations    int64
 	CPUTime                                     time.Duration
 }
 
@@ -246,6 +246,7 @@ func (h *Host) Counters() Counters {
 		device := h.Device(i)
 		sum.RelaxedBytes += device.RelaxedBytes.Load()
 		sum.StrictBytes += device.StrictBytes.Load()
+		sum.Registrations += device.Registrations.Load()
 		sum.CPUTime += time.Duration(device.CPUNanos.Load())
 	}
 	return sum

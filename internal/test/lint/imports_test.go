@@ -105,6 +105,8 @@ var allowed = map[string][]string{
 	"internal/tools":          nil,
 	"internal/tools/s3test":   {"internal/test/s3test"},
 
+	"internal/tools/fakeverbs": {"internal/test/fakeverbs"},
+
 	"cmd": {"..."},
 	"bench": {"bench/...", core, admin, "internal/ops/devcluster",
 		"internal/test/netns", "internal/test/s3test", "storage/piece"},

@@ -65,7 +65,7 @@ struct port {
 
 struct device {
 	shared_int max_pages, reject_relaxed, unresolved, command_ns, register_ns_per_mib;
-	shared_int pages, relaxed_bytes, strict_bytes, refusals, delayed;
+	shared_int pages, relaxed_bytes, strict_bytes, registrations, refusals, delayed;
 	shared_int in_flight, peak_in_flight, cpu_ns;
 	shared_int removed, generation;
 	int64_t port_count;
@@ -808,6 +808,7 @@ struct ibv_mr *ibv_reg_mr(struct ibv_pd *pd, void *addr, size_t length, int acce
 	struct shared_mr *m = claim_slot(objects->mrs, sizeof *m, pd->context);
 	*m = (struct shared_mr){ m->owner, pd->handle, access, (uintptr_t)addr, length };
 	count_region(m, 1);
+	d->registrations++;
 	unlock();
 
 	uint32_t key = m->owner.number;
