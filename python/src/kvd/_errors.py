@@ -148,7 +148,7 @@ class OriginUnavailableError(OriginError, UnavailableError):
 
 
 class FormatError(Error):
-    """A file of samples is damaged, truncated or compressed, or its index does not fit it."""
+    """A file of samples or tensors is damaged or compressed, or its index does not fit it."""
 
 
 class TransformError(Error):

@@ -1,7 +1,8 @@
 """PyTorch datasets whose samples are the values of kvd keys, or parts of them.
 
 `DataLoader` shuffles and shards them, reads ahead, and resumes in mid-epoch. They are map-style, so
-any other loader can read them too. Importing this module changes nothing in PyTorch.
+any other loader can read them too. `load_safetensors` and `empty` read into tensors without a copy.
+Importing this module changes nothing in PyTorch.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from ._ranges import EncodedRange
 from ._samples import FileSamples, IndexedSamples, Selection, TokenSamples, open_indexes
 from ._selection import check_directories
 from ._sources import KeyList, Listing, Sample, Source
+from ._tensors import empty, load_safetensors
 from ._tokens import check_vocabulary
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
 from ._windows import FetchMonitor
@@ -53,6 +55,8 @@ __all__ = [
     "ParquetDataset",
     "TarDataset",
     "TokenDataset",
+    "empty",
+    "load_safetensors",
 ]
 
 T = TypeVar("T")

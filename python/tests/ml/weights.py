@@ -1,0 +1,71 @@
+"""Helpers for the tests of tensors in shared memory."""
+
+import json
+import math
+import random
+import re
+from pathlib import Path
+
+import safetensors.torch
+import torch
+
+from ranks import SEED
+
+GUIDE = Path(__file__).resolve().parents[3] / "docs/using/models.md"
+_rng = random.Random(SEED)
+
+
+def guide_example(name):
+    """Run a block of the guide, and return what it defines."""
+    block = re.search(rf"<!-- test: {name} -->\n```python\n(.*?)```", GUIDE.read_text(), re.S)
+    names = {}
+    exec(f"import kvd.torch\n{block[1]}", names)
+    return names
+
+
+def random_tensor(shape, dtype=torch.uint8):
+    data = bytearray(_rng.randbytes(math.prod(shape) * dtype.itemsize))
+    if not data:
+        return torch.empty(shape, dtype=dtype)
+    if dtype == torch.bool:
+        data = bytearray(byte & 1 for byte in data)
+    return torch.frombuffer(data, dtype=dtype).view(shape)
+
+
+def bytes_of(tensor):
+    return tensor.reshape(-1).view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
+
+
+def assert_same(got, want):
+    """Compare bits, because NaN differs from itself, and some dtypes have no comparison."""
+    assert got.keys() == want.keys()
+    for name, tensor in got.items():
+        assert (tensor.dtype, tensor.shape) == (want[name].dtype, want[name].shape), name
+        is_same = bytes_of(tensor) == bytes_of(want[name])
+        assert is_same, f"{name} differs; KVD_SEED={SEED}"
+
+
+def sharded(tensors, count):
+    """Return the files of a model, as Transformers names them."""
+    if count == 1:
+        return {"model.safetensors": safetensors.torch.save(tensors)}
+    shards = [f"model-{i + 1:05}-of-{count:05}.safetensors" for i in range(count)]
+    weight_map = {name: shards[i % count] for i, name in enumerate(tensors)}
+    files = {
+        shard: safetensors.torch.save({n: t for n, t in tensors.items() if weight_map[n] == shard})
+        for shard in shards
+    }
+    return files | {"model.safetensors.index.json": json.dumps({"weight_map": weight_map}).encode()}
+
+
+def tensor_memory(pid):
+    """Return the bytes of tensors' shared memory that are resident in a process."""
+    smaps = Path(f"/proc/{pid}/smaps").read_text()
+    return sum(int(kib) << 10 for kib in re.findall(r"kvd-tensor.*?Rss: +(\d+)", smaps, re.S))
+
+
+def segments(pid):
+    """Return how many mappings and descriptors of tensors' shared memory a process has."""
+    process = Path(f"/proc/{pid}")
+    descriptors = sum("kvd-tensor" in str(fd.resolve()) for fd in (process / "fd").iterdir())
+    return (process / "maps").read_text().count("kvd-tensor") + descriptors
