@@ -176,6 +176,30 @@ func testSharedMemlock(t *testing.T, fake *fakeverbs.Host) {
 	requireAllRailsCarry(t, c, pairRegion, make([]byte, 1<<20))
 }
 
+// A client that has taken all the sinks that it can get is still able to connect.
+func testSinksLeaveHeadroom(t *testing.T, fake *fakeverbs.Host) {
+	const devices, size, limit = 2, 1 << 20, 16 << 20
+	fake.Reset(fakeverbs.Rails(devices)...)
+	fake.SetMaxPages(limit / fakeverbs.PageBytes)
+	currentMemlock = func() Memlock {
+		pages := fake.Device(0).Pages.Load() + fake.Device(1).Pages.Load()
+		return Memlock{Soft: limit, Pinned: pages * fakeverbs.PageBytes}
+	}
+	t.Cleanup(func() { currentMemlock = memlock })
+	p := newPair(t, prompt, prompt, size)
+	for sinks := 0; ; sinks++ {
+		sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(size)
+		if err != nil {
+			require.ErrorIs(t, err, rdma.ErrExhausted)
+			require.NotZero(t, sinks)
+			break
+		}
+		t.Cleanup(func() { require.NoError(t, sink.Free()) })
+	}
+	c, _ := p.connect()
+	awaitRails(t, c, devices)
+}
+
 // The loss of a device closes everything, after which the others work again. Its return closes nothing.
 func testDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
 	const size = 1 << 20

@@ -57,6 +57,22 @@ func exceedsMemlock(more uint64) bool {
 	return m.Soft >= 0 && !m.Exempt && uint64(m.Pinned)+more > uint64(m.Soft)
 }
 
+// maxHeadroom is enough locked memory for the queues and bounce blocks of a few thousand rails.
+const maxHeadroom = 256 << 20
+
+// checkHeadroom returns ErrExhausted if registering size bytes with a number of devices would leave too
+// little of RLIMIT_MEMLOCK for new connections: less than half of it, and less than maxHeadroom.
+func checkHeadroom(size uint64, devices int) error {
+	m := currentMemlock()
+	headroom := uint64(min(m.Soft/2, maxHeadroom))
+	if m.Soft < 0 || devices == 0 || !exceedsMemlock(size*uint64(devices)+headroom) {
+		return nil
+	}
+	return fmt.Errorf("%w: verbs: cannot lock %s for each of %d devices; RLIMIT_MEMLOCK is %s, of which %s are "+
+		"in use and %s are kept for connections; %s", rdma.ErrExhausted, sizeText(size), devices,
+		sizeText(uint64(m.Soft)), sizeText(uint64(m.Pinned)), sizeText(headroom), memlockRemedy)
+}
+
 // currentMemlock is a variable so that tests can impose a limit.
 var currentMemlock = memlock
 

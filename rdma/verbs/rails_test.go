@@ -40,6 +40,7 @@ var fakeTests = []struct {
 	{"SlowRegistration", testSlowRegistration},
 	{"RefusedRegion", testRefusedRegion},
 	{"SharedMemlock", testSharedMemlock},
+	{"SinksLeaveHeadroom", testSinksLeaveHeadroom},
 	{"TryPin", testTryPin},
 	{"DeviceVanishes", testDeviceVanishes},
 	{"ImpossibleSettings", testImpossibleSettings},

@@ -44,11 +44,17 @@ func (s *sink) lkey(device uint32) (uint32, bool) {
 }
 
 // AllocSink implements rdma.Allocator. It returns ErrClosed if the initiator is closed.
+//
+// A sink only saves a copy, so it leaves some of RLIMIT_MEMLOCK to connections, and the host's reserved
+// huge pages to the nodes.
 func (in *initiator) AllocSink(size int) (rdma.Sink, error) {
 	if size <= 0 {
 		return nil, fmt.Errorf("verbs: buffer size must be positive, got %d", size)
 	}
-	mem, err := rdma.AllocMemory("kvd-sink", uint64(size), rdma.MemoryOptions{HugePages: size >= 1<<20})
+	if err := checkHeadroom(uint64(size), len(in.devices.current.Load().sinkDevices())); err != nil {
+		return nil, err
+	}
+	mem, err := rdma.AllocMemory("kvd-sink", uint64(size), rdma.MemoryOptions{})
 	if err != nil {
 		return nil, fmt.Errorf("%w: verbs: allocate READ buffer: %w", rdma.ErrExhausted, err)
 	}
@@ -97,13 +103,23 @@ func (s *sink) register(ports *portSet) (devices int, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var errs []error
-	for _, p := range ports.ports {
-		// iWARP always uses bounce blocks; see cmRail.
-		if p.usable() && p.kind == kindExchange && s.mu.mrs[p.n] == nil && !s.mu.freed {
-			errs = append(errs, s.registerLocked(p.n))
+	for _, n := range ports.sinkDevices() {
+		if s.mu.mrs[n] == nil && !s.mu.freed {
+			errs = append(errs, s.registerLocked(n))
 		}
 	}
 	return len(s.mu.mrs), errors.Join(errs...)
+}
+
+// sinkDevices returns the usable devices that can write to sinks. iWARP always uses bounce blocks; see
+// cmRail.
+func (s *portSet) sinkDevices() (devices []*nic) {
+	for _, p := range s.ports {
+		if p.usable() && p.kind == kindExchange && !slices.Contains(devices, p.n) {
+			devices = append(devices, p.n)
+		}
+	}
+	return devices
 }
 
 func (s *sink) registerLocked(n *nic) error {
