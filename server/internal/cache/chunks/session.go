@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -45,6 +46,7 @@ type session struct {
 	id        []byte
 	transport string
 	conn      rdma.Conn // nil if opening has failed
+	buffers   *bufpool.Pool
 }
 
 // works reports whether the session has opened and has not failed since.
@@ -76,7 +78,13 @@ type sessionPool struct {
 	unreachable map[sessionKey]bool
 
 	initiatorMu sync.Mutex
-	initiators  map[string]rdma.Initiator // by transport
+	initiators  map[string]*initiator // by transport
+}
+
+// An initiator is the client side of a transport.
+type initiator struct {
+	rdma.Initiator
+	buffers *bufpool.Pool // nil unless the transport needs registered memory
 }
 
 func newSessionPool(cfg *Config) *sessionPool {
@@ -84,7 +92,7 @@ func newSessionPool(cfg *Config) *sessionPool {
 		cfg:         cfg,
 		all:         map[sessionKey]*session{},
 		unreachable: map[sessionKey]bool{},
-		initiators:  map[string]rdma.Initiator{},
+		initiators:  map[string]*initiator{},
 	}
 	pool.ctx, pool.cancel = context.WithCancel(context.Background())
 	return pool
@@ -202,10 +210,8 @@ func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint6
 		if !slices.Contains(opened.GetTransports(), p.Name()) {
 			continue
 		}
-		conn, err := pool.connect(ctx, s, p, len(members))
+		err := pool.connect(ctx, s, p, len(members))
 		if err == nil {
-			s.conn = conn
-			s.transport = p.Name()
 			return nil
 		}
 		errs = append(errs, err)
@@ -213,10 +219,11 @@ func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint6
 	return errors.Join(errs...)
 }
 
-func (pool *sessionPool) connect(ctx context.Context, s *session, p rdma.Provider, nodes int) (rdma.Conn, error) {
-	initiator, err := pool.initiator(p)
+// connect gives s a connection over the transport p.
+func (pool *sessionPool) connect(ctx context.Context, s *session, p rdma.Provider, nodes int) error {
+	in, err := pool.initiator(p)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	accept := func(ctx context.Context, offer []byte) ([]byte, error) {
 		resp, err := s.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: s.id, Transport: p.Name(), Offer: offer})
@@ -224,22 +231,31 @@ func (pool *sessionPool) connect(ctx context.Context, s *session, p rdma.Provide
 	}
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-	return rdma.Connect(ctx, initiator, rdma.Remote{Accept: accept, Targets: nodes})
+	conn, err := rdma.Connect(ctx, in.Initiator, rdma.Remote{Accept: accept, Targets: nodes})
+	if err != nil {
+		return err
+	}
+	s.conn = conn
+	s.transport = p.Name()
+	s.buffers = in.buffers
+	return nil
 }
 
 // initiator returns the client side of the transport p. It creates it on first use, because most
 // nodes never read another node's memory.
-func (pool *sessionPool) initiator(p rdma.Provider) (rdma.Initiator, error) {
+func (pool *sessionPool) initiator(p rdma.Provider) (*initiator, error) {
 	pool.initiatorMu.Lock()
 	defer pool.initiatorMu.Unlock()
-	if initiator := pool.initiators[p.Name()]; initiator != nil {
-		return initiator, nil
+	if in := pool.initiators[p.Name()]; in != nil {
+		return in, nil
 	}
-	initiator, err := p.NewInitiator(rdma.InitiatorConfig{Logger: pool.cfg.Logger, ConnectTimeout: connectTimeout})
-	if err == nil {
-		pool.initiators[p.Name()] = initiator
+	opened, err := p.NewInitiator(rdma.InitiatorConfig{Logger: pool.cfg.Logger, ConnectTimeout: connectTimeout})
+	if err != nil {
+		return nil, err
 	}
-	return initiator, err
+	in := &initiator{Initiator: opened, buffers: bufpool.New(opened, int(pool.cfg.ReadBytes), pool.cfg.Logger)}
+	pool.initiators[p.Name()] = in
+	return in, nil
 }
 
 // awaitEnd waits until a session fails, and returns the reason, or until it is idle, and returns
@@ -265,8 +281,9 @@ func (pool *sessionPool) awaitEnd(ctx context.Context, s *session) error {
 func (pool *sessionPool) close() (err error) {
 	pool.cancel()
 	pool.running.Wait()
-	for _, initiator := range pool.initiators {
-		err = errors.Join(err, initiator.Close())
+	for _, in := range pool.initiators {
+		err = errors.Join(err, in.Close())
+		in.buffers.Close()
 	}
 	return err
 }

@@ -11,6 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/failover"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -76,6 +77,16 @@ func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
 	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
 	r.sessions.get(canceled, node, ns)
+}
+
+// Buffers returns the pool whose buffers [Reader.ReadMemory] can fill from a node without a copy. It
+// returns nil if any memory does as well.
+func (r *Reader) Buffers(ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo) *bufpool.Pool {
+	s := r.sessions.get(ctx, node, ns)
+	if s == nil {
+		return nil
+	}
+	return s.buffers
 }
 
 // ReadMemory executes READs of one region of another node's memory, and returns the name of the

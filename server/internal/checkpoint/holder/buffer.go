@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/piece"
 )
@@ -18,6 +18,9 @@ import (
 // from the arena's staging memory, which is already registered for RDMA, and whose first-fit
 // allocator keeps reusing pages that have been faulted in. The buffer can be small, because a chunk
 // stays only until the drive has written it and the second holder has received it.
+//
+// An RDMA device may only read the arena. Chunks that this node READs with one go to package bufpool's
+// memory instead, since no other node needs to read them.
 //
 // Chunks from clients, chunks that another node forwards, and chunks that this node fetches for
 // repair each have a separate limit. With a common limit, two nodes could fill their buffers with
@@ -72,30 +75,33 @@ func newWriteBuffer(a *arena.Arena, size uint64) *writeBuffer {
 // them.
 type buffer struct {
 	piece.Batch
-	slot *arena.Slot // the memory in the arena; nil if it is on the heap
+	slot *arena.Slot // the memory in the arena; nil if it is elsewhere
 	refs atomic.Int32
 	free func()
 }
 
 // acquire waits until this part of the write buffer has room for a batch of chunks, and returns a
-// buffer that the caller must release. The memory comes from the RDMA-registered arena, or from the
-// heap if the namespace has no space left there.
-func (s share) acquire(ctx context.Context, namespace uint32, batch piece.Batch) (*buffer, error) {
+// buffer that the caller must release. The memory comes from the pool, which may be nil, or else from the
+// arena, or from the heap if the namespace has no space left there.
+func (s share) acquire(ctx context.Context, namespace uint32, pool *bufpool.Pool, batch piece.Batch) (*buffer, error) {
 	size := batch.BufferSize()
 	weight := min(int64(size), s.limit)
 	if err := s.room.Acquire(ctx, weight); err != nil {
 		return nil, status.FromContextError(err).Err()
 	}
-	b := &buffer{Batch: batch, slot: s.arena.OpenNamespace(namespace).NewSlot(size)}
+	b := &buffer{Batch: batch}
 	b.retain()
 	var freeMemory func()
-	if b.slot != nil {
+	if registered, ok := pool.GetRegistered(size); ok {
+		b.Buf = registered.Bytes
+		freeMemory = registered.Free
+	} else if b.slot = s.arena.OpenNamespace(namespace).NewSlot(size); b.slot != nil {
 		b.Buf = b.slot.Bytes()[:size]
 		freeMemory = b.slot.Free
 	} else {
-		pooled := protoalias.Buffers.Get(size)
-		b.Buf = *pooled
-		freeMemory = func() { protoalias.Buffers.Put(pooled) }
+		heap := bufpool.Heap(size)
+		b.Buf = heap.Bytes
+		freeMemory = heap.Free
 	}
 	b.free = func() {
 		freeMemory()

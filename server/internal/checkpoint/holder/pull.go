@@ -74,7 +74,7 @@ func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID
 // pullBatch reads one batch of chunks from the piece's holders, verifies it, and starts writing it
 // to this node's new copy.
 func (s *Service) pullBatch(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID, batch piece.Batch) error {
-	b, err := s.buffer.pulled.acquire(ctx, id.Namespace, batch)
+	b, err := s.buffer.pulled.acquire(ctx, id.Namespace, nil, batch)
 	if err != nil {
 		return err
 	}

@@ -9,6 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -17,13 +18,15 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// A batchInput says how to get the data of a batch of chunks. Only one of its fields is set.
+// A batchInput says how to get the data of a batch of chunks. Either data or read is set.
 type batchInput struct {
 	// data has the concatenated chunks, if the request carries them.
 	data []byte
 	// read copies the chunks from the sender's memory into a buffer, and returns the name of the
 	// transport that it used.
 	read func(*incomingBatch, *buffer) (transport string, err error)
+	// buffers, if not nil, has the memory that read fills without a copy.
+	buffers *bufpool.Pool
 }
 
 // An incomingBatch is a validated request to add a batch of chunks to a file that a client is still
@@ -132,13 +135,15 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 	}
 	from := batchInput{data: req.GetData()}
 	if len(from.data) == 0 {
+		first := d.piece.GetCopies()[0].GetNodeId()
+		from.buffers = s.cfg.Chunks.Buffers(ctx, first, d.namespace)
 		from.read = func(d *incomingBatch, b *buffer) (string, error) {
 			reads := make([]rdma.Read, b.Chunks())
 			for i := range reads {
 				offset := req.GetOffset() + uint64(b.Offset(i))
 				reads[i] = rdma.Read{Region: rdma.RegionID(req.GetRegion()), Offset: offset, Dst: b.Data(i)}
 			}
-			return s.cfg.Chunks.ReadMemory(ctx, d.piece.GetCopies()[0].GetNodeId(), d.namespace, reads)
+			return s.cfg.Chunks.ReadMemory(ctx, first, d.namespace, reads)
 		}
 	}
 	s.writes.begin()
@@ -193,7 +198,7 @@ func (s *Service) receive(ctx context.Context, d *incomingBatch, share share, fr
 	if from.read == nil && len(from.data) != size {
 		return nil, rpcerr.Invalid("a batch of %d bytes has come with %d", size, len(from.data))
 	}
-	b, err := share.acquire(ctx, d.id.Namespace, piece.Batch{
+	b, err := share.acquire(ctx, d.id.Namespace, from.buffers, piece.Batch{
 		Blob:      d.id.Blob,
 		First:     d.batch.GetFirstChunk(),
 		ChunkSize: int(d.piece.GetChunkSize()),
