@@ -299,7 +299,8 @@ func (out *findings) memlock(v verbs.Report, req Requirements) {
 	need := req.ArenaBytes * uint64(used)
 	switch {
 	case req.ArenaBytes == 0 && soft < 16<<20:
-		out.add(Notice, "memory", advice, "RLIMIT_MEMLOCK is %s, enough for a few client connections but not for a node",
+		out.add(Notice, "memory", advice,
+			"RLIMIT_MEMLOCK is %s, enough for a few client connections but not for a node; reads need an extra copy",
 			humanize.IBytes(uint64(soft)))
 	case need > uint64(soft):
 		out.add(Problem, "memory", advice, "RLIMIT_MEMLOCK is %s, but %s are needed (arena size %s, device count %d)",

@@ -212,8 +212,8 @@ func (r *run) measure(ctx context.Context, c *core.Client, result *Measurement) 
 	}
 	result.Rails = conn.Rails()
 	result.LinkBitsPerSecond = r.host.linkSpeed(result)
-	if conn.Unregistered != nil {
-		result.BufferError = conn.Unregistered.Error()
+	if err := conn.Unregistered(); err != nil {
+		result.BufferError = err.Error()
 	}
 	time.Sleep(counterDelay)
 	before := r.host.counters(result)

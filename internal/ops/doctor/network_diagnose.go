@@ -79,9 +79,16 @@ func (r *Network) explain(result *Measurement) []cause {
 		c := r.explainShortfall(result)
 		c.message = fmt.Sprintf("bandwidth is below %.0f%% of the link speed; likely cause: %s", 100*expectedShare, c.message)
 		causes = append(causes, c)
+	case result.BufferError != "":
+		causes = append(causes, notice(unregisteredMessage, unregisteredRemedy))
 	}
 	return causes
 }
+
+const (
+	unregisteredMessage = "the client could not register its buffers, so it copies all data"
+	unregisteredRemedy  = "raise the memlock limit (ulimit -l) of the client"
+)
 
 func (r *Network) explainFailure(result *Measurement) cause {
 	if result.Port != "" &&
@@ -116,8 +123,7 @@ func (r *Network) explainShortfall(result *Measurement) cause {
 	railSpeed := result.LinkBitsPerSecond / uint64(len(result.Rails))
 	switch {
 	case result.BufferError != "":
-		return problem("the client could not register its buffers, so it copies all data",
-			"raise the memlock limit (ulimit -l) of the client")
+		return problem(unregisteredMessage, unregisteredRemedy)
 	case result.Counters.receivedBytes() > result.ReceivedBytes*5/4:
 		return notice("other traffic shares the port", "measure again while no job runs on this host")
 	case result.Counters.sum(retransmissionCounters) > 0:

@@ -133,6 +133,12 @@ func TestDiagnoseNetwork(t *testing.T) {
 			area:    "node 1 via mlx5_0:1",
 			message: "register",
 		},
+		"memlock at full speed": {
+			change:  func(r *Network) { r.Results[1].BufferError = "out of memory" },
+			level:   Notice,
+			area:    "node 1 via mlx5_0:1",
+			message: "register",
+		},
 		"dead rail": {
 			change: func(r *Network) {
 				r.Results[2].Error = "timeout"

@@ -42,7 +42,7 @@
 // # Other protocols
 //
 //   - stream.go explains how a [Stream] reads ahead in one open value. The streams of a client share
-//     one [Budget] of memory.
+//     one [Budget] of memory, which package bufpool provides.
 //   - through.go explains why a scan asks the node on its own host before the owner.
 //   - held.go explains how a job that restarts loads its checkpoint from its own host.
 //

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 )
 
 // A prefetch reads a range within one chunk, or one run of chunks, into a buffer of its own. A stream's
@@ -15,11 +15,12 @@ type prefetch struct {
 	ctx        context.Context
 	cancel     context.CancelFunc
 	start, end int64
-	buf        *[]byte
+	request    Range   // lacks Dst
 	budget     *Budget // is charged for buf; may be nil
-	ranges     []Range // one for each chunk, because only some may be deferred
 
-	done    chan struct{} // closed once results and result are set
+	done    chan struct{} // closed once the following fields are set
+	buf     bufpool.Buffer
+	ranges  []Range // one for each chunk, because only some may be deferred
 	results []Result
 	result  Result // of all ranges together
 
@@ -29,29 +30,32 @@ type prefetch struct {
 	evicted  atomic.Bool // a deferred chunk has left memory, so each unbuffered read might load it again
 }
 
-// bufferSize returns the memory that protoalias.Buffers uses for n bytes.
+// bufferSize returns the memory that a buffer of n bytes takes on the heap.
 func bufferSize(n int) int { return 1 << bits.Len(uint(n-1)) }
 
 // newPrefetch prepares a read like rg, into a new buffer of the given size instead of rg.Dst. The caller
 // must run it and release it.
 func newPrefetch(ctx context.Context, rg Range, size int) *prefetch {
 	f := &prefetch{
-		start: rg.Offset,
-		end:   rg.Offset + int64(size),
-		buf:   protoalias.Buffers.Get(size),
-		done:  make(chan struct{}),
+		start:   rg.Offset,
+		end:     rg.Offset + int64(size),
+		request: rg,
+		done:    make(chan struct{}),
 	}
 	f.ctx, f.cancel = context.WithCancel(ctx)
-	for span := range rg.Manifest.Spans(f.start, int64(size)) {
-		rg.Dst = (*f.buf)[rg.Offset-f.start:][:span.Length]
-		f.ranges = append(f.ranges, rg)
-		rg.Offset = rg.end()
-	}
 	f.retain()
 	return f
 }
 
+// run takes the buffer and fills it. Taking it may register memory, so the caller must hold no lock.
 func (f *prefetch) run(reader RangeReader) {
+	f.buf = reader.Buffers().Get(int(f.end - f.start))
+	rg := f.request
+	for span := range rg.Manifest.Spans(f.start, f.end-f.start) {
+		rg.Dst = f.buf.Bytes[rg.Offset-f.start:][:span.Length]
+		f.ranges = append(f.ranges, rg)
+		rg.Offset = rg.end()
+	}
 	f.results = reader.Read(f.ctx, f.ranges)
 	for _, result := range f.results {
 		f.result = f.result.merge(result)
@@ -94,7 +98,7 @@ func (f *prefetch) releaseBuffer() {
 	if !f.unshared.Swap(true) {
 		return
 	}
-	protoalias.Buffers.Put(f.buf)
+	f.buf.Free()
 	if f.budget != nil {
 		f.budget.release(bufferSize(int(f.end - f.start)))
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -169,6 +170,9 @@ func (r *Reader) noteMisses(asked []*part) {
 
 // Parallelism returns the number of requests that keeps all nodes busy.
 func (r *Reader) Parallelism() int { return max(minRequests, 2*len(r.cluster.Members.All())) }
+
+// Buffers returns the pool from which the destinations of reads should come.
+func (r *Reader) Buffers() *bufpool.Pool { return r.cluster.Transports.Buffers() }
 
 // coldParallelism returns the number of requests that one call keeps in flight while they wait for the origin.
 func (r *Reader) coldParallelism() int {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -39,6 +40,7 @@ const (
 type RangeReader interface {
 	Read(ctx context.Context, ranges []Range) []Result
 	Parallelism() int
+	Buffers() *bufpool.Pool
 }
 
 // Stream reads one value, and reads ahead while the access is sequential. It is safe for concurrent
@@ -115,29 +117,66 @@ func (s *Stream) Preload() bool {
 // ReadAt fills p with the bytes at off, which must all be within the value. If it fails, it returns
 // the number of leading bytes that are valid.
 func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
-	rg := Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p}
-	prefetches := make([]*prefetch, 0, 2)
+	r := s.begin(off, len(p))
+	defer s.end(r)
+	return s.fill(ctx, r, p)
+}
 
-	s.mu.Lock()
-	kind := s.scan.observe(off, int64(len(p)))
-	rg.access = s.accessLocked(kind, len(p))
-	usesWindow := s.usesWindowLocked(off)
-	if usesWindow {
-		s.readers.Add(1)
-		defer s.readers.Add(-1)
-		prefetches = s.advanceLocked(prefetches, off, rg.end(), kind)
+// Borrow is like ReadAt for a caller that only passes the bytes on. It returns them in the client's own
+// memory, which saves a copy. They are valid until the caller calls release, even if the Stream is closed.
+func (s *Stream) Borrow(ctx context.Context, off int64, size int) (data []byte, release func(), err error) {
+	r := s.begin(off, size)
+	defer s.end(r)
+	if len(r.prefetches) == 1 {
+		f := r.prefetches[0]
+		if f.end >= off+int64(size) && s.await(f, ctx.Done()) && f.result.Err == nil && !f.result.deferred {
+			return f.buf.Bytes[off-f.start:][:size], f.release, nil
+		}
 	}
-	s.mu.Unlock()
+	buf := s.reader.Buffers().Get(size)
+	if _, err := s.fill(ctx, r, buf.Bytes); err != nil {
+		buf.Free()
+		return nil, nil, err
+	}
+	return buf.Bytes, buf.Free, nil
+}
 
-	n, err := s.readPrefetched(ctx, prefetches, p, off)
+// A streamRead is a call of ReadAt or Borrow to which the stream has adapted its window.
+type streamRead struct {
+	off        int64
+	access     access
+	usesWindow bool
+	prefetches []*prefetch // hold its leading bytes, and must be released
+}
+
+// begin starts a read of size bytes at off. The caller must call end.
+func (s *Stream) begin(off int64, size int) streamRead {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	kind := s.scan.observe(off, int64(size))
+	r := streamRead{off: off, access: s.accessLocked(kind, size), usesWindow: s.usesWindowLocked(off)}
+	if r.usesWindow {
+		s.readers.Add(1)
+		r.prefetches = s.advanceLocked(off, off+int64(size), kind)
+	}
+	return r
+}
+
+func (s *Stream) end(r streamRead) {
+	if r.usesWindow {
+		s.readers.Add(-1)
+	}
+}
+
+// fill copies to p what the prefetches of a read hold, releases them, and reads the rest.
+func (s *Stream) fill(ctx context.Context, r streamRead, p []byte) (int, error) {
+	n, err := s.readPrefetched(ctx, r.prefetches, p, r.off)
 	if err != nil || n == len(p) {
 		return n, err
 	}
-
-	rg.Offset += int64(n)
-	rg.Dst = p[n:]
+	rg := Range{Key: s.key, Manifest: s.manifest, Offset: r.off + int64(n), Dst: p[n:], access: r.access}
 	result := s.reader.Read(ctx, []Range{rg})[0]
-	if usesWindow {
+	if r.usesWindow {
 		s.observe(result, rg.end(), false)
 	}
 	if result.Err != nil {
@@ -168,9 +207,9 @@ func (s *Stream) usesWindowLocked(off int64) bool {
 	return !overtaken && s.readers.Load() == 0
 }
 
-// advanceLocked moves the window past a read from off up to end. It appends the prefetches that hold the
-// read's leading bytes to held. The caller must release them.
-func (s *Stream) advanceLocked(held []*prefetch, off, end int64, kind access) []*prefetch {
+// advanceLocked moves the window past a read from off up to end. It returns the prefetches that hold the
+// read's leading bytes. The caller must release them.
+func (s *Stream) advanceLocked(off, end int64, kind access) (held []*prefetch) {
 	size := end - off
 	continues := s.seekLocked(off)
 	if continues && kind == accessScan {
@@ -259,7 +298,7 @@ func (s *Stream) copyBuffered(ctx context.Context, f *prefetch, rg Range, dst []
 	if buffer.result.Err != nil {
 		return buffer.result.Err
 	}
-	copy(dst, *buffer.buf)
+	copy(dst, buffer.buf.Bytes)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.ahead) > 0 && s.ahead[0] == f && buffer.start <= s.next {

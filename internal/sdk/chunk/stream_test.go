@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -53,6 +54,8 @@ func withSource(t *testing.T, budget int, test func(*testing.T, *fakeReader)) {
 }
 
 func (f *fakeReader) Parallelism() int { return cmp.Or(f.parallelism, minRequests) }
+
+func (*fakeReader) Buffers() *bufpool.Pool { return nil }
 
 func (f *fakeReader) Read(ctx context.Context, ranges []Range) []Result {
 	whole := ranges[0]
@@ -143,6 +146,36 @@ func TestDeferredBytesAreCopied(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestBorrowedBytesOutliveStream(t *testing.T) {
+	for name, defers := range map[string]func(int64) bool{"remote": nil, "partly in shared memory": mostChunks} {
+		t.Run(name, func(t *testing.T) {
+			withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+				src.defers = defers
+				src.source = fromNodeMemory
+				src.manifest.InOrigin = true // for prefetches of several chunks
+				s := src.open()
+				rng := rand.New(rand.NewPCG(1, 2))
+				borrowed := map[int][]byte{}
+				for pos := 0; pos < 20*mib; {
+					size := 1 + rng.IntN(300<<10)
+					data, release, err := s.Borrow(t.Context(), int64(pos), size)
+					require.NoError(t, err)
+					require.Len(t, data, size)
+					t.Cleanup(release)
+					borrowed[pos] = data
+					pos += size
+				}
+				s.Close()
+				require.NotZero(t, src.budget.Used(), "the bytes are still in the prefetches")
+				src.scan(src.open(), 0, 20*mib, mib) // overwrites whatever has been freed
+				for pos, data := range borrowed {
+					require.True(t, bytes.HasPrefix(streamValue()[pos:], data), "wrong data at %d", pos)
+				}
+			})
+		})
+	}
 }
 
 func TestSharedMemoryIsNotReadAhead(t *testing.T) {

@@ -165,6 +165,7 @@ func (c Config) sessionConfig() session.Config {
 		RequireRDMA:         c.RequireRDMA,
 		RequireTLS:          c.RequireTLS,
 		AllowPlaintextReads: c.AllowPlaintextReads,
+		PoolBytes:           c.ReadAheadBytes + c.Machine.ClientBytes()/2, // the rest is for the reads in progress
 		DialTimeout:         c.DialTimeout,
 		CallTimeout:         c.CallTimeout,
 		StallTimeout:        c.StallTimeout,

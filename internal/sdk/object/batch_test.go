@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
 	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -126,3 +127,5 @@ func TestGetOfLostValue(t *testing.T) {
 }
 
 func (*store) Parallelism() int { return 1 }
+
+func (*store) Buffers() *bufpool.Pool { return nil }

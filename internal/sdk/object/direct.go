@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -237,6 +238,9 @@ func (r *cacheReader) Parallelism() int {
 	}
 	return 1
 }
+
+// Buffers returns no pool, because the local cache is read through shared memory.
+func (*cacheReader) Buffers() *bufpool.Pool { return nil }
 
 // Read asks the origin itself if the cache cannot start, and for the ranges that the cache fails to get
 // from there. The cache takes an origin whose last object has been deleted for one that is misspelled

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
 	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -145,11 +146,48 @@ func (r *Reader) ReadAt(p []byte, off int64) (int, error) { return r.readAt(r.ct
 
 // ReadAtContext is like ReadAt, but also fails when ctx is done. The Reader remains usable.
 func (r *Reader) ReadAtContext(ctx context.Context, p []byte, off int64) (int, error) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := r.join(ctx)
 	defer cancel()
-	stop := context.AfterFunc(r.ctx, cancel)
-	defer stop()
 	return r.readAt(ctx, p, off)
+}
+
+// join returns a context that is done when ctx or the Reader's own is.
+func (r *Reader) join(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	stop := context.AfterFunc(r.ctx, cancel)
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
+
+// Borrow is like ReadAtContext for a caller that only passes the bytes on. It returns the n bytes at off,
+// or as many as the value has, in the client's own memory, which saves a copy. Unless it fails, the caller
+// must call release, and must neither modify the bytes nor use them after that. They outlive the Reader.
+func (r *Reader) Borrow(ctx context.Context, off int64, n int) (data []byte, release func(), err error) {
+	if moved := r.moved.Load(); moved != nil {
+		return moved.Borrow(ctx, off, n)
+	}
+	ctx, cancel := r.join(ctx)
+	defer cancel()
+	n = int(max(0, min(int64(n), r.info.Size-off)))
+	if r.contents != nil || r.stream == nil || n == 0 {
+		buf := bufpool.Heap(n)
+		if _, err := r.readAt(ctx, buf.Bytes, off); err != nil {
+			buf.Free()
+			return nil, nil, err
+		}
+		return buf.Bytes, buf.Free, nil
+	}
+	if err := r.Check(off); err != nil {
+		return nil, nil, err
+	}
+	data, release, err = r.stream.Borrow(ctx, off, n)
+	if r.follow(ctx, err) {
+		return r.Borrow(ctx, off, n)
+	}
+	r.noteError(ctx, err)
+	return data, release, err
 }
 
 func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {

@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -51,11 +53,18 @@ func AppendRead(reads []rdma.Read, r rdma.Read) []rdma.Read {
 type Chain struct {
 	Session *Session
 	batch   rdma.Batch
-	scratch []byte
 	bytes   int  // total size of the batch's READs
 	direct  bool // a READ of the batch writes to the caller's memory
 	failed  bool // the batch failed or is still in flight; further READs are ignored
+
+	scratch []bufpool.Buffer
+	unused  []byte // the rest of the last scratch buffer
+	// refs counts the caller and an abandoned batch, which the transport may still write to scratch.
+	refs atomic.Int32
 }
+
+// minScratch is the size of a chain's scratch buffers, unless a single READ needs more.
+const minScratch = 64 << 10
 
 // NewChain returns an empty chain. The caller must release it.
 func (s *Session) NewChain() *Chain {
@@ -63,15 +72,28 @@ func (s *Session) NewChain() *Chain {
 	if !ok {
 		ch = &Chain{Session: s}
 	}
+	ch.refs.Store(1)
 	return ch
 }
 
 // Release ends the use of the chain. Slices returned by Chain.Add must not be used afterward.
 func (ch *Chain) Release() {
-	if !ch.failed {
-		ch.scratch = ch.scratch[:0]
+	if ch.refs.Add(-1) > 0 {
+		return
+	}
+	ch.freeScratch()
+	if !ch.failed && ch.bytes == 0 {
 		ch.Session.chains.Put(ch)
 	}
+}
+
+func (ch *Chain) freeScratch() {
+	for _, buf := range ch.scratch {
+		buf.Free()
+	}
+	clear(ch.scratch)
+	ch.scratch = ch.scratch[:0]
+	ch.unused = nil
 }
 
 // Failed reports whether a batch has failed or was abandoned. The chain then ignores further READs.
@@ -80,19 +102,24 @@ func (ch *Chain) Failed() bool { return ch.failed }
 // Bytes returns the total size of the READs that have been added since the last Wait.
 func (ch *Chain) Bytes() int { return ch.bytes }
 
-// ResetScratch lets the chain reuse the memory that Add and Alloc have returned.
-func (ch *Chain) ResetScratch() { ch.scratch = ch.scratch[:0] }
-
-// Alloc returns n bytes of word-aligned scratch memory.
-func (ch *Chain) Alloc(n int) []byte {
-	start := (len(ch.scratch) + layout.Unit - 1) &^ (layout.Unit - 1)
-	if start+n > cap(ch.scratch) {
-		// Allocate a new buffer. READs that were already added still point into the old one.
-		start = 0
-		ch.scratch = make([]byte, max(n, 2*cap(ch.scratch), 4<<10))
+// ResetScratch ends the use of the memory that Add and Alloc have returned. No READ may be pending.
+func (ch *Chain) ResetScratch() {
+	if !ch.failed {
+		ch.freeScratch()
 	}
-	ch.scratch = ch.scratch[:start+n]
-	return ch.scratch[start:][:n:n]
+}
+
+// Alloc returns n bytes of word-aligned scratch memory, which is registered if the session needs that.
+func (ch *Chain) Alloc(n int) []byte {
+	padded := (n + layout.Unit - 1) &^ (layout.Unit - 1)
+	if ch.unused == nil || padded > len(ch.unused) {
+		buf := ch.Session.buffers.Get(max(padded, minScratch))
+		ch.scratch = append(ch.scratch, buf)
+		ch.unused = buf.Bytes
+	}
+	b := ch.unused[:n:n]
+	ch.unused = ch.unused[padded:]
+	return b
 }
 
 // Add appends a READ of n bytes and returns the scratch memory that will receive them.
@@ -136,9 +163,7 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 			s.Health.Late()
 		}
 		if !direct {
-			s.cancel(b)
-			ch.failed = true
-			s.c.tasks.Go(func() { s.DrainAbandonedBatch(b, n+ahead) })
+			ch.abandon(n + ahead)
 			return false
 		}
 		s.forceCompletion(ctx, b)
@@ -152,6 +177,22 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 	clear(b.Reads)
 	b.Reads = b.Reads[:0]
 	return !ch.failed
+}
+
+// abandon fails the chain, and keeps its scratch memory until the posted batch has completed. That may
+// take as long as transferring n bytes.
+func (ch *Chain) abandon(n int) {
+	s := ch.Session
+	s.cancel(&ch.batch)
+	ch.failed = true
+	ch.refs.Add(1)
+	drain := func() {
+		s.DrainAbandonedBatch(&ch.batch, n)
+		ch.Release()
+	}
+	if !s.c.tasks.Go(drain) {
+		drain() // the Cluster has closed its connections, which completes the batch
+	}
 }
 
 // cancel drops the READs of a batch that the transport has not started yet.

@@ -36,6 +36,7 @@ type Config struct {
 	RequireRDMA         bool
 	RequireTLS          bool
 	AllowPlaintextReads bool
+	PoolBytes           int // limits the memory that the client registers for its own buffers
 
 	DialTimeout        time.Duration
 	CallTimeout        time.Duration

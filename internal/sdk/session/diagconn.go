@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -27,15 +28,12 @@ const (
 )
 
 // A DiagConn is a private one-sided connection to a node, for measuring the network. It reads raw
-// memory and discards it. It is not safe for concurrent use.
+// memory into the buffers that the client's other reads use, and discards it. It is not safe for
+// concurrent use.
 type DiagConn struct {
-	s      *Session
-	places []layout.Place // start addresses of the bandwidth READs
-	buffer []byte         // diagDepth destinations
-	sink   rdma.Sink      // owns buffer; nil if it is not registered
-	// Unregistered is the reason why the destinations could not be registered with an RDMA device,
-	// which costs a copy. It is nil on transports that register nothing.
-	Unregistered error
+	s       *Session
+	places  []layout.Place   // start addresses of the bandwidth READs
+	buffers []bufpool.Buffer // their destinations
 }
 
 // OpenDiagConn connects to a node with the transport that reads use. The caller must close the
@@ -129,7 +127,9 @@ func (dc *DiagConn) Bandwidth(ctx context.Context, d time.Duration) (bytes uint6
 	if len(dc.places) == 0 {
 		return 0, 0, fmt.Errorf("%w: the namespace has no memory on node %d", kvd.ErrNotFound, dc.s.NodeID)
 	}
-	dc.allocBuffer()
+	for len(dc.buffers) < diagDepth {
+		dc.buffers = append(dc.buffers, dc.s.buffers.Get(diagReadBytes))
+	}
 	var batches [diagDepth]rdma.Batch
 	var posted, completed int
 	began := time.Now()
@@ -140,7 +140,7 @@ func (dc *DiagConn) Bandwidth(ctx context.Context, d time.Duration) (bytes uint6
 			b := &batches[slot]
 			b.Reset()
 			b.Reads = append(b.Reads[:0], rdma.Read{
-				Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dc.buffer[slot*diagReadBytes:][:diagReadBytes],
+				Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dc.buffers[slot].Bytes,
 			})
 			dc.s.Conn.Post(b)
 			posted++
@@ -155,24 +155,9 @@ func (dc *DiagConn) Bandwidth(ctx context.Context, d time.Duration) (bytes uint6
 	}
 }
 
-// allocBuffer allocates the destinations, in registered memory if the transport has any.
-func (dc *DiagConn) allocBuffer() {
-	if dc.buffer != nil {
-		return
-	}
-	const size = diagDepth * diagReadBytes
-	initiator, _ := dc.s.c.transports.list[dc.s.Via-1].start() // it has started for the handshake
-	if a, ok := initiator.(rdma.Allocator); ok {
-		sink, err := a.AllocSink(size)
-		if err == nil {
-			dc.sink = sink
-			dc.buffer = sink.Bytes()
-			return
-		}
-		dc.Unregistered = err
-	}
-	dc.buffer = make([]byte, size)
-}
+// Unregistered returns the reason why the client could not register its buffers with an RDMA device,
+// which costs a copy. It is nil on transports that register nothing.
+func (dc *DiagConn) Unregistered() error { return dc.s.buffers.Refusal() }
 
 // wait waits for a batch. On failure it closes the connection, which cancels all other READs.
 func (dc *DiagConn) wait(ctx context.Context, b *rdma.Batch) error {
@@ -194,8 +179,9 @@ func (dc *DiagConn) wait(ctx context.Context, b *rdma.Batch) error {
 // Close closes the connection and frees its buffers.
 func (dc *DiagConn) Close() error {
 	dc.s.close()
-	if dc.sink == nil {
-		return nil
+	for _, buf := range dc.buffers {
+		buf.Free()
 	}
-	return dc.sink.Free()
+	dc.buffers = nil
+	return nil
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -48,8 +49,9 @@ type Session struct {
 	// them only after Session.recordFailures.
 	failures []skippedTransport
 
-	replicas []Replica  // indexed by shard ID; element 0 is unused
-	regions  *regionSet // nil if Conn is nil
+	replicas []Replica     // indexed by shard ID; element 0 is unused
+	regions  *regionSet    // nil if Conn is nil
+	buffers  *bufpool.Pool // nil unless Conn needs registered memory
 
 	reads      *readLog
 	lookupTime atomic.Int64                     // not yet reported, in nanoseconds
@@ -341,6 +343,8 @@ func (s *Session) handshake(ctx context.Context, i int) error {
 	s.regions = regions
 	s.Sync = c.Synchronous()
 	s.Query, _ = c.(rdma.Querier)
+	s.buffers = s.c.transports.list[i].buffers
+	s.c.transports.buffers.CompareAndSwap(nil, s.buffers)
 	return nil
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -26,7 +27,10 @@ type transport struct {
 	device   bool // READs use an RDMA device
 	// hasDevice reports whether the host has a device for the transport, whether or not it works.
 	hasDevice func() bool
-	mu        struct {
+	poolBytes int
+	// buffers is set together with mu.initiator. It stays nil if that needs no registered memory.
+	buffers *bufpool.Pool
+	mu      struct {
 		sync.Mutex
 		closed    bool
 		initiator rdma.Initiator // nil until transport.start succeeds
@@ -51,6 +55,7 @@ func (t *transport) start() (rdma.Initiator, error) {
 		t.mu.err = err
 		if err == nil {
 			t.mu.initiator = i
+			t.buffers = bufpool.New(i, t.poolBytes, t.cfg.Logger)
 		}
 	}
 	if t.mu.initiator == nil {
@@ -67,6 +72,7 @@ func (t *transport) close() error {
 	if t.mu.initiator == nil {
 		return nil
 	}
+	defer t.buffers.Close()
 	return t.mu.initiator.Close()
 }
 
@@ -78,6 +84,7 @@ type Transports struct {
 	names     []string // "grpc", followed by the name of each entry in list
 	fallbacks [MaxTransports][pathReasonCount]atomic.Uint64
 	bytes     [MaxTransports]atomic.Uint64 // of values, indexed like names
+	buffers   atomic.Pointer[bufpool.Pool] // see Buffers
 
 	mu struct {
 		sync.Mutex
@@ -89,6 +96,10 @@ type Transports struct {
 // Names returns the name of each transport, indexed by Session.Via. The caller must not modify the
 // result.
 func (ts *Transports) Names() []string { return ts.names }
+
+// Buffers returns the pool for READs whose session is not known yet. It is nil until a session has
+// used a device, so a client that reads only through shared memory or TCP locks no memory.
+func (ts *Transports) Buffers() *bufpool.Pool { return ts.buffers.Load() }
 
 func (ts *Transports) close() error {
 	var errs []error
@@ -120,6 +131,7 @@ func (ts *Transports) init() error {
 				Logger: ts.cfg.Logger, ConnectTimeout: ts.cfg.ConnectTimeout,
 			},
 			plain: !confidential(p), device: usesDevice(p),
+			poolBytes: ts.cfg.PoolBytes,
 			hasDevice: sync.OnceValue(func() bool {
 				finder, ok := p.(rdma.DeviceFinder)
 				return ok && finder.HasDevice()
