@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"sync"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -21,15 +20,6 @@ import (
 // firstReadBytes is how much of a response is read before its status is chosen. A failure up to
 // there gives an error that clients retry; a later one can only close the connection.
 const firstReadBytes = 256 << 10
-
-var buffers = sync.Pool{New: func() any { return new([firstReadBytes]byte) }}
-
-// buffer returns memory that is valid until r is closed.
-func (r *request) buffer() []byte {
-	buf := buffers.Get().(*[firstReadBytes]byte)
-	r.onClose(func() { buffers.Put(buf) })
-	return buf[:]
-}
 
 func (r *request) stat(bucket, key string) (kvd.Info, error) {
 	c, err := r.bucket(bucket)
@@ -146,10 +136,11 @@ func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.
 	if err != nil {
 		return nil, err
 	}
-	first := r.buffer()[:min(s.length, firstReadBytes)]
-	if _, err := reader.ReadAt(first, s.offset); err != nil {
+	first, release, err := reader.Borrow(r.ctx, s.offset, int(min(s.length, firstReadBytes)))
+	if err != nil {
 		return nil, err
 	}
+	r.onClose(release)
 	info, err := reader.Stat(r.ctx)
 	if err != nil {
 		return nil, err

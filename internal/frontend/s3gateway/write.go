@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -22,6 +23,11 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
+
+// bodyBufferBytes is how much of a request's body is read at a time.
+const bodyBufferBytes = 256 << 10
+
+var bodyBuffers = sync.Pool{New: func() any { return new([bodyBufferBytes]byte) }}
 
 const (
 	// copyTimeout replaces the stall timeout for a copy, whose progress the gateway cannot see.
@@ -102,7 +108,9 @@ func (r *request) receive(w *core.Writer, body io.Reader, length int64) error {
 			return err
 		}
 	}
-	n, err := io.CopyBuffer(struct{ io.Writer }{w}, upload{r, body}, r.buffer())
+	buf := bodyBuffers.Get().(*[bodyBufferBytes]byte)
+	defer bodyBuffers.Put(buf)
+	n, err := io.CopyBuffer(struct{ io.Writer }{w}, upload{r, body}, buf[:])
 	if err != nil {
 		return err
 	}

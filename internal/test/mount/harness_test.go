@@ -48,7 +48,9 @@ var (
 
 func TestMain(m *testing.M) {
 	var err error
-	if workDir == "" {
+	if namespace := os.Getenv(readerEnv); namespace != "" {
+		err = runReader(namespace)
+	} else if workDir == "" {
 		err = runIsolated()
 	} else if err = errors.Join(createCredentials(), os.Setenv("KVD_CACHE_DIR", workDir)); err == nil {
 		os.Exit(m.Run())

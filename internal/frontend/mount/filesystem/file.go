@@ -212,39 +212,34 @@ func (f *file) reopenRenamedLocked() {
 	_ = old.Close()
 }
 
-// read reads the bytes at off into p. It returns the part of p that it filled, which is shorter
-// than p only at the end of the file.
-func (f *file) read(p []byte, off int64) ([]byte, error) {
+// read returns len(p) bytes at off, or fewer at the end of the file. It uses p only for a file with
+// uncommitted changes.
+func (f *file) read(p []byte, off int64) (readResult, error) {
 	f.mu.RLock()
 	inBase := f.appendBuf == nil || off+int64(len(p)) <= f.baseSizeLocked()
 	if f.base != nil && f.writeBuf == nil && f.err == nil && inBase {
 		defer f.mu.RUnlock()
-		return f.readBaseLocked(p, off)
+		return f.tree.borrow(f.base, off, len(p))
 	}
 	f.mu.RUnlock()
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err := f.resolveAppendsLocked(); err != nil {
-		return nil, err
+		return readResult{}, err
 	}
 	if err := f.loadLocked(); err != nil {
-		return nil, err
+		return readResult{}, err
 	}
 	if f.writeBuf == nil {
-		return f.readBaseLocked(p, off)
+		return f.tree.borrow(f.base, off, len(p))
 	}
 	if err := f.writeBuf.rewindIfStreamed(off); err != nil {
-		return nil, f.discardLocked(err)
+		return readResult{}, f.discardLocked(err)
 	}
 	p = clip(p, off, f.writeBuf.size)
 	_, err := f.writeBuf.ReadAt(p, off)
-	return p, err
-}
-
-func (f *file) readBaseLocked(p []byte, off int64) ([]byte, error) {
-	p = clip(p, off, f.base.Size())
-	return p, f.tree.read(f.base, p, off)
+	return readResult{data: p, release: func() {}}, err
 }
 
 // clip shortens p, a buffer for the bytes at off, so that it does not reach past the end of a file

@@ -152,9 +152,9 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 		}
 	}
 	f := fs.files.acquire(n)
-	data, err := f.read(buf[:in.Size], int64(in.Offset))
+	result, err := f.read(buf[:in.Size], int64(in.Offset))
 	switch current := fs.inodes.copyOf(n); {
-	case fs.immutable && int64(len(data)) < current.size:
+	case fs.immutable && int64(result.Size()) < current.size:
 		// This read returned only part of the file, so more reads are likely to follow. Keep the
 		// file's Reader open, so that those reads can use the data that it has fetched ahead.
 		fs.files.releaseLater(f)
@@ -170,8 +170,18 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 	if err != nil {
 		return nil, fs.status("read", n, err)
 	}
-	return fuse.ReadResultData(data), fuse.OK
+	return result, fuse.OK
 }
+
+// A readResult implements fuse.ReadResult for data that is valid until release is called.
+type readResult struct {
+	data    []byte
+	release func()
+}
+
+func (r readResult) Bytes([]byte) ([]byte, fuse.Status) { return r.data, fuse.OK }
+func (r readResult) Size() int                          { return len(r.data) }
+func (r readResult) Done()                              { r.release() }
 
 func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
 	if in.Offset+uint64(len(data)) > maxFileSize {

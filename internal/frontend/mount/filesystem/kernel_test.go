@@ -343,6 +343,7 @@ func (d *descriptor) read() (string, error) {
 		}
 		part, _ := result.Bytes(buf) // never fails for data in memory
 		data = append(data, part...)
+		result.Done()
 	}
 	return string(data), nil
 }

@@ -279,6 +279,14 @@ func (t tree) read(r *core.Reader, p []byte, off int64) error {
 	return err
 }
 
+// borrow returns up to n bytes at off, without copying them out of the client's memory.
+func (t tree) borrow(r *core.Reader, off int64, n int) (readResult, error) {
+	ctx, cancel := t.context()
+	defer cancel()
+	data, release, err := r.Borrow(ctx, off, n)
+	return readResult{data: data, release: release}, err
+}
+
 // list returns up to limit keys and subdirectories of dir that follow the key after.
 func (t tree) list(dir, after string, limit int, opts ...core.ListOption) ([]kvd.Item, error) {
 	opts = append(opts, core.Delimiter([]byte("/")), core.Limit(limit))

@@ -30,8 +30,9 @@ const (
 // A handler answers FUSE requests in their wire format.
 type handler interface {
 	// handle writes the reply to a request into buf, and returns the reply's length, or zero if
-	// there is no reply. buf is empty for the kinds of requests that never get a reply.
-	handle(request, buf []byte) int
+	// there is no reply. buf is empty for the kinds of requests that never get a reply. If result is
+	// not nil, its data completes the reply, and the caller must call its Done method.
+	handle(request, buf []byte) (length int, result fuse.ReadResult)
 	// undo releases the resources, such as a file handle, that a reply refers to. It is called when
 	// the kernel has rejected the reply because the request is no longer pending.
 	undo(opcode uint32, reply []byte)
@@ -273,12 +274,17 @@ func (c *Conn) answer(r *call) {
 		defer c.buffers.Put(pooled)
 		buf = pooled[:]
 	}
-	length := h.handle(r.slot.buffer()[:r.header.Length], buf)
+	length, result := h.handle(r.slot.buffer()[:r.header.Length], buf)
 	reply := buf[:length]
+	var data []byte
+	if result != nil {
+		defer result.Done()
+		data, _ = result.Bytes(nil) // never fails for data in memory
+	}
 	if c.left.Load() {
 		return
 	}
-	if len(reply) > 0 && c.write(reply) != nil {
+	if len(reply) > 0 && c.write(reply, data) != nil {
 		h.undo(r.header.Opcode, reply)
 	}
 	c.end(r)
@@ -310,9 +316,10 @@ func (c *Conn) endWaitLocked(r *call) {
 	}
 }
 
-func (c *Conn) write(message []byte) error {
+// write sends the kernel one message, which consists of the given parts.
+func (c *Conn) write(parts ...[]byte) error {
 	for {
-		if _, err := unix.Write(c.device, message); !errors.Is(err, unix.EINTR) {
+		if _, err := unix.Writev(c.device, parts); !errors.Is(err, unix.EINTR) {
 			return err
 		}
 	}

@@ -90,10 +90,10 @@ type handlerFunc func(opcode uint32)
 
 var succeed = handlerFunc(func(uint32) {})
 
-func (f handlerFunc) handle(request, buf []byte) int {
+func (f handlerFunc) handle(request, buf []byte) (int, fuse.ReadResult) {
 	header := View[fuse.InHeader](request)
 	f(header.Opcode)
-	return copy(buf, errorReply(header.Unique, 0))
+	return copy(buf, errorReply(header.Unique, 0)), nil
 }
 
 func (handlerFunc) undo(uint32, []byte) {}
@@ -237,6 +237,50 @@ func (readOnlyFS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 }
 
 func (fs readOnlyFS) AbortOpen(handle uint64) { fs.aborted <- handle }
+
+// readFS answers reads with a function.
+type readFS struct {
+	readOnlyFS
+	read func() fuse.ReadResult
+}
+
+func (fs readFS) Read(<-chan struct{}, *fuse.ReadIn, []byte) (fuse.ReadResult, fuse.Status) {
+	return fs.read(), fuse.OK
+}
+
+// A borrowedResult is overwritten once it is done.
+type borrowedResult struct {
+	fuse.ReadResult
+	done chan struct{}
+}
+
+func (r borrowedResult) Done() {
+	data, _ := r.Bytes(nil)
+	clear(data)
+	close(r.done)
+}
+
+func TestRead(t *testing.T) {
+	k := attach(t, newMemory(t))
+	serve := func(read func() fuse.ReadResult) {
+		fs := readFS{readOnlyFS: readOnlyFS{RawFileSystem: fuse.NewDefaultRawFileSystem()}, read: read}
+		k.conn.Serve(k.conn.NewDispatcher(fs, Options{Logger: slog.New(slog.DiscardHandler)}))
+	}
+	serve(func() fuse.ReadResult { panic("a bug") })
+	failed := k.send(opRead)
+	require.Equal(t, reply{unique: failed, errno: syscall.EIO}, k.receive())
+
+	const contents = "contents"
+	result := borrowedResult{ReadResult: fuse.ReadResultData([]byte(contents)), done: make(chan struct{})}
+	serve(func() fuse.ReadResult { return result })
+	unique := k.send(opRead)
+	message := make([]byte, 100)
+	n, err := k.socket.Read(message)
+	require.NoError(t, err)
+	require.Equal(t, fuse.OutHeader{Length: uint32(n), Unique: unique}, *View[fuse.OutHeader](message))
+	require.Equal(t, contents, string(message[outHeaderSize:n]))
+	<-result.done
+}
 
 func TestDispatcher(t *testing.T) {
 	k := attach(t, newMemory(t))

@@ -2,6 +2,7 @@ package fuseconn
 
 import (
 	"log/slog"
+	"runtime/debug"
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -13,7 +14,7 @@ import (
 const Subtype = "kvd"
 
 // A FileSystem answers the requests that a [Dispatcher] has decoded. Its methods are called
-// concurrently and may block for any length of time.
+// concurrently and may block for any length of time. The result of Read must have its data in memory.
 type FileSystem interface {
 	fuse.RawFileSystem
 	// Admit is called before each request that a program is waiting for. Any status other than OK
@@ -39,13 +40,14 @@ type Options struct {
 type Dispatcher struct {
 	fs       FileSystem
 	protocol *fuse.ProtocolServer
+	log      *slog.Logger
 }
 
 // NewDispatcher returns a Dispatcher for use with [Conn.Serve]. If the kernel's INIT request has
 // already arrived, possibly in an earlier serving process, NewDispatcher replays it so that go-fuse
 // learns the negotiated protocol version.
 func (c *Conn) NewDispatcher(fs FileSystem, opts Options) *Dispatcher {
-	d := &Dispatcher{fs: fs, protocol: fuse.NewProtocolServer(fs, protocolOptions(opts))}
+	d := &Dispatcher{fs: fs, protocol: fuse.NewProtocolServer(fs, protocolOptions(opts)), log: opts.Logger}
 	init := c.initRequest()
 	if length := View[fuse.InHeader](init).Length; length > 0 {
 		d.handle(init[:length], make([]byte, 4096))
@@ -75,18 +77,38 @@ func protocolOptions(opts Options) *fuse.MountOptions {
 	}
 }
 
-func (d *Dispatcher) handle(request, buf []byte) int {
+func (d *Dispatcher) handle(request, buf []byte) (int, fuse.ReadResult) {
 	in := View[fuse.InHeader](request)
 	if hasCaller(in.Opcode) {
 		if status := d.fs.Admit(in, changesFiles(request)); !status.Ok() {
-			return copy(buf, errorReply(in.Unique, syscall.Errno(status)))
+			return copy(buf, errorReply(in.Unique, syscall.Errno(status))), nil
 		}
+	}
+	if in.Opcode == opRead {
+		return d.read(View[fuse.ReadIn](request), buf)
 	}
 	n, status := d.protocol.HandleRequest([][]byte{request}, [][]byte{buf})
 	if !status.Ok() {
-		return copy(buf, errorReply(in.Unique, syscall.Errno(status)))
+		return copy(buf, errorReply(in.Unique, syscall.Errno(status))), nil
 	}
-	return n
+	return n, nil
+}
+
+// read handles a READ request without go-fuse, which would copy the data into buf. Like go-fuse, it turns
+// a panic into an error. The next serving process would otherwise repeat the request, and the panic.
+func (d *Dispatcher) read(in *fuse.ReadIn, buf []byte) (length int, result fuse.ReadResult) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			d.log.Error("panic in a read", "cause", cause, "stack", string(debug.Stack()))
+			length = copy(buf, errorReply(in.Unique, syscall.EIO))
+		}
+	}()
+	result, status := d.fs.Read(nil, in, buf[outHeaderSize:])
+	if !status.Ok() {
+		return copy(buf, errorReply(in.Unique, syscall.Errno(status))), nil
+	}
+	header := fuse.OutHeader{Length: uint32(outHeaderSize + result.Size()), Unique: in.Unique}
+	return copy(buf, bytesOf(&header)), result
 }
 
 // undo closes the file or directory handle in a reply that the kernel did not accept, because the
@@ -111,8 +133,8 @@ func (d *Dispatcher) undo(opcode uint32, reply []byte) {
 // the kernel itself will once the mount's processes have exited.
 type disconnected struct{}
 
-func (disconnected) handle(request, buf []byte) int {
-	return copy(buf, errorReply(View[fuse.InHeader](request).Unique, syscall.ENOTCONN))
+func (disconnected) handle(request, buf []byte) (int, fuse.ReadResult) {
+	return copy(buf, errorReply(View[fuse.InHeader](request).Unique, syscall.ENOTCONN)), nil
 }
 
 func (disconnected) undo(uint32, []byte) {}
