@@ -11,6 +11,7 @@ from ._client import Client
 from ._errors import (
     AgentError,
     AlreadyExistsError,
+    BadSampleError,
     ChangedError,
     ConflictError,
     CorruptError,
@@ -65,6 +66,7 @@ __all__ = [
     "AgentError",
     "AlreadyExistsError",
     "Backlog",
+    "BadSampleError",
     "Change",
     "ChangedError",
     "Client",

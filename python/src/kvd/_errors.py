@@ -151,7 +151,11 @@ class FormatError(Error):
     """A file of samples or tensors is damaged or compressed, or its index does not fit it."""
 
 
-class TransformError(Error):
+class BadSampleError(Error):
+    """One sample cannot be decoded or transformed. See the loader's `max_bad_samples`."""
+
+
+class TransformError(BadSampleError):
     """A dataset's transform raised an exception, which is the `__cause__` of this one."""
 
 

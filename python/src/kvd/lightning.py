@@ -1,13 +1,13 @@
-"""Trains a Lightning module with `kvd.torch.DataLoader`."""
+"""Trains a module of `lightning` or `pytorch_lightning` with `kvd.torch.DataLoader`."""
 
 from __future__ import annotations
 
+import importlib
+import importlib.util
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
-from lightning.pytorch import Callback, LightningDataModule
-from lightning.pytorch.strategies import ModelParallelStrategy
 
 from ._errors import InvalidError
 from .torch import DataLoader
@@ -16,14 +16,66 @@ __all__ = ["DataModule"]
 
 _STATE_KEY = "kvd.torch.DataLoader"
 
+# Lightning is published under two names, and the trainer of each accepts only its own classes.
+_PACKAGES: list[Any] = [
+    importlib.import_module(name)
+    for name in ("lightning.pytorch", "pytorch_lightning")
+    if importlib.util.find_spec(name.partition(".")[0])
+]
+if not _PACKAGES:
+    raise ModuleNotFoundError("kvd.lightning needs Lightning; run pip install lightning")
 
-class DataModule(LightningDataModule):
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback as _Callback
+    from lightning.pytorch import LightningDataModule as _DataModule
+else:
+
+    class _Callback(*(package.Callback for package in _PACKAGES)):
+        pass
+
+    class _DataModule(*(package.LightningDataModule for package in _PACKAGES)):
+        pass
+
+
+def _package_of(trainer: Any) -> Any:
+    return next((each for each in _PACKAGES if isinstance(trainer, each.Trainer)), _PACKAGES[0])
+
+
+class _DefaultHook:
+    """An optional hook, as the trainer's own package defines it.
+
+    A trainer would take the other package's default for an override, and call it.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, module: Any, owner: type) -> Any:
+        package = _package_of(getattr(module, "trainer", None))
+        return getattr(package.LightningDataModule, self._name).__get__(module, owner)
+
+
+for _name in (
+    "prepare_data",
+    "val_dataloader",
+    "test_dataloader",
+    "predict_dataloader",
+    "on_before_batch_transfer",
+    "transfer_batch_to_device",
+    "on_after_batch_transfer",
+):
+    setattr(_DataModule, _name, _DefaultHook(_name))
+
+
+class DataModule(_DataModule):
     """Creates the training loader once the ranks exist, and keeps its state in checkpoints.
 
-    Resuming from a checkpoint that lacks this state raises `InvalidError`.
+    Resuming from a checkpoint that lacks this state raises `InvalidError`. A run that was stopped
+    within an epoch, as by `max_steps` or `max_time`, resumes with the rest of that epoch.
 
     Args:
-        dataset, options: As for `kvd.torch.DataLoader`. The group is the strategy's.
+        dataset, options: As for `kvd.torch.DataLoader`. The group is the strategy's. As with
+            PyTorch's loader, `overfit_batches` turns shuffling off.
     """
 
     loader: _Loader
@@ -45,8 +97,9 @@ class DataModule(LightningDataModule):
         if self.trainer is None:
             raise InvalidError("the group exists only once a trainer uses the data module")
         strategy = self.trainer.strategy
-        if isinstance(strategy, ModelParallelStrategy):
-            return strategy.device_mesh["data_parallel"].get_group()
+        if isinstance(strategy, _package_of(self.trainer).strategies.ModelParallelStrategy):
+            group: dist.ProcessGroup = strategy.device_mesh["data_parallel"].get_group()
+            return group
         sharding = self.trainer.distributed_sampler_kwargs
         if sharding and sharding["num_replicas"] != self.trainer.world_size:
             raise InvalidError(
@@ -58,9 +111,11 @@ class DataModule(LightningDataModule):
     def setup(self, stage: str) -> None:
         if stage != "fit":
             return
-        if not hasattr(self, "loader"):
-            self.loader = _Loader(self._dataset, group=self.group, **self._options)
         trainer: Any = self.trainer
+        options = self._options
+        if trainer.overfit_batches:
+            options = options | {"shuffle": False, "window": None, "allow_mixture_change": False}
+        self.loader = _Loader(self._dataset, group=self.group, **options)
         others = [each for each in trainer.callbacks if not isinstance(each, _TrackLoader)]
         trainer.callbacks = [_TrackLoader(self.loader), *others]  # before those that save
 
@@ -69,7 +124,7 @@ class DataModule(LightningDataModule):
         return self.loader
 
 
-class _TrackLoader(Callback):
+class _TrackLoader(_Callback):
     """Saves and restores the loader, and tells it where steps and epochs end.
 
     Lightning's own ways to save a state can both fail silently. It restores a loader's only in
@@ -92,6 +147,7 @@ class _TrackLoader(Callback):
                 "its weights, use load_from_checkpoint instead of ckpt_path"
             )
         self._loader.load_state_dict(checkpoint[_STATE_KEY])
+        _reopen_epoch(checkpoint["loops"]["fit_loop"], checkpoint[_STATE_KEY])
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         # After a checkpoint of an epoch's last batch, Lightning begins the next epoch without its
@@ -102,11 +158,26 @@ class _TrackLoader(Callback):
             batches.current.increment_by(trainer.num_training_batches - batches.current.ready)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        if trainer.num_training_batches < len(self._loader):  # limit_train_batches ends it early
+        # Lightning can end an epoch early, as it does for limit_train_batches.
+        if self._loader.epoch < trainer.current_epoch:
             self._loader.set_epoch(trainer.current_epoch)
 
     def on_train_batch_end(self, *args: Any, **kwargs: Any) -> None:
         self._loader.state_before_step = None
+
+
+def _reopen_epoch(fit_loop: dict[str, Any], state: Mapping[str, Any]) -> None:
+    """Make Lightning's saved progress continue an epoch that the loader has not finished.
+
+    Lightning counts an epoch in which it stops as complete. It would take the rest of that for the
+    whole next epoch, and so train for one epoch too few.
+    """
+    if fit_loop["epoch_loop.batch_progress"]["is_last_batch"]:
+        return
+    if 0 < state["position"] < state["size"]:
+        epoch = state["epoch"]
+        counts = {"ready": epoch + 1, "started": epoch + 1, "processed": epoch, "completed": epoch}
+        fit_loop["epoch_progress"] = {"total": counts, "current": counts}
 
 
 class _Loader(DataLoader):

@@ -30,11 +30,13 @@ from ._compat import LOADER_STATE, check_state
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, TransformError
 from ._formats import JSON_LINES, PARQUET, TAR, Format, parse_json
 from ._images import Images
+from ._loader.failures import is_sample_error
+from ._loader.grouped import GroupedDataset
 from ._loader.job import placement
 from ._loader.layout import BaseDataset, advise_revisions, indexes_like
 from ._loader.loader import DataLoader
 from ._loader.mixture import Mixture
-from ._loader.reader import unidentified_source
+from ._loader.streams import unidentified_source
 from ._meter import TRANSFORM, WAIT, Meter
 from ._outage import OutagePolicy
 from ._ranges import EncodedRange
@@ -49,6 +51,7 @@ from ._windows import FetchMonitor
 __all__ = [
     "DataLoader",
     "Dataset",
+    "GroupedDataset",
     "ImageFolder",
     "JsonLinesDataset",
     "Mixture",
@@ -103,6 +106,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         keys: A prefix to list, or an iterable of keys or results of `Client.list`.
         transform: Makes a sample from a key and its value. By default, the value is the sample. If
             it raises an exception, the dataset raises a `TransformError` that names the key.
+            Errors of kvd, of a system call and of a bucket's client are raised as they are.
         revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
             client's, or else what the bucket has now, which lacks writes that await their upload.
         timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
@@ -319,6 +323,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         try:
             return self._make_sample(key, data)
         except Exception as error:
+            if not is_sample_error(error):
+                raise
             raise TransformError(f"failed to transform key {key!r}: {error!r}") from error
 
     def _make_sample(self, key: str, data: Any) -> T:
@@ -576,6 +582,8 @@ class _FileDataset(Dataset[T], abc.ABC):
         try:
             return self.transform(sample)
         except Exception as error:
+            if not is_sample_error(error):
+                raise
             name = self._source.describe(where)
             raise TransformError(f"failed to transform {name}: {error!r}") from error
 

@@ -18,8 +18,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 
 from ._errors import InvalidError
-from ._loader.mixture import get_items
-from .torch import DataLoader
+from .torch import DataLoader, GroupedDataset
 
 __all__ = ["Trainer"]
 
@@ -38,7 +37,7 @@ _UNSUPPORTED = {
     "dataloader_prefetch_factor": "give the loader prefetch_factor=",
     "dispatch_batches": "let each rank read its own batches",
     "eval_use_gather_object": "make the predictions and labels tensors",
-    "group_by_length": "let the loader determine the order",
+    "group_by_length": "give the loader a GroupedDataset",
     "include_tokens_per_second": "use include_num_input_tokens_seen",
     "split_batches": "give the loader the batch size of one rank",
     "train_sampling_strategy": "let the loader determine the order",
@@ -56,8 +55,8 @@ class Trainer(transformers.Trainer):
 
     Args:
         train_loader: Replaces `train_dataset`, `data_collator` and the `dataloader_` arguments.
-            Evaluation also uses its `collate_fn` and its options for workers. Batches go to the
-            model as they are, with all their columns.
+            Evaluation also uses its `collate_fn`, its `max_bad_samples` and its options for
+            workers. Batches go to the model as they are, with all their columns.
         model, args, kwargs: As for `transformers.Trainer`.
 
     Raises:
@@ -67,8 +66,9 @@ class Trainer(transformers.Trainer):
     def __init__(
         self, model: Any = None, args: Any = None, *, train_loader: DataLoader, **kwargs: Any
     ) -> None:
-        collate = train_loader._torch_options.get("collate_fn") or torch.utils.data.default_collate
-        if kwargs.pop("data_collator", None) not in (None, collate):
+        collate = train_loader._collate
+        accepted = None, collate, train_loader._torch_options.get("collate_fn")
+        if kwargs.pop("data_collator", None) not in accepted:
             raise InvalidError("data_collator has no effect; give it to the loader as collate_fn=")
         super().__init__(model, args, collate, train_loader.dataset, **kwargs)
         _check_supported(self.args)
@@ -81,6 +81,8 @@ class Trainer(transformers.Trainer):
                 f"the Trainer expects {expected} samples in a step, but the loader gives {actual}; "
                 "create it with batch_size=args.train_batch_size and the data-parallel group"
             )
+        # The Trainer counts steps itself, and leaves a pass open after its last batch.
+        train_loader._informs_accelerate = False
         self.train_loader = train_loader
         self.add_callback(_RecordState(train_loader))
 
@@ -133,17 +135,23 @@ class Trainer(transformers.Trainer):
                 "cannot evaluate exactly, because some ranks are not data-parallel; evaluate in "
                 "another job, or override get_eval_dataloader"
             )
-        options = self.train_loader._torch_options
         batch_size = self.args.eval_batch_size
-        return _EvaluationLoader(dataset, batch_size, self.data_collator, job.group, options)
+        if batch_size != 1 and not self.train_loader._is_batched:
+            raise InvalidError(
+                "cannot evaluate: the loader's samples are whole batches; give evaluation such a "
+                "dataset too, and pass per_device_eval_batch_size=1"
+            )
+        limit = self.train_loader._options.max_bad_samples
+        options = self.train_loader._torch_options | {"group": job.group, "max_bad_samples": limit}
+        return _EvaluationLoader(dataset, batch_size, self.data_collator, options)
 
     def _check_evaluation(self) -> None:
-        """Create each evaluation's loader, which could otherwise fail after hours of training."""
+        """Read a batch of each evaluation, which could otherwise fail after hours of training."""
         if isinstance(self.eval_dataset, dict):
             for name in self.eval_dataset:
-                self.get_eval_dataloader(name)
+                next(iter(self.get_eval_dataloader(name)), None)
         elif self.eval_dataset is not None:
-            self.get_eval_dataloader()
+            next(iter(self.get_eval_dataloader()), None)
 
     def _restore_loader(self, checkpoint: str) -> None:
         loader = self.train_loader
@@ -190,7 +198,12 @@ class _TrainingBatches(torch.utils.data.Dataset[Any]):
         return len(self._loader)
 
     def __getitem__(self, index: int) -> Any:
-        if index != self._expected:  # the loader decides what follows an unfinished iteration
+        if index != self._expected:
+            if self._loader._options.shuffle and self._loader._pipeline.progress.is_abandoned:
+                raise InvalidError(
+                    "the Trainer has left an epoch unfinished, and would get the same batches "
+                    "again; call train_loader.set_epoch in the callback that stops the epoch"
+                )
             self._batches = itertools.chain.from_iterable(itertools.repeat(self._loader))
         self._expected = (index + 1) % len(self)
         return next(self._batches)
@@ -205,24 +218,19 @@ class _EvaluationLoader:
     """
 
     def __init__(
-        self,
-        dataset: Any,
-        batch_size: int,
-        collate: Callable[[Any], Any],
-        group: torch.distributed.ProcessGroup | None,
-        options: dict[str, Any],
+        self, dataset: Any, batch_size: int, collate: Callable[[Any], Any], options: dict[str, Any]
     ) -> None:
         self.dataset = dataset
         self.batch_size = batch_size
         self._samples = 0  # in the latest batch, or none if it is padding
-        # This loader makes the ranks agree on the samples, and shows that they can be read.
-        samples = DataLoader(
-            dataset, batch_size, group=group, allow_padding=True, collate_fn=collate
-        )
-        next(iter(samples), None)
-        batches = _EvaluationBatches(dataset, batch_size, collate, samples.state_dict()["dataset"])
+        # This loader moves the ranks to one revision, which the groups must then belong to.
+        DataLoader(dataset, group=options["group"])
+        indices = range(len(dataset))
+        groups = (indices[start : start + batch_size] for start in indices[::batch_size])
+        batches = GroupedDataset(dataset, groups, functools.partial(_count_and_collate, collate))
         options = options | {"collate_fn": operator.itemgetter(0)}
-        self._loader = DataLoader(batches, group=group, allow_padding=True, **options)
+        self._loader = DataLoader(batches, **options)
+        self._loader._informs_accelerate = False  # its samples are not the rows of a batch
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -242,22 +250,8 @@ class _EvaluationLoader:
         return torch.cat([share[:count] for share, count in zip(shares, counts, strict=True)])
 
 
-@dataclasses.dataclass
-class _EvaluationBatches:
-    """A dataset whose items are the size and the contents of each batch of another."""
-
-    dataset: Any
-    batch_size: int
-    collate: Callable[[Any], Any]
-    digest: str
-
-    def __len__(self) -> int:
-        return math.ceil(len(self.dataset) / self.batch_size)
-
-    def __getitem__(self, index: int) -> tuple[int, Any]:
-        start = index * self.batch_size
-        indices = list(range(start, min(start + self.batch_size, len(self.dataset))))
-        return len(indices), self.collate(get_items(self.dataset, indices))
+def _count_and_collate(collate: Callable[[Any], Any], samples: list[Any]) -> tuple[int, Any]:
+    return len(samples), collate(samples)
 
 
 class _RecordState(transformers.TrainerCallback):

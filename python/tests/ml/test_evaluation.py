@@ -1,5 +1,7 @@
 """Evaluates as the guide says under each framework, and compares with one process's metric."""
 
+import itertools
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -7,9 +9,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import Subset
 
-from kvd import InvalidError
+from kvd._loader.padding import InexactMetricError
 from kvd.torch import DataLoader, Dataset
-from ranks import run_ranks
+from ranks import flatten, run_ranks
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
 
@@ -31,27 +33,36 @@ def classifier():
 
 def check_accuracy(evaluate):
     def run():
-        options = {"group": dist.group.WORLD, "allow_padding": True}
+        options = {"group": dist.group.WORLD}
         return [float(evaluate(DataLoader(labeled(n), BATCH_SIZE, **options))) for n in SIZES]
 
     expected = [len(range(0, size, 3)) / size for size in SIZES]
     assert run_ranks(RANKS, run) == [pytest.approx(expected)] * RANKS
 
 
-def test_padding_must_be_allowed_on_every_rank():
-    def run():
-        group = dist.group.WORLD
-        for size in SIZES:
-            for allowed in False, dist.get_rank() == 0:
-                with pytest.raises(InvalidError, match="pass allow_padding=True"):
-                    DataLoader(range(size), BATCH_SIZE, group=group, allow_padding=allowed)
-        for option, total in ("allow_padding", 34), ("shuffle", 34), ("drop_last", 32):
-            loader = DataLoader(range(33), BATCH_SIZE, group=group, **{option: True})
-            assert sum(map(len, loader)) == total // RANKS
-        alone, _ = dist.new_subgroups(1)
-        assert sum(map(len, DataLoader(range(33), BATCH_SIZE, group=alone))) == 33
+def test_unread_padding_is_reported_once(caplog):
+    def warnings(consume, size=33, **options):
+        caplog.clear()
+        loader = DataLoader(range(size), BATCH_SIZE, group=dist.group.WORLD, **options)
+        for _ in range(2):
+            consume(loader)
+        del loader
+        return caplog.text.count("loader.padding;")
 
-    run_ranks(RANKS, run)
+    def read_padding(loader):
+        return [loader.padding for _ in loader]
+
+    def stop_at_last_batch(loader):  # as Lightning does
+        return loader.epoch or list(itertools.islice(loader, len(loader)))
+
+    def run():
+        assert not warnings(list, size=32)
+        assert not warnings(list, shuffle=True)
+        assert not warnings(list, drop_last=True)
+        assert not warnings(read_padding)
+        return warnings(list), warnings(stop_at_last_batch)
+
+    assert run_ranks(RANKS, run) == [(0, 0), (1, 1)]
 
 
 def test_plain_loop_with_fsdp(monkeypatch):
@@ -85,11 +96,54 @@ def test_accelerate():
         results = []
         for images, labels in loader:
             hits = model(images).argmax(1) == labels
-            hits, padding = accelerator.gather((hits, loader.padding.to(accelerator.device)))
-            results.append(hits[~padding])
+            results.append(accelerator.gather_for_metrics(hits))
         return torch.cat(results).float().mean()
 
     check_accuracy(evaluate)
+
+
+def test_gather_for_metrics_is_as_with_the_loader_of_accelerate(caplog):
+    from accelerate import Accelerator
+
+    def run():
+        accelerator, options = Accelerator(cpu=True), {"group": dist.group.WORLD}
+
+        def gather_all(loader):
+            rows = []
+            for batch in loader:
+                next(iter(DataLoader(range(4), **options)))  # another pass begins and is abandoned
+                rows += accelerator.gather_for_metrics(batch).tolist()
+            return rows
+
+        for size in range(1, 26):
+            theirs = accelerator.prepare(torch.utils.data.DataLoader(range(size), BATCH_SIZE))
+            ours = DataLoader(range(size), BATCH_SIZE, **options)
+            assert gather_all(ours) == gather_all(theirs) == list(range(size))
+            shuffled = DataLoader(range(size), BATCH_SIZE, shuffle=True, **options)
+            assert sorted(gather_all(shuffled)) == list(range(size))
+            assert len(accelerator.gather_for_metrics(torch.zeros(BATCH_SIZE))) == 3 * BATCH_SIZE
+        assert "loader.padding" not in caplog.text
+
+    run_ranks(3, run)
+
+
+@pytest.mark.parametrize("bad", [0, 9])
+def test_gather_for_metrics_refuses_to_count_replacements(bad):
+    from accelerate import Accelerator
+
+    class Samples(list):
+        def __getitem__(self, index):
+            return index + 0 // (index - bad)
+
+    def run():
+        accelerator = Accelerator(cpu=True)
+        loader = DataLoader(Samples(range(10)), BATCH_SIZE, max_bad_samples=1)
+        with pytest.raises(InexactMetricError):
+            [accelerator.gather_for_metrics(batch) for batch in loader]
+        pairs = [accelerator.gather_for_metrics((batch, loader.padding)) for batch in loader]
+        return flatten(rows[~padding] for rows, padding in pairs)
+
+    assert run_ranks(1, run) == [[i for i in range(10) if i != bad]]
 
 
 def test_lightning():
@@ -113,7 +167,7 @@ def test_lightning():
     def evaluate(loader):
         class Data(DataModule):
             def val_dataloader(self):
-                return DataLoader(loader.dataset, BATCH_SIZE, group=self.group, allow_padding=True)
+                return DataLoader(loader.dataset, BATCH_SIZE, group=self.group)
 
         trainer = quiet_trainer(devices=RANKS, max_epochs=2)
         trainer.fit(Module(), Data(range(RANKS), shuffle=True))

@@ -1,6 +1,6 @@
 """Fine-tunes distilgpt2 on Parquet and compressed JSON Lines, through a kill and a new mixture.
 
-It downloads the model from the Hugging Face Hub.
+Another run packs its documents as the guide does. It downloads the model from the Hugging Face Hub.
 """
 
 import json
@@ -15,9 +15,11 @@ import torch.distributed as dist
 import transformers
 import zstandard
 from huggingface_hub import snapshot_download
+from torch.utils.data import Subset
 from transformers import AutoTokenizer, GPT2LMHeadModel
 
 import kvd.index
+from guide import run_example
 from kvd.torch import DataLoader, JsonLinesDataset, Mixture, ParquetDataset
 from kvd.transformers import Trainer
 from ranks import flatten, gather, run_ranks
@@ -27,6 +29,7 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore")]
 # Six steps with the weights 2:1, and three with 1:5, use each training row once.
 WEB, CODE, VALIDATION = range(27), range(100, 127), range(200, 211)
 STEP_SIZE, SAVE_STEPS = 6, 3
+CONTEXT = 6  # some documents are longer, and one or three ranks need no padding
 
 
 def rows(ids):
@@ -91,20 +94,33 @@ def arguments(directory, **options):
     )
 
 
-def fine_tune(pretrained, root, directory, weights, last_step, kill_step):
+def record_step(directory, step, trainer, kill_step):
+    if dist.get_rank() == 0:
+        with (directory / "steps").open("a") as log:
+            print(step, file=log)
+    if trainer.state.global_step + 1 == kill_step:
+        try:
+            dist.barrier()
+        finally:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def run_job(ranks, function, directory, *args, kill_step):
+    """Return the steps that a run takes, and the result of each rank."""
+    code = -signal.SIGKILL if kill_step else 0
+    results = run_ranks(ranks, function, directory, *args, kill_step, exit_code=code)
+    log = directory / "steps"
+    steps = list(map(json.loads, log.read_text().splitlines()))
+    log.unlink()
+    return steps, results
+
+
+def fine_tune(directory, pretrained, root, weights, last_step, kill_step):
     def dataset(kind, name):
         return kind(f"file://{root}/{name}", index=f"file://{root}/{name}-index")
 
     def record(ids):
-        step = sorted(flatten(gather(ids)))
-        if dist.get_rank() == 0:
-            with (directory / "steps").open("a") as log:
-                print(step, file=log)
-        if trainer.state.global_step + 1 == kill_step:
-            try:
-                dist.barrier()
-            finally:
-                os.kill(os.getpid(), signal.SIGKILL)
+        record_step(directory, sorted(flatten(gather(ids))), trainer, kill_step)
 
     args = arguments(directory, max_steps=last_step)
     loader = DataLoader(
@@ -127,19 +143,18 @@ def evaluate_without_kvd(pretrained, checkpoint):
     return trainer.evaluate(rows(VALIDATION))["eval_loss"]
 
 
-def test_distilgpt2_resumes_with_other_ranks_and_weights(origin, key, tmp_path):
+@pytest.fixture
+def pretrained():
     files = ["config.json", "model.safetensors", "tokenizer*.json", "vocab.json", "merges.txt"]
-    pretrained = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
+    return snapshot_download("distilbert/distilgpt2", allow_patterns=files)
+
+
+def test_distilgpt2_resumes_with_other_ranks_and_weights(pretrained, origin, key, tmp_path):
     write_corpus(origin / key)
 
     def run(name, ranks, weights, last_step, kill_step=None):
-        """Return the rows of each step that a run takes, and each rank's evaluation loss."""
-        job = pretrained, origin / key, tmp_path / name, weights, last_step, kill_step
-        losses = run_ranks(ranks, fine_tune, *job, exit_code=-signal.SIGKILL if kill_step else 0)
-        log = tmp_path / name / "steps"
-        steps = list(map(json.loads, log.read_text().splitlines()))
-        log.unlink()
-        return steps, losses
+        job = tmp_path / name, pretrained, origin / key, weights, last_step
+        return run_job(ranks, fine_tune, *job, kill_step=kill_step)
 
     whole, [loss] = run("whole", 1, [2, 1], last_step=6)
     killed, _ = run("job", 2, [2, 1], last_step=6, kill_step=5)
@@ -153,3 +168,45 @@ def test_distilgpt2_resumes_with_other_ranks_and_weights(origin, key, tmp_path):
     [final_loss] = run_ranks(1, evaluate_without_kvd, pretrained, tmp_path / "job/checkpoint-9")
     assert losses == pytest.approx([final_loss] * 2, rel=1e-5)
     assert final_loss < loss
+
+
+def fine_tune_packed(directory, pretrained, corpus, kill_step):
+    def collate(sequences):
+        batch = torch.utils.data.default_collate(sequences)
+        return {**batch, "ids": batch["labels"]}
+
+    def record(sequences):
+        step = [sequence for share in gather(sequences) for sequence in share]
+        record_step(directory, step, trainer, kill_step)
+
+    tokenizer = AutoTokenizer.from_pretrained(pretrained)
+    packed = run_example("packing", tokenizer=tokenizer, context=CONTEXT, **corpus)["packed"]
+    args = arguments(directory, num_train_epochs=1)
+    options = {"group": dist.group.WORLD, "collate_fn": collate, "num_workers": 1}
+    loader = DataLoader(packed, args.train_batch_size, shuffle=True, **options)
+    model = load_model(pretrained, record)
+    trainer = Trainer(model, args, train_loader=loader, eval_dataset=Subset(packed, range(7)))
+    trainer.train(resume_from_checkpoint=any(directory.glob("checkpoint-*")))
+    return trainer.evaluate()["eval_loss"]
+
+
+def test_a_packed_run_resumes_on_other_ranks(pretrained, origin, key, tmp_path):
+    root = origin / key
+    write_corpus(root)
+    corpus = {"url": f"file://{root}/code", "index_url": f"file://{root}/code-index"}
+    corpus["revision"] = JsonLinesDataset(corpus["url"], index=corpus["index_url"]).revision
+
+    def run(name, ranks, kill_step=None):
+        job = tmp_path / name, pretrained, corpus
+        return run_job(ranks, fine_tune_packed, *job, kill_step=kill_step)
+
+    whole, [loss] = run("whole", 1)
+    killed, _ = run("job", 2, kill_step=5)
+    resumed, losses = run("job", 3)
+    assert (killed, resumed) == (whole[:5], whole[SAVE_STEPS:])
+    assert losses == pytest.approx([loss] * 3, rel=1e-3)
+
+    tokenizer = AutoTokenizer.from_pretrained(pretrained)
+    documents = [[*tokenizer.encode(row["text"]), tokenizer.eos_token_id] for row in rows(CODE)]
+    trained = [token for step in whole for token in flatten(step) if token >= 0]
+    assert sorted(trained) == sorted(flatten(documents))

@@ -3,6 +3,7 @@
 The tests import their frameworks, because the smoke tests install only accelerate.
 """
 
+import importlib
 import json
 import os
 import subprocess
@@ -15,7 +16,7 @@ import torch.distributed as dist
 
 import kvd
 from kvd.torch import DataLoader, Dataset, Mixture
-from ranks import flatten, global_batches, run_ranks
+from ranks import flatten, gather, global_batches, run_ranks
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
 
@@ -131,6 +132,9 @@ def test_trainer(data, tmp_path):
         trainer.train(f"{tmp_path}/checkpoint-{step}" if step else None)
         return model.seen
 
+    def in_order(batches):
+        return flatten(map(flatten, zip(*gather(batches), strict=True)))
+
     def resume():
         for batch_size, accumulation in (6, 1), (4, 2):
             with pytest.raises(kvd.InvalidError, match="would skip samples"):
@@ -140,7 +144,7 @@ def test_trainer(data, tmp_path):
         with pytest.raises(kvd.InvalidError, match="revision="):
             transformers.Trainer(Model(), arguments(4), train_dataset=data.dataset()).train()
         runs = [train(4, step) for step in RESUME_STEPS]
-        assert flatten(train(2, 7, gradient_accumulation_steps=2)) == flatten(runs[0])
+        assert in_order(train(2, 7, gradient_accumulation_steps=2)) == in_order(runs[0])
         return runs
 
     assert global_batches(run_ranks(2, train, 6, 0, 2)) == data.steps
@@ -225,7 +229,7 @@ def test_lightning(data, tmp_path):
 
     class WithValidation(DataModule):
         def val_dataloader(self):
-            return DataLoader(range(13), group=self.group, allow_padding=True)
+            return DataLoader(range(13), group=self.group)
 
     def train(batch_size, checkpoint=None, workers=0, **options):
         module = Module()
@@ -334,6 +338,65 @@ def test_lightning_resumes_with_other_data_modules(tmp_path):
         other.fit(Recorder(), torch.utils.data.DataLoader(range(2)))
         with pytest.raises(kvd.InvalidError, match="no state of a loader"):
             train(old, "other-step=2")
+
+    run_ranks(1, run)
+
+
+@pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
+def test_lightning_ends_epochs_early(tmp_path, package):
+    from kvd.lightning import DataModule
+
+    lightning = importlib.import_module(package)
+    loader = DataLoader(range(SAMPLES), STEP_SIZE, shuffle=True)
+    whole = [batch.tolist() for _ in range(EPOCHS) for batch in loader]
+
+    class Module(lightning.LightningModule):
+        def __init__(self, batches_per_epoch=None):
+            super().__init__()
+            self.model = Model()
+            self._batches_per_epoch = batches_per_epoch
+
+        def on_train_batch_start(self, batch, batch_idx):
+            return -1 if batch_idx == self._batches_per_epoch else None
+
+        def training_step(self, batch):
+            return self.model(batch)["loss"]
+
+        def validation_step(self, batch):
+            raise AssertionError("the data module has no validation loader")
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0)
+
+    def run():
+        data = DataModule(range(SAMPLES), batch_size=STEP_SIZE, shuffle=True)
+
+        def train(checkpoint=None, save=None, batches_per_epoch=None, **options):
+            trainer = lightning.Trainer(
+                accelerator="cpu",
+                logger=False,
+                enable_checkpointing="callbacks" in options,
+                enable_progress_bar=False,
+                enable_model_summary=False,
+                **options,
+            )
+            module = Module(batches_per_epoch)
+            trainer.fit(module, data, ckpt_path=checkpoint and tmp_path / f"{checkpoint}.ckpt")
+            if save:
+                trainer.save_checkpoint(tmp_path / f"{save}.ckpt")
+            return module.model.seen
+
+        overfitted = train(overfit_batches=2, max_epochs=EPOCHS)
+        assert overfitted == overfitted[:2] * EPOCHS
+        assert train(batches_per_epoch=2, max_epochs=2) == whole[0:2] + whole[5:7]
+
+        for steps in 2, 4, 5, 7:
+            saver = lightning.callbacks.ModelCheckpoint(tmp_path, f"during{steps}")
+            assert train(save="after", max_steps=steps, callbacks=saver) == whole[:steps]
+            for checkpoint in f"during{steps}", "after":
+                assert train(checkpoint, max_epochs=EPOCHS) == whole[steps:], (checkpoint, steps)
+        assert train("after", save="again", max_steps=12) == whole[7:12]
+        assert train("again", max_epochs=EPOCHS) == whole[12:]
 
     run_ranks(1, run)
 

@@ -1,7 +1,9 @@
 """The loader and mixtures in one process."""
 
 import json
+import os
 import random
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -13,8 +15,8 @@ from torch.utils.data import ConcatDataset, Subset, random_split
 
 import kvd
 from kvd._connection import Connection, Op
-from kvd.torch import DataLoader, Dataset, ImageFolder, Mixture, TokenDataset
-from ranks import SEED, flatten
+from kvd.torch import DataLoader, Dataset, GroupedDataset, ImageFolder, Mixture, TokenDataset
+from ranks import SEED, flatten, run_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -99,23 +101,41 @@ def test_a_loop_that_saves_its_own_epoch():
     assert epochs(new, 2) == [[], flatten(old)]
 
 
-def test_an_unfinished_pass_is_never_repeated_silently(caplog):
+def test_an_unfinished_epoch_begins_again(caplog):
     loader = shuffled()
     for _ in range(4):
         next(iter(loader))
-    assert "the same batch" in caplog.text
-    batches = iter(loader)
-    seen = flatten(islice(batches, 3))
-    with pytest.raises(kvd.InvalidError, match="repeat the 3 batches"):
-        next(iter(loader))
-    loader.set_epoch(0)
+    assert caplog.text.count("the same batches") == 1
+
+    loader = shuffled()
+    for _ in range(2):
+        batches = iter(loader)
+        seen = flatten(islice(batches, 3))
+    assert seen == flatten(shuffled())[:30]
+    assert epochs(loader, 2) == epochs(shuffled(), 2)
+    assert caplog.text.count("the same batches") == 2
     with pytest.raises(kvd.InvalidError, match="cannot continue"):
         next(batches)
-    assert flatten(loader)[:30] == seen
 
     validation = DataLoader(range(101), 10)
     flatten(islice(validation, 3))
     assert flatten(validation) == list(range(101))
+
+
+@pytest.mark.parametrize(("workers", "persistent"), [(0, False), (2, False), (2, True)])
+def test_ctrl_c(client, key, data, workers, persistent):
+    def run():
+        os.setsid()  # the terminal's signal reaches the workers too
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        dataset = Dataset(client, key, number)
+        loader = shuffled(dataset, num_workers=workers, persistent_workers=persistent)
+        with pytest.raises(KeyboardInterrupt):
+            for step, _ in enumerate(loader):
+                if step == 3:
+                    os.killpg(0, signal.SIGINT)
+        return epochs(loader, 2)
+
+    assert run_ranks(1, run) == [epochs(shuffled(), 2)]
 
 
 @pytest.mark.parametrize("workers", [0, 2])
@@ -155,6 +175,11 @@ def test_refusals(monkeypatch):
             Mixture([range(5), range(5)], weights)
     with pytest.raises(IndexError):
         shuffled(Mixture([Subset(range(5), [5]), range(5)]))
+
+    weighted = Mixture([range(5), range(50)], [1, 1])
+    for whole in weighted, Mixture([weighted]), GroupedDataset(weighted, [[0], [1]]):
+        with pytest.raises(kvd.InvalidError, match="split each of its datasets"):
+            shuffled(random_split(whole, [0.5, 0.5])[0])
 
     early = shuffled()
     monkeypatch.setenv("RANK", "0")
@@ -272,6 +297,17 @@ def test_batches_and_read_ahead_reach_the_sources(client, data, requests, combin
     assert sum(requests) == 600
     assert len(requests) <= 12
     assert seen == flatten(shuffled(combine([[*range(50)] * 6, [*range(50, 100)] * 6])))
+
+
+def test_the_members_of_groups_are_read_in_batches_and_ahead(client, data, requests):
+    samples = Dataset(client, list(data)[:100] * 6, number)
+    groups = [range(first, 600, 100) for first in range(100)]
+    batches = iter(DataLoader(GroupedDataset(samples, groups, sum), 10))
+    seen = flatten(islice(batches, 2))
+    assert sum(requests) > 2 * 60
+    assert seen + flatten(batches) == list(range(0, 600, 6))
+    assert sum(requests) == 600
+    assert len(requests) <= 10
 
 
 def test_splits_have_their_own_transforms_and_batched_reads(dataset, requests):

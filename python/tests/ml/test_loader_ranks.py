@@ -15,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
-from torch.utils.data import Subset, random_split
+from torch.utils.data import BatchSampler, DistributedSampler, Subset, random_split
 
 import kvd
 from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
@@ -93,7 +93,7 @@ def check_resumptions(corpus, seed, layouts, alone):
         while left:
             layout, groups = rng.choice(layouts)
             ranks, batch_size, steps = len(layout[0]), rng.randint(1, 9), rng.randint(1, 20)
-            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), "allow_padding": True, **order}
+            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), **order}
             batches = None
             if groups:
                 dataset = draw_dataset(corpus, seed)
@@ -200,17 +200,56 @@ def test_the_last_step():
         for size, drop_last in itertools.product([1, 12, 13, 17, 23], [False, True]):
             if drop_last and size < 12:
                 continue
-            options = {"group": dist.group.WORLD, "allow_padding": True}
+            options = {"group": dist.group.WORLD}
             ours = DataLoader(range(size), 4, drop_last=drop_last, **options)
-            sampler = torch.utils.data.DistributedSampler(
-                range(size), shuffle=False, drop_last=drop_last
-            )
-            theirs = torch.utils.data.BatchSampler(sampler, 4, drop_last)
-            assert (len(ours), flatten(ours), ours.epoch) == (len(theirs), flatten(theirs), 1)
+            shares = []
+            for rank in range(3):
+                sampler = DistributedSampler(range(size), 3, rank, False, drop_last=drop_last)
+                shares.append(BatchSampler(sampler, 4, drop_last))
+            assert global_batches(gather(list(ours))) == global_batches(shares)
+            assert (len(ours), ours.epoch) == (len(shares[0]), 1)
+            assert list(map(len, ours)) == list(map(len, shares[0]))
             evaluation = DataLoader(range(size), 4, **options)
             assert sorted(flatten(gather(flatten(unpadded(evaluation))))) == list(range(size))
 
     run_ranks(3, run)
+
+
+def test_an_epoch_restarts_on_all_ranks_or_with_an_error():
+    def loader_after(*counts):
+        """Return a loader with five steps, of which each rank has taken its count."""
+        loader = DataLoader(range(20), 2, shuffle=True, group=dist.group.WORLD)
+        list(itertools.islice(loader, counts[dist.get_rank()]))
+        dist.barrier()
+        return loader
+
+    def run():
+        is_first = dist.get_rank() == 0
+        epoch = flatten(loader_after(0, 0))
+        for counts in (3, 3), (2, 4), (1, 0):
+            loader = loader_after(*counts)
+            assert (flatten(loader), loader.epoch) == (epoch, 1), counts
+
+        loader = loader_after(4, 5)  # Ctrl-C reaches the second rank after its last batch
+        for _ in range(2 if is_first else 0):
+            with pytest.raises(kvd.InvalidError, match=r"out of step.*set_epoch\(0\)"):
+                flatten(loader)
+        loader.set_epoch(0)
+        assert flatten(loader) == epoch
+
+        loader = loader_after(3, 0)  # only the first rank leaves its loop
+        if is_first:
+            next(iter(loader))
+        dist.barrier()
+        if not is_first:
+            with pytest.raises(kvd.InvalidError, match="out of step"):
+                flatten(loader)
+
+        loader = loader_after(3, 0)
+        loader.set_epoch(0)
+        assert flatten(loader) == epoch
+
+    run_ranks(2, run)
 
 
 def test_a_difference_is_an_error_on_every_rank(corpus):
@@ -252,7 +291,7 @@ def test_splits_that_differ_among_ranks_are_an_error(corpus):
     dataset = corpus.tokens("web", revision=corpus.tokens("web").revision)
 
     def run():
-        options = {"group": dist.group.WORLD, "allow_padding": True}
+        options = {"group": dist.group.WORLD}
         split, _ = random_split(dataset, [100, 30], torch.Generator().manual_seed(dist.get_rank()))
         with pytest.raises(kvd.InvalidError, match="disagree about dataset"):
             DataLoader(Subset(dataset.with_transform(len), split.indices), **options)
@@ -275,8 +314,8 @@ def test_ranks_of_a_cluster_move_to_one_revision(corpus):
         dataset = [old, new][dist.get_rank()]
         for unmovable in Subset(dataset, range(9)), [old, corpus.objects()][dist.get_rank()]:
             with pytest.raises(kvd.RevisionMismatchError):
-                DataLoader(unmovable, group=dist.group.WORLD, allow_padding=True)
-        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD, allow_padding=True)
+                DataLoader(unmovable, group=dist.group.WORLD)
+        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD)
         assert dataset.revision == old.revision
         return flatten(unpadded(loader))
 
@@ -290,7 +329,7 @@ def test_ranks_without_a_cluster_must_list_one_revision(no_cluster, corpus):
 
     def run():
         with pytest.raises(kvd.RevisionMismatchError, match=new.revision):
-            DataLoader([old, new][dist.get_rank()], group=dist.group.WORLD, allow_padding=True)
+            DataLoader([old, new][dist.get_rank()], group=dist.group.WORLD)
 
     run_ranks(2, run)
 
@@ -307,7 +346,7 @@ def test_one_tag_with_two_meanings_on_hosts_without_a_cluster(corpus, tmp_path):
             dist.barrier()
         dataset = corpus.tokens("web", revision="v1")
         with pytest.raises(kvd.RevisionMismatchError):
-            DataLoader(dataset, group=dist.group.WORLD, allow_padding=True)
+            DataLoader(dataset, group=dist.group.WORLD)
         with pytest.raises(kvd.InvalidError, match=dataset.revision):
             list(torch.utils.data.DataLoader(dataset, 50))
         list(torch.utils.data.DataLoader(corpus.tokens("web", revision=dataset.revision), 50))

@@ -48,7 +48,7 @@ def test_steps_are_the_same_across_resumes(dataset, monkeypatch):
         data = rng.choice([dataset, subset, subset + dataset, Mixture([subset, dataset], [3, 1])])
         options = {name: rng.random() < 0.5 for name in ("shuffle", "drop_last")}
         options |= {"group": dist.group.WORLD, "collate_fn": list}
-        options |= {"allow_batch_change": True, "allow_padding": True}
+        options |= {"allow_batch_change": True}
         state = DataLoader(data, **options).state_dict()
         for _ in range(3):  # each job continues the previous one, on other hosts
             # The last host has no node, and the ranks may see different nodes.
@@ -71,7 +71,7 @@ def test_padding_is_known_wherever_samples_go(dataset, monkeypatch):
         move_to_host(monkeypatch, dist.get_rank())
         for size in range(1, 26):
             subset = Subset(dataset, range(size))
-            loader = DataLoader(subset, 4, group=dist.group.WORLD, local=True, allow_padding=True)
+            loader = DataLoader(subset, 4, group=dist.group.WORLD, local=True)
             assert sorted(flatten(gather(flatten(unpadded(loader))))) == list(range(size))
 
     run_ranks(3, run)

@@ -6,13 +6,15 @@ dataset and the options, and every process computes the part that it needs.
 
 A *source* is a dataset that produces samples itself, as opposed to a `Mixture`, `Subset` or
 `ConcatDataset`. The samples of all sources are numbered consecutively, which gives their *IDs*
-(layout.py). An *order* maps each *position* 0, 1, 2, ... to an ID, without end, and an epoch is the
-next `len(dataset)` positions (order.py). A *step* takes the next global batch of an epoch, and
-divides it among the ranks (plan.py). A *pass* is one iteration over the loader, from some position
-to the end of the epoch. The training process sends its workers only the numbers of steps, and a
-worker reads ahead for the steps that it will get next (reader.py).
+(layout.py). A `GroupedDataset` is a source too, whose samples are made from those of others.
 
-Three invariants make that correct:
+An *order* maps each *position* 0, 1, 2, ... to an ID, without end, and an epoch is the next
+`len(dataset)` positions (order.py). A *step* takes the next global batch of an epoch, and divides
+it among the ranks (plan.py). A *pass* is one iteration over the loader, from some position to the
+end of the epoch. The training process sends its workers only the numbers of steps, and a worker
+reads ahead for the steps that it will get next (reader.py).
+
+Four invariants make that correct:
 
 - The order does not depend on the ranks, the workers or the batch size. An epoch and a position
   are therefore all the progress that a checkpoint needs. If a mixture changes when the job resumes,
@@ -20,6 +22,8 @@ Three invariants make that correct:
 - The ranks compare everything that the order depends on whenever it is set, which is when they
   create the loader and when they restore it (job.py). If one host has listed ten more files than
   another, their shares would overlap and miss samples. Instead, all ranks raise an error.
+- Every step has its planned number of samples. A bad sample is replaced by one that depends only on
+  its ID and the epoch, so skipping needs neither communication nor state (reader.py).
 - The position advances when the training loop receives a batch, and never when a worker reads one
   (loader.py).
 """

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import uuid
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -78,6 +80,13 @@ class Job:
                 raise InvalidError(f"the loader failed on rank {rank}: {failure}")
         return [result for result, _ in outcomes]
 
+    def outcomes(self) -> Outcomes:
+        """Return a new record that all peers share. It is a collective."""
+        if len(self.members) == 1:
+            return Outcomes()
+        name = self.gather(uuid.uuid4)[0]
+        return Outcomes(dist.distributed_c10d._get_default_store(), f"kvd/{name}")
+
     def check_equal(self, states: Sequence[Mapping[str, Any]]) -> None:
         """Raise an error unless the peers' states describe the same batches."""
         first, leader = states[0], self.members[0]
@@ -97,3 +106,44 @@ class Job:
                         "ranks the same dataset, arguments and state, or pass peers= if only some "
                         "of them load this data"
                     )
+
+
+class Outcomes:
+    """Checks that all peers end a pass in the same way: they finish it, or they restart it.
+
+    Ctrl-C can reach one rank before an epoch's last batch, and another after it. If both iterate
+    again, one restarts the epoch and the other begins the next, so their shares overlap.
+
+    A collective cannot check that, because the second rank would not join it. Instead, the first
+    rank to end a pass records how in the job's store, and each other rank compares. None waits.
+    Without a store, there is nothing to check.
+    """
+
+    def __init__(self, store: Any = None, prefix: str = "") -> None:
+        self._prefix = prefix
+        self._store = store
+        self._passes = Counter[int]()  # that have ended, by epoch
+        self._conflict = ""
+
+    def record(self, epoch: int, is_finished: bool) -> None:
+        """Raise `InvalidError` if a peer has done otherwise, and from then on until `resolve`."""
+        if self._store is not None and not self._conflict:
+            key = f"{self._prefix}/{epoch}/{self._passes[epoch]}"
+            self._passes[epoch] += 1
+            ours = "finished" if is_finished else "restarted"
+            try:
+                first = self._store.compare_set(key, "", ours).decode()
+            except dist.DistError:
+                return  # the rank that serves the store may already have finished the job
+            if first != ours:
+                self._conflict = f"this rank has {ours} epoch {epoch}, but another has {first} it"
+        if self._conflict:
+            raise InvalidError(
+                f"the ranks are out of step: {self._conflict}; leave the loop on all ranks, and "
+                f"call set_epoch({epoch}) on each. Also call that after looking at several "
+                "batches on only one"
+            )
+
+    def resolve(self) -> None:
+        """Note that the caller has selected an epoch."""
+        self._conflict = ""

@@ -18,6 +18,7 @@ from .._outage import OutagePolicy
 from .._permutation import Spans
 from .._samples import FileSamples
 from .._sources import Sample, Source
+from .grouped import GroupedDataset
 from .mixture import Mixture, group_by, locate
 
 
@@ -70,6 +71,8 @@ class Node(abc.ABC):
     """Identifies the samples and their order."""
     sample_size: float
     """The mean bytes of a sample. Only samples inside files count, as only they need windows."""
+    has_weights = False
+    """Whether the samples come from a weighted mixture, and so may repeat."""
 
     @abc.abstractmethod
     def ids(self, indices: Indices) -> Indices: ...
@@ -104,10 +107,28 @@ class Leaf(Node):
         return spans._replace(firsts=self.ids(spans.firsts))
 
 
+class Groups(Leaf):
+    """A `GroupedDataset`. It is a source, but the loader reads its members from `child`."""
+
+    def __init__(self, dataset: GroupedDataset[Any], first: int, child: Node) -> None:
+        super().__init__(dataset, first)
+        self.sample_size = child.sample_size * dataset._mean_size
+        self.has_weights = child.has_weights
+        # An index beyond one source would otherwise select a sample of the next.
+        if self.size and dataset._members[:, 0].max() >= child.size:
+            raise IndexError(f"a group has indices beyond its dataset's {child.size} samples")
+
+
 class Selection(Node):
     """A `Subset`. A range of indices takes no memory."""
 
     def __init__(self, child: Node, indices: Sequence[int]) -> None:
+        if child.has_weights:
+            raise InvalidError(
+                "cannot split a Mixture that has weights: it repeats samples, so two parts could "
+                "have the same; split each of its datasets, and mix the parts. To shorten it, pass "
+                "samples="
+            )
         self._child = child
         self._indices = indices if isinstance(indices, range) else np.asarray(indices, np.int64)
         self.size = len(indices)
@@ -144,6 +165,7 @@ class Combination(Node):
         self.weights = weights
         self.size = size
         self.digest = _hash([child.digest for child in children], weights, size)
+        self.has_weights = bool(weights) or any(child.has_weights for child in children)
         self._sizes = [child.size for child in children]
         shares = weights or self._sizes
         parts = zip(shares, children, strict=True)
@@ -169,6 +191,10 @@ class Layout:
     def __init__(self, dataset: Any) -> None:
         self.sources: list[Any] = []
         """A source that is used several times is listed for each use."""
+        self.grouped: dict[int, Node] = {}
+        """What each `GroupedDataset` takes its members from, by the number of that source."""
+        self.group_size = 1.0
+        """The mean size of a group, in the source that has the largest."""
         self._sizes: list[int] = []
         self._fixed: list[int] = []  # the numbers of the sources that must keep their revisions
         self.root = self._add(dataset, is_fixed=False)
@@ -191,7 +217,14 @@ class Layout:
             return Combination(children, None, sum(child.size for child in children))
         if indexes_like(wrapper, Subset):
             return Selection(self._add(wrapper.dataset, is_fixed=True), wrapper.indices)
-        leaf = Leaf(dataset, first=sum(self._sizes))
+        leaf: Leaf
+        if indexes_like(wrapper, GroupedDataset):
+            child = self._add(wrapper.dataset, is_fixed=True)
+            leaf = Groups(wrapper, sum(self._sizes), child)
+            self.grouped[len(self.sources)] = child
+            self.group_size = max(self.group_size, wrapper._mean_size)
+        else:
+            leaf = Leaf(dataset, first=sum(self._sizes))
         if is_fixed:
             self._fixed.append(len(self.sources))
         self.sources.append(dataset)
@@ -230,6 +263,7 @@ def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:
         return ""
     if not any(current):
         return "; if the dataset is now inside a wrapper class, copy its digest to the wrapper"
+    saved = [revision for revision in saved if revision]
     if len(saved) == 1:
         return (
             f"; create the dataset with revision={saved[0]!r} or, on another host or cluster, "
@@ -248,6 +282,8 @@ def _digest_of(source: Any) -> str:
     if isinstance(source, ConcatDataset | Mixture):
         weights = source.weights if isinstance(source, Mixture) else None
         return Layout(Mixture(source.datasets, weights)).root.digest
+    if isinstance(source, GroupedDataset):
+        return _hash(Layout(source.dataset).root.digest, source._groups_digest)
     digest = getattr(source, "digest", "")
     return digest if isinstance(digest, str) else ""
 

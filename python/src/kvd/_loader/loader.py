@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
+import itertools
 import operator
+import signal
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn
 
@@ -18,12 +22,14 @@ from .._log import log
 from .._ranges import CHUNK_SIZE
 from .._types import require_positive
 from .cache import Hints, LoopTimer, agree_on_owners
-from .job import Job
+from .failures import Failure, break_cycle
+from .job import Job, Outcomes, placement
 from .layout import BaseDataset, Layout, advise_revisions
 from .order import Component, components_of, continued
+from .padding import AcceleratePass, Padding
 from .plan import Cursor, Options, Plan
 from .progress import Progress
-from .reader import Reader, Task, Tasks
+from .reader import Batch, Reader, Task, Tasks, collate_batch
 
 
 # Frameworks rebuild and shard instances of PyTorch's class, and leave other iterables alone. That
@@ -38,20 +44,28 @@ class DataLoader:
     All ranks get equally many batches, of equal sizes, so that no collective waits forever. The
     last step of an epoch therefore repeats fewer samples than there are ranks; see `padding`.
 
-    An unfinished iteration consumes nothing: the next starts at the same place, so it is safe to
-    look at a batch. Until then, `state_dict` counts that batch, which may have been trained on. To
-    abandon a shuffled epoch after more than one, call `set_epoch`. An iterator that has raised an
-    error tries the same batch again.
+    An unfinished iteration consumes nothing: after `break` or Ctrl-C, the next has the same batches
+    again, so it is safe to look at a batch. Until then, `state_dict` counts those that the caller
+    has received. To get other batches, call `set_epoch`. If only some ranks restart a shuffled
+    epoch after more than one batch, one gets an `InvalidError` before the epoch ends.
+
+    A *bad sample* is one that its dataset fails to decode or transform. The loader puts another in
+    its place, which is the same with any ranks and workers, and marks that in `padding`. Errors of
+    kvd, of a system call and of a bucket's client are never skipped: the iterator raises them, and
+    then tries the same batch again. After an error of `collate_fn`, it goes on to the next batch,
+    as PyTorch's does.
 
     Creating the loader and `load_state_dict` are collectives among `peers`. With NCCL, call
     `torch.cuda.set_device` first. Peers that list a changing dataset can get different revisions.
     In a cluster, the loader moves all to those of the first peer, as `load_state_dict` would.
 
     Args:
-        dataset: Any map-style dataset. The loader finds kvd's datasets inside a `Mixture`, `Subset`
-            or `ConcatDataset`. Of others it can check only the length, and a string `digest`.
-            With several ranks, one that reads a dataset of kvd's must have that digest.
-        batch_size: The number of samples in a batch of one rank.
+        dataset: Any map-style dataset. The loader finds kvd's datasets inside a `Mixture`,
+            `GroupedDataset`, `Subset` or `ConcatDataset`. Of others it can check only the length,
+            and a string `digest`. With several ranks, one that reads a dataset of kvd's must have
+            that digest.
+        batch_size: The number of samples in a batch of one rank. With None, as in PyTorch, each
+            sample is a batch by itself. That counts as a batch size of one.
         shuffle: Use a different random order in each epoch.
         seed: Determines the orders.
         group: The data-parallel process group, whose ranks get different samples. A job of several
@@ -70,22 +84,24 @@ class DataLoader:
             another length, or only the first of these datasets. Each dataset continues where it
             was, and so does the epoch, up to its new length. A dataset keeps its share of `window`,
             so that of a new one is additional. A mixture inside the mixture cannot change.
-        allow_padding: Accept repeated samples in the last step, because the loop leaves `padding`
-            out of its results, or only trains. A group of several ranks needs this, `shuffle` or
-            `drop_last`.
+        max_bad_samples: How many bad samples each rank may skip in one iteration; see `skipped`.
+            A batch that exceeds this raises `BadSampleError` once. A caller that catches the error
+            gets that batch next, with the samples replaced, so that the ranks stay in step.
         num_workers, options: As for PyTorch's loader, such as `collate_fn`, `pin_memory` and
             `persistent_workers`. Those that would change the order are refused.
 
     Raises:
         RevisionMismatchError: The peers have different samples, and cannot move to one revision.
-        InvalidError: They differ in anything else that determines the batches, `group` or
-            `allow_padding` is missing, or an option cannot be used with the dataset.
+        InvalidError: They differ in anything else that determines the batches, `group` is
+            missing, or an option cannot be used with the dataset.
     """
+
+    _informs_accelerate = True
 
     def __init__(
         self,
         dataset: Any,
-        batch_size: int = 1,
+        batch_size: int | None = 1,
         shuffle: bool = False,
         *,
         seed: int = 0,
@@ -96,7 +112,7 @@ class DataLoader:
         local: bool = False,
         allow_batch_change: bool = False,
         allow_mixture_change: bool = False,
-        allow_padding: bool = False,
+        max_bad_samples: int = 0,
         num_workers: int = 0,
         **options: Any,
     ) -> None:
@@ -105,22 +121,25 @@ class DataLoader:
         self._allow_batch_change = allow_batch_change
         self._allow_mixture_change = allow_mixture_change
         self._torch_options = {"num_workers": num_workers, **options}
+        self._is_batched = batch_size is not None
+        self._collate = _collate_of(options.get("collate_fn"), self._is_batched)
+        self._padding = Padding(must_be_read=not shuffle)
+        weakref.finalize(self, self._padding.end_batch)  # the caller need not ask for another batch
         self._owners: OwnerMap | None = None
         self._size_at_len: int | None = None  # the dataset's, when __len__ was last called
         self._options = Options(
             seed=operator.index(seed),
             shuffle=bool(shuffle),
             window=None if window is None else operator.index(window),
-            batch_size=operator.index(batch_size),
+            batch_size=1 if batch_size is None else operator.index(batch_size),
             ranks=self._job.ranks,
             drop_last=bool(drop_last),
             local=bool(local),
+            max_bad_samples=_count(max_bad_samples),
         )
 
         def describe_sources() -> tuple[list[str | None], list[str]]:
             _check_options(self._options, options)
-            if not (allow_padding or shuffle):
-                _refuse_padding(self._options)
             layout = Layout(dataset)
             if allow_mixture_change and not (shuffle and components_of(layout.root, None)):
                 raise InvalidError(
@@ -158,13 +177,20 @@ class DataLoader:
         """Which samples of the latest batch are repeats, and must be left out of a metric.
 
         It is a boolean tensor on the CPU, with an element for each sample that `collate_fn` got.
-        Only the last sample of an epoch's last batch can be padding, but that may be its only one.
+        Padding fills an epoch's last step, and replaces bad samples. It can be all of a batch.
         Code that fetches batches ahead of their use must read this along with each.
+
+        A loader that does not shuffle warns once if nothing reads this for a batch with padding.
         """
-        latest = self._pipeline.latest
-        if latest is None:
-            return torch.zeros(0, dtype=torch.bool)
-        return torch.from_numpy(self._pipeline.plan.padding(latest.start, latest.step))
+        return torch.from_numpy(self._padding.read())
+
+    @property
+    def skipped(self) -> int:
+        """The number of bad samples that this rank has skipped in the latest iteration.
+
+        Each is also logged. The number is not part of the state, which is equal on all ranks.
+        """
+        return self._pipeline.skipped
 
     @property
     def sampler(self) -> NoReturn:
@@ -185,7 +211,10 @@ class DataLoader:
 
     def __iter__(self) -> Iterator[Any]:
         self._job.check_group()
-        return _Pass(lambda: self._pipeline)
+        # Gathered rows are the samples of a step only if each rank adds a row for each of its own.
+        _, world_size = placement() or (0, 1)
+        gathers_step = self._is_batched and self._job.ranks == world_size
+        return _Pass(lambda: self._pipeline, self._padding, self._informs_accelerate, gathers_step)
 
     def set_epoch(self, epoch: int) -> None:
         """Select the epoch of the next iteration. A restored position in that epoch is kept.
@@ -195,6 +224,7 @@ class DataLoader:
         if epoch < 0:
             raise InvalidError(f"epoch must not be negative, got {epoch}")
         self._pipeline.progress.select(operator.index(epoch))
+        self._pipeline.outcomes.resolve()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state after the batches that the caller has received.
@@ -212,7 +242,7 @@ class DataLoader:
         """Continue from `state`, which may have been saved with other ranks and workers.
 
         kvd's datasets return to the revisions in the state, which may change their lengths, unless
-        they were given a revision, or are inside a `Subset` or `ConcatDataset`.
+        they were given a revision, or are inside a `GroupedDataset`, `Subset` or `ConcatDataset`.
 
         Raises:
             InvalidError: The state has other samples, another order or another global batch size,
@@ -283,7 +313,8 @@ class DataLoader:
     ) -> _Pipeline:
         plan = Plan(layout, self._options, self._job.rank, self._owners, components)
         progress = Progress(plan.size, restored, is_extended)
-        return _Pipeline(plan, progress, self._job.is_leader, self._torch_options)
+        options = self._torch_options | {"collate_fn": self._collate}
+        return _Pipeline(plan, progress, self._job.is_leader, options)
 
     def _agree_on(self, prepare: Callable[[], _Pipeline]) -> None:
         """Use the result of `prepare`, if all peers succeed and get the same batches."""
@@ -296,6 +327,8 @@ class DataLoader:
 
         states = self._job.gather(describe)
         self._job.check_equal(states)
+        if self._options.shuffle:  # otherwise all epochs have the same batches
+            pipeline.outcomes = self._job.outcomes()
         self._pipeline: _Pipeline = pipeline
         self._revisions: list[str | None] = states[0]["revisions"]
         if self._job.group is None:
@@ -371,15 +404,29 @@ def _check_options(options: Options, torch_options: Mapping[str, Any]) -> None:
         log.warning("window=%d hardly shuffles, because it counts bytes", options.window)
 
 
-def _refuse_padding(options: Options) -> None:
-    # The dataset's length does not matter, or a job could begin to fail once a file is added.
-    if options.ranks > 1 and not options.drop_last:
-        raise InvalidError(
-            f"cannot divide the samples among {options.ranks} ranks: the last step may repeat "
-            "some, which Lightning's self.log and accelerate's gather_for_metrics would count; "
-            "pass allow_padding=True and, to evaluate, add up results[~loader.padding] over all "
-            "batches and ranks, as torchmetrics.MeanMetric does, instead of averaging each batch"
-        )
+def _count(max_bad_samples: int) -> int:
+    if isinstance(max_bad_samples, bool) or operator.index(max_bad_samples) < 0:
+        raise InvalidError(f"max_bad_samples must be a number of samples, got {max_bad_samples}")
+    return operator.index(max_bad_samples)
+
+
+def _collate_of(collate_fn: Callable[[Any], Any] | None, is_batched: bool) -> Callable[[Any], Any]:
+    """Return the function that makes a batch from a list of samples."""
+    if is_batched:
+        return collate_fn or torch.utils.data.default_collate
+    return functools.partial(_convert_only, collate_fn or torch.utils.data.default_convert)
+
+
+def _convert_only(convert: Callable[[Any], Any], samples: Any) -> Any:
+    (sample,) = samples
+    return convert(sample)
+
+
+def _start_persistent_worker(worker_init_fn: Callable[[int], None] | None, number: int) -> None:
+    # Ctrl-C reaches all processes of a terminal or notebook, but the next pass needs this one.
+    signal.signal(signal.SIGINT, lambda *_: None)
+    if worker_init_fn:
+        worker_init_fn(number)
 
 
 class _Pipeline:
@@ -390,15 +437,29 @@ class _Pipeline:
     ) -> None:
         self.plan = plan
         self.progress = progress
-        self.latest: Task | None = None  # of the batch that the caller has received last
+        self.outcomes = Outcomes()
+        self.skipped = 0
+        self.reported: set[Task] = set()
+        """The batches whose bad samples have been raised. Any later pass gets past them."""
         self.timer = LoopTimer(plan.layout)
         window = plan.options.window
         self.hints = Hints(plan, window) if window and sends_hints and plan.size else None
         self._tasks = Tasks()
-        reader = Reader(plan, options["num_workers"])
-        self._loader = torch.utils.data.DataLoader(reader, batch_sampler=self._tasks, **options)
+        self.has_workers = options["num_workers"] > 0
+        self._options = dict(options)
+        self._options["collate_fn"] = functools.partial(collate_batch, options["collate_fn"])
+        if options.get("persistent_workers"):
+            start = functools.partial(_start_persistent_worker, options.get("worker_init_fn"))
+            self._options["worker_init_fn"] = start
+        self.replace_workers()
 
-    def batches(self, start: Cursor, steps: range) -> Iterator[Any]:
+    def replace_workers(self) -> None:
+        reader = Reader(self.plan, self._options["num_workers"])
+        self._loader = torch.utils.data.DataLoader(
+            reader, batch_sampler=self._tasks, **self._options
+        )
+
+    def batches(self, start: Cursor, steps: range) -> Iterator[Batch]:
         if not self.plan.layout.is_current():
             raise InvalidError(
                 "the dataset has changed since the loader was created; if another loader has "
@@ -432,50 +493,108 @@ class _Pass(Iterator[Any]):
     not a generator, which after an error would report the end of the epoch.
     """
 
-    def __init__(self, current: Callable[[], _Pipeline]) -> None:
+    def __init__(
+        self,
+        current: Callable[[], _Pipeline],
+        padding: Padding,
+        informs_accelerate: bool,
+        gathers_step: bool,
+    ) -> None:
         self._current = current
+        self._padding = padding
+        self._informs_accelerate = informs_accelerate
+        self._gathers_step = gathers_step
+        self._accelerate: AcceleratePass | None = None
         self._token: object = None
         self._start = Cursor(0, 0)
         self._steps = range(0)  # those that are left
-        self._batches: Iterator[Any] | None = None
+        self._batches: Iterator[Batch] | None = None
 
     def __next__(self) -> Any:
         pipeline = self._current()
-        plan, progress = pipeline.plan, pipeline.progress
         if self._token is None:
-            self._begin(plan, progress)
+            self._begin(pipeline)
         if not self._steps:
-            progress.end(self._token)
+            self._end(pipeline)
             raise StopIteration
-        if self._token is not progress.current:
+        if self._token is not pipeline.progress.current:
             raise InvalidError(
                 "cannot continue an iteration after set_epoch, load_state_dict or another "
                 "iteration over the same loader; create a new iterator, or a second loader"
             )
-        with pipeline.timer.waiting():
-            batch = self._fetch(pipeline)
-        pipeline.latest = Task(self._start, self._steps.start)
-        self._steps = self._steps[1:]
-        progress.advance(plan.after(self._start, self._steps.start), is_last=not self._steps)
-        return batch
-
-    def _begin(self, plan: Plan, progress: Progress) -> None:
-        progress.check_can_begin(plan.options.shuffle)
-        self._token = progress.begin()
-        self._start = progress.start
-        self._steps = range(plan.steps(self._start))
-
-    def _fetch(self, pipeline: _Pipeline) -> Any:
-        if pipeline.hints:
-            pipeline.hints.advance(pipeline.progress.cursor)
         # PyTorch's iterator would skip a batch that fails, so it is kept only after a success.
         batches, self._batches = self._batches, None
-        if batches is None:
-            batches = pipeline.batches(self._start, self._steps)
-        try:
-            batch = next(batches)
-        except StopIteration as error:
-            raise RuntimeError("collate_fn raised StopIteration") from error
-        if len(self._steps) > 1:
+        with pipeline.timer.waiting():
+            batch, batches = self._fetch(pipeline, batches)
+        if failure := self._excess(pipeline, batch):
+            self._batches = itertools.chain([batch], batches)
+            failure.reraise()
+        self._advance(pipeline, batch)
+        if self._steps:
             self._batches = batches
-        return batch
+        if batch.failure:
+            batch.failure.reraise()
+        return batch.data
+
+    def _begin(self, pipeline: _Pipeline) -> None:
+        plan, progress = pipeline.plan, pipeline.progress
+        if progress.is_abandoned:
+            pipeline.outcomes.record(progress.start.epoch, is_finished=False)
+        progress.check_can_begin(plan.options.shuffle)
+        self._start = progress.start
+        self._steps = range(plan.steps(self._start))
+        self._token = progress.begin()
+        pipeline.skipped = 0
+        self._padding.begin_pass()
+        if self._informs_accelerate:
+            self._accelerate = AcceleratePass(self._padding)
+            weakref.finalize(self, self._accelerate.close)  # the caller may abandon the pass
+
+    def _end(self, pipeline: _Pipeline) -> None:
+        pipeline.progress.end(self._token)
+        self._padding.end_batch()
+        if self._accelerate:
+            self._accelerate.close()
+
+    def _fetch(
+        self, pipeline: _Pipeline, batches: Iterator[Batch] | None
+    ) -> tuple[Batch, Iterator[Batch]]:
+        """Return the next batch, and the iterator of those after it."""
+        if pipeline.hints:
+            pipeline.hints.advance(pipeline.progress.cursor)
+        try:
+            if batches is None:
+                batches = pipeline.batches(self._start, self._steps)
+            return next(batches), batches
+        except BaseException as error:
+            if pipeline.has_workers:
+                pipeline.replace_workers()  # one may have died, or its batch may be half received
+                break_cycle(error)
+            raise
+
+    def _excess(self, pipeline: _Pipeline, batch: Batch) -> Failure | None:
+        """Return the error of the first bad sample beyond the limit, only once for each batch."""
+        allowed = max(pipeline.plan.options.max_bad_samples - pipeline.skipped, 0)
+        task = Task(self._start, self._steps.start)
+        if len(batch.bad_samples) <= allowed or task in pipeline.reported:
+            return None
+        pipeline.reported.add(task)
+        return batch.bad_samples[allowed].failure
+
+    def _advance(self, pipeline: _Pipeline, batch: Batch) -> None:
+        """Note that the caller receives a batch."""
+        plan, step = pipeline.plan, self._steps.start
+        is_last = len(self._steps) == 1
+        if is_last:
+            pipeline.outcomes.record(self._start.epoch, is_finished=True)
+        for bad_sample in batch.bad_samples:
+            log.warning("skipping a bad sample: %s", bad_sample.message)
+        pipeline.skipped += len(batch.bad_samples)
+        mask = plan.padding(self._start, step)
+        mask[batch.replaced] = True
+        self._padding.begin_batch(mask)
+        if is_last and self._accelerate:
+            remainder = plan.unpadded(self._start, step) if self._gathers_step else 0
+            self._accelerate.reach_end(remainder, self._gathers_step and not batch.replaced)
+        self._steps = self._steps[1:]
+        pipeline.progress.advance(plan.after(self._start, step + 1), is_last)

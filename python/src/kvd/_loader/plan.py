@@ -10,10 +10,12 @@ from numpy.typing import NDArray
 
 from .._errors import InvalidError
 from .._locality import Indices, OwnerMap
-from .._permutation import Spans
+from .._permutation import Permutation, Spans
 from .layout import Layout
 from .mixture import group_by
 from .order import Component, components_of, shuffled
+
+_MAX_REPLACEMENTS = 100  # that are tried for one bad sample
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,7 @@ class Options:
     ranks: int
     drop_last: bool
     local: bool
+    max_bad_samples: int
 
     @property
     def global_batch_size(self) -> int:
@@ -52,9 +55,10 @@ class Cursor(NamedTuple):
 class Plan:
     """Computes a rank's batches. Steps are counted from the cursor at which a pass starts.
 
-    The ranks take turns at the samples of a step, unless `owners` is given. Then each takes those
-    that its host caches. *Padding* extends the last step to a multiple of the number of ranks, by
-    repeating the first samples of the epoch.
+    The ranks take equal, consecutive parts of a step, so gathering their batches restores its
+    order. If `owners` is given, each instead takes the samples that its host caches. *Padding*
+    extends the last step to a multiple of the number of ranks, by repeating the first samples of
+    the epoch.
     """
 
     def __init__(
@@ -69,7 +73,6 @@ class Plan:
         self.options = options
         self.size = layout.root.size
         self._rank = rank
-        self._turns = np.arange(rank, options.global_batch_size, options.ranks)
         self.components = components or components_of(layout.root, options.window)
         self._order = shuffled(layout.root, options.key, options.window, self.components)
         self._owners = owners
@@ -95,24 +98,38 @@ class Plan:
 
     def ids(self, start: Cursor, steps: range) -> Indices:
         """Return this rank's batches, end to end. Only the last of a pass can be short."""
-        ranks = self.options.ranks
         if self._owners is None:
-            return self._ids_at(start.epoch, self._positions(start, steps, self._turns))
-        positions = self._positions(start, steps, np.arange(self.options.global_batch_size))
-        ids = self._ids_at(start.epoch, positions)
-        # The ranks still take turns at the last samples, so that padding keeps its places.
-        unpadded = int(np.count_nonzero(positions < self.size))
-        even, rest = np.split(ids, [unpadded - unpadded % ranks])
-        sources, indices = self.layout.locate(even)
-        owners = np.empty(len(even), np.uint16)
+            return self._ids_at(start.epoch, self._own_positions(start, steps))
+        # A step with padding is divided as usual, so that the padding keeps its places.
+        count = len(steps) - bool(self.unpadded(start, steps[-1]))
+        ids = self._ids_at(start.epoch, self._all_positions(start, steps[:count]))
+        sources, indices = self.layout.locate(ids)
+        owners = np.empty(len(ids), np.uint16)
         for source, places in group_by(sources):
             owners[places] = self._owner_tables[source][indices[places]]
-        dealt = self._owners.deal(even, owners, self.options.batch_size, self._rank)
-        return np.append(dealt, rest[self._rank :: ranks])
+        dealt = self._owners.deal(ids, owners, self.options.batch_size, self._rank)
+        rest = self._ids_at(start.epoch, self._own_positions(start, steps[count:]))
+        return np.append(dealt, rest)
 
     def padding(self, start: Cursor, step: int) -> NDArray[np.bool_]:
         """Return whether each sample of this rank's batch is padding."""
-        return self._positions(start, range(step, step + 1), self._turns) >= self.size
+        return self._own_positions(start, range(step, step + 1)) >= self.size
+
+    def unpadded(self, start: Cursor, step: int) -> int:
+        """Return how many samples of a step precede its padding, or zero if it has none."""
+        left = self.size - start.position - step * self.options.global_batch_size
+        return left if left < self.options.global_batch_size and self._end(start) > self.size else 0
+
+    def replacements(self, epoch: int, bad_id: int) -> list[int]:
+        """Return the IDs to try, in turn, in place of a bad sample.
+
+        They are samples of the same epoch, so never those of another split. They are random,
+        because bad samples are often adjacent.
+        """
+        permutation = Permutation(self.size, f"{self.options.key}/replacements/{epoch}/{bad_id}")
+        positions = permutation(np.arange(min(self.size, _MAX_REPLACEMENTS)))
+        ids: list[int] = self._ids_at(epoch, positions).tolist()
+        return ids
 
     def windows_at(self, cursor: Cursor) -> dict[int, Spans]:
         """Return the indices in the current and next windows, by the number of their source."""
@@ -128,12 +145,22 @@ class Plan:
             return self.size - left % self.options.global_batch_size
         return self.size + -left % self.options.ranks
 
-    def _positions(self, start: Cursor, steps: range, offsets: Indices) -> Indices:
-        """Return the positions in the epoch that are at `offsets` within each step."""
+    def _firsts(self, start: Cursor, steps: range) -> Indices:
+        """Return the position in the epoch at which each step begins."""
         numbers = np.arange(steps.start, steps.stop, steps.step)
-        firsts = start.position + numbers * self.options.global_batch_size
-        positions: Indices = np.add.outer(firsts, offsets).ravel()
+        return start.position + numbers * self.options.global_batch_size
+
+    def _all_positions(self, start: Cursor, steps: range) -> Indices:
+        offsets = np.arange(self.options.global_batch_size)
+        positions: Indices = np.add.outer(self._firsts(start, steps), offsets).ravel()
         return positions[positions < self._end(start)]
+
+    def _own_positions(self, start: Cursor, steps: range) -> Indices:
+        firsts = self._firsts(start, steps)
+        offsets = np.arange(self.options.batch_size)
+        sizes = np.minimum((self._end(start) - firsts) // self.options.ranks, len(offsets))
+        positions: Indices = np.add.outer(firsts + self._rank * sizes, offsets)
+        return positions[np.greater.outer(sizes, offsets)]
 
     def _ids_at(self, epoch: int, positions: Indices) -> Indices:
         positions = positions % self.size  # padding wraps around

@@ -19,6 +19,7 @@ class Progress:
     def __init__(self, size: int, restored: Cursor | None, is_extended: bool) -> None:
         self._size = size
         self._is_extended = is_extended  # until the caller has trained on the extension
+        self._has_warned = False
         self._restored = restored  # until a pass has finished
         self.cursor = restored or Cursor(0, 0)
         """What a checkpoint saves. After an epoch's last batch, it is the end of that epoch."""
@@ -41,21 +42,27 @@ class Progress:
         self.cursor = restored if restored and epoch == restored.epoch else Cursor(epoch, 0)
         self._move_start(self.cursor)
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the latest pass is unfinished, and was more than a look at one batch."""
+        return self._batches > 1
+
     def check_can_begin(self, shuffle: bool) -> None:
-        """Refuse to repeat an unfinished pass, if the caller may be expecting a new epoch."""
+        """Speak up if the next pass repeats batches, as the caller may expect a new epoch."""
         if self._batches and self.cursor.position == self._size:
             raise InvalidError(
                 f"cannot tell whether the one batch that was left of epoch {self.start.epoch} has "
                 "been used or only looked at; call set_epoch, or use kvd.lightning.DataModule"
             )
-        if shuffle and self._batches > 1:
-            raise InvalidError(
-                f"cannot begin another pass: it would repeat the {self._batches} batches of the "
-                f"unfinished epoch {self.start.epoch}; keep the iterator to continue that epoch, "
-                "or call set_epoch to begin it again or to begin another"
+        if not shuffle or self._has_warned:
+            return
+        if self.is_abandoned or self._passes == _PEEKS_BEFORE_WARNING:
+            self._has_warned = True
+            log.warning(
+                "epoch %d is unfinished, so it begins again with the same batches; to get others, "
+                "keep the iterator, or call set_epoch",
+                self.start.epoch,
             )
-        if shuffle and self._passes == _PEEKS_BEFORE_WARNING:
-            log.warning("each new iterator begins with the same batch; keep one to get the others")
 
     def begin(self) -> object:
         """Begin a pass, and return a token that is `current` until something supersedes it."""

@@ -1,0 +1,95 @@
+"""Tells bad samples from failures of the cluster, the bucket and the host."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator
+
+import torch.utils.data
+from torch._utils import ExceptionWrapper
+
+from .._errors import BadSampleError, Error
+
+# Libraries that translate the errors of a store raise these without an errno.
+_SYSTEM_ERRORS = (
+    ConnectionError,
+    FileNotFoundError,
+    PermissionError,
+    TimeoutError,
+    ImportError,
+    MemoryError,
+    torch.OutOfMemoryError,
+)
+# The modules that define the base classes of the errors of other clients of a bucket.
+_CLIENT_MODULES = {
+    "azure.core.exceptions",
+    "botocore.exceptions",
+    "google.api_core.exceptions",
+    "requests.exceptions",
+    "urllib.error",
+}
+
+
+def is_sample_error(error: Exception) -> bool:
+    """Report whether an error that the caller has just caught is the fault of a sample.
+
+    Decoders raise all kinds of errors, including a plain `OSError`. So the sample is at fault
+    unless the error, or one that led to it, comes from kvd, a system call or a bucket's client.
+    """
+    return not any(map(_is_system_error, _causes(error)))
+
+
+def _is_system_error(error: BaseException) -> bool:
+    if isinstance(error, Error):
+        return not isinstance(error, BadSampleError)
+    if isinstance(error, OSError) and error.errno is not None:
+        return True
+    modules = {base.__module__ for base in type(error).__mro__}
+    return isinstance(error, _SYSTEM_ERRORS) or bool(modules & _CLIENT_MODULES)
+
+
+def _causes(error: Exception) -> Iterator[BaseException]:
+    """Yield an error and those that led to it.
+
+    Python also links it to any error that a caller is handling, as when a script trains in the
+    `except` clause for a missing checkpoint. That one is unrelated.
+    """
+    assert error.__traceback__
+    _, *callers = (frame for frame, _ in traceback.walk_stack(error.__traceback__.tb_frame))
+    seen = set()
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in seen:
+        if cause.__traceback__ and cause.__traceback__.tb_frame in callers:
+            return
+        yield cause
+        seen.add(id(cause))
+        cause = cause.__cause__ or cause.__context__
+
+
+class Failure:
+    """An error that the training process may raise. From a worker, it keeps its traceback."""
+
+    def __init__(self, error: Exception) -> None:
+        self._error: Exception | ExceptionWrapper = error
+        if worker := torch.utils.data.get_worker_info():
+            info = type(error), error, error.__traceback__
+            where = f"in DataLoader worker process {worker.id}"
+            self._error = ExceptionWrapper(info, where)  # type: ignore[no-untyped-call]
+
+    def reraise(self) -> None:
+        if isinstance(self._error, Exception):
+            raise self._error
+        try:
+            self._error.reraise()  # type: ignore[no-untyped-call]
+        except Exception as error:
+            break_cycle(error)
+            raise
+
+
+def break_cycle(error: BaseException) -> None:
+    """Let a worker's error, and the iterator that its traceback refers to, be freed at once.
+
+    PyTorch raises it from a variable, which forms a cycle with the traceback. If the garbage
+    collector frees an iterator, it stalls the training loop for five seconds for each worker.
+    """
+    traceback.clear_frames(error.__traceback__)

@@ -1,0 +1,147 @@
+"""A dataset whose items are groups of another's samples."""
+
+from __future__ import annotations
+
+import array
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeVar, cast
+
+import numpy as np
+import torch.utils.data
+from numpy.typing import ArrayLike
+
+from .._errors import InvalidError, TransformError
+from .._locality import Indices
+from .failures import is_sample_error
+from .mixture import get_items
+
+T = TypeVar("T")
+
+
+class GroupedDataset(torch.utils.data.Dataset[T]):
+    """Groups of the samples of a dataset, such as clips of similar length, or packed documents.
+
+    To `kvd.torch.DataLoader`, each group is one sample, which it shuffles, gives to a rank and
+    counts in its position. It reads the members in batches and ahead of their use, and refuses to
+    resume with other groups. It cannot use `window` or `local`. If it skips a bad member, the group
+    keeps the others.
+
+    As with a `Subset`, the indices belong to one revision, so save that revision to resume.
+
+    Args:
+        dataset: A map-style dataset.
+        groups: The members of each group. A member is an index, or `(index, start, stop)` for the
+            part `dataset[index][start:stop]`. All members must have the same form. They are copied,
+            which takes 8 or 24 bytes each.
+        transform: Makes an item from the list of a group's members. By default, that is the item.
+
+    Raises:
+        InvalidError: A group is empty or malformed or, when it is read, a part exceeds its sample.
+        IndexError: An index is beyond the dataset.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        groups: Iterable[ArrayLike],
+        transform: Callable[[list[Any]], T] | None = None,
+    ) -> None:
+        self.dataset = dataset
+        self.transform = transform
+        self._members, self._firsts = _flatten(groups)
+        indices = self._members[:, 0]
+        if len(indices) and not 0 <= indices.min() <= indices.max() < len(dataset):
+            raise IndexError(f"a group has indices beyond its dataset's {len(dataset)} samples")
+        digest = hashlib.sha256(self._firsts.data)
+        digest.update(self._members.data)
+        self._groups_digest = digest.hexdigest()
+
+    def __len__(self) -> int:
+        return len(self._firsts) - 1
+
+    def __getitem__(self, index: int) -> T:
+        return self._load([index])[0]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[T]:
+        if type(self).__getitem__ is not GroupedDataset.__getitem__:
+            return [self[index] for index in indices]
+        return self._load(indices)
+
+    def _load(self, indices: Sequence[int]) -> list[T]:
+        groups = np.fromiter(map(range(len(self)).__getitem__, indices), np.int64)
+        samples = iter(get_items(self.dataset, self._indices_of(groups).tolist()))
+        return [
+            self._combine(group, {place: next(samples) for place in range(size)})
+            for group, size in zip(groups.tolist(), self._sizes_of(groups).tolist(), strict=True)
+        ]
+
+    @property
+    def _mean_size(self) -> float:
+        return len(self._members) / max(len(self), 1)
+
+    def _sizes_of(self, groups: Indices) -> Indices:
+        sizes: Indices = self._firsts[groups + 1] - self._firsts[groups]
+        return sizes
+
+    def _indices_of(self, groups: Indices) -> Indices:
+        """Return the indices of the members of some groups, end to end."""
+        sizes = self._sizes_of(groups)
+        places = np.arange(sizes.sum()) - np.repeat(sizes.cumsum() - sizes, sizes)
+        indices: Indices = self._members[np.repeat(self._firsts[groups], sizes) + places, 0]
+        return indices
+
+    def _combine(self, group: int, samples: Mapping[int, Any]) -> T:
+        """Return an item, given the samples of its members by their places in the group."""
+        members = self._members[self._firsts[group] : self._firsts[group + 1]].tolist()
+        parts = [_part_of(sample, members[place]) for place, sample in samples.items()]
+        if self.transform is None:
+            return cast(T, parts)
+        try:
+            return self.transform(parts)
+        except Exception as error:
+            if not is_sample_error(error):
+                raise
+            raise TransformError(f"failed to transform group {group}: {error!r}") from error
+
+
+def _flatten(groups: Iterable[ArrayLike]) -> tuple[Indices, Indices]:
+    """Return a row for each member, and the first row of each group followed by their number.
+
+    With lists, reference counting would gradually copy the groups into every forked worker.
+    """
+    packed = array.array("q")
+    firsts = array.array("q", [0])
+    form = None
+    for number, group in enumerate(groups):
+        members = np.asarray(group)
+        if not members.size:
+            raise InvalidError(f"group {number} is empty; leave it out")
+        if form is None:
+            form = members.shape[1:]
+        is_list = members.ndim > 0 and members.dtype.kind in "iu"
+        if not is_list or members.shape[1:] != form or form not in ((), (3,)):
+            raise InvalidError(
+                f"group {number} is malformed; all groups must be lists of indices, or all must "
+                "be lists of (index, start, stop)"
+            )
+        packed.frombytes(members.astype(np.int64).tobytes())
+        firsts.append(firsts[-1] + len(members))
+    return np.array(packed, np.int64).reshape(-1, 3 if form else 1), np.array(firsts, np.int64)
+
+
+def _part_of(sample: Any, member: list[int]) -> Any:
+    if len(member) == 1:
+        return sample
+    index, start, stop = member
+    if isinstance(sample, Mapping) or not hasattr(sample, "__len__"):
+        raise InvalidError(
+            f"cannot take a part of sample {index}, which is a {type(sample).__name__}; give its "
+            "dataset a transform that returns a sequence"
+        )
+    if not 0 <= start <= stop <= len(sample):
+        raise InvalidError(
+            f"cannot take the part {start}:{stop} of sample {index}, whose length is "
+            f"{len(sample)}; compute the groups from this revision, with this transform"
+        )
+    return sample[start:stop]
