@@ -33,7 +33,7 @@ from typing import Any, BinaryIO, NamedTuple
 from . import _tar
 from ._client import Client
 from ._compat import SAMPLE_INDEX
-from ._errors import FormatError
+from ._errors import BadSampleError, FormatError
 from ._ranges import RUN_SIZE
 from ._types import Info, encode_key
 
@@ -77,12 +77,27 @@ class Format(NamedTuple):
 
 
 def parse_json(line: bytes) -> Any:
-    """Return the value of a line, which may have blank lines around it."""
-    return json.loads(line.strip(_JSON_PADDING))
+    """Return the value of a line, which may have blank lines before it.
+
+    Raises:
+        BadSampleError: It is one whole line, but not JSON.
+        ValueError: It is anything else, so the file is truncated or its index is wrong.
+    """
+    text = line.strip(_JSON_PADDING)
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        reason = getattr(error, "msg", error)
+        if text and b"\n" not in text and line.endswith(b"\n"):
+            raise BadSampleError(f"it is not valid JSON: {reason}") from None
+        raise ValueError(reason) from None
 
 
-def json_lines(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
-    """Yield each line that is not blank, and where it ends. Raise `ValueError` unless JSON."""
+def json_lines(lines: Iterable[bytes], allow_bad: bool) -> Iterator[tuple[bytes, int]]:
+    """Yield each line that is not blank, and where it ends. Raise `ValueError` unless JSON.
+
+    `allow_bad` accepts any whole line, but not a truncated file, which may lack many.
+    """
     end = 0
     count = 0
     value = None
@@ -92,9 +107,14 @@ def json_lines(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
             continue
         try:
             value = parse_json(line)
-        except (ValueError, RecursionError) as error:
-            problem = "is not valid JSON" if line.endswith(b"\n") else "is truncated"
-            raise ValueError(f"line {number} {problem}: {getattr(error, 'msg', error)}") from None
+        except BadSampleError:
+            if not allow_bad:
+                raise ValueError(
+                    f"line {number} is not valid JSON; to skip such lines, pass --allow-bad-lines, "
+                    "and give the loader max_bad_samples"
+                ) from None
+        except ValueError as error:
+            raise ValueError(f"line {number} is truncated: {error}") from None
         count += 1
         yield line, end
     if count == 1 and isinstance(value, list):
@@ -103,16 +123,16 @@ def json_lines(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
         )
 
 
-def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
-    """A sample includes the blank lines before it."""
+def scan_lines(file: BinaryIO, size: int, allow_bad: bool = False) -> Iterator[int]:
+    """Yield the offsets of the samples. Each includes the blank lines before it."""
     start = 0
-    for _, end in json_lines(file):
+    for _, end in json_lines(file, allow_bad):
         yield start
         start = end
 
 
 TAR = Format(Suffixes((".tar",), metadata=(".json", ".parquet", ".csv", ".txt")), _tar.scan)
-JSON_LINES = Format(Suffixes((".jsonl", ".ndjson")), _scan_lines)
+JSON_LINES = Format(Suffixes((".jsonl", ".ndjson")), scan_lines)
 PARQUET = Format(Suffixes((".parquet", ".parq", ".pq"), metadata=(".json",), is_optional=True))
 
 

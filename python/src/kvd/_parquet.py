@@ -25,7 +25,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from ._errors import Error, FormatError
+from ._errors import BadSampleError, Error
 from ._schema import Schema, Types, column_types, is_list, is_number, storage_of
 
 _READ_SIZE = 256 << 10  # for each column; without it, pyarrow reads whole row groups
@@ -204,7 +204,7 @@ class Decoder:
                 row[name] = value if convert is None or value is None else convert(value)
             except (ValueError, OverflowError, NotImplementedError) as error:
                 # One example is a date after the year 9999.
-                raise FormatError(f"cannot convert its column {name!r}: {error}") from None
+                raise BadSampleError(f"cannot convert its column {name!r}: {error}") from None
         return row
 
 

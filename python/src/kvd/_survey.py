@@ -26,6 +26,7 @@ class File(NamedTuple):
     info: Info
     kind: Format
     columns: Sequence[str] | None = None
+    allow_bad_lines: bool = False
     rows: int | None = None
     """None unless the file has a footer that is intact."""
     schema: bytes = b""

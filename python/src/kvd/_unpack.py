@@ -31,7 +31,7 @@ def require_packages(kind: Format) -> None:
 
 
 def read_frames(
-    reader: BinaryIO, file: Info, kind: Format, columns: Sequence[str] | None
+    reader: BinaryIO, file: Info, kind: Format, columns: Sequence[str] | None, allow_bad_lines: bool
 ) -> tuple[bytes, Iterator[bytes]]:
     """Return a file's schema, if it has one, and the frames of its copy.
 
@@ -48,7 +48,7 @@ def read_frames(
         return rows.schema, map(_zstd.compress, rows)
     is_gzip = file.key.lower().endswith(GZIP_SUFFIXES)
     lines = _gzip_lines(reader) if is_gzip else io.BufferedReader(_zstd.Reader(reader))
-    return b"", (_zstd.compress(line) for line, _ in json_lines(lines))
+    return b"", (_zstd.compress(line) for line, _ in json_lines(lines, allow_bad_lines))
 
 
 def _gzip_lines(reader: BinaryIO) -> Iterator[bytes]:

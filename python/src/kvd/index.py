@@ -39,6 +39,7 @@ from ._formats import (
     list_indexes,
     needs_copy,
     run_starts,
+    scan_lines,
     schema_id,
 )
 from ._outage import OutagePolicy
@@ -58,10 +59,11 @@ _WITH_PARQUET = Suffixes(_IN_PLACE.data + PARQUET.suffixes.data, is_optional=Tru
 
 def _scan(data: Client, file: File) -> array.array[int]:
     """Return the offsets of a file's samples, and of its end."""
-    assert file.kind.scan
+    scan = functools.partial(scan_lines, allow_bad=True) if file.allow_bad_lines else file.kind.scan
+    assert scan
     with data.open(file.key) as reader:
         check_uncompressed(file.key, reader.peek())
-        offsets = array.array("q", file.kind.scan(reader, file.info.size))
+        offsets = array.array("q", scan(reader, file.info.size))
     offsets.append(file.info.size)
     return offsets
 
@@ -72,7 +74,9 @@ def _write_copy(
     """Store a file's copy. Return the offsets of its samples and of its end, and its schema."""
     offsets = array.array("q", [0])
     with data.open(file.key) as reader, indexes.open(key, "wb") as writer:
-        schema, frames = _unpack.read_frames(reader, file.info, file.kind, file.columns)
+        schema, frames = _unpack.read_frames(
+            reader, file.info, file.kind, file.columns, file.allow_bad_lines
+        )
         for frame in frames:
             writer.write(frame)
             offsets.append(writer.tell())
@@ -150,8 +154,10 @@ def _select_files(data: Client, args: argparse.Namespace) -> tuple[list[File], l
     for info, kind in zip(listed, _read_each(data, detect_format, listed), strict=True):
         if kind == PARQUET:
             files.append(File(info, kind, columns))
+        elif kind == TAR:
+            files.append(File(info, kind))
         elif kind or args.pattern:
-            files.append(File(info, kind or JSON_LINES))
+            files.append(File(info, JSON_LINES, allow_bad_lines=args.allow_bad_lines))
         else:
             others.append(info)
     if not files:
@@ -238,6 +244,11 @@ def main(arguments: list[str] | None = None) -> None:
     )
     parser.add_argument(
         "--columns", nargs="+", metavar="NAME", help="unpack only these columns of Parquet files"
+    )
+    parser.add_argument(
+        "--allow-bad-lines",
+        action="store_true",
+        help="index lines that are not JSON as bad samples, which the loader can skip",
     )
     parser.add_argument("--revision", help="index this ID, tag or file, not a new listing")
     parser.add_argument(

@@ -27,7 +27,14 @@ from numpy.typing import DTypeLike
 from . import _tar
 from ._client import Client, warn_of_skipped_names
 from ._compat import LOADER_STATE, check_state
-from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, TransformError
+from ._errors import (
+    BadSampleError,
+    ChangedError,
+    FormatError,
+    InvalidError,
+    NotFoundError,
+    TransformError,
+)
 from ._formats import JSON_LINES, PARQUET, TAR, Format, parse_json
 from ._images import Images
 from ._loader.failures import is_sample_error
@@ -631,13 +638,16 @@ class _IndexedDataset(_FileDataset[T]):
 
     @abc.abstractmethod
     def _decode(self, where: EncodedRange, view: memoryview) -> Any:
-        """Return the one sample that `view` holds, or raise `ValueError`."""
+        """Return the one sample that `view` holds, or raise `ValueError` if there is none."""
 
     def _convert(self, where: EncodedRange, view: memoryview) -> T:
         try:
             sample = self._decode(where, view)
         except ValueError as error:
             raise self._source.mismatch(where, error) from None
+        except BadSampleError as error:
+            name = self._source.describe(where)
+            raise BadSampleError(f"failed to decode {name}: {error}") from None
         return self._apply_transform(where, sample)
 
 
@@ -679,6 +689,7 @@ class JsonLinesDataset(_IndexedDataset[T]):
     If the names also end in .gz or .zst, it reads the copies that `python -m kvd.index --unpack`
     has stored under `index`, and needs kvd's extra [zstd]. Either all files are compressed or none.
 
+    Reading a line that is not JSON raises `BadSampleError`. Only `--allow-bad-lines` indexes those.
     The arguments and other errors are those of `TarDataset`, but `views` has no effect.
     """
 
@@ -748,10 +759,7 @@ class ParquetDataset(_IndexedDataset[T]):
         )
 
     def _decode(self, where: EncodedRange, view: memoryview) -> Any:
-        try:
-            return self._source.decode_copy(where, view)
-        except FormatError as error:
-            raise FormatError(f"failed to decode {self._source.describe(where)}: {error}") from None
+        return self._source.decode_copy(where, view)
 
 
 class TokenDataset(_FileDataset[T]):

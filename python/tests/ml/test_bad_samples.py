@@ -1,6 +1,7 @@
 """What the loader skips, and what it must never skip."""
 
 import errno
+import gzip
 import io
 import random
 from itertools import islice
@@ -11,7 +12,8 @@ from PIL import Image
 from torch.utils.data import Subset
 
 import kvd
-from kvd.torch import DataLoader, Dataset, GroupedDataset, ImageFolder, Mixture
+import kvd.index
+from kvd.torch import DataLoader, Dataset, GroupedDataset, ImageFolder, JsonLinesDataset, Mixture
 from ranks import SEED, flatten, gather, run_ranks, unpadded
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -61,6 +63,29 @@ def test_a_damaged_image(origin, key, write, workers, caplog):
         assert flatten(loader.padding for _ in loader) == [i in (3, 7) for i in range(10)]
         assert loader.skipped == 2
     assert caplog.text.count("a/3.png") == caplog.text.count("a/7.png") == 2
+
+
+@pytest.mark.parametrize(("name", "encode"), [("a.jsonl", bytes), ("a.jsonl.gz", gzip.compress)])
+def test_a_line_that_is_not_json(origin, key, write, capsys, name, encode):
+    url, index = f"file://{origin}/{key}/data", f"file://{origin}/{key}/index"
+    command = [url, index, "--jobs=1", "--unpack"]
+    lines = b'0\n\n{"cut\n1\n\xff\n2\n'
+    write({f"data/{name}": encode(lines)})
+    with pytest.raises(SystemExit):
+        kvd.index.main(command)
+    assert "line 3 is not valid JSON; to skip such lines, pass --allow" in capsys.readouterr().err
+    kvd.index.main([*command, "--allow-bad-lines"])
+
+    dataset = JsonLinesDataset(url, index=index)
+    with pytest.raises(kvd.BadSampleError, match=rf"{name}.*not valid JSON.*max_bad_samples"):
+        list(DataLoader(dataset))
+    loader = DataLoader(dataset, max_bad_samples=2)
+    assert (flatten(unpadded(loader)), loader.skipped) == ([0, 1, 2], 2)
+
+    write({f"data/{name}": encode(lines + b'{"cut')})
+    with pytest.raises(SystemExit):
+        kvd.index.main([*command, "--allow-bad-lines"])
+    assert "line 7 is truncated" in capsys.readouterr().err
 
 
 def test_ranks_stay_in_step_and_resume_with_the_same_batches(numbers):

@@ -127,7 +127,7 @@ def test_rows_equal_those_of_pyarrow(url, index, unpack):
 
 def test_a_value_that_python_lacks_is_named(url, index, unpack):
     unpack({"a.parquet": parquet_of({"day": pa.array([10**8], pa.date32())})})
-    with pytest.raises(kvd.FormatError, match=r"'a\.parquet': cannot convert.*'day'"):
+    with pytest.raises(kvd.BadSampleError, match=r"'a\.parquet': cannot convert.*'day'"):
         ParquetDataset(url, index=index)[0]
 
 
@@ -323,7 +323,7 @@ def test_lists_of_numbers_as_arrays(url, index, unpack):
     assert (rows[0]["boxes"][0].shape, rows[0]["boxes"][1], rows[0]["words"]) == ((2,), None, ["a"])
 
     unpack({"b.parquet": parquet_of({"x": [[1, None]]})}, "--prefix=b")
-    with pytest.raises(kvd.FormatError, match="column 'x': a list has a null"):
+    with pytest.raises(kvd.BadSampleError, match="column 'x': a list has a null"):
         ParquetDataset(url, keys="b", index=index, arrays=True)[0]
 
 
