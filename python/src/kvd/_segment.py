@@ -22,10 +22,14 @@ from ._errors import Error, ExhaustedError, from_failure
 from ._ranges import EncodedRange, range_fields
 
 _HUGE_PAGE = 2 << 20
-_MAP_FIXED = 0x10
 
-# The module mmap would keep a descriptor for each mapping, and cannot choose the address.
-_mmap = ctypes.CDLL(None, use_errno=True).mmap
+# Python lacks memfd_create and its constants if it was built for an old glibc, as conda's is. Its
+# module mmap would keep a descriptor for each mapping, and cannot choose the address.
+_libc = ctypes.CDLL(None, use_errno=True)
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_F_ADD_SEALS, _F_SEAL_SHRINK = 1033, 2
+_MAP_FIXED = 0x10
+_mmap = _libc.mmap
 _mmap.restype = ctypes.c_void_p
 _mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long)
 
@@ -35,6 +39,11 @@ _allocated: dict[int, Segment] = {}
 
 def round_up(number: int, unit: int) -> int:
     return -(-number // unit) * unit
+
+
+def _libc_error() -> OSError:
+    number = ctypes.get_errno()
+    return OSError(number, os.strerror(number))
 
 
 class Segment:
@@ -64,14 +73,16 @@ class Segment:
         base = address_of(self._mapping)
         self.address = round_up(base, _HUGE_PAGE)
         self._offset = self.address - base
-        self._fd = os.memfd_create("kvd-tensor", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self._fd = _libc.memfd_create(b"kvd-tensor", _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
+        if self._fd < 0:
+            raise _libc_error()
         self._close_fd = weakref.finalize(self, os.close, self._fd)
         self._close_fd.atexit = False
         os.ftruncate(self._fd, size)
-        fcntl.fcntl(self._fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        fcntl.fcntl(self._fd, _F_ADD_SEALS, _F_SEAL_SHRINK)
         access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED
         if _mmap(self.address, size, access, flags, self._fd, 0) != self.address:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+            raise _libc_error()
 
     def view(self, start: int, size: int) -> memoryview:
         """Return a new object that exports a part of the memory.

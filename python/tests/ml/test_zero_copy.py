@@ -154,6 +154,16 @@ def test_empty_is_like_that_of_pytorch():
         empty(1 << 60, torch.uint8)
 
 
+def test_empty_without_descriptors():
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        with pytest.raises(kvd.ExhaustedError, match="open files"):
+            empty(1)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
 def test_threads_share_one_registration(host, remote, key, value):
     remote.get_into(f"{key}/value", empty(SIZE, torch.uint8))
     before, out = registered(host), empty((4, SIZE), torch.uint8)
