@@ -1,0 +1,194 @@
+"""Measures loading a safetensors file, beside the library and Run:ai's model streamer.
+
+Every load is into new memory, and is verified. Results are as in bench.py.
+"""
+
+import argparse
+import contextlib
+import functools
+import mmap
+import os
+import tempfile
+import time
+from importlib import metadata
+from pathlib import Path
+
+import safetensors.torch
+import torch
+from runai_model_streamer import SafetensorsStreamer
+
+import kvd.torch
+from bench import BUCKET, LIKE_S3, describe_run, result, write_report
+from cluster import cpu_seconds, dev_cluster, fake_fabric, s3_server
+
+KEY = "model.safetensors"
+LAYER_BYTES = 8 << 20
+PACKAGES = "torch", "safetensors", "runai-model-streamer"
+
+
+def checksum(tensors):
+    """Read every byte."""
+    return sum(int(tensor.view(-1).view(torch.int64).sum()) for tensor in tensors) % (1 << 64)
+
+
+class Model:
+    """A file in which each layer has a large matrix and a small vector."""
+
+    def __init__(self, directory, size):
+        self.path = directory / KEY
+        tensors = {}
+        for layer in range(size // LAYER_BYTES):
+            for name, shape in ("weight", (1024, LAYER_BYTES // 2048)), ("bias", (1024,)):
+                tensors[f"{layer}.{name}"] = torch.randn(shape, dtype=torch.bfloat16)
+        safetensors.torch.save_file(tensors, self.path)
+        self.size = self.path.stat().st_size
+        self._checksum = checksum(tensors.values())
+        self._header_size = self.size - sum(tensor.nbytes for tensor in tensors.values())
+
+    def verify(self, tensors):
+        if checksum(tensors) != self._checksum:
+            raise ValueError("a load returned wrong bytes")
+
+    def get_into(self, client, out):
+        client.get_into(KEY, out)
+        return [out[self._header_size :]]
+
+    def get_into_new(self, client):
+        return self.get_into(client, torch.empty(self.size, dtype=torch.uint8))
+
+    def prepare_memory(self):
+        """Use and free as much memory as a load needs.
+
+        A virtual machine may return free memory to its host. The next use then costs more than the
+        load, and that would hit whichever system happens to get those pages.
+        """
+        with mmap.mmap(-1, 2 * self.size, mmap.MAP_PRIVATE) as memory:
+            memory.madvise(mmap.MADV_HUGEPAGE)
+            memory[:: mmap.PAGESIZE] = bytes(len(range(0, len(memory), mmap.PAGESIZE)))
+
+
+def load(client):
+    return kvd.torch.load_safetensors(client, KEY).values()
+
+
+def stream():
+    with SafetensorsStreamer() as streamer:
+        streamer.stream_file(f"{BUCKET}/{KEY}")
+        return [tensor for _, tensor in streamer.get_tensors()]
+
+
+def alternate(measurements, rounds):
+    """Return each measurement's results, without those of a first round that warms up."""
+    results = {name: [] for name in measurements}
+    order = list(measurements)
+    for _ in range(1 + rounds):
+        for name in order:
+            results[name].append(measurements[name]())
+        order.reverse()
+    return {name: values[1:] for name, values in results.items()}
+
+
+def measure_times(model, cluster, rounds):
+    def seconds(read, *arguments):
+        model.prepare_memory()
+        start = time.perf_counter()
+        tensors = read(*arguments)  # freeing them is not timed
+        model.verify(tensors)
+        return time.perf_counter() - start
+
+    def cold_seconds(client):
+        cluster.kvctl("evict", BUCKET)
+        return seconds(load, client)
+
+    with kvd.Client(BUCKET, transport="shm") as shm, kvd.Client(BUCKET, transport="tcp") as tcp:
+        measurements = {
+            "cold": functools.partial(cold_seconds, shm),
+            "Run:ai": functools.partial(seconds, stream),
+            "safetensors": functools.partial(
+                seconds, lambda: safetensors.torch.load_file(model.path).values()
+            ),
+        }
+        clients = {"shared memory": shm, "TCP": tcp}
+        for name, client in clients.items():
+            measurements[name] = functools.partial(seconds, load, client)
+            measurements[name, "get_into"] = functools.partial(seconds, model.get_into_new, client)
+        times = alternate(measurements, rounds)
+    task = "Load a file that only the bucket has"
+    yield result(task, "kvd", "s", *times["cold"])
+    yield result(task, "Run:ai", "s", *times["Run:ai"])
+    for name in clients:
+        task = f"Load a cached file, {name}"
+        yield result(task, "kvd", "s", *times[name])
+        yield result(task, "safetensors from the page cache", "s", *times["safetensors"])
+        yield result(task, "Run:ai", "s", *times["Run:ai"])
+        yield result(task, "get_into", "s", *times[name, "get_into"])
+
+
+def measure_cpu(model, host, rounds):
+    def cpu(read, *arguments):
+        """Return the seconds per GiB of this process and its agent, and this thread's share."""
+        model.prepare_memory()
+        used = [process_seconds(), time.thread_time()]
+        tensors = read(client, *arguments)
+        total, thread = process_seconds() - used[0], time.thread_time() - used[1]
+        model.verify(tensors)
+        return total / model.size * (1 << 30), 100 * thread / total
+
+    def process_seconds():
+        device = host.counters()["CPUTime"] / 1e9
+        return time.process_time() + cpu_seconds([agent]) - device
+
+    with host.enter(), kvd.Client(BUCKET, require_rdma=True) as client:
+        agent = client.stats().agent_pid
+        reused = kvd.torch.empty(model.size, torch.uint8)
+        measurements = {
+            "kvd": functools.partial(cpu, load),
+            "get_into": functools.partial(cpu, model.get_into_new),
+            "reused": functools.partial(cpu, model.get_into, reused),
+        }
+        results = alternate(measurements, rounds)
+    for system in "kvd", "get_into":
+        seconds, shares = zip(*results[system], strict=True)
+        yield result("CPU time of a load, imitated RDMA", system, "s per GiB", *seconds)
+        yield result("The Python thread's share of that", system, "%", *shares)
+    seconds, _ = zip(*results["reused"], strict=True)
+    yield result("CPU time of a read into a reused tensor", "kvd", "s per GiB", *seconds)
+
+
+def measure(directory, args):
+    model = Model(directory, args.mib << 20)
+    with contextlib.ExitStack() as stack:
+        s3 = stack.enter_context(s3_server("-dir", directory))
+        s3.set_faults(**LIKE_S3)
+        os.environ.update(
+            AWS_ENDPOINT_URL=s3.endpoint,
+            AWS_REGION="us-east-1",
+            AWS_ACCESS_KEY_ID="bench",
+            AWS_SECRET_ACCESS_KEY="bench",
+            RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING="0",
+        )
+        flags = f"--store={s3.url}", "--nodes=1", f"--memory={2 * args.mib + 512}MiB"
+        with dev_cluster(*flags) as cluster:
+            yield from measure_times(model, cluster, args.rounds)
+        fabric = stack.enter_context(fake_fabric())
+        with dev_cluster(*flags, host=fabric.add_host()):
+            yield from measure_cpu(model, fabric.add_host(), args.rounds)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--mib", type=int, default=512, help="size of the model")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
+    args = parser.parse_args()
+
+    report = describe_run()
+    settings = {"size": f"{args.mib}MiB", "rounds": str(args.rounds)}
+    report["settings"] = settings | {name: metadata.version(name) for name in PACKAGES}
+    with tempfile.TemporaryDirectory(prefix="kvd-bench-") as directory:
+        report["results"] = list(measure(Path(directory), args))
+    write_report(report, args.json)
+
+
+if __name__ == "__main__":
+    main()
