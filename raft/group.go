@@ -44,6 +44,8 @@ type Group struct {
 	config   atomic.Pointer[config]
 	progress atomic.Pointer[[]FollowerProgress]
 
+	priorCommit atomic.Uint64 // see Status.PriorCommit
+
 	// quiesced is 0 while the group is awake. While the group is quiesced, it is 1 plus the number
 	// of peer starts (liveness.boots) seen when the group last checked its peers. Comparing that
 	// number with the current one reveals a peer's restart. The group quiesces and wakes only while
@@ -89,6 +91,7 @@ type coreState struct {
 	acceptedSnap bool              // etcd/raft accepted the most recent MsgSnap
 	readSeq      uint64            // ReadIndex rounds started in this term
 	ticks        uint64            // tick count; starts above ElectionTicks so subtraction cannot underflow
+	tickCommit   uint64            // commit index at the last tick
 	queuedHS     *raftpb.HardState // last hard state queued for the log writer
 	acked        appendAck         // highest acknowledgment queued for the leader
 
@@ -152,7 +155,9 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	g.mu.core.last = ls.Last
 	g.mu.core.ticks = uint64(h.cfg.ElectionTicks) + 1
 	g.mu.core.queuedHS = ls.Hard
+	g.mu.core.tickCommit = ls.Hard.GetCommit()
 	g.commit.Store(ls.Hard.GetCommit())
+	g.priorCommit.Store(ls.Hard.GetCommit())
 	g.applied.Store(st.Index)
 	g.config.Store(&config{st.ConfigID, st.Conf, g.h.cfg.Clock.Now()})
 	g.role.Store(&role{Term: ls.Hard.GetTerm()})

@@ -173,6 +173,8 @@ func (g *Group) tickLocked() {
 	chaos.RunLater(g)
 	c := &g.mu.core
 	c.ticks++
+	g.priorCommit.Store(c.tickCommit)
+	c.tickCommit = g.commit.Load()
 	g.checkTransfersLocked()
 	if c.leadTerm != 0 {
 		g.publishProgressLocked()

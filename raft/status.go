@@ -24,6 +24,9 @@ type Status struct {
 	LastIndex  uint64 // last durable index in the log
 	ConfigID   uint64
 	Conf       *raftpb.ConfState // must not be modified
+	// PriorCommit is the commit index at the tick before the last. Lag is measured against it, because
+	// under load even a healthy replica is always many entries behind Commit.
+	PriorCommit uint64
 	// ConfigSince is when this replica applied or loaded the configuration.
 	ConfigSince time.Time
 	// Followers is the replication progress as of the last tick. It is set only on the leader and
@@ -54,6 +57,7 @@ func (g *Group) Status() Status {
 		Term:        r.Term,
 		Leading:     r.Leading,
 		Commit:      g.commit.Load(),
+		PriorCommit: g.priorCommit.Load(),
 		Applied:     g.applied.Load(),
 		InDoubt:     g.inDoubt.Load(),
 		ConfigID:    conf.id,

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -239,12 +240,52 @@ func TestStoppingNodeGetsNoLeaders(t *testing.T) {
 		c.leadMeta(0)
 		n := c.nodes[1]
 		<-n.life.Proposals.Close() // reject new proposals, as Node.Stop does
-		n.store.Replicas.TransferLeadership(testContext(t))
+		n.store.Replicas.TransferLeadership(testContext(t), nil)
 		for range 500 {
 			require.Zero(t, c.leaderCount(1))
 			time.Sleep(10 * time.Millisecond)
 		}
 	})
+}
+
+// A node that is behind in one shard is made the leader of none, either by the scheduler or by a node
+// that stops. The test needs real time, because the stalled applier waits for a mutex.
+func TestNodeThatIsCatchingUpGetsNoLeaders(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	const shards = 6
+	c := startCluster(t, 3, shards, withBalancing)
+	eventually(t, "leaders are balanced", func() bool {
+		return c.leaderCount(0) == 2 && c.leaderCount(1) == 2 && c.leaderCount(2) == 2
+	})
+	const slow = 0 // the lowest ID, which wins a tie between equally long logs
+	stalled := uint32(1)
+	for c.leaderOf(stalled) == slow {
+		stalled++
+	}
+	resume := c.stall(slow, stalled)
+	key := c.keyOf(stalled, shards)
+	for range 2 * raft.MaxFollowerLag {
+		_, err := c.put(key, "value", nil)
+		require.NoError(t, err)
+	}
+	eventually(t, "the backlog is noticed", func() bool {
+		return len(c.nodes[1].cluster.Controller.CatchingUp(testContext(t))) == 1
+	})
+	require.ErrorContains(t, c.nodes[slow].CheckReady(testContext(t)), "catching up")
+
+	c.nodes[slow].store.Replicas.TransferLeadership(testContext(t), nil)
+	metaLeader := c.metaLeader().cluster.Controller
+	for range 2 {
+		last := metaLeader.LastRound()
+		eventually(t, "the scheduler runs", func() bool { return metaLeader.LastRound().After(last) })
+	}
+	require.Zero(t, c.leaderCount(slow))
+	c.stopNode(1)
+	require.Zero(t, c.leaderCount(slow))
+
+	resume()
+	eventually(t, "the node gets its share", func() bool { return c.leaderCount(slow) == shards/2 })
 }
 
 func TestDeadNodeIsReplaced(t *testing.T) {

@@ -346,6 +346,12 @@ func (n *Node) drain(ctx context.Context) {
 	defer leaving.Wait()
 	leaving.Go(func() { n.cluster.Gossip.Leave(ctx) })
 
+	// Ask while writes are still accepted, because a node that hangs delays the answer.
+	var catchingUp []uint64
+	if !n.cfg.isCache() {
+		catchingUp = n.cluster.Controller.CatchingUp(ctx)
+	}
+
 	// A proposal in flight during a leadership transfer has an unknown outcome, so wait for all
 	// proposals before transferring.
 	electionTimeout := time.Duration(n.cfg.ElectionTicks) * n.cfg.TickInterval
@@ -358,7 +364,7 @@ func (n *Node) drain(ctx context.Context) {
 	}
 	transferCtx, cancel := context.WithTimeout(ctx, 2*electionTimeout)
 	defer cancel()
-	n.store.Replicas.TransferLeadership(transferCtx)
+	n.store.Replicas.TransferLeadership(transferCtx, catchingUp)
 
 	select {
 	case <-n.life.Requests.Close():

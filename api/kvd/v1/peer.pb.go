@@ -2332,6 +2332,7 @@ type ReplicaStats struct {
 	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                                              // Total size of keys and values.
 	Copies        map[uint64]uint64      `protobuf:"bytes,4,rep,name=copies,proto3" json:"copies,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The number of copies that the shard's pieces have, by node.
 	Lagging       []uint64               `protobuf:"varint,5,rep,packed,name=lagging,proto3" json:"lagging,omitempty"`                                                                   // The followers that have not caught up. Set only on the leader.
+	Applying      bool                   `protobuf:"varint,6,opt,name=applying,proto3" json:"applying,omitempty"`                                                                        // The replica has a backlog of committed entries to apply.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2399,6 +2400,13 @@ func (x *ReplicaStats) GetLagging() []uint64 {
 		return x.Lagging
 	}
 	return nil
+}
+
+func (x *ReplicaStats) GetApplying() bool {
+	if x != nil {
+		return x.Applying
+	}
+	return false
 }
 
 type ExchangeUsageRequest struct {
@@ -2748,13 +2756,14 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\"j\n" +
 	"\x15ConfigurationResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12+\n" +
-	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"\xfd\x01\n" +
+	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"\x99\x02\n" +
 	"\fReplicaStats\x12+\n" +
 	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
 	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x128\n" +
 	"\x06copies\x18\x04 \x03(\v2 .kvd.v1.ReplicaStats.CopiesEntryR\x06copies\x12\x18\n" +
-	"\alagging\x18\x05 \x03(\x04R\alagging\x1a9\n" +
+	"\alagging\x18\x05 \x03(\x04R\alagging\x12\x1a\n" +
+	"\bapplying\x18\x06 \x01(\bR\bapplying\x1a9\n" +
 	"\vCopiesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +

@@ -37,8 +37,9 @@ func (s *Service) transferBlockedQueues(ctx context.Context) {
 			continue
 		}
 		req := &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId()}
-		for _, voter := range r.Raft.Status().Conf.GetVoters() {
-			if voter == s.cfg.NodeID {
+		st := r.Raft.Status()
+		for _, voter := range st.Conf.GetVoters() {
+			if voter == s.cfg.NodeID || !st.CaughtUp(voter) {
 				continue
 			}
 			if _, err := s.probeAt(ctx, voter, req); err != nil {

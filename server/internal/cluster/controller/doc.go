@@ -23,8 +23,9 @@
 //     and then swapping voters in a joint configuration. Package replica describes that protocol.
 //
 // A server that misses a poll receives no new replicas or leaders. After Config.ReplaceAfter it
-// counts as dead, and its replicas are recreated elsewhere. At most MaxMoves shards with a leader
-// move at once.
+// counts as dead, and its replicas are recreated elsewhere. One that returns receives leaders only
+// once it has caught up in all of its shards (poll.catchingUp), although Raft may elect it sooner.
+// At most MaxMoves shards with a leader move at once.
 //
 // For example, the scheduler decides to move a replica from node 2 to node 4, and then the meta
 // group's leader crashes. The move continues, because the desired placement is committed and the

@@ -193,9 +193,13 @@ func (c *Controller) TransferLeader(
 		if err := validateTransfer(st, to, target.GetState()); err != nil {
 			return nil, err
 		}
-		if c.fetchStats(ctx, target).GetReadOnly() && c.cfg.Disk.ReadOnlyReason() == "" {
+		stats := c.fetchStats(ctx, target)
+		if stats.GetReadOnly() && c.cfg.Disk.ReadOnlyReason() == "" {
 			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 				"shard %d: node %d is out of disk space or shutting down; choose another node as the new leader", st.ID, to)
+		}
+		if isApplying(stats) {
+			return nil, errCatchingUp(st, to)
 		}
 	}
 	if err := g.TransferLeader(ctx, raft.NodeID(to)); err != nil {
@@ -204,22 +208,28 @@ func (c *Controller) TransferLeader(
 	return &kvdv1.TransferLeaderResponse{}, nil
 }
 
+// transferRetryDelay is the pause after a transfer to a node that is not ready for it.
+const transferRetryDelay = 200 * time.Millisecond
+
+func errCatchingUp(st raft.Status, to uint64) error {
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, transferRetryDelay,
+		"shard %d: node %d is still catching up; wait or choose another of the voters %v", st.ID, to, st.Conf.GetVoters())
+}
+
 // validateTransfer rejects a leadership transfer that cannot succeed or that the scheduler would
 // revert. st is the leader's status, and state is the target's state in the registry.
 func validateTransfer(st raft.Status, to uint64, state kvdv1.NodeState) error {
-	const retryDelay = 200 * time.Millisecond
 	switch f, voters := progress(st, to), st.Conf.GetVoters(); {
 	case slices.Contains(st.Conf.GetLearners(), to):
 		return rpcerr.Invalid("shard %d: node %d is a learner and cannot lead; wait until it is a voter", st.ID, to)
 	case !slices.Contains(voters, to):
 		return rpcerr.Invalid("shard %d: node %d is not one of the voters %v", st.ID, to, voters)
 	case !f.Active:
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, retryDelay,
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, transferRetryDelay,
 			"shard %d: node %d is not responding; check that it is running or choose another of the voters %v",
 			st.ID, to, voters)
-	case f.Snapshot:
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, retryDelay,
-			"shard %d: node %d is still receiving a snapshot; wait or choose another of the voters %v", st.ID, to, voters)
+	case f.Snapshot || st.Behind(f.Match):
+		return errCatchingUp(st, to)
 	case state != meta.Active:
 		return rpcerr.Invalid(
 			"shard %d: node %d is %s and cannot keep leadership; choose another node or run kvctl drain %d --undo",

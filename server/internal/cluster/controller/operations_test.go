@@ -47,4 +47,6 @@ func TestValidateTransfer(t *testing.T) {
 	for to, want := range map[uint64]kvdv1.ErrorDetail_Reason{3: notReady, 4: notReady, 5: invalid, 6: invalid} {
 		require.Equal(t, want, rpcerr.ReasonOf(validateTransfer(st, to, meta.Active)), "node %d", to)
 	}
+	st.PriorCommit = raft.MaxFollowerLag + 1
+	require.Equal(t, notReady, rpcerr.ReasonOf(validateTransfer(st, 2, meta.Active)), "node 2 lacks entries")
 }

@@ -66,7 +66,7 @@ func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 		// The planned membership change would take away this leader's own vote. The leader instead
 		// transfers leadership to a node that will remain a voter, and leaves the change to that node.
 		// If there is no such node, it proposes only the promotions, so that there will be one.
-		if to := transferee(st, func(id uint64) bool { return !slices.Contains(leaving, id) }); to != 0 {
+		if to := st.BestFollowerOf(func(id uint64) bool { return !slices.Contains(leaving, id) }); to != 0 {
 			return false, c.cfg.Host.Group(0).TransferLeader(ctx, to)
 		}
 		change.demote, change.remove = nil, nil
@@ -103,7 +103,7 @@ func (c *Controller) shedMetaLeadership(ctx context.Context) error {
 	if !st.Leading || (state != meta.Draining && state != meta.Decommissioning) {
 		return nil
 	}
-	to := transferee(st, func(id uint64) bool { return c.cfg.Registry.Find(id).GetState() == meta.Active })
+	to := st.BestFollowerOf(func(id uint64) bool { return c.cfg.Registry.Find(id).GetState() == meta.Active })
 	if to == 0 {
 		return nil
 	}
@@ -114,15 +114,6 @@ func (c *Controller) shedMetaLeadership(ctx context.Context) error {
 	}
 	c.cfg.Logger.Info("transferred meta group leadership because this node is draining", "to", uint64(to))
 	return nil
-}
-
-// transferee returns the follower to which leadership should be transferred, as ranked by
-// raft.Status.BestFollower among those that eligible accepts. It returns 0 if there is none.
-func transferee(st raft.Status, eligible func(uint64) bool) raft.NodeID {
-	st.Followers = slices.DeleteFunc(slices.Clone(st.Followers), func(f raft.FollowerProgress) bool {
-		return !eligible(uint64(f.Node))
-	})
-	return st.BestFollower()
 }
 
 // metaChange is one change to the meta group's membership. It either adds a learner, activates a

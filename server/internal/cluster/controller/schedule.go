@@ -107,11 +107,13 @@ func (v *view) plan(balance bool) placement.Result {
 func (v *view) placementInput() placement.Cluster {
 	c := placement.Cluster{Replication: v.replication}
 	alive := map[uint64]bool{}
+	catchingUp := v.catchingUp()
 	for _, r := range v.nodes {
 		if r.GetState() == meta.Removed || r.GetState() == meta.Joining {
 			continue
 		}
 		n := placement.Node{ID: r.GetNodeId(), Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost()}
+		n.CatchingUp = slices.Contains(catchingUp, n.ID)
 		if !v.healthy(n.ID) {
 			n.State = placement.Draining
 			n.LeadersOnly = v.shedsLeadersOnly(n.ID)
@@ -197,13 +199,15 @@ func (v *view) stalled(s *shard, target uint64) bool {
 // has finished. A move can take hours, and a leader with a full disk would reject writes for that
 // long.
 func (v *view) urgentTransfers() (transfers []placement.Transfer) {
+	catchingUp := v.catchingUp()
+	mayLead := func(node uint64) bool { return v.healthy(node) && !slices.Contains(catchingUp, node) }
 	for _, s := range v.movingShards() {
 		urgent := v.shedsLeadersOnly(s.leader) || v.shortOfSpace(s.leader)
 		if !urgent || len(s.reported.GetVotersOutgoing()) > 0 || len(transfers) == limits.Transfers {
 			continue
 		}
 		voters := s.reported.GetVoters()
-		if i := slices.IndexFunc(voters, v.healthy); i >= 0 {
+		if i := slices.IndexFunc(voters, mayLead); i >= 0 {
 			transfers = append(transfers, placement.Transfer{Shard: s.number, From: s.leader, To: voters[i]})
 		}
 	}

@@ -101,6 +101,50 @@ func TestSchedule(t *testing.T) {
 	}
 }
 
+// Node 3 has returned and leads nothing. Whatever the reason for a transfer, it gets none while any
+// of its replicas is behind.
+func TestScheduleWaitsForCatchUp(t *testing.T) {
+	lags := func(learners ...uint64) *kvdv1.ReplicaStats {
+		return &kvdv1.ReplicaStats{Report: &kvdv1.ShardReport{Learners: learners}, Lagging: ids(3)}
+	}
+	for name, tc := range map[string]struct {
+		reporter uint64
+		replica  *kvdv1.ReplicaStats
+		eligible bool
+	}{
+		"caught up":               {reporter: 3, replica: &kvdv1.ReplicaStats{}, eligible: true},
+		"a voter lacks entries":   {reporter: 2, replica: lags()},
+		"a replica is applying":   {reporter: 3, replica: &kvdv1.ReplicaStats{Applying: true}},
+		"a learner lacks entries": {reporter: 2, replica: lags(3), eligible: true},
+	} {
+		for reason, setup := range map[string]func(*view){
+			"balance": func(*view) {},
+			"drain":   func(v *view) { v.nodes[0].State, v.nodes[0].LeadersOnly = meta.Draining, true },
+			"full disk during a move": func(v *view) {
+				v.stats[1].ReadOnly = true
+				for _, s := range v.shards {
+					s.desired = ids(2, 3)
+				}
+			},
+		} {
+			t.Run(name+"/"+reason, func(t *testing.T) {
+				v := newTestView(3)
+				for i := range uint64(6) {
+					v.addShard(1+i%2, ids(3, 2, 1))
+				}
+				v.stats[tc.reporter].Replicas = []*kvdv1.ReplicaStats{tc.replica}
+				setup(v)
+				transfers := v.schedule(true).transfers
+				toReturned := slices.ContainsFunc(transfers, func(t placement.Transfer) bool { return t.To == 3 })
+				require.Equal(t, tc.eligible, toReturned)
+				if reason != "balance" {
+					require.NotEmpty(t, transfers, "node 2 can take the leaders")
+				}
+			})
+		}
+	}
+}
+
 func TestScheduleBalancesOnlyIfEnabled(t *testing.T) {
 	v := newTestView(4)
 	for range 8 {

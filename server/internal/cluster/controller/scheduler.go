@@ -77,7 +77,7 @@ func (c *Controller) scheduleOnce(ctx context.Context) (busy bool, err error) {
 	// If there is nothing to do, return before confirming leadership with a quorum, which would
 	// wake the idle (quiesced) meta group each time the scheduler runs.
 	if d.empty() && len(v.removable(c.metaStatus().Conf)) == 0 {
-		busy = len(v.movingShards()) > 0
+		busy = len(v.movingShards()) > 0 || len(v.catchingUp()) > 0
 		if !busy {
 			c.rebalances.Add(-requests)
 		}

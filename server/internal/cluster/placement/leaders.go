@@ -30,6 +30,9 @@ func (s *state) mayTransfer() bool {
 	return s.limits.Transfers == 0 || len(s.transfers) < s.limits.Transfers
 }
 
+// mayLead reports whether the leadership of sh may be transferred to n, one of its active voters.
+func (s *state) mayLead(sh *shard, n int) bool { return n != sh.leader && !s.nodes[n].CatchingUp }
+
 // transfer plans a leadership transfer of sh.
 func (s *state) transfer(leads leaderCounts, sh *shard, to int, format string, args ...any) {
 	leads[sh.leader]--
@@ -58,7 +61,8 @@ func (s *state) evacuateLeaders(leads leaderCounts) {
 		}
 		to := -1
 		for _, n := range sh.active {
-			if n != sh.leader && s.nodes[n].ID != leaves[sh.ID] && (to < 0 || leads.addCost(s, n) < leads.addCost(s, to)) {
+			eligible := s.mayLead(sh, n) && s.nodes[n].ID != leaves[sh.ID]
+			if eligible && (to < 0 || leads.addCost(s, n) < leads.addCost(s, to)) {
 				to = n
 			}
 		}
@@ -124,7 +128,7 @@ func (s *state) transferGraph() [][]step {
 			continue
 		}
 		for _, n := range sh.active {
-			if n != sh.leader && !slices.ContainsFunc(graph[sh.leader], func(st step) bool { return st.to == n }) {
+			if s.mayLead(sh, n) && !slices.ContainsFunc(graph[sh.leader], func(st step) bool { return st.to == n }) {
 				graph[sh.leader] = append(graph[sh.leader], step{sh, n})
 			}
 		}

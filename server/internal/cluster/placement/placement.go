@@ -39,6 +39,8 @@ type Node struct {
 	// LeadersOnly makes a draining node give up only its leadership of shards, for example to
 	// prepare for a restart. The node keeps its replicas but receives no new ones.
 	LeadersOnly bool
+	// CatchingUp prevents the node from receiving leaders. It keeps those that it has.
+	CatchingUp bool
 	// Weight is the node's share of the load relative to the other nodes'; 0 means 1.
 	Weight uint32
 	// Full prevents the node from receiving new replicas, even empty ones.

@@ -203,11 +203,11 @@ func (m *Monitor) transferLeadership(ctx context.Context, peers map[uint64]*kvdv
 	defer transfers.Wait()
 	for _, g := range m.groups() {
 		st := g.Status()
-		st.Followers = slices.DeleteFunc(slices.Clone(st.Followers), func(f raft.FollowerProgress) bool {
-			peer := peers[uint64(f.Node)]
-			return peer == nil || peer.GetDamaged() || !st.CaughtUp(uint64(f.Node))
+		to := st.BestFollowerOf(func(node uint64) bool {
+			peer := peers[node]
+			return peer != nil && !peer.GetDamaged() && st.CaughtUp(node)
 		})
-		if to := st.BestFollower(); to != 0 {
+		if to != 0 {
 			// Ignore a failed transfer, because Monitor.Run calls this function again.
 			transfers.Go(func() { _ = g.TransferLeader(ctx, to) })
 		}

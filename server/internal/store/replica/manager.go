@@ -222,14 +222,20 @@ func (m *Manager) ClearTornLog() {
 }
 
 // TransferLeadership transfers leadership of each group that this node leads to the most up-to-date
-// active voter; see BestFollower. It returns when all transfers have finished or ctx is done.
-func (m *Manager) TransferLeadership(ctx context.Context) {
+// active voter; see raft.Status.BestFollower. It returns when all transfers have finished or ctx is
+// done.
+//
+// The nodes in catchingUp are chosen only if there is no other. This node is about to stop, and an
+// election would take longer and might choose them too.
+func (m *Manager) TransferLeadership(ctx context.Context, catchingUp []uint64) {
+	caughtUp := func(node uint64) bool { return !slices.Contains(catchingUp, node) }
 	var wg sync.WaitGroup
 	var transferred, retained atomic.Int64
 	for g := range m.groups {
 		if st := g.Status(); st.Leading {
 			wg.Go(func() {
-				if to := st.BestFollower(); to != 0 && g.TransferLeader(ctx, to) == nil {
+				to := cmp.Or(st.BestFollowerOf(caughtUp), st.BestFollower())
+				if to != 0 && g.TransferLeader(ctx, to) == nil {
 					transferred.Add(1)
 				} else {
 					retained.Add(1)
@@ -436,10 +442,11 @@ func (m *Manager) Configuration(
 // go.
 func (m *Manager) Stats() (all []*kvdv1.ReplicaStats) {
 	for _, r := range m.All() {
-		stats := &kvdv1.ReplicaStats{Report: r.Report(), IsLeader: r.ServedTerm() != 0}
+		st := r.Raft.Status()
+		stats := &kvdv1.ReplicaStats{Report: r.Report(), IsLeader: r.ServedTerm() != 0, Applying: st.Behind(st.Applied)}
 		if stats.IsLeader {
 			stats.Copies = r.CopiesByNode()
-			stats.Lagging = r.Raft.Status().Lagging()
+			stats.Lagging = st.Lagging()
 		}
 		if stored, err := r.Store.Meta(); err == nil {
 			stats.Bytes = stored.Bytes
