@@ -153,6 +153,9 @@ type Querier interface {
 	// PostQuery starts a query and does not retain the query slice. The response is stored in
 	// b.Reads[0].Dst and its length in b.Reads[0].N; Region and Offset are ignored. If the response
 	// does not fit, the batch fails with ErrExhausted.
+	//
+	// The query may be held back until the connection's next Post or a call of b.Wait, so that it
+	// shares a write with the READ that confirms it.
 	PostQuery(b *Batch, query []byte)
 }
 

@@ -53,6 +53,8 @@ type work struct {
 	b   *rdma.Batch
 	err error // first error in any frame; owned by the goroutine reading the socket
 
+	query bool // the request may not have been flushed; see rdma.Querier
+
 	// These fields are guarded by sender.mu.
 	flags  uint8       // of the batch's frames
 	unsent []rdma.Read // the READs that have no frame yet
@@ -220,8 +222,8 @@ func (c *conn) checkReads(reads []rdma.Read) error {
 	return nil
 }
 
-// start queues a batch and flushes it unless another goroutine is flushing. The query argument is
-// the request for a server-side lookup, or nil for a batch of READs.
+// start queues a batch. The query argument is the request for a server-side lookup, or nil for a
+// batch of READs, which start also flushes unless another goroutine is flushing.
 func (c *conn) start(b *rdma.Batch, query []byte) {
 	w, ok := b.Work.(*work)
 	if !ok {
@@ -231,6 +233,7 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 	w.c = c
 	w.b = b
 	w.err = nil
+	w.query = query != nil
 	if n := c.outstanding.Add(1); n > int64(c.in.p.MaxInFlight) {
 		c.outstanding.Add(-1)
 		b.Complete(fmt.Errorf("%w: tcp: too many batches in flight (%d); reduce concurrency or raise MaxInFlight",
@@ -246,6 +249,13 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 		return
 	}
 	// The batch may complete at any time now, so b and w must not be accessed.
+	if query == nil {
+		c.posted(flusher)
+	}
+}
+
+// posted flushes the queued requests if the caller has become the flusher.
+func (c *conn) posted(flusher bool) {
 	morePostsExpected := c.send.morePostsExpected()
 	if flusher {
 		if morePostsExpected {

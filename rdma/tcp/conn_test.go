@@ -430,3 +430,26 @@ func TestFenceOrdersLargeReads(t *testing.T) {
 	require.NoError(t, r.domain.Deregister(2))
 	require.NoError(t, m.Free())
 }
+
+// A query leaves in one write with the READ that follows it, and alone if it is waited for first.
+func TestQuerySharesWrite(t *testing.T) {
+	r := newRig(t, Provider{}, 4096)
+	post := func() *rdma.Batch {
+		b := newBatch(rdma.Read{Dst: make([]byte, 64)})
+		r.conn.PostQuery(b, []byte("any answer will do"))
+		return b
+	}
+	query := post()
+	r.conn.send.mu.Lock()
+	unsent := len(r.conn.send.mu.buf)
+	r.conn.send.mu.Unlock()
+	require.NotZero(t, unsent)
+
+	read := newBatch(rdma.Read{Region: 1, Dst: make([]byte, 8)})
+	r.conn.Post(read)
+	require.NoError(t, await(t, read))
+	require.True(t, query.Completed(), "the query precedes the READ")
+	require.NoError(t, query.Err())
+
+	require.NoError(t, await(t, post()))
+}

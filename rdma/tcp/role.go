@@ -77,6 +77,9 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		return
 	}
 	defer w.claimed.Store(false)
+	if w.query {
+		c.posted(c.send.claimFlush())
+	}
 	now, deadline := time.Now(), time.Time{}
 	if limit > 0 {
 		deadline = now.Add(limit)

@@ -90,7 +90,7 @@ func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 		s.mu.buf = appendQuery(s.mu.buf, s.mu.seq, limit, query)
 		s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, reads: reads[:1], query: true, last: true})
 		s.mu.seq++
-		return s.claimFlushLocked(), nil
+		return false, nil
 	}
 	w.flags = flagUnordered
 	w.unsent = reads
@@ -146,6 +146,12 @@ func (s *sender) releaseLocked() {
 			s.mu.held = slices.Delete(s.mu.held, 0, 1)
 		}
 	}
+}
+
+func (s *sender) claimFlush() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.claimFlushLocked()
 }
 
 // claimFlushLocked reports whether the caller has become responsible for writing to the socket.

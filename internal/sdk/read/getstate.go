@@ -199,15 +199,7 @@ func (g *getState) readOne(
 // use nextAttempt before retrying.
 func (g *getState) awaitDirect(ctx context.Context, s *session.Session, limit time.Duration) reason {
 	if !g.direct.Completed() && !g.direct.Wait(ctx, limit) {
-		g.posted = true
-		g.refs.Add(1)
-		done := func() {
-			s.DrainAbandonedBatch(&g.direct, g.bytes)
-			g.unref()
-		}
-		if !g.reader.cluster.Go(done) {
-			done() // does not block for long: the Client is closing, which aborts the batch
-		}
+		g.abandonDirect(s)
 		return reasonSlow
 	}
 	err := g.direct.Err()
@@ -217,6 +209,22 @@ func (g *getState) awaitDirect(ctx context.Context, s *session.Session, limit ti
 	}
 	s.ReadFailed(err)
 	return readError(err)
+}
+
+// abandonDirect leaves g.direct to a background goroutine if it is still in flight.
+func (g *getState) abandonDirect(s *session.Session) {
+	if g.direct.Completed() {
+		return
+	}
+	g.posted = true
+	g.refs.Add(1)
+	done := func() {
+		s.DrainAbandonedBatch(&g.direct, g.bytes)
+		g.unref()
+	}
+	if !g.reader.cluster.Go(done) {
+		done() // does not block for long: the Client is closing, which aborts the batch
+	}
 }
 
 // readError maps a batch error to the reason why the read attempt failed.

@@ -129,15 +129,17 @@ func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v
 	g, s := r.g, rt.Leader
 	g.postQuery(s, info.Table, r.Options)
 	g.begin(rt, layout.Place{}, nil)
-	g.requestVoters(rt, rt.Self)
+	// Wait for the records first. The answer precedes the leader's, and this get may have to finish a
+	// batch that others are queued behind.
+	if why := r.confirm(rt, info.TableGen); why != reasonNone {
+		g.abandonDirect(s)
+		return r.fail(why), true
+	}
 	a, why := g.awaitQuery(r.ctx, s)
 	switch {
 	case why == reasonTooLong:
 		return failed, false
 	case why != reasonNone:
-		return r.fail(why), true
-	}
-	if why := r.confirm(rt, info.TableGen); why != reasonNone {
 		return r.fail(why), true
 	}
 	switch a.Kind {

@@ -25,6 +25,9 @@ const (
 	// maxRouteRetriesStale replaces maxRouteRetries for Stale reads, which gRPC can serve without
 	// a leader.
 	maxRouteRetriesStale = 1
+	// getsByKey is the number of locations in a row that must prove current before gets rely on them
+	// again.
+	getsByKey = 16
 )
 
 // readCall holds the state of one Get across all of its attempts.
@@ -246,6 +249,9 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 		r.count.locationMisses.Add(1)
 		return r.attemptCold(rt)
 	}
+	if r.prefersKey(s, loc) {
+		return r.attemptByKey(rt, loc)
+	}
 	r.count.locationHits.Add(1)
 	if r.tooLarge(int(loc.Length)) {
 		return r.fail(reasonLargeValue)
@@ -266,8 +272,34 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	}
 	r.locations.Remove(g.hash, s.Epoch, loc)
 	r.count.retries[reasonMoved].Add(1)
+	if s.Query != nil {
+		r.byKey.Store(getsByKey)
+	}
 	r.g = g.nextAttempt()
 	return r.attemptCold(rt)
+}
+
+// prefersKey reports whether to look the key up although its location is known.
+//
+// A server-side lookup takes one round trip, like the READ of a current location, whereas an outdated
+// location takes two. Lookups are therefore better while other clients overwrite the keys. Otherwise
+// READs are, because concurrent gets send them as one request.
+func (r *readCall) prefersKey(s *session.Session, loc loccache.Location) bool {
+	return s.Query != nil && loc.Length <= defaultQueryResponse-layout.AnswerHeaderSize && r.byKey.Load() > 0
+}
+
+// attemptByKey looks the key up, and notes whether its known location would have served.
+func (r *readCall) attemptByKey(rt *session.Route, loc loccache.Location) verdict {
+	v := r.attemptCold(rt)
+	switch {
+	case v == present && r.object.Version == loc.Version:
+		r.byKey.Add(-1)
+	case v == present:
+		r.byKey.Store(getsByKey)
+	default:
+		r.locations.Remove(r.g.hash, rt.Leader.Epoch, loc)
+	}
+	return v
 }
 
 // attemptCold is like readCall.attempt for a key whose location is not known.

@@ -64,6 +64,37 @@ func TestQueryFindsNewRegion(t *testing.T) {
 	})
 }
 
+// While other clients overwrite a key, its gets ask by key and so need no second round trip. They
+// return to its location once that stays current.
+func TestOverwrittenKeysAreReadByKey(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{}, netOptions{query: true}, nil)
+		overwrite := func(value string) {
+			f.Put(theKey, value)
+			f.want(t, theKey, value)
+		}
+		overwrite("first")
+		overwrite("second")
+		const gets = 3 * getsByKey
+		s := f.during(func() {
+			for i := range gets {
+				overwrite(strconv.Itoa(i))
+			}
+		})
+		require.EqualValues(t, gets, s.Queries)
+		require.EqualValues(t, gets, s.Confirmations)
+		require.Empty(t, s.Retries)
+
+		s = f.during(func() {
+			for range gets {
+				f.want(t, theKey, strconv.Itoa(gets-1))
+			}
+		})
+		require.EqualValues(t, getsByKey, s.Queries)
+		require.EqualValues(t, gets-getsByKey, s.ObjectReads)
+	})
+}
+
 // scenario is a change to the cluster that a client with a warm cache must handle.
 type scenario struct {
 	name  string

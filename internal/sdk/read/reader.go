@@ -11,6 +11,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
@@ -109,6 +110,10 @@ type Reader struct {
 	scheduler batchScheduler
 	getStates sync.Pool // of *getState
 	count     counters
+
+	// byKey is the number of gets that will ask by key although they know a location; see
+	// readCall.prefersKey.
+	byKey atomic.Int32
 }
 
 // NewReader returns a Reader that can be used until the cluster is closed.
