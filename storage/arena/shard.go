@@ -308,6 +308,20 @@ func (s *Shard) Header(key []byte) (head layout.HeaderInfo, ok bool) {
 	return b.header(), true
 }
 
+// Absent reports whether the index proves that a key exists neither in memory nor in the engine, as it
+// would to a one-sided reader. The caller must exclude concurrent writes of the key.
+func (s *Shard) Absent(key []byte) bool {
+	h := s.hash(key)
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	t := s.table
+	if t == nil || s.hidden || t.incomplete(h.HomeBucket(t.Buckets)) {
+		return false
+	}
+	_, _, found := t.find(s.n, h, key)
+	return !found
+}
+
 func (s *Shard) findLocked(h layout.KeyHash, key []byte) (block, bool) {
 	if s.table == nil || s.hidden {
 		return block{}, false

@@ -160,6 +160,17 @@ func (b *Batch) Assume(namespace uint32, key []byte, v Value, size int) {
 	}
 }
 
+// AssumeAbsent is like Assume for a key that does not exist.
+func (b *Batch) AssumeAbsent(namespace uint32, key []byte) {
+	if b.usable() != nil {
+		return
+	}
+	raw := b.kvKey(namespace, key)
+	if _, ok := b.known[string(raw)]; !ok {
+		b.known[string(raw)] = knownValue{}
+	}
+}
+
 // lookup returns the metadata of the value stored under an encoded key, without reading the value's
 // data.
 func (b *Batch) lookup(raw []byte) (knownValue, error) {

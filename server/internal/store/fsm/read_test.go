@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -129,6 +130,44 @@ func TestNonResidentKeys(t *testing.T) {
 	r.crash()
 	check()
 	require.Greater(t, missing, keys/2)
+}
+
+// Writes take a key's previous state from the arena if they can. A replica with little memory must
+// still reach the same results and state as one that has every key in memory.
+func TestWritesDoNotDependOnMemory(t *testing.T) {
+	const keys, writes = 300, 3000
+	small, large := newFixture(t, smallLimits, tinyArena), newFixture(t, smallLimits, 16<<20)
+	rng := rand.New(rand.NewPCG(1, 2))
+	stored := map[string]bool{}
+	for i := range writes {
+		key := fmt.Sprint("key", rng.IntN(keys))
+		op := put(1, key, bigValue(i))
+		cmd, want := putCommand(1, op), applied
+		switch rng.IntN(4) {
+		case 0:
+			cmd = deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: []byte(key)})
+			if !stored[key] {
+				want = kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND
+			}
+		case 1:
+			op.Precondition = &kvdv1.Precondition{IfAbsent: true}
+			if stored[key] {
+				want = kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT
+			}
+		case 2:
+			op.Value = make([]byte, layout.BulkSize) // which a follower keeps only on disk
+		}
+		stored[key] = cmd.GetPut() != nil
+		for _, r := range []*fixture{small, large} {
+			require.Equal(t, want, r.applyOne(cmd).(WriteResult).Outcome, "write %d of %s", i, key)
+		}
+		if i%1000 == 500 {
+			require.NoError(t, small.eng.Flush())
+			small.crash()
+		}
+	}
+	require.Equal(t, large.items(), small.items())
+	require.Equal(t, large.shard.Usage(1), small.shard.Usage(1))
 }
 
 // Expiry and deletion also remove keys that are not in the arena.

@@ -351,13 +351,7 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 // put stores op's value unless its precondition fails or the key is immutable. In a namespace that
 // writes to an origin, it also queues the value for upload.
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
-	// A key's metadata is much cheaper to look up in memory than on disk.
-	if sp := s.Space(op.GetNamespaceId()); sp != nil && mayAssumeFromArena(op.GetKey()) {
-		if h, ok := sp.Header(op.GetKey()); ok && h.AttributesLen == 0 {
-			b.Assume(op.GetNamespaceId(), op.GetKey(),
-				engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
-		}
-	}
+	s.assumeFromArena(b, op.GetNamespaceId(), op.GetKey())
 	old, stored, live, err := currentValue(b, op, now)
 	if err != nil {
 		return WriteResult{}, err
@@ -399,16 +393,31 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	return s.store(b, index, op.GetNamespaceId(), op.GetKey(), v)
 }
 
-// mayAssumeFromArena reports whether a put may read the key's previous metadata from the value's
-// header in memory instead of from disk. It may not if a test has enabled EngineAhead, a deliberate
-// bug that leaves memory stale and is meant to affect only readers.
+// assumeFromArena tells the batch what the arena knows about a key, which is much cheaper than the
+// batch's own lookup on disk.
+func (s *Shard) assumeFromArena(b *engine.Batch, namespace uint32, key []byte) {
+	sp := s.Space(namespace)
+	if sp == nil || !mayAssumeFromArena(key) {
+		return
+	}
+	switch h, resident := sp.Header(key); {
+	case resident && h.AttributesLen == 0:
+		b.Assume(namespace, key, engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
+	case !resident && sp.Absent(key):
+		b.AssumeAbsent(namespace, key)
+	}
+}
+
+// mayAssumeFromArena reports whether a write may learn the key's previous state from memory instead
+// of from disk. It may not if a test has enabled a deliberate bug that makes memory wrong and is meant
+// to affect only readers.
 //
-// The header lacks the value's modification time and digest. If the put fails its precondition, the
-// batch keeps that incomplete metadata for later log entries. Keys that are uploaded to an origin
-// must therefore be read from disk: evicting such a key writes its metadata back, and would lose
-// both fields.
+// An object's header lacks the value's modification time and digest. If the write fails its
+// precondition, the batch keeps that incomplete metadata for later log entries. Keys that are uploaded
+// to an origin must therefore be read from disk: evicting such a key writes its metadata back, and
+// would lose both fields.
 func mayAssumeFromArena(key []byte) bool {
-	return !layout.IsWriteBackKey(key) && !chaos.Broken(chaos.EngineAhead)
+	return !layout.IsWriteBackKey(key) && !chaos.Broken(chaos.EngineAhead) && !chaos.Broken(chaos.EvictUnmarked)
 }
 
 // store makes v visible to clients that read this node's memory, and adds it to the batch for the
@@ -456,6 +465,7 @@ func (s *Shard) publishDelete(sp *arena.Shard, key []byte, state layout.State) {
 }
 
 func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
+	s.assumeFromArena(b, op.GetNamespaceId(), op.GetKey())
 	old, _, live, err := currentValue(b, op, now)
 	if err != nil {
 		return WriteResult{}, err
