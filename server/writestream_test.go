@@ -96,6 +96,34 @@ func streamGoroutines(t testing.TB) int {
 	return bytes.Count(b.Bytes(), []byte(".(*writeStream).receive(")) + bytes.Count(b.Bytes(), []byte(".kvService.Write("))
 }
 
+// The puts and deletes of one message join one Raft batch, and so keep their order.
+func TestWriteStreamBatchesDeletes(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		const writes = 200
+		c := startAlone(t, 1)
+		_, err := c.put("other", "value", nil)
+		require.NoError(t, err)
+		stream, err := c.kv(0).Write(testContext(t))
+		require.NoError(t, err)
+		message := &kvdv1.WriteFrames{}
+		for id := uint64(1); id < writes; id += 2 {
+			remove := &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("key")}
+			message.Frames = append(message.Frames,
+				&kvdv1.WriteFrame{Id: id, Op: &kvdv1.WriteFrame_Put{Put: putOf("key", "value")}},
+				&kvdv1.WriteFrame{Id: id + 1, Op: &kvdv1.WriteFrame_Delete{Delete: remove}})
+		}
+		require.NoError(t, stream.Send(message))
+		for received := 0; received < writes; {
+			results, err := stream.Recv()
+			require.NoError(t, err)
+			for _, r := range results.GetResults() {
+				requireApplied(t, r)
+				received++
+			}
+		}
+	})
+}
+
 // Streamed and unary writes return the same outcomes, codes, reasons and messages.
 func TestWriteStreamMatchesUnary(t *testing.T) {
 	virtual(t, func(t *testing.T) {

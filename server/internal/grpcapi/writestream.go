@@ -29,8 +29,8 @@ const (
 	framesField = 1
 )
 
-// writeStream serves one client's stream of writes. One goroutine proposes the puts of each message
-// as a batch, and the handler's goroutine sends the results that have accumulated.
+// writeStream serves one client's stream of writes. One goroutine proposes the writes of each
+// message as a batch, and the handler's goroutine sends the results that have accumulated.
 type writeStream struct {
 	srv    *Server
 	stream kvdv1.KV_WriteServer
@@ -223,12 +223,7 @@ func (w *writeStream) start(
 		w.complete(sw, resp, err)
 		life.Requests.Leave()
 	}
-	// Deletes, and puts that may have to wait for a storage quota or for uploads to the origin, run
-	// in their own goroutines so that they do not block the stream. All other puts join the Raft
-	// batch.
-	put := frame.GetPut()
-	ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId())
-	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetOrigin() != "" {
+	if w.mayBlock(frame) {
 		life.Go(func(context.Context) {
 			var resp *kvdv1.WriteResponse
 			err := w.srv.recoverPanic(kvdv1.KV_Write_FullMethodName, func() (err error) {
@@ -239,12 +234,27 @@ func (w *writeStream) start(
 		})
 		return nil
 	}
-	proposal, err := w.srv.backend().KV.StartPut(w.ctx, p, put, batch, done)
-	if err != nil {
+	var proposal *raft.Proposal
+	var err error
+	if put := frame.GetPut(); put != nil {
+		proposal, err = w.srv.backend().KV.StartPut(w.ctx, p, put, batch, done)
 		w.srv.auditDenial(w.ctx, p, kvdv1.KV_Put_FullMethodName, put, err)
+	} else {
+		proposal, err = w.srv.backend().KV.StartDelete(w.ctx, p, frame.GetDelete(), batch, done)
+		w.srv.auditDenial(w.ctx, p, kvdv1.KV_Delete_FullMethodName, frame.GetDelete(), err)
+	}
+	if err != nil {
 		done(nil, err)
 	}
 	return proposal
+}
+
+// mayBlock reports whether a write may have to wait for its namespace to become known, for a storage
+// quota or for uploads to the origin. It then needs its own goroutine, or it would block the stream.
+func (w *writeStream) mayBlock(frame *kvdv1.WriteFrame) bool {
+	put := frame.GetPut()
+	ns := w.srv.backend().Meta.Namespaces.ByID(cmp.Or(put.GetNamespaceId(), frame.GetDelete().GetNamespaceId()))
+	return ns == nil || ns.GetOrigin() != "" || (put != nil && ns.GetStorageQuotaBytes() != 0)
 }
 
 // execute performs one write and waits for it.

@@ -57,17 +57,24 @@ func (s *Service) StartPut(
 	if err != nil {
 		return nil, err
 	}
-	shard := s.ShardOf(op.GetKey())
-	cmd := putCommand(op, now)
+	return s.startWrite(b, op.GetKey(), putCommand(op, now), func(resp *kvdv1.WriteResponse, err error) {
+		release()
+		s.countPut(ns, size, resp)
+		done(resp, err)
+	})
+}
+
+// startWrite adds a command for the key's shard to b.
+func (s *Shards) startWrite(
+	b *raft.Batch, key []byte, cmd *kvdv1.Command, done func(*kvdv1.WriteResponse, error),
+) (*raft.Proposal, error) {
+	shard := s.ShardOf(key)
 	g, err := s.writableGroup(shard, cmd)
 	if err != nil {
 		return nil, err
 	}
 	return proposal.Add(b, s.life, shard, g, cmd, func(result any, index uint64, err error) {
-		release()
-		resp, err := s.writeResponse(shard, result, index, err)
-		s.countPut(ns, size, resp)
-		done(resp, err)
+		done(s.writeResponse(shard, result, index, err))
 	})
 }
 
@@ -193,15 +200,51 @@ func (s *Service) Delete(
 		return nil, err
 	}
 	defer release()
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	ns, cmd, err := s.checkDelete(ctx, p, req)
 	if err != nil {
 		return nil, err
 	}
+	return s.change(ctx, p, ns, cmd.GetDelete(), cmd)
+}
+
+// StartDelete is to Delete what StartPut is to Put.
+func (s *Service) StartDelete(
+	ctx context.Context, p auth.Principal, req *kvdv1.DeleteRequest, b *raft.Batch,
+	done func(*kvdv1.WriteResponse, error),
+) (_ *raft.Proposal, err error) {
+	release, err := s.admit(p, len(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			release()
+		}
+	}()
+	_, cmd, err := s.checkDelete(ctx, p, req)
+	if err != nil {
+		return nil, err
+	}
+	return s.startWrite(b, req.GetKey(), cmd, func(resp *kvdv1.WriteResponse, err error) {
+		release()
+		done(resp, err)
+	})
+}
+
+// checkDelete authorizes and validates a delete request, and returns its namespace and the command to
+// propose.
+func (s *Service) checkDelete(
+	ctx context.Context, p auth.Principal, req *kvdv1.DeleteRequest,
+) (*kvdv1.NamespaceInfo, *kvdv1.Command, error) {
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, nil, err
+	}
 	if req.GetPrecondition().GetIfAbsent() {
-		return nil, rpcerr.Invalid("a delete cannot be conditional on absence")
+		return nil, nil, rpcerr.Invalid("a delete cannot be conditional on absence")
 	}
 	if err := checkWriter(req.GetWriter()); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	op := &kvdv1.DeleteOp{
 		NamespaceId:  ns.GetId(),
@@ -218,20 +261,20 @@ func (s *Service) Delete(
 		op.Gateway = req.GetTimeline().GetGateway()
 		change := &kvdv1.Change{Key: req.GetKey(), Directory: req.GetDirectory(), Delete: true}
 		if err := s.checkLosses(ns, req.GetTimeline(), change); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		if err := checkDirectory(req.GetDirectory(), req.GetKey()); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		if err := s.checkLinks(ctx, ns, op.GetKey(), origin.DeleteChange); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
 		op.Directory = req.GetDirectory()
 		cmd.Format = fsm.WriteBackFormat
 	}
-	return s.change(ctx, p, ns, op, cmd)
+	return ns, cmd, nil
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal
