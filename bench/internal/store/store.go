@@ -21,6 +21,8 @@ const (
 	// manyProcesses have one caller each, like the workers of a data loader.
 	manyProcesses  = 16
 	preloadCallers = 64
+	// manyCallers share one client.
+	manyCallers = 256
 )
 
 // A comparison is a task, which kvd and its baselines run with the same workload.
@@ -55,7 +57,11 @@ var gets = []comparison{
 
 var puts = []comparison{
 	{task: "Put, 1 caller", workload: workload{Op: opPut, Processes: 1, Callers: 1}, baselines: []string{etcd}},
-	{task: "Put, 256 callers", workload: workload{Op: opPut, Processes: 1, Callers: 256}, baselines: []string{etcd}},
+	{
+		task:      "Put, 256 callers",
+		workload:  workload{Op: opPut, Processes: 1, Callers: manyCallers},
+		baselines: []string{etcd},
+	},
 }
 
 // Reads come first, so that compactions after the writes do not slow them down.
@@ -75,6 +81,7 @@ func ycsb(op operation, name string) comparison {
 
 type benchmark struct {
 	keys, rounds, waits int
+	missed              int
 	warmup, duration    time.Duration
 }
 
@@ -95,6 +102,7 @@ func Command() *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
+	harness.CountVar(flags, &b.missed, "missed", 100_000, "number of puts that a restarted node has missed")
 	harness.CountVar(flags, &b.keys, "keys", 10_000, "number of keys, with values of 1 KiB")
 	harness.CountVar(flags, &b.rounds, "rounds", 3, "number of measurements per system")
 	flags.DurationVar(&b.duration, "duration", time.Second, "duration of each measurement")
@@ -102,6 +110,8 @@ func Command() *cobra.Command {
 	harness.CountVar(flags, &b.waits, "waits", 50, "number of waits of each length")
 	return harness.Command(cmd,
 		b.scenario("get", "single gets against memcached, and batches against Valkey", gets),
+		harness.Scenario{Name: "disk", Summary: "batches of values that do not fit in memory", Run: b.disk},
+		harness.Scenario{Name: "restart", Summary: "the latency of puts while a node restarts", Run: b.restart},
 		b.scenario("put", "durable puts against etcd", puts),
 		b.scenario("ycsb", "mixes of gets and puts against etcd and Valkey", mixes),
 		harness.Scenario{Name: "wait", Summary: "from a put to its waiter's return, against etcd's watch", Run: b.wait})

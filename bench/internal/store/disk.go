@@ -1,0 +1,125 @@
+package store
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/internal/ops/devcluster"
+)
+
+// With the default number of keys, the disk scenario stores 20 MB, of which about two thirds fit in
+// the arena.
+const (
+	diskKeysFactor = 2
+	diskArena      = "--arena-size=16MiB"
+)
+
+// disk measures batches of values that do not all fit in the nodes' memory.
+func (b *benchmark) disk(ctx context.Context, r *harness.Run) error {
+	if err := r.RequireDisk(); err != nil {
+		return err
+	}
+	cluster, err := r.StartCluster(ctx, harness.Nodes, harness.Shards, diskArena)
+	if err != nil {
+		return err
+	}
+	w := workload{
+		Addresses: cluster.Endpoints(),
+		Op:        opPreload,
+		Callers:   manyCallers,
+		Batch:     batchSize,
+		Keys:      diskKeysFactor * b.keys,
+		Duration:  b.duration,
+	}
+	c, err := dialKVD(ctx, w)
+	if err != nil {
+		return err
+	}
+	defer c.(kvdConn).Close()
+	if err := newGenerator(w, c).preload(ctx); err != nil {
+		return err
+	}
+
+	w.Op, w.Callers = opGetMany, 1
+	g := newGenerator(w, c)
+	var rates, rpcs []float64
+	var keys, fallbacks float64
+	for i := range 1 + b.rounds {
+		before, err := countGets(ctx, cluster)
+		if err != nil {
+			return err
+		}
+		s, err := g.measure(ctx, round{Begin: time.Now(), Seed: uint64(harness.Seed + i)})
+		if err != nil {
+			return err
+		}
+		after, err := countGets(ctx, cluster)
+		if err != nil {
+			return err
+		}
+		if i == 0 {
+			continue // a warm-up, whose RPCs must not be counted
+		}
+		rates = append(rates, s.perSecond())
+		rpcs = append(rpcs, (after.rpcs-before.rpcs)/(s.Keys/batchSize))
+		keys += s.Keys
+		fallbacks += after.fallbacks - before.fallbacks
+	}
+	const task = "Get of 256 keys, some on disk, TCP, 1 caller"
+	result := r.Add(task, harness.KVD, "keys/s", rates...)
+	result.Details = map[string]float64{"% from disk": 100 * fallbacks / keys}
+	r.Add(task+": requests", harness.KVD, "RPCs", rpcs...)
+	return nil
+}
+
+// getCounts holds the RPCs for gets that a cluster has served, and the number of keys in them.
+type getCounts struct{ rpcs, fallbacks float64 }
+
+func countGets(ctx context.Context, cluster *devcluster.Cluster) (total getCounts, err error) {
+	for _, n := range cluster.Nodes() {
+		if err := total.addMetrics(ctx, n.Metrics); err != nil {
+			return total, fmt.Errorf("read the metrics of node %d: %w", n.ID, err)
+		}
+	}
+	return total, nil
+}
+
+func (c *getCounts) addMetrics(ctx context.Context, url string) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return err
+	}
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %s", url, resp.Status)
+	}
+	lines := bufio.NewScanner(resp.Body)
+	for lines.Scan() {
+		series, text, _ := strings.Cut(lines.Text(), "} ")
+		var sum *float64
+		switch {
+		case strings.HasPrefix(series, "kvd_rpc_total{") && strings.Contains(series, "kvd.v1.KV/Get"):
+			sum = &c.rpcs
+		case strings.HasPrefix(series, "kvd_fallback_gets_total{"):
+			sum = &c.fallbacks
+		default:
+			continue
+		}
+		value, err := strconv.ParseFloat(text, 64)
+		if err != nil {
+			return err
+		}
+		*sum += value
+	}
+	return lines.Err()
+}
