@@ -165,6 +165,7 @@ var (
 // but cannot use the session of a client.
 var allowedCallers = map[string][]string{
 	kvdv1.KV_Get_FullMethodName:         readers,
+	kvdv1.KV_GetMany_FullMethodName:     readers,
 	kvdv1.KV_List_FullMethodName:        readers,
 	kvdv1.KV_Put_FullMethodName:         writers,
 	kvdv1.Blobs_Abort_FullMethodName:    writers,
@@ -493,6 +494,8 @@ func callMethod(
 		_, err = nodes.WriteRecord(ctx, &kvdv1.WriteRecordRequest{})
 	case kvdv1.KV_Get_FullMethodName:
 		_, err = kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: k})
+	case kvdv1.KV_GetMany_FullMethodName:
+		_, err = kv.GetMany(ctx, &kvdv1.GetManyRequest{NamespaceId: namespace, Keys: []*kvdv1.GetManyRequest_Key{{Key: k}}})
 	case kvdv1.KV_List_FullMethodName:
 		_, err = kv.List(ctx, &kvdv1.ListRequest{NamespaceId: namespace, Shards: []uint32{1}})
 	case kvdv1.KV_Put_FullMethodName:

@@ -14,15 +14,17 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// listCalls runs f and returns the largest number of List requests that any node received meanwhile.
-func (c *testCluster) listCalls(f func()) int {
+func (c *testCluster) listCalls(f func()) int { return c.calls(kvdv1.KV_List_FullMethodName, f) }
+
+// calls runs f and returns the largest number of requests for a method that any node received meanwhile.
+func (c *testCluster) calls(method string, f func()) int {
 	count := func(n *Node) (calls int) {
 		families, err := n.metrics.registry.Gather()
 		require.NoError(c.t, err)
 		for _, family := range families {
 			for _, m := range family.GetMetric() {
 				for _, label := range m.GetLabel() {
-					if family.GetName() == "kvd_rpc_total" && label.GetValue() == kvdv1.KV_List_FullMethodName {
+					if family.GetName() == "kvd_rpc_total" && label.GetValue() == method {
 						calls += int(m.GetCounter().GetValue())
 					}
 				}

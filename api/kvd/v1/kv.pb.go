@@ -310,7 +310,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{21, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{23, 0}
 }
 
 type GetRequest struct {
@@ -589,6 +589,110 @@ func (x *GetResponse) GetManifest() []byte {
 	return nil
 }
 
+type GetManyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Keys          []*GetManyRequest_Key  `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"` // At most MaxGetManyKeys.
+	Consistency   Consistency            `protobuf:"varint,3,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetManyRequest) Reset() {
+	*x = GetManyRequest{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetManyRequest) ProtoMessage() {}
+
+func (x *GetManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetManyRequest.ProtoReflect.Descriptor instead.
+func (*GetManyRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *GetManyRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *GetManyRequest) GetKeys() []*GetManyRequest_Key {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *GetManyRequest) GetConsistency() Consistency {
+	if x != nil {
+		return x.Consistency
+	}
+	return Consistency_CONSISTENCY_UNSPECIFIED
+}
+
+type GetManyResponse struct {
+	state         protoimpl.MessageState            `protogen:"open.v1"`
+	Shards        map[uint32]*GetManyResponse_Shard `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetManyResponse) Reset() {
+	*x = GetManyResponse{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetManyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetManyResponse) ProtoMessage() {}
+
+func (x *GetManyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetManyResponse.ProtoReflect.Descriptor instead.
+func (*GetManyResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *GetManyResponse) GetShards() map[uint32]*GetManyResponse_Shard {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
 // Location is the address of an object in the responding node's memory. It is valid only while
 // boot_id and layout_gen are unchanged.
 type Location struct {
@@ -604,7 +708,7 @@ type Location struct {
 
 func (x *Location) Reset() {
 	*x = Location{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[3]
+	mi := &file_kvd_v1_kv_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -616,7 +720,7 @@ func (x *Location) String() string {
 func (*Location) ProtoMessage() {}
 
 func (x *Location) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[3]
+	mi := &file_kvd_v1_kv_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -629,7 +733,7 @@ func (x *Location) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Location.ProtoReflect.Descriptor instead.
 func (*Location) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Location) GetBootId() uint64 {
@@ -683,7 +787,7 @@ type Precondition struct {
 
 func (x *Precondition) Reset() {
 	*x = Precondition{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[4]
+	mi := &file_kvd_v1_kv_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -695,7 +799,7 @@ func (x *Precondition) String() string {
 func (*Precondition) ProtoMessage() {}
 
 func (x *Precondition) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[4]
+	mi := &file_kvd_v1_kv_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -708,7 +812,7 @@ func (x *Precondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Precondition.ProtoReflect.Descriptor instead.
 func (*Precondition) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Precondition) GetIfAbsent() bool {
@@ -752,7 +856,7 @@ type WriterStamp struct {
 
 func (x *WriterStamp) Reset() {
 	*x = WriterStamp{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[5]
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -764,7 +868,7 @@ func (x *WriterStamp) String() string {
 func (*WriterStamp) ProtoMessage() {}
 
 func (x *WriterStamp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[5]
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -777,7 +881,7 @@ func (x *WriterStamp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriterStamp.ProtoReflect.Descriptor instead.
 func (*WriterStamp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WriterStamp) GetWriterId() uint64 {
@@ -827,7 +931,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -839,7 +943,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -852,7 +956,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Timeline) GetClusterId() string {
@@ -934,7 +1038,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -946,7 +1050,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -959,7 +1063,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PutRequest) GetNamespaceId() uint32 {
@@ -1105,7 +1209,7 @@ type Increment struct {
 
 func (x *Increment) Reset() {
 	*x = Increment{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +1221,7 @@ func (x *Increment) String() string {
 func (*Increment) ProtoMessage() {}
 
 func (x *Increment) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1130,7 +1234,7 @@ func (x *Increment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Increment.ProtoReflect.Descriptor instead.
 func (*Increment) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Increment) GetDelta() int64 {
@@ -1154,7 +1258,7 @@ type CopySource struct {
 
 func (x *CopySource) Reset() {
 	*x = CopySource{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1166,7 +1270,7 @@ func (x *CopySource) String() string {
 func (*CopySource) ProtoMessage() {}
 
 func (x *CopySource) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1179,7 +1283,7 @@ func (x *CopySource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopySource.ProtoReflect.Descriptor instead.
 func (*CopySource) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CopySource) GetVersion() uint64 {
@@ -1218,7 +1322,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1230,7 +1334,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1243,7 +1347,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteRequest) GetNamespaceId() uint32 {
@@ -1305,7 +1409,7 @@ type WriteFrames struct {
 
 func (x *WriteFrames) Reset() {
 	*x = WriteFrames{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1317,7 +1421,7 @@ func (x *WriteFrames) String() string {
 func (*WriteFrames) ProtoMessage() {}
 
 func (x *WriteFrames) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1330,7 +1434,7 @@ func (x *WriteFrames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrames.ProtoReflect.Descriptor instead.
 func (*WriteFrames) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WriteFrames) GetFrames() []*WriteFrame {
@@ -1350,7 +1454,7 @@ type WriteResults struct {
 
 func (x *WriteResults) Reset() {
 	*x = WriteResults{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1362,7 +1466,7 @@ func (x *WriteResults) String() string {
 func (*WriteResults) ProtoMessage() {}
 
 func (x *WriteResults) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1375,7 +1479,7 @@ func (x *WriteResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResults.ProtoReflect.Descriptor instead.
 func (*WriteResults) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WriteResults) GetResults() []*WriteResult {
@@ -1401,7 +1505,7 @@ type WriteFrame struct {
 
 func (x *WriteFrame) Reset() {
 	*x = WriteFrame{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1517,7 @@ func (x *WriteFrame) String() string {
 func (*WriteFrame) ProtoMessage() {}
 
 func (x *WriteFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1530,7 @@ func (x *WriteFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrame.ProtoReflect.Descriptor instead.
 func (*WriteFrame) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WriteFrame) GetId() uint64 {
@@ -1499,7 +1603,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1615,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1628,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WriteResult) GetId() uint64 {
@@ -1575,7 +1679,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1587,7 +1691,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1600,7 +1704,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WriteResponse) GetOutcome() WriteOutcome {
@@ -1654,7 +1758,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1770,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1783,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListRequest) GetNamespaceId() uint32 {
@@ -1745,7 +1849,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1757,7 +1861,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1770,7 +1874,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListResponse) GetItems() []*ListResponse_Item {
@@ -1812,7 +1916,7 @@ type ItemError struct {
 
 func (x *ItemError) Reset() {
 	*x = ItemError{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1824,7 +1928,7 @@ func (x *ItemError) String() string {
 func (*ItemError) ProtoMessage() {}
 
 func (x *ItemError) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1837,7 +1941,7 @@ func (x *ItemError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemError.ProtoReflect.Descriptor instead.
 func (*ItemError) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ItemError) GetDetail() *ErrorDetail {
@@ -1863,7 +1967,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1875,7 +1979,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1888,7 +1992,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -1908,7 +2012,7 @@ type OpenWriterResponse struct {
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1920,7 +2024,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1933,7 +2037,7 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
@@ -1966,7 +2070,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[21]
+	mi := &file_kvd_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1978,7 +2082,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[21]
+	mi := &file_kvd_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1991,7 +2095,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -2022,6 +2126,113 @@ func (x *ErrorDetail) GetOriginCredentials() bool {
 	return false
 }
 
+type GetManyRequest_Key struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Fallback      string                 `protobuf:"bytes,2,opt,name=fallback,proto3" json:"fallback,omitempty"` // See GetRequest.fallback.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetManyRequest_Key) Reset() {
+	*x = GetManyRequest_Key{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetManyRequest_Key) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetManyRequest_Key) ProtoMessage() {}
+
+func (x *GetManyRequest_Key) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetManyRequest_Key.ProtoReflect.Descriptor instead.
+func (*GetManyRequest_Key) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{3, 0}
+}
+
+func (x *GetManyRequest_Key) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *GetManyRequest_Key) GetFallback() string {
+	if x != nil {
+		return x.Fallback
+	}
+	return ""
+}
+
+// Shard answers the first of a shard's keys, in the order of the request. The node leaves the
+// others out if the response is full or the deadline is near. A response has at least one value
+// or error.
+type GetManyResponse_Shard struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Values        []*GetResponse         `protobuf:"bytes,1,rep,name=values,proto3" json:"values,omitempty"`
+	Error         *ItemError             `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"` // Why the next key could not be read, if it was tried.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetManyResponse_Shard) Reset() {
+	*x = GetManyResponse_Shard{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetManyResponse_Shard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetManyResponse_Shard) ProtoMessage() {}
+
+func (x *GetManyResponse_Shard) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetManyResponse_Shard.ProtoReflect.Descriptor instead.
+func (*GetManyResponse_Shard) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{4, 0}
+}
+
+func (x *GetManyResponse_Shard) GetValues() []*GetResponse {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+func (x *GetManyResponse_Shard) GetError() *ItemError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
 type ListResponse_Item struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -2042,7 +2253,7 @@ type ListResponse_Item struct {
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[22]
+	mi := &file_kvd_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2054,7 +2265,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[22]
+	mi := &file_kvd_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2067,7 +2278,7 @@ func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse_Item.ProtoReflect.Descriptor instead.
 func (*ListResponse_Item) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19, 0}
 }
 
 func (x *ListResponse_Item) GetKey() []byte {
@@ -2179,7 +2390,22 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	" \x01(\fR\x06digest\x12!\n" +
 	"\fchunk_length\x18\x14 \x01(\rR\vchunkLength\x12&\n" +
 	"\x0fchunk_in_memory\x18\x15 \x01(\bR\rchunkInMemory\x12\x1a\n" +
-	"\bmanifest\x18\x1e \x01(\fR\bmanifest\"\x8a\x01\n" +
+	"\bmanifest\x18\x1e \x01(\fR\bmanifest\"\xcf\x01\n" +
+	"\x0eGetManyRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12.\n" +
+	"\x04keys\x18\x02 \x03(\v2\x1a.kvd.v1.GetManyRequest.KeyR\x04keys\x125\n" +
+	"\vconsistency\x18\x03 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x1a3\n" +
+	"\x03Key\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1a\n" +
+	"\bfallback\x18\x02 \x01(\tR\bfallback\"\x87\x02\n" +
+	"\x0fGetManyResponse\x12;\n" +
+	"\x06shards\x18\x01 \x03(\v2#.kvd.v1.GetManyResponse.ShardsEntryR\x06shards\x1a]\n" +
+	"\x05Shard\x12+\n" +
+	"\x06values\x18\x01 \x03(\v2\x13.kvd.v1.GetResponseR\x06values\x12'\n" +
+	"\x05error\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x1aX\n" +
+	"\vShardsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x123\n" +
+	"\x05value\x18\x02 \x01(\v2\x1d.kvd.v1.GetManyResponse.ShardR\x05value:\x028\x01\"\x8a\x01\n" +
 	"\bLocation\x12\x17\n" +
 	"\aboot_id\x18\x01 \x01(\x04R\x06bootId\x12\x1d\n" +
 	"\n" +
@@ -2376,9 +2602,10 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
 	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_INCOMPLETE\x10*\x12\x1d\n" +
-	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<2\x81\x03\n" +
+	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<2\xbd\x03\n" +
 	"\x02KV\x12.\n" +
-	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x120\n" +
+	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x12:\n" +
+	"\aGetMany\x12\x16.kvd.v1.GetManyRequest\x1a\x17.kvd.v1.GetManyResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
 	"\x06Delete\x12\x15.kvd.v1.DeleteRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
 	"\x05Write\x12\x13.kvd.v1.WriteFrames\x1a\x14.kvd.v1.WriteResults(\x010\x01\x121\n" +
@@ -2400,83 +2627,96 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_kvd_v1_kv_proto_goTypes = []any{
-	(Consistency)(0),           // 0: kvd.v1.Consistency
-	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
-	(ErrorDetail_Reason)(0),    // 2: kvd.v1.ErrorDetail.Reason
-	(*GetRequest)(nil),         // 3: kvd.v1.GetRequest
-	(*ByteRange)(nil),          // 4: kvd.v1.ByteRange
-	(*GetResponse)(nil),        // 5: kvd.v1.GetResponse
-	(*Location)(nil),           // 6: kvd.v1.Location
-	(*Precondition)(nil),       // 7: kvd.v1.Precondition
-	(*WriterStamp)(nil),        // 8: kvd.v1.WriterStamp
-	(*Timeline)(nil),           // 9: kvd.v1.Timeline
-	(*PutRequest)(nil),         // 10: kvd.v1.PutRequest
-	(*Increment)(nil),          // 11: kvd.v1.Increment
-	(*CopySource)(nil),         // 12: kvd.v1.CopySource
-	(*DeleteRequest)(nil),      // 13: kvd.v1.DeleteRequest
-	(*WriteFrames)(nil),        // 14: kvd.v1.WriteFrames
-	(*WriteResults)(nil),       // 15: kvd.v1.WriteResults
-	(*WriteFrame)(nil),         // 16: kvd.v1.WriteFrame
-	(*WriteResult)(nil),        // 17: kvd.v1.WriteResult
-	(*WriteResponse)(nil),      // 18: kvd.v1.WriteResponse
-	(*ListRequest)(nil),        // 19: kvd.v1.ListRequest
-	(*ListResponse)(nil),       // 20: kvd.v1.ListResponse
-	(*ItemError)(nil),          // 21: kvd.v1.ItemError
-	(*OpenWriterRequest)(nil),  // 22: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil), // 23: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),        // 24: kvd.v1.ErrorDetail
-	(*ListResponse_Item)(nil),  // 25: kvd.v1.ListResponse.Item
-	nil,                        // 26: kvd.v1.ListResponse.ErrorsEntry
-	(*LockRequest)(nil),        // 27: kvd.v1.LockRequest
-	(*LockResponse)(nil),       // 28: kvd.v1.LockResponse
+	(Consistency)(0),              // 0: kvd.v1.Consistency
+	(WriteOutcome)(0),             // 1: kvd.v1.WriteOutcome
+	(ErrorDetail_Reason)(0),       // 2: kvd.v1.ErrorDetail.Reason
+	(*GetRequest)(nil),            // 3: kvd.v1.GetRequest
+	(*ByteRange)(nil),             // 4: kvd.v1.ByteRange
+	(*GetResponse)(nil),           // 5: kvd.v1.GetResponse
+	(*GetManyRequest)(nil),        // 6: kvd.v1.GetManyRequest
+	(*GetManyResponse)(nil),       // 7: kvd.v1.GetManyResponse
+	(*Location)(nil),              // 8: kvd.v1.Location
+	(*Precondition)(nil),          // 9: kvd.v1.Precondition
+	(*WriterStamp)(nil),           // 10: kvd.v1.WriterStamp
+	(*Timeline)(nil),              // 11: kvd.v1.Timeline
+	(*PutRequest)(nil),            // 12: kvd.v1.PutRequest
+	(*Increment)(nil),             // 13: kvd.v1.Increment
+	(*CopySource)(nil),            // 14: kvd.v1.CopySource
+	(*DeleteRequest)(nil),         // 15: kvd.v1.DeleteRequest
+	(*WriteFrames)(nil),           // 16: kvd.v1.WriteFrames
+	(*WriteResults)(nil),          // 17: kvd.v1.WriteResults
+	(*WriteFrame)(nil),            // 18: kvd.v1.WriteFrame
+	(*WriteResult)(nil),           // 19: kvd.v1.WriteResult
+	(*WriteResponse)(nil),         // 20: kvd.v1.WriteResponse
+	(*ListRequest)(nil),           // 21: kvd.v1.ListRequest
+	(*ListResponse)(nil),          // 22: kvd.v1.ListResponse
+	(*ItemError)(nil),             // 23: kvd.v1.ItemError
+	(*OpenWriterRequest)(nil),     // 24: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil),    // 25: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),           // 26: kvd.v1.ErrorDetail
+	(*GetManyRequest_Key)(nil),    // 27: kvd.v1.GetManyRequest.Key
+	(*GetManyResponse_Shard)(nil), // 28: kvd.v1.GetManyResponse.Shard
+	nil,                           // 29: kvd.v1.GetManyResponse.ShardsEntry
+	(*ListResponse_Item)(nil),     // 30: kvd.v1.ListResponse.Item
+	nil,                           // 31: kvd.v1.ListResponse.ErrorsEntry
+	(*LockRequest)(nil),           // 32: kvd.v1.LockRequest
+	(*LockResponse)(nil),          // 33: kvd.v1.LockResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
 	4,  // 1: kvd.v1.GetRequest.range:type_name -> kvd.v1.ByteRange
-	6,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
-	7,  // 3: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
-	8,  // 4: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
-	11, // 5: kvd.v1.PutRequest.increment:type_name -> kvd.v1.Increment
-	12, // 6: kvd.v1.PutRequest.source:type_name -> kvd.v1.CopySource
-	9,  // 7: kvd.v1.PutRequest.timeline:type_name -> kvd.v1.Timeline
-	7,  // 8: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
-	8,  // 9: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
-	9,  // 10: kvd.v1.DeleteRequest.timeline:type_name -> kvd.v1.Timeline
-	16, // 11: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
-	17, // 12: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
-	10, // 13: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
-	13, // 14: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
-	18, // 15: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	24, // 16: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
-	1,  // 17: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	6,  // 18: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 19: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	25, // 20: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	26, // 21: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
-	24, // 22: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
-	2,  // 23: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	21, // 24: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	3,  // 25: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	10, // 26: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	13, // 27: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	14, // 28: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	19, // 29: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	22, // 30: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	27, // 31: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
-	5,  // 32: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	18, // 33: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	18, // 34: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	15, // 35: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	20, // 36: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	23, // 37: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	28, // 38: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
-	32, // [32:39] is the sub-list for method output_type
-	25, // [25:32] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	8,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
+	27, // 3: kvd.v1.GetManyRequest.keys:type_name -> kvd.v1.GetManyRequest.Key
+	0,  // 4: kvd.v1.GetManyRequest.consistency:type_name -> kvd.v1.Consistency
+	29, // 5: kvd.v1.GetManyResponse.shards:type_name -> kvd.v1.GetManyResponse.ShardsEntry
+	9,  // 6: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
+	10, // 7: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
+	13, // 8: kvd.v1.PutRequest.increment:type_name -> kvd.v1.Increment
+	14, // 9: kvd.v1.PutRequest.source:type_name -> kvd.v1.CopySource
+	11, // 10: kvd.v1.PutRequest.timeline:type_name -> kvd.v1.Timeline
+	9,  // 11: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
+	10, // 12: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
+	11, // 13: kvd.v1.DeleteRequest.timeline:type_name -> kvd.v1.Timeline
+	18, // 14: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
+	19, // 15: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
+	12, // 16: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
+	15, // 17: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
+	20, // 18: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
+	26, // 19: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	1,  // 20: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	8,  // 21: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
+	0,  // 22: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
+	30, // 23: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	31, // 24: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
+	26, // 25: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
+	2,  // 26: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	5,  // 27: kvd.v1.GetManyResponse.Shard.values:type_name -> kvd.v1.GetResponse
+	23, // 28: kvd.v1.GetManyResponse.Shard.error:type_name -> kvd.v1.ItemError
+	28, // 29: kvd.v1.GetManyResponse.ShardsEntry.value:type_name -> kvd.v1.GetManyResponse.Shard
+	23, // 30: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	3,  // 31: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	6,  // 32: kvd.v1.KV.GetMany:input_type -> kvd.v1.GetManyRequest
+	12, // 33: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	15, // 34: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	16, // 35: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	21, // 36: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	24, // 37: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	32, // 38: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
+	5,  // 39: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	7,  // 40: kvd.v1.KV.GetMany:output_type -> kvd.v1.GetManyResponse
+	20, // 41: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	20, // 42: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	17, // 43: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	22, // 44: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	25, // 45: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	33, // 46: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	39, // [39:47] is the sub-list for method output_type
+	31, // [31:39] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -2485,7 +2725,7 @@ func file_kvd_v1_kv_proto_init() {
 		return
 	}
 	file_kvd_v1_lock_proto_init()
-	file_kvd_v1_kv_proto_msgTypes[13].OneofWrappers = []any{
+	file_kvd_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),
 	}
@@ -2495,7 +2735,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   24,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

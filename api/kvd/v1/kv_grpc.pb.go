@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	KV_Get_FullMethodName        = "/kvd.v1.KV/Get"
+	KV_GetMany_FullMethodName    = "/kvd.v1.KV/GetMany"
 	KV_Put_FullMethodName        = "/kvd.v1.KV/Put"
 	KV_Delete_FullMethodName     = "/kvd.v1.KV/Delete"
 	KV_Write_FullMethodName      = "/kvd.v1.KV/Write"
@@ -37,6 +38,8 @@ const (
 type KVClient interface {
 	// Get reads one key from the storage engine. Linearizable reads use Raft's ReadIndex.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
+	// GetMany is Get for keys of any shards, with one ReadIndex per shard.
+	GetMany(ctx context.Context, in *GetManyRequest, opts ...grpc.CallOption) (*GetManyResponse, error)
 	// Put writes one key. A conflict is reported in the response, not as an error.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
@@ -63,6 +66,16 @@ func (c *kVClient) Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOpt
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetResponse)
 	err := c.cc.Invoke(ctx, KV_Get_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kVClient) GetMany(ctx context.Context, in *GetManyRequest, opts ...grpc.CallOption) (*GetManyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetManyResponse)
+	err := c.cc.Invoke(ctx, KV_GetMany_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -141,6 +154,8 @@ func (c *kVClient) Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallO
 type KVServer interface {
 	// Get reads one key from the storage engine. Linearizable reads use Raft's ReadIndex.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
+	// GetMany is Get for keys of any shards, with one ReadIndex per shard.
+	GetMany(context.Context, *GetManyRequest) (*GetManyResponse, error)
 	// Put writes one key. A conflict is reported in the response, not as an error.
 	Put(context.Context, *PutRequest) (*WriteResponse, error)
 	Delete(context.Context, *DeleteRequest) (*WriteResponse, error)
@@ -165,6 +180,9 @@ type UnimplementedKVServer struct{}
 
 func (UnimplementedKVServer) Get(context.Context, *GetRequest) (*GetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
+}
+func (UnimplementedKVServer) GetMany(context.Context, *GetManyRequest) (*GetManyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetMany not implemented")
 }
 func (UnimplementedKVServer) Put(context.Context, *PutRequest) (*WriteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Put not implemented")
@@ -219,6 +237,24 @@ func _KV_Get_Handler(srv interface{}, ctx context.Context, dec func(interface{})
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KVServer).Get(ctx, req.(*GetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _KV_GetMany_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetManyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServer).GetMany(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KV_GetMany_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServer).GetMany(ctx, req.(*GetManyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -330,6 +366,10 @@ var KV_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Get",
 			Handler:    _KV_Get_Handler,
+		},
+		{
+			MethodName: "GetMany",
+			Handler:    _KV_GetMany_Handler,
 		},
 		{
 			MethodName: "Put",

@@ -58,6 +58,10 @@ type Cluster struct {
 	Lists    int                                           // List calls received
 	Version  uint64                                        // version of the member list
 	Removed  map[uint64]bool
+
+	Gets, Batches int // Get and GetMany calls received
+	BatchLimit    int // if positive, the number of a shard's keys that GetMany answers
+
 	// listeners holds each node's topology subscriptions.
 	listeners map[*Node][]chan *kvdv1.Topology
 }

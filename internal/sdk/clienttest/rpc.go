@@ -144,6 +144,11 @@ func (n *Node) leadsLocked(s uint32) error {
 }
 
 func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	n.Cluster.Locked(func() { n.Cluster.Gets++ })
+	return n.get(ctx, req)
+}
+
+func (n *Node) get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	if n.hangs() {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -160,6 +165,36 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	}
 	v, ok := n.Cluster.Data[string(req.GetKey())]
 	return &kvdv1.GetResponse{Found: ok, Value: v.Value, Version: v.Version, ExpiresUnixMs: v.Expiry}, nil
+}
+
+// GetMany answers as Get would, but at most Cluster.BatchLimit keys of a shard.
+func (n *Node) GetMany(ctx context.Context, req *kvdv1.GetManyRequest) (*kvdv1.GetManyResponse, error) {
+	var limit int
+	n.Cluster.Locked(func() {
+		n.Cluster.Batches++
+		limit = n.Cluster.BatchLimit
+	})
+	resp := &kvdv1.GetManyResponse{Shards: map[uint32]*kvdv1.GetManyResponse_Shard{}}
+	for _, k := range req.GetKeys() {
+		s := n.Cluster.shardOf(string(k.GetKey()))
+		if resp.Shards[s] == nil {
+			resp.Shards[s] = &kvdv1.GetManyResponse_Shard{}
+		}
+		answer := resp.Shards[s]
+		if answer.Error != nil || (limit > 0 && len(answer.Values) == limit) {
+			continue
+		}
+		get := &kvdv1.GetRequest{Key: k.GetKey(), Fallback: k.GetFallback(), Consistency: req.GetConsistency()}
+		value, err := n.get(ctx, get)
+		if err != nil {
+			detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER}
+			n.Cluster.Locked(func() { detail.LeaderNode = n.Cluster.Leader[s] })
+			answer.Error = &kvdv1.ItemError{Detail: detail, Message: err.Error()}
+			continue
+		}
+		answer.Values = append(answer.Values, value)
+	}
+	return resp, ctx.Err()
 }
 
 // getStale serves a Stale read from the node's own memory.

@@ -50,21 +50,24 @@ func (r *readCall) overGRPC(why reason) error {
 	if err := from.CheckRDMA(); err != nil {
 		return err
 	}
+	r.refreshStaleRoute(sh, from, r.Consistency, why)
+	return r.acceptResponse(sh, r.g.hash, from, resp)
+}
+
+// acceptResponse counts a get that fell back to gRPC for the reason r.why, and sets r.record from
+// its response.
+func (r *readCall) acceptResponse(
+	sh *session.Shard, h layout.KeyHash, from *session.Node, resp *kvdv1.GetResponse,
+) error {
 	if !r.Unreported {
 		from.NoteRPCBytes(len(resp.GetValue()))
 	}
-	r.refreshStaleRoute(from)
-	r.count.fallbacks[why].Add(1)
+	r.count.fallbacks[r.why].Add(1)
 	r.count.gets[r.Consistency][session.ViaGRPC].Add(1)
 	if !resp.GetFound() {
 		return kvd.ErrNotFound
 	}
-	r.NoteLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
-	return r.acceptResponse(resp)
-}
-
-// acceptResponse sets r.record from a response that holds a value or a manifest.
-func (r *readCall) acceptResponse(resp *kvdv1.GetResponse) error {
+	r.NoteLocation(sh, h, from, resp.GetLocation(), resp.GetVersion())
 	expiry := resp.GetExpiresUnixMs()
 	if expiry != 0 && expiry <= r.now().UnixMilli() {
 		return kvd.ErrNotFound
@@ -96,14 +99,14 @@ func (r *readCall) acceptResponse(resp *kvdv1.GetResponse) error {
 // refreshStaleRoute refreshes the route in the background after a gRPC read, unless the response
 // shows that the route is current and usable, or one-sided reads are disabled. gRPC reads check no
 // control records, so the client could otherwise miss a new leader that supports one-sided reads.
-func (r *readCall) refreshStaleRoute(from *session.Node) {
-	switch r.why {
+func (rd *Reader) refreshStaleRoute(sh *session.Shard, from *session.Node, c Consistency, why reason) {
+	switch why {
 	case reasonForced, reasonTwoSided:
 		return // one-sided reads are disabled, so a new route would not help
 	}
-	rt := r.g.sh.Route()
-	if rt == nil || r.Consistency != Linearizable || r.why == reasonQuorumSize || from.ID != rt.Leader.NodeID {
-		r.cluster.Routes.RefreshAsync(r.g.sh, rt)
+	rt := sh.Route()
+	if rt == nil || c != Linearizable || why == reasonQuorumSize || from.ID != rt.Leader.NodeID {
+		rd.cluster.Routes.RefreshAsync(sh, rt)
 	}
 }
 

@@ -1,6 +1,7 @@
 package read
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"testing"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
+	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -133,4 +135,123 @@ func TestGetManyPrefersNearestReplica(t *testing.T) {
 			}
 		})
 	}
+}
+
+// evict removes a key from its leader's memory, whether or not it exists.
+func (f *fixture) evict(key string) {
+	f.Locked(func() {
+		h := layout.HashKey(f.Seed, []byte(key))
+		shard := h.Shard(f.Shards)
+		n := f.Nodes[f.Leader[shard]-1]
+		table := n.Tables[shard].T
+		number, slot, found := n.Find(shard, h, key)
+		if !found {
+			number = h.HomeBucket(table.Buckets)
+		}
+		b := n.Bucket(table, number)
+		if found {
+			n.SetState(b.Slots[slot].Place(), layout.StateEvicted)
+			b.Slots[slot] = 0
+		}
+		b.Flags |= layout.BucketIncomplete
+		n.WriteBucket(table, number, b)
+	})
+}
+
+// Whatever keeps a batch from reading memory, its RPCs do not grow with the number of keys.
+func TestGetManyBatchesRPCs(t *testing.T) {
+	const nodes, shards, keyCount = 3, 6, 256
+	exists := func(i int) bool { return i%10 != 0 }
+	name := func(i int) string { return fmt.Sprint("key ", i) }
+	evictThird := func(f *fixture) {
+		for i := 0; i < keyCount; i += 3 {
+			f.evict(name(i))
+		}
+	}
+	moveLeaders := func(f *fixture) {
+		f.Locked(func() {
+			for s := uint32(1); s <= shards; s++ {
+				f.Elect(s, f.Leader[s]%nodes+1, f.Term[s]+1)
+			}
+		})
+	}
+	for title, c := range map[string]struct {
+		transport           string
+		twoSided            bool
+		change              func(*fixture)
+		maxGets, maxBatches int
+	}{
+		"on disk":              {change: evictThird, maxBatches: nodes},
+		"gRPC is configured":   {transport: session.TransportGRPC, maxBatches: nodes},
+		"two-sided namespace":  {twoSided: true, maxBatches: nodes},
+		"new leaders":          {change: moveLeaders},
+		"new leaders and gRPC": {transport: session.TransportGRPC, change: moveLeaders, maxBatches: nodes + shards},
+		"new leaders and on disk": {
+			change:     func(f *fixture) { moveLeaders(f); evictThird(f) },
+			maxGets:    shards,
+			maxBatches: nodes,
+		},
+		"partial responses": {
+			transport:  session.TransportGRPC,
+			change:     func(f *fixture) { f.Locked(func() { f.BatchLimit = 16 }) },
+			maxBatches: keyCount/16 + shards,
+		},
+	} {
+		for _, net := range []netOptions{{sync: true}, {}, {query: true}} {
+			runVirtual(t, title, func(t *testing.T) {
+				f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Shards: shards, TwoSided: c.twoSided})}
+				f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake", Sync: net.sync, Query: net.query}
+				f.c = f.dial(t, f.net, func(cfg *config) { cfg.Transport = cmp.Or(c.transport, cfg.Transport) })
+				var keys [][]byte
+				for i := range keyCount {
+					keys = append(keys, []byte(name(i)))
+					if exists(i) {
+						f.Put(name(i), "value of "+name(i))
+					}
+				}
+				check := func() {
+					results := make([]Result, keyCount)
+					dst := make([]byte, 1<<20)
+					f.c.GetMany(t.Context(), keys, results, NewPacker(dst), options(nil))
+					for i, r := range results {
+						if !exists(i) {
+							require.ErrorIs(t, r.Err, kvd.ErrNotFound)
+							continue
+						}
+						require.NoError(t, r.Err)
+						require.Equal(t, "value of "+name(i), string(dst[r.Offset:][:len(r.Data)]))
+					}
+				}
+				check()
+				time.Sleep(time.Second) // lets the client open its sessions
+				if c.change != nil {
+					c.change(f)
+				}
+				f.Locked(func() { f.Gets, f.Batches = 0, 0 })
+				require.EqualValues(t, keyCount, f.during(check).totalGets())
+				require.LessOrEqual(t, f.Gets, c.maxGets)
+				require.LessOrEqual(t, f.Batches, c.maxBatches)
+			})
+		}
+	}
+}
+
+// A shard without a leader fails only its own keys, although it shares a request with others.
+func TestGetManyOverGRPCFailsPerShard(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{Shards: 6, TwoSided: true}, netOptions{}, nil)
+		var keys [][]byte
+		for s := uint32(1); s <= 6; s++ {
+			key := f.KeysInShard(s, 1)[0]
+			f.Put(key, key)
+			keys = append(keys, []byte(key))
+		}
+		f.Change(f.Leader[1], 1, func(r *layout.Record) { r.ServedTerm = 0 })
+		results := f.readMany(t.Context(), keys)
+		require.True(t, isTimeout(results[0].Err), "%v", results[0].Err)
+		for i := 1; i < len(keys); i++ {
+			require.NoError(t, results[i].Err)
+			require.Equal(t, keys[i], results[i].Data)
+		}
+	})
 }

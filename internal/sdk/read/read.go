@@ -64,12 +64,10 @@ const (
 
 // get chooses the protocol and sets r.record if it succeeds.
 func (r *readCall) get() error {
-	switch k := r.cluster.Namespace(); {
-	case r.cluster.Config().Transport == session.TransportGRPC:
-		return r.overGRPC(reasonForced)
-	case !k.OneSided:
-		return r.overGRPC(reasonTwoSided)
-	case k.Immutable && r.Consistency == Linearizable:
+	if why := r.whyDisabled(); why != reasonNone {
+		return r.overGRPC(why)
+	}
+	if r.cluster.Namespace().Immutable && r.Consistency == Linearizable {
 		if ok, err := r.immutable(); ok {
 			return err
 		}
@@ -207,12 +205,8 @@ func (r *readCall) pause() bool {
 // ensureDeadline applies CallTimeout if the call has no deadline. Only slow paths call it, so the
 // fast path allocates no context.
 func (r *readCall) ensureDeadline() {
-	switch {
-	case r.stop != nil:
-	case r.Brief:
-		r.ctx, r.stop = r.cluster.WithFallbackTimeout(r.ctx)
-	default:
-		r.ctx, r.stop = r.cluster.WithDeadline(r.ctx)
+	if r.stop == nil {
+		r.ctx, r.stop = r.withDeadline(r.ctx, r.Options)
 	}
 }
 

@@ -149,8 +149,7 @@ func (rd *Reader) Get(ctx context.Context, key, dst []byte, opts Options) (Recor
 // Applied returns the applied index of a key's shard, as its leader publishes it and a quorum confirms.
 // It makes one attempt, with one-sided READs. If the route is outdated, it starts a refresh.
 func (rd *Reader) Applied(ctx context.Context, key []byte) (index uint64, ok bool) {
-	oneSided := rd.cluster.Config().Transport != session.TransportGRPC && rd.cluster.Namespace().OneSided
-	if !oneSided || rd.cluster.Context().Err() != nil {
+	if rd.whyDisabled() != reasonNone || rd.cluster.Context().Err() != nil {
 		return 0, false
 	}
 	r := readCall{Reader: rd, ctx: ctx, g: rd.acquire(key)}
@@ -169,6 +168,25 @@ func (rd *Reader) Applied(ctx context.Context, key []byte) (index uint64, ok boo
 		return 0, false
 	}
 	return r.g.requests[0].rec.Applied, true
+}
+
+// whyDisabled returns the setting that rules out one-sided reads, or reasonNone.
+func (rd *Reader) whyDisabled() reason {
+	switch {
+	case rd.cluster.Config().Transport == session.TransportGRPC:
+		return reasonForced
+	case !rd.cluster.Namespace().OneSided:
+		return reasonTwoSided
+	}
+	return reasonNone
+}
+
+// withDeadline limits the time of a read.
+func (rd *Reader) withDeadline(ctx context.Context, opts Options) (context.Context, context.CancelFunc) {
+	if opts.Brief {
+		return rd.cluster.WithFallbackTimeout(ctx)
+	}
+	return rd.cluster.WithDeadline(ctx)
 }
 
 // now returns the time by which values expire.

@@ -55,9 +55,24 @@ type roundShard struct {
 	rt     *session.Route // nil if the read needs no quorum
 	voters []roundVoter
 
-	// round.confirm sets these fields from the control records.
-	valid bool
-	gen   uint64
+	// invalid is why the replica's memory proves nothing, or reasonNone. round.confirm sets it and gen
+	// from the control records, unless the round had no replica to read.
+	invalid reason
+	gen     uint64
+}
+
+// whyUnanswered returns a cause that may have kept the round from reading any key of the shard, or
+// reasonNone.
+func (sh *roundShard) whyUnanswered() reason {
+	switch {
+	case sh.invalid != reasonNone:
+		return sh.invalid
+	case sh.info.Table.ID == 0:
+		return reasonNoTable
+	case sh.gen != sh.info.TableGen:
+		return reasonLayout
+	}
+	return reasonNone
 }
 
 type roundVoter struct {
@@ -69,7 +84,7 @@ type roundVoter struct {
 type itemState uint8
 
 const (
-	itemFailed   itemState = iota // must be read individually
+	itemFailed   itemState = iota // this round cannot read the key
 	itemWalking                   // the index lookup continues at roundItem.bucket
 	itemAbsent                    // not in the index
 	itemLocated                   // roundItem.at and roundItem.size are set
@@ -82,6 +97,7 @@ type roundItem struct {
 	sh    *roundShard
 	hash  layout.KeyHash
 	state itemState
+	why   reason // why the index lookup failed, if it did
 
 	bucket     uint32
 	incomplete bool // the buckets read so far may not list all keys
@@ -173,8 +189,8 @@ func (r *round) add(index int) {
 		r.shards = append(r.shards, roundShard{Shard: shard})
 		sh = &r.shards[len(r.shards)-1]
 		r.byID[shard.ID] = sh
-		if !r.anyReplica || !r.useNearest(sh) {
-			r.useLeader(sh)
+		if r.needsLeader(shard) || !r.useNearest(sh) {
+			sh.invalid = r.useLeader(sh)
 		}
 	}
 	r.items = append(r.items, roundItem{})
@@ -227,11 +243,18 @@ func (r *round) useNearest(sh *roundShard) bool {
 	return len(near) > 0 && near[0].Health.State() == nodehealth.Healthy && r.useReplica(sh, near[0])
 }
 
-// useLeader selects the leader and enough other voters for the quorum check.
-func (r *round) useLeader(sh *roundShard) {
+// useLeader selects the leader and enough other voters for the quorum check. It returns reasonNone,
+// or why it cannot.
+func (r *round) useLeader(sh *roundShard) reason {
 	rt := sh.Route()
-	if rt == nil || rt.Leader.Ended() || len(rt.Voters) == 0 || !r.useReplica(sh, rt.Leader) {
-		return // these keys fall back to individual gets, which refresh the route
+	if rt == nil || rt.Leader.Ended() {
+		return reasonNoRoute
+	}
+	if why := whyUnusable(rt); why != reasonNone {
+		return why
+	}
+	if !r.useReplica(sh, rt.Leader) {
+		return reasonNoRoute
 	}
 	first := len(r.voters)
 	for asked := rt.Self; !rt.Quorum.Reached(asked); {
@@ -245,6 +268,7 @@ func (r *round) useLeader(sh *roundShard) {
 		asked |= bit
 	}
 	sh.rt, sh.voters = rt, r.voters[first:]
+	return reasonNone
 }
 
 // readBuckets looks up all keys in the index together, reading one bucket per key in each step.
@@ -260,6 +284,7 @@ func (r *round) readBuckets() {
 			at := layout.Place{Region: t.Place.Region, Offset: t.Offset(it.bucket)}
 			if n.Readable(r.ctx, at) < layout.BucketSize {
 				it.state = itemFailed
+				it.why = whyUnreadable(n.Session, at.Region)
 				continue
 			}
 			it.raw = n.Add(at, layout.BucketSize)
@@ -293,11 +318,14 @@ func (it *roundItem) followBucket(ctx context.Context) itemState {
 		if it.size >= layout.HeaderSize {
 			return itemLocated
 		}
+		it.why = whyUnreadable(n.Session, it.at.Region)
 	case !f.ended:
 		it.bucket, it.incomplete = f.next, f.incomplete
 		return itemWalking
 	case f.absence() == reasonNone:
 		return itemAbsent
+	default:
+		it.why = f.absence()
 	}
 	return itemFailed
 }
@@ -419,22 +447,42 @@ func (r *round) confirm() {
 	var confirmations uint64
 	for i := range r.shards {
 		sh := &r.shards[i]
+		if sh.node == nil {
+			continue
+		}
 		var rec layout.Record
-		if sh.node == nil || !sh.node.record(sh.ID, sh.slot, &rec) {
+		if !sh.node.record(sh.ID, sh.slot, &rec) {
+			sh.invalid = reasonIdentity
+			if sh.node.Failed() {
+				sh.invalid = reasonConn
+			}
 			continue
 		}
 		sh.gen = rec.LayoutGen
 		if sh.gen != sh.info.TableGen {
 			sh.node.Session.RefreshTableAsync(sh.Shard)
 		}
-		if sh.rt == nil {
-			sh.valid = rec.Applied > 0 // a new, empty replica has applied index 0
-		} else {
-			sh.valid = checkRecord(sh.rt, &rec, sh.rt.Term, true) == reasonNone && sh.quorumAgrees()
+		sh.invalid = sh.check(&rec)
+		if sh.rt != nil {
 			confirmations++
 		}
 	}
 	r.count.confirmations.Add(confirmations)
+}
+
+// check validates the replica's control record and, for a leader, those of the voters.
+func (sh *roundShard) check(rec *layout.Record) reason {
+	if sh.rt == nil {
+		if rec.Applied == 0 {
+			return reasonEmpty
+		}
+		return reasonNone
+	}
+	why := checkRecord(sh.rt, rec, sh.rt.Term, true)
+	if why == reasonNone && !sh.quorumAgrees() {
+		return reasonVoters
+	}
+	return why
 }
 
 func (sh *roundShard) quorumAgrees() bool {
@@ -465,7 +513,7 @@ func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
 // complete stores the result for the item's key. It returns false if this round produced no valid
 // result for the key.
 func (r *round) complete(it *roundItem) bool {
-	if !it.sh.valid || !addressesValid(it.gen, it.sh.gen) {
+	if it.sh.invalid != reasonNone || !addressesValid(it.gen, it.sh.gen) {
 		return false
 	}
 	if it.state == itemSized {
@@ -525,17 +573,12 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	r.pack.Copy(res, o.Value)
 }
 
-// giveUp schedules a retry of a key that this batch could not read. The key joins a later batch if
-// its known location was outdated or the replica was not the leader. Otherwise it is read
-// individually.
+// giveUp undoes what the round has done for a key that it could not read, and passes the key on.
 func (r *round) giveUp(it *roundItem) {
 	r.pack.Cancel(&r.results[it.index])
-	if it.sh.valid && it.version != 0 {
+	r.results[it.index] = Result{}
+	if it.sh.invalid == reasonNone && it.version != 0 {
 		r.locations.Remove(it.hash, it.sh.node.Session.Epoch, loccache.Location{Version: it.version, Gen: it.gen})
 	}
-	if it.sh.valid && (it.version != 0 || it.sh.rt == nil) {
-		r.again = append(r.again, it.index)
-	} else {
-		r.left = append(r.left, it.index)
-	}
+	r.reschedule(it)
 }

@@ -17,6 +17,10 @@ func (s kvService) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRe
 	return s.backend().KV.Get(ctx, auth.FromContext(ctx), req)
 }
 
+func (s kvService) GetMany(ctx context.Context, req *kvdv1.GetManyRequest) (*kvdv1.GetManyResponse, error) {
+	return s.backend().KV.GetMany(ctx, auth.FromContext(ctx), req)
+}
+
 func (s kvService) List(ctx context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
 	return s.backend().KV.List(ctx, auth.FromContext(ctx), req)
 }

@@ -51,6 +51,7 @@ type rule struct {
 // rules has the access rule of every method, by its full name. A method without a rule is denied.
 var rules = map[string]rule{
 	kvdv1.KV_Get_FullMethodName:        {audience: clients, selfAdmitting: true},
+	kvdv1.KV_GetMany_FullMethodName:    {audience: clients, selfAdmitting: true},
 	kvdv1.KV_List_FullMethodName:       {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Put_FullMethodName:        {audience: clients, selfAdmitting: true, sheddable: true},
 	kvdv1.KV_Delete_FullMethodName:     {audience: clients, selfAdmitting: true},

@@ -47,6 +47,13 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 			return resp, err
 		}
 	}
+	return s.readValue(p, ns, r, term, req)
+}
+
+// readValue answers an authorized get that has passed the read barrier of the given term.
+func (s *Service) readValue(
+	p auth.Principal, ns *kvdv1.NamespaceInfo, r *replica.Replica, term uint64, req *kvdv1.GetRequest,
+) (*kvdv1.GetResponse, error) {
 	// Reserve memory for the value only after the read barrier, because the request does not hold
 	// the value while it waits for a quorum.
 	releaseValue, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Bytes: s.estimateSize(r, req)})

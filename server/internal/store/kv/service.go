@@ -190,9 +190,8 @@ func (s *Service) checkKey(
 	if err != nil {
 		return nil, err
 	}
-	if n := len(req.GetKey()); n == 0 || n > layout.MaxKeySize {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
-			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
+	if err := checkKeyLength(req.GetKey()); err != nil {
+		return nil, err
 	}
 	if want == meta.RightWrite && layout.IsWriteBackKey(req.GetKey()) {
 		if err := cmp.Or(checkWriteBackKey(ns, req.GetKey()), p.RequireWriteBack(ns)); err != nil {
@@ -210,6 +209,14 @@ func (s *Service) checkKey(
 			"keys that start with %d 0xff bytes are reserved", len(layout.ChunkPrefix))
 	}
 	return ns, nil
+}
+
+func checkKeyLength(key []byte) error {
+	if len(key) == 0 || len(key) > layout.MaxKeySize {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+			"key is %d bytes long; it must be 1 to %d bytes", len(key), layout.MaxKeySize)
+	}
+	return nil
 }
 
 // errNeedsSDK refuses a write to a cache namespace whose key is not a layout.WriteBackKey.
