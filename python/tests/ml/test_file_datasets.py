@@ -573,9 +573,9 @@ def test_local_loader_follows_the_owners_of_ranges(files, indexed, write, monkey
         plain = gather(list(DataLoader(data, 16, **options)))
         local = gather(list(DataLoader(data, 16, local=True, **options)))
         assert global_batches(local) == global_batches(plain)
-        if len(data) % 3:  # so that padding keeps its places, each rank's last sample does
+        if len(data) % 3:  # so that padding keeps its places, the last step is divided as usual
             for own, usual in zip(local, plain, strict=True):
-                assert own[-1].pop() == usual[-1][-1]
+                assert own.pop() == usual[-1]
         for step in zip(*local, strict=True):
             shares = [expected[batch] for batch in step]
             supply = np.bincount(np.concatenate(shares), minlength=3)

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 import kvd
-from kvd.torch import DataLoader, Dataset, Mixture
+from kvd.torch import DataLoader, Dataset, GroupedDataset, Mixture
 from ranks import flatten, gather, global_batches, run_ranks
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
@@ -201,6 +201,52 @@ def test_trainer_changes_its_mixture_and_refuses_what_cannot_work(tmp_path):
         assert train(8, 10, is_changed=False, ignore_data_skip=True) == second_epoch
 
     run_ranks(1, run)
+
+
+def test_trainer_with_whole_batches_and_bad_samples(tmp_path):
+    import transformers
+
+    from kvd.transformers import Trainer
+
+    class Numbers(list):
+        def __getitem__(self, index):
+            if index == 4:
+                raise ValueError("damaged")
+            return index
+
+    class StopEpoch(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            control.should_epoch_stop = state.global_step == 2
+
+    groups = [[0], [1, 2], [3, 4, 5], [6, 7, 8, 9], [10], [11, 12]]
+    batches = GroupedDataset(Numbers(range(13)), groups, lambda ids: {"ids": torch.tensor(ids)})
+
+    def trainer(eval_batch_size=1, **options):
+        arguments = transformers.TrainingArguments(
+            tmp_path,
+            use_cpu=True,
+            num_train_epochs=2,
+            per_device_train_batch_size=1,
+            per_device_eval_batch_size=eval_batch_size,
+            save_strategy="no",
+            disable_tqdm=True,
+            report_to="none",
+        )
+        loader = DataLoader(batches, None, True, group=dist.group.WORLD, max_bad_samples=1)
+        return Trainer(Model(), arguments, train_loader=loader, eval_dataset=batches, **options)
+
+    def run():
+        with pytest.raises(kvd.InvalidError, match="per_device_eval_batch_size=1"):
+            trainer(eval_batch_size=2).train()
+        with pytest.raises(kvd.InvalidError, match="unfinished"):
+            trainer(callbacks=[StopEpoch()]).train()
+        finished = trainer()
+        finished.train()
+        finished.evaluate()
+        return finished.model.seen
+
+    good = [[i for i in group if i != 4] for group in groups]
+    assert sorted(batch for seen in run_ranks(2, run) for batch in seen) == sorted(good * 3)
 
 
 def test_lightning(data, tmp_path):
