@@ -6,7 +6,6 @@ import (
 	"bytes"
 	"errors"
 	"io"
-	"os"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -51,11 +50,4 @@ func SyncDir(fs vfs.FS, dir string) error {
 		return err
 	}
 	return errors.Join(d.Sync(), d.Close())
-}
-
-func renameByLink(oldPath, newPath string) error {
-	if err := os.Link(oldPath, newPath); err != nil {
-		return err
-	}
-	return os.Remove(oldPath)
 }

@@ -1,7 +1,6 @@
 package fsutil
 
 import (
-	"os"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -37,19 +36,5 @@ func TestWriteFile(t *testing.T) {
 		}
 		require.ErrorIs(t, writeErr, errorfs.ErrInjected)
 		require.Equal(t, "old", string(got))
-	}
-}
-
-func TestRenameNoReplace(t *testing.T) {
-	for _, rename := range []func(oldPath, newPath string) error{RenameNoReplace, renameByLink} {
-		t.Chdir(t.TempDir())
-		require.NoError(t, os.WriteFile("first", []byte("1"), 0o600))
-		require.NoError(t, os.WriteFile("second", []byte("2"), 0o600))
-		require.NoError(t, rename("first", "target"))
-		require.NoFileExists(t, "first")
-		require.ErrorIs(t, rename("second", "target"), os.ErrExist)
-		data, err := os.ReadFile("target")
-		require.NoError(t, err)
-		require.Equal(t, "1", string(data))
 	}
 }

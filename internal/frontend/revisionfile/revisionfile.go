@@ -14,7 +14,6 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -169,7 +168,7 @@ func createFile(name string, fill func(io.Writer) error) (created bool, err erro
 	if err := errors.Join(fill(f), f.Sync(), f.Close()); err != nil {
 		return false, err
 	}
-	err = fsutil.RenameNoReplace(f.Name(), name)
+	err = renameNoReplace(f.Name(), name)
 	if err != nil && !errors.Is(err, os.ErrExist) {
 		return false, err
 	}
@@ -211,4 +210,11 @@ func openLocal(ctx context.Context, cfg core.Config) (local.Backend, error) {
 		return local.OpenDirect(cfg.Namespace, opts)
 	}
 	return local.Open(ctx, cfg.Namespace, opts)
+}
+
+func renameByLink(oldPath, newPath string) error {
+	if err := os.Link(oldPath, newPath); err != nil {
+		return err
+	}
+	return os.Remove(oldPath)
 }

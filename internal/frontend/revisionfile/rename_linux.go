@@ -1,4 +1,4 @@
-package fsutil
+package revisionfile
 
 import (
 	"errors"
@@ -7,8 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// RenameNoReplace is like [os.Rename], but fails with [os.ErrExist] if newPath exists.
-func RenameNoReplace(oldPath, newPath string) error {
+// renameNoReplace is like [os.Rename], but fails with [os.ErrExist] if newPath exists.
+func renameNoReplace(oldPath, newPath string) error {
 	err := unix.Renameat2(unix.AT_FDCWD, oldPath, unix.AT_FDCWD, newPath, unix.RENAME_NOREPLACE)
 	if errors.Is(err, unix.EINVAL) || errors.Is(err, unix.ENOSYS) { // NFS, for one, lacks the flag
 		return renameByLink(oldPath, newPath)
