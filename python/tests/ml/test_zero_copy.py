@@ -248,9 +248,9 @@ def test_thousands_of_tensors(host, remote, key, write):
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert_same(got, tensors)
     assert len({tensor.untyped_storage().data_ptr() for tensor in got.values()}) == len(tensors)
-    assert read["Registrations"] < 20  # the agent may also add bounce blocks
+    assert read["Registrations"] < 20  # the agent may also add buffers of its own
     assert read["BouncedBytes"] < size / 20
-    assert registered(host) - before < size / 4
+    assert registered(host) - before < size  # each device would count all of it
     assert (segments(os.getpid()), segments(remote.stats().agent_pid)) == (1, 0)
 
 
