@@ -13,10 +13,10 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 )
 
-// With the default number of keys, the disk scenario stores 20 MB, of which about two thirds fit in
+// With the default number of keys, the disk scenario stores 23 MB, of which about two thirds fit in
 // the arena.
 const (
-	diskKeysFactor = 2
+	diskKeysFactor = 2.25
 	diskArena      = "--arena-size=16MiB"
 )
 
@@ -34,7 +34,7 @@ func (b *benchmark) disk(ctx context.Context, r *harness.Run) error {
 		Op:        opPreload,
 		Callers:   manyCallers,
 		Batch:     batchSize,
-		Keys:      diskKeysFactor * b.keys,
+		Keys:      int(diskKeysFactor * float64(b.keys)),
 		Duration:  b.duration,
 	}
 	c, err := dialKVD(ctx, w)
