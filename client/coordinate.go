@@ -9,11 +9,10 @@ import (
 
 // Wait blocks until a key's version differs from the given one, and returns the new version. Zero
 // stands for an absent key, so Wait(ctx, key, 0) waits for the key to exist. It may skip versions, and
-// misses a key that is created and deleted between two polls.
+// miss a key that is created and deleted at once.
 //
-// Wait polls with linearizable reads. It pauses for a sixteenth of the time that it has waited, up to
-// 100 ms. Under a URL it sees writes through the cluster at that pace, and looks for other changes
-// every second or two.
+// The cluster wakes Wait when the key is written or expires, and the result is that of a linearizable
+// read. Under a URL, Wait also looks for changes made outside the cluster every second or two.
 //
 // Wait outlasts elections and outages, and Config.CallTimeout does not apply. If ctx ends the wait,
 // the error wraps ctx.Err().
@@ -32,9 +31,11 @@ func (c *Client) Add(ctx context.Context, key []byte, delta int64, opts ...Write
 }
 
 // Lock takes the exclusive, advisory lock of a key, which need not exist. It excludes other callers of
-// any Client, including this one, and flock on mounts. It waits as [Client.Wait] does, and waiters get
-// the lock in no particular order. Like [Client.Add], it returns [ErrInvalid] in a namespace that has an
-// origin.
+// any Client, including this one, and flock on mounts. Like [Client.Add], it returns [ErrInvalid] in a
+// namespace that has an origin.
+//
+// Lock outlasts outages as [Client.Wait] does. Waiters get the lock in the order of their calls, unless
+// the cluster elects a new leader meanwhile. Mounts and [Client.TryLock] do not queue.
 //
 // The Client renews its locks in the background. If it fails to for the cluster's --lock-ttl, it closes
 // [Lock.Lost], and only then can another Client take one of them. From that moment the cluster rejects

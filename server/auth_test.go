@@ -175,6 +175,8 @@ var allowedCallers = map[string][]string{
 	kvdv1.KV_Delete_FullMethodName:      writers,
 	kvdv1.KV_Write_FullMethodName:       writers,
 	kvdv1.KV_Lock_FullMethodName:        writers,
+	kvdv1.KV_WaitKey_FullMethodName:     readers,
+	kvdv1.KV_WaitLock_FullMethodName:    writers,
 	kvdv1.KV_OpenWriter_FullMethodName:  append([]string{whoOtherNamespace}, writers...),
 
 	kvdv1.Blobs_CommitPart_FullMethodName:     writers,
@@ -519,6 +521,12 @@ func callMethod(
 		}
 	case kvdv1.KV_Lock_FullMethodName:
 		_, err = kv.Lock(ctx, &kvdv1.LockRequest{NamespaceId: namespace, Action: kvdv1.LockRequest_ACTION_OPEN})
+	case kvdv1.KV_WaitKey_FullMethodName, kvdv1.KV_WaitLock_FullMethodName:
+		st, serr := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, method)
+		if err = serr; err == nil {
+			_ = st.SendMsg(&kvdv1.WaitRequest{NamespaceId: namespace, Key: k}) // RecvMsg reports a failure
+			err = st.RecvMsg(&kvdv1.WaitResponse{})
+		}
 	case kvdv1.KV_OpenWriter_FullMethodName:
 		_, err = kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
 	case kvdv1.Access_OpenSession_FullMethodName:

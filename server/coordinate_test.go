@@ -83,8 +83,9 @@ func TestIdleWaitersSendNoRPCs(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
-		time.Sleep(time.Second) // so that the writes cause a second check, which learns of new hash indexes
-		writeToAllShards()
+		for range 2 { // the writer learns of the shards' new hash indexes
+			writeToAllShards()
+		}
 		time.Sleep(5 * time.Second)
 		require.NotEmpty(t, rpcs.take())
 		for range 5 {

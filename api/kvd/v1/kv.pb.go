@@ -2362,7 +2362,7 @@ var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\x1a\x11kvd/v1/lock.proto\"\xdc\x01\n" +
+	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\x1a\x11kvd/v1/lock.proto\x1a\x11kvd/v1/wait.proto\"\xdc\x01\n" +
 	"\n" +
 	"GetRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2602,7 +2602,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
 	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_INCOMPLETE\x10*\x12\x1d\n" +
-	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<2\xbd\x03\n" +
+	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<2\xae\x04\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x12:\n" +
 	"\aGetMany\x12\x16.kvd.v1.GetManyRequest\x1a\x17.kvd.v1.GetManyResponse\x120\n" +
@@ -2612,7 +2612,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x04List\x12\x13.kvd.v1.ListRequest\x1a\x14.kvd.v1.ListResponse\x12C\n" +
 	"\n" +
 	"OpenWriter\x12\x19.kvd.v1.OpenWriterRequest\x1a\x1a.kvd.v1.OpenWriterResponse\x121\n" +
-	"\x04Lock\x12\x13.kvd.v1.LockRequest\x1a\x14.kvd.v1.LockResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x04Lock\x12\x13.kvd.v1.LockRequest\x1a\x14.kvd.v1.LockResponse\x126\n" +
+	"\aWaitKey\x12\x13.kvd.v1.WaitRequest\x1a\x14.kvd.v1.WaitResponse0\x01\x127\n" +
+	"\bWaitLock\x12\x13.kvd.v1.WaitRequest\x1a\x14.kvd.v1.WaitResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_kv_proto_rawDescOnce sync.Once
@@ -2662,7 +2664,9 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*ListResponse_Item)(nil),     // 30: kvd.v1.ListResponse.Item
 	nil,                           // 31: kvd.v1.ListResponse.ErrorsEntry
 	(*LockRequest)(nil),           // 32: kvd.v1.LockRequest
-	(*LockResponse)(nil),          // 33: kvd.v1.LockResponse
+	(*WaitRequest)(nil),           // 33: kvd.v1.WaitRequest
+	(*LockResponse)(nil),          // 34: kvd.v1.LockResponse
+	(*WaitResponse)(nil),          // 35: kvd.v1.WaitResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -2704,16 +2708,20 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	21, // 36: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
 	24, // 37: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
 	32, // 38: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
-	5,  // 39: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	7,  // 40: kvd.v1.KV.GetMany:output_type -> kvd.v1.GetManyResponse
-	20, // 41: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	20, // 42: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	17, // 43: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	22, // 44: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	25, // 45: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	33, // 46: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
-	39, // [39:47] is the sub-list for method output_type
-	31, // [31:39] is the sub-list for method input_type
+	33, // 39: kvd.v1.KV.WaitKey:input_type -> kvd.v1.WaitRequest
+	33, // 40: kvd.v1.KV.WaitLock:input_type -> kvd.v1.WaitRequest
+	5,  // 41: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	7,  // 42: kvd.v1.KV.GetMany:output_type -> kvd.v1.GetManyResponse
+	20, // 43: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	20, // 44: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	17, // 45: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	22, // 46: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	25, // 47: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	34, // 48: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	35, // 49: kvd.v1.KV.WaitKey:output_type -> kvd.v1.WaitResponse
+	35, // 50: kvd.v1.KV.WaitLock:output_type -> kvd.v1.WaitResponse
+	41, // [41:51] is the sub-list for method output_type
+	31, // [31:41] is the sub-list for method input_type
 	31, // [31:31] is the sub-list for extension type_name
 	31, // [31:31] is the sub-list for extension extendee
 	0,  // [0:31] is the sub-list for field type_name
@@ -2725,6 +2733,7 @@ func file_kvd_v1_kv_proto_init() {
 		return
 	}
 	file_kvd_v1_lock_proto_init()
+	file_kvd_v1_wait_proto_init()
 	file_kvd_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),

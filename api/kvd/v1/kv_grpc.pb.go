@@ -27,6 +27,8 @@ const (
 	KV_List_FullMethodName       = "/kvd.v1.KV/List"
 	KV_OpenWriter_FullMethodName = "/kvd.v1.KV/OpenWriter"
 	KV_Lock_FullMethodName       = "/kvd.v1.KV/Lock"
+	KV_WaitKey_FullMethodName    = "/kvd.v1.KV/WaitKey"
+	KV_WaitLock_FullMethodName   = "/kvd.v1.KV/WaitLock"
 )
 
 // KVClient is the client API for KV service.
@@ -52,6 +54,13 @@ type KVClient interface {
 	OpenWriter(ctx context.Context, in *OpenWriterRequest, opts ...grpc.CallOption) (*OpenWriterResponse, error)
 	// Lock takes, renews and releases advisory locks. It requires write rights.
 	Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallOption) (*LockResponse, error)
+	// WaitKey is a long poll. The leader responds once it watches the key, and ends the stream when the key
+	// may have changed or expired. The client reads the key after both events. It requires read rights.
+	WaitKey(ctx context.Context, in *WaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WaitResponse], error)
+	// WaitLock is a long poll of the lock shard's leader, which responds once it has queued the waiter, and again
+	// when the waiter is first and the key has no lock. The client then requests the lock, and cancels the stream
+	// to leave the queue. It requires write rights.
+	WaitLock(ctx context.Context, in *WaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WaitResponse], error)
 }
 
 type kVClient struct {
@@ -145,6 +154,44 @@ func (c *kVClient) Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallO
 	return out, nil
 }
 
+func (c *kVClient) WaitKey(ctx context.Context, in *WaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WaitResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[1], KV_WaitKey_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WaitRequest, WaitResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KV_WaitKeyClient = grpc.ServerStreamingClient[WaitResponse]
+
+func (c *kVClient) WaitLock(ctx context.Context, in *WaitRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WaitResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[2], KV_WaitLock_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WaitRequest, WaitResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KV_WaitLockClient = grpc.ServerStreamingClient[WaitResponse]
+
 // KVServer is the server API for KV service.
 // All implementations must embed UnimplementedKVServer
 // for forward compatibility.
@@ -168,6 +215,13 @@ type KVServer interface {
 	OpenWriter(context.Context, *OpenWriterRequest) (*OpenWriterResponse, error)
 	// Lock takes, renews and releases advisory locks. It requires write rights.
 	Lock(context.Context, *LockRequest) (*LockResponse, error)
+	// WaitKey is a long poll. The leader responds once it watches the key, and ends the stream when the key
+	// may have changed or expired. The client reads the key after both events. It requires read rights.
+	WaitKey(*WaitRequest, grpc.ServerStreamingServer[WaitResponse]) error
+	// WaitLock is a long poll of the lock shard's leader, which responds once it has queued the waiter, and again
+	// when the waiter is first and the key has no lock. The client then requests the lock, and cancels the stream
+	// to leave the queue. It requires write rights.
+	WaitLock(*WaitRequest, grpc.ServerStreamingServer[WaitResponse]) error
 	mustEmbedUnimplementedKVServer()
 }
 
@@ -201,6 +255,12 @@ func (UnimplementedKVServer) OpenWriter(context.Context, *OpenWriterRequest) (*O
 }
 func (UnimplementedKVServer) Lock(context.Context, *LockRequest) (*LockResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lock not implemented")
+}
+func (UnimplementedKVServer) WaitKey(*WaitRequest, grpc.ServerStreamingServer[WaitResponse]) error {
+	return status.Error(codes.Unimplemented, "method WaitKey not implemented")
+}
+func (UnimplementedKVServer) WaitLock(*WaitRequest, grpc.ServerStreamingServer[WaitResponse]) error {
+	return status.Error(codes.Unimplemented, "method WaitLock not implemented")
 }
 func (UnimplementedKVServer) mustEmbedUnimplementedKVServer() {}
 func (UnimplementedKVServer) testEmbeddedByValue()            {}
@@ -356,6 +416,28 @@ func _KV_Lock_Handler(srv interface{}, ctx context.Context, dec func(interface{}
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KV_WaitKey_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WaitRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(KVServer).WaitKey(m, &grpc.GenericServerStream[WaitRequest, WaitResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KV_WaitKeyServer = grpc.ServerStreamingServer[WaitResponse]
+
+func _KV_WaitLock_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WaitRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(KVServer).WaitLock(m, &grpc.GenericServerStream[WaitRequest, WaitResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KV_WaitLockServer = grpc.ServerStreamingServer[WaitResponse]
+
 // KV_ServiceDesc is the grpc.ServiceDesc for KV service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -398,6 +480,16 @@ var KV_ServiceDesc = grpc.ServiceDesc{
 			Handler:       _KV_Write_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
+		},
+		{
+			StreamName:    "WaitKey",
+			Handler:       _KV_WaitKey_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "WaitLock",
+			Handler:       _KV_WaitLock_Handler,
+			ServerStreams: true,
 		},
 	},
 	Metadata: "kvd/v1/kv.proto",

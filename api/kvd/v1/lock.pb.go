@@ -324,6 +324,7 @@ type LockResponse struct {
 	Handovers     uint64 `protobuf:"varint,5,opt,name=handovers,proto3" json:"handovers,omitempty"`
 	TtlMs         uint64 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`                      // For ACTION_OPEN, the time within which the lease must be renewed.
 	FencingToken  uint64 `protobuf:"varint,7,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"` // Grows with applied, and from a cluster to its successor.
+	LocksSet      uint32 `protobuf:"varint,8,opt,name=locks_set,json=locksSet,proto3" json:"locks_set,omitempty"`             // How many of an update's locks have taken effect, counting from the first.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -403,6 +404,13 @@ func (x *LockResponse) GetTtlMs() uint64 {
 func (x *LockResponse) GetFencingToken() uint64 {
 	if x != nil {
 		return x.FencingToken
+	}
+	return 0
+}
+
+func (x *LockResponse) GetLocksSet() uint32 {
+	if x != nil {
+		return x.LocksSet
 	}
 	return 0
 }
@@ -864,7 +872,7 @@ const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\rACTION_UPDATE\x10\x02\x12\x0f\n" +
 	"\vACTION_TEST\x10\x03\x12\x10\n" +
 	"\fACTION_FENCE\x10\x04\x12\x10\n" +
-	"\fACTION_CLOSE\x10\x05\"\x8f\x03\n" +
+	"\fACTION_CLOSE\x10\x05\"\xac\x03\n" +
 	"\fLockResponse\x126\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1c.kvd.v1.LockResponse.OutcomeR\aoutcome\x12\x18\n" +
 	"\aapplied\x18\x02 \x01(\x04R\aapplied\x12*\n" +
@@ -872,7 +880,8 @@ const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\x05fence\x18\x04 \x01(\x04R\x05fence\x12\x1c\n" +
 	"\thandovers\x18\x05 \x01(\x04R\thandovers\x12\x15\n" +
 	"\x06ttl_ms\x18\x06 \x01(\x04R\x05ttlMs\x12#\n" +
-	"\rfencing_token\x18\a \x01(\x04R\ffencingToken\"\x90\x01\n" +
+	"\rfencing_token\x18\a \x01(\x04R\ffencingToken\x12\x1b\n" +
+	"\tlocks_set\x18\b \x01(\rR\blocksSet\"\x90\x01\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fOUTCOME_GRANTED\x10\x01\x12\x13\n" +

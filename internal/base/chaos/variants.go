@@ -32,6 +32,13 @@ const (
 	IncrementTwice
 	// TokenFromLease uses the ID of a lock's lease as its fencing token.
 	TokenFromLease
+	// WaitUnchecked does not read a key once its long poll has been accepted, and so misses a write
+	// that came just before.
+	WaitUnchecked
+	// ReleaseUnannounced wakes no waiter when a lock is released.
+	ReleaseUnannounced
+	// NewestWaiterFirst puts each waiter for a lock at the front of the queue.
+	NewestWaiterFirst
 	// ExpiryUnfenced deletes an expired key without checking its version, so it can delete a newer
 	// value.
 	ExpiryUnfenced

@@ -57,7 +57,7 @@ func (c *Client) lock(ctx context.Context, key []byte, opts []LockOption) (*Lock
 	if slices.Contains(opts, NoWait()) {
 		return layers.Locks.TryLock(ctx, key)
 	}
-	return layers.Locks.Lock(ctx, key, layers.Records)
+	return layers.Locks.Lock(ctx, key)
 }
 
 // A Lock is a lock that [Client.Lock] has taken.

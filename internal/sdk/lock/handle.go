@@ -18,43 +18,79 @@ import (
 // A Handle that has been reported as lost stays so, even if a late renewal succeeds. The Table keeps
 // the key locked until Unlock, because the caller may still be writing, and its writes must be fenced.
 type Handle struct {
-	table  *Table
-	key    string
-	token  uint64
-	lost   chan struct{}
-	unlock sync.Once
+	table   *Table
+	key     string
+	token   uint64
+	lost    chan struct{}
+	removed chan struct{} // closed when the key can have another Handle
+	unlock  sync.Once
 
 	timer *time.Timer // fires by the deadline; nil unless the lock is held; guarded by Table.mu
 }
 
-// Shards reads the applied index of a key's shard. read.Reader implements it.
-type Shards interface {
-	Applied(ctx context.Context, key []byte) (index uint64, ok bool)
-}
-
-// Lock is like TryLock, but waits for other lock holders and for outages to end.
-func (t *Table) Lock(ctx context.Context, key []byte, shards Shards) (h *Handle, err error) {
-	var local bool // the latest attempt found another Handle, whose end the log does not show
-	var granted poll.Condition
-	granted.Check = func() (_ bool, err error) {
-		h, err = t.TryLock(ctx, key)
-		local = errors.Is(err, errLockedHere)
+// Lock is like TryLock, but waits for other lock holders, for earlier waiters and for outages to end.
+func (t *Table) Lock(ctx context.Context, key []byte) (h *Handle, err error) {
+	since := time.Now()
+	err = poll.Until(ctx, t.cluster.NewBackoff(t.shard().ID), func() (_ bool, err error) {
+		h, err = t.lockInTurn(ctx, key, since)
 		if errors.Is(err, kvd.ErrLocked) {
 			return false, nil
 		}
-		return err == nil, err
-	}
-	granted.Applied = func() (uint64, bool) {
-		if local {
-			return 0, false
-		}
-		return shards.Applied(ctx, t.shardKey())
-	}
-	err = granted.Wait(ctx)
+		return h != nil, err
+	})
 	return h, err
 }
 
-var errLockedHere = fmt.Errorf("%w by another caller of this client", kvd.ErrLocked)
+// lockInTurn joins the leader's queue for a key, and tries to lock the key when it is woken. It returns
+// nil if the poll ends before that. It sends no update while it waits, so it delays none.
+func (t *Table) lockInTurn(ctx context.Context, key []byte, since time.Time) (*Handle, error) {
+	if err := t.settle(ctx, key); err != nil {
+		return nil, err
+	}
+	p, err := poll.Lock(ctx, t.cluster, t.shard(), key, since)
+	if err != nil {
+		return nil, err
+	}
+	defer p.Close()
+	if event, err := p.Wait(ctx, nil); event != poll.Woken {
+		return nil, err
+	}
+	if err := t.awaitUnlock(ctx, key); err != nil {
+		return nil, err
+	}
+	return t.TryLock(ctx, key)
+}
+
+// settle releases a lock that a failed request may have left on a key. It would block the key's queue
+// until the next renewal.
+func (t *Table) settle(ctx context.Context, key []byte) error {
+	t.mu.Lock()
+	unsettled := t.unsettled[string(key)]
+	t.mu.Unlock()
+	if !unsettled {
+		return nil
+	}
+	return t.update(ctx, nil)
+}
+
+// awaitUnlock waits for the key's Handle, if it has one, to be removed. The cluster takes the key for
+// free before that if the Handle is lost, or if the response to its release is still in transit.
+func (t *Table) awaitUnlock(ctx context.Context, key []byte) error {
+	t.mu.Lock()
+	h := t.handles[string(key)]
+	t.mu.Unlock()
+	if h == nil {
+		return nil
+	}
+	select {
+	case <-h.removed:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-t.cluster.Context().Done():
+		return kvd.ErrClosed
+	}
+}
 
 // TryLock locks a key exclusively, or returns kvd.ErrLocked.
 func (t *Table) TryLock(ctx context.Context, key []byte) (*Handle, error) {
@@ -81,9 +117,9 @@ func (t *Table) addHandle(key string) (*Handle, error) {
 		return nil, kvd.ErrClosed
 	}
 	if t.handles[key] != nil {
-		return nil, errLockedHere
+		return nil, fmt.Errorf("%w by another caller of this client", kvd.ErrLocked)
 	}
-	h := &Handle{table: t, key: key, lost: make(chan struct{})}
+	h := &Handle{table: t, key: key, lost: make(chan struct{}), removed: make(chan struct{})}
 	t.handles[key] = h
 	return h, nil
 }
@@ -92,6 +128,7 @@ func (t *Table) removeHandle(h *Handle) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.handles, h.key)
+	close(h.removed)
 }
 
 func (t *Table) checkHandlesLocked() {

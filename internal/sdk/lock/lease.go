@@ -23,6 +23,8 @@ const (
 	renewalsPerTTL = 6
 	// parallelFences is the number of shards whose fences are raised at a time.
 	parallelFences = 16
+	// maxBatch is the number of other callers' changes that an update can carry.
+	maxBatch = 256
 	// closeTimeout bounds how long an unreachable cluster delays Close.
 	closeTimeout = 3 * time.Second
 )
@@ -47,7 +49,8 @@ type lease struct {
 	confirmed  uint64     // a log index at which the lease existed
 	ttl        time.Duration
 	deadline   time.Time
-	handovers  uint64 // see State
+	handovers  uint64    // see State
+	pending    []*change // the changes of locks whose callers are waiting, oldest first
 	closed     bool
 }
 
@@ -66,13 +69,18 @@ type claims interface {
 	closeLocked()
 }
 
-// A change is what an update does besides renewing the lease and settling keys. Its functions are called with
-// lease.mu held.
+// A change is what an update does besides renewing the lease and settling keys. It has either a lock or a
+// reservation. Its functions are called with lease.mu held.
 type change struct {
-	check   func() error // if set, it can prevent each attempt
-	request func(*kvdv1.LockRequest)
+	lock    *kvdv1.LockRequest_Lock
+	reserve *kvdv1.LockRequest_Reservation
+	check   func() error // if set, it can prevent each attempt at a reservation
 	granted func(*kvdv1.LockResponse)
 	refused error // the result if the cluster refuses
+
+	// These are for the change of a lock, and guarded by lease.mu.
+	batched bool // another caller's update has carried it, and may have made it
+	done    bool // granted has been called
 }
 
 // A SendFunc sends a write with the given value in its locked_at field.
@@ -141,7 +149,7 @@ func (l *lease) update(ctx context.Context, c *change) error {
 	}
 }
 
-// tryUpdate takes the turn and sends one update. The response is nil if there is nothing to send.
+// tryUpdate takes the turn and sends one update. The response is nil if there is nothing left to do.
 func (l *lease) tryUpdate(ctx context.Context, c *change) (*kvdv1.LockResponse, error) {
 	select {
 	case l.turn <- struct{}{}:
@@ -151,9 +159,12 @@ func (l *lease) tryUpdate(ctx context.Context, c *change) (*kvdv1.LockResponse, 
 	}
 	l.mu.Lock()
 	lease := l.id
+	done := c != nil && c.done
 	err := l.checkLocked(c)
 	l.mu.Unlock()
 	switch {
+	case done:
+		return nil, nil
 	case err != nil:
 	case lease == 0 && c == nil:
 		return nil, nil
@@ -207,17 +218,27 @@ func (l *lease) open(ctx context.Context) (lease uint64, err error) {
 	return l.id, nil
 }
 
-// send makes one update and records its result. The caller must have the turn.
+// send makes one update and records its result. The response is nil if the update has changed c's lock,
+// whatever became of those after it. The caller must have the turn.
 func (l *lease) send(ctx context.Context, lease uint64, c *change) (*kvdv1.LockResponse, error) {
 	keys := &kvdv1.LockRequest{}
 	l.mu.Lock()
 	for _, claims := range l.claims {
 		claims.settleLocked(keys)
 	}
-	if c != nil {
-		c.request(keys)
-	}
+	settled := len(keys.Locks)
+	batch := l.batchLocked(c)
 	l.mu.Unlock()
+	locks := slices.Clone(keys.Locks)
+	for _, member := range batch {
+		locks = append(locks, member.lock)
+	}
+	if c != nil {
+		keys.Reserve = c.reserve
+	}
+	if len(batch) > 0 {
+		keys.Locks = append(keys.Locks, c.lock) // if the update fails, the other callers repeat their changes
+	}
 
 	var sent time.Time
 	resp, err := l.call(ctx, l.shard(), func() *kvdv1.LockRequest {
@@ -227,7 +248,7 @@ func (l *lease) send(ctx context.Context, lease uint64, c *change) (*kvdv1.LockR
 			Action:    kvdv1.LockRequest_ACTION_UPDATE,
 			Lease:     lease,
 			Sequence:  l.sequence,
-			Locks:     keys.Locks,
+			Locks:     locks,
 			Fence:     l.commonFence.Load(),
 			Secret:    l.secret,
 			Unreserve: keys.Unreserve,
@@ -251,11 +272,46 @@ func (l *lease) send(ctx context.Context, lease uint64, c *change) (*kvdv1.LockR
 		l.deadline = sent.Add(l.ttl)
 		l.confirmed = resp.GetApplied()
 		l.handovers = resp.GetHandovers()
-		if c != nil && resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_GRANTED {
+		if keys.Reserve != nil && resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_GRANTED {
 			c.granted(resp)
 		}
+		for i, member := range batch {
+			// A change that is no longer pending has been abandoned, and its key is unsettled.
+			if settled+i < int(resp.GetLocksSet()) && l.removePendingLocked(member) {
+				member.granted(resp)
+				member.done = true
+			}
+		}
+	}
+	if c != nil && c.done {
+		return nil, nil
 	}
 	return resp, err
+}
+
+// batchLocked returns the changes of locks that an update for c carries. The cluster stops at the first
+// that it refuses, so c comes first, and any other that is not made waits for an update of its own.
+func (l *lease) batchLocked(c *change) []*change {
+	if c == nil || c.lock == nil {
+		return nil
+	}
+	batch := []*change{c}
+	for _, other := range l.pending[:min(len(l.pending), maxBatch)] {
+		if other != c {
+			other.batched = true
+			batch = append(batch, other)
+		}
+	}
+	return batch
+}
+
+// removePendingLocked reports whether c was pending.
+func (l *lease) removePendingLocked(c *change) bool {
+	i := slices.Index(l.pending, c)
+	if i >= 0 {
+		l.pending = slices.Delete(l.pending, i, i+1)
+	}
+	return i >= 0
 }
 
 // raiseFences makes all shards reject the writes of revoked leases. The caller must not have the
@@ -320,12 +376,10 @@ func (l *lease) Close() {
 	})
 }
 
-// shardKey returns a key of the namespace's lock shard.
-func (l *lease) shardKey() []byte { return layout.WatermarkKey(l.cluster.Namespace().ID) }
-
 // shard returns the namespace's lock shard.
 func (l *lease) shard() *session.Shard {
-	_, shard := l.cluster.Namespace().HashKey(l.shardKey())
+	ns := l.cluster.Namespace()
+	_, shard := ns.HashKey(layout.WatermarkKey(ns.ID))
 	return shard
 }
 

@@ -6,13 +6,18 @@
 // key whose request had no certain outcome is unsettled: later requests restate its mode until one is
 // answered.
 //
+// One update is in flight at a time. It also carries the changes of locks that are waiting to be sent, so
+// callers that lock many keys at once share a log entry, and a renewal waits for few others.
+//
 // The lease's deadline is its TTL after the latest confirmed renewal was sent. The cluster counts from
 // applying that renewal, so it grants none of the lease's locks to another client before the deadline.
 package lock
 
 import (
 	"context"
+	"maps"
 	"math/rand/v2"
+	"slices"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -96,10 +101,11 @@ func (t *Table) Set(ctx context.Context, key []byte, mode kvdv1.LockMode) error 
 	return t.update(ctx, nil)
 }
 
-// changeTo returns the change that sets the mode of a key. Unless h is nil, it receives the lock.
-func (t *Table) changeTo(want *kvdv1.LockRequest_Lock, h *Handle) *change {
-	return &change{
-		request: func(req *kvdv1.LockRequest) { req.Locks = append(req.Locks, want) },
+// setMode changes the mode of a key with an update, which may be that of another caller. Unless h is nil,
+// it receives the lock.
+func (t *Table) setMode(ctx context.Context, want *kvdv1.LockRequest_Lock, h *Handle) error {
+	c := &change{
+		lock: want,
 		granted: func(resp *kvdv1.LockResponse) {
 			t.setLocked(want)
 			if h != nil {
@@ -108,10 +114,26 @@ func (t *Table) changeTo(want *kvdv1.LockRequest_Lock, h *Handle) *change {
 		},
 		refused: kvd.ErrLocked,
 	}
+	t.mu.Lock()
+	t.pending = append(t.pending, c)
+	t.mu.Unlock()
+
+	err := t.update(ctx, c)
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if c.done {
+		return nil
+	}
+	t.removePendingLocked(c)
+	if c.batched {
+		t.unsettled[string(want.Key)] = true
+	}
+	return err
 }
 
 func (t *Table) raise(ctx context.Context, want *kvdv1.LockRequest_Lock, h *Handle) error {
-	// Clients that wait for a lock ask repeatedly, which should not fill the log.
+	// Mounts that wait for a lock ask repeatedly, which should not fill the log.
 	blocker, err := t.Blocker(ctx, want.Key, want.Mode)
 	if err != nil {
 		return err
@@ -119,11 +141,11 @@ func (t *Table) raise(ctx context.Context, want *kvdv1.LockRequest_Lock, h *Hand
 	if blocker != unlocked {
 		return kvd.ErrLocked
 	}
-	return t.update(ctx, t.changeTo(want, h))
+	return t.setMode(ctx, want, h)
 }
 
 func (t *Table) lower(ctx context.Context, want *kvdv1.LockRequest_Lock) error {
-	err := t.update(ctx, t.changeTo(want, nil))
+	err := t.setMode(ctx, want, nil)
 	if err == nil {
 		return nil
 	}
@@ -186,7 +208,7 @@ func (t *Table) errLocked() error {
 }
 
 func (t *Table) settleLocked(req *kvdv1.LockRequest) {
-	for key := range t.unsettled {
+	for _, key := range slices.Sorted(maps.Keys(t.unsettled)) {
 		req.Locks = append(req.Locks, &kvdv1.LockRequest_Lock{Key: []byte(key), Mode: t.held[key]})
 	}
 	clear(t.unsettled)

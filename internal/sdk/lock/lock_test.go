@@ -26,9 +26,10 @@ func TestLeaseIsRenewedWhileAFenceWaits(t *testing.T) {
 				return next(ctx, request)
 			}
 			resp := &kvdv1.LockResponse{
-				Outcome: kvdv1.LockResponse_OUTCOME_GRANTED,
-				Applied: 1,
-				TtlMs:   uint64(ttl.Milliseconds()),
+				Outcome:  kvdv1.LockResponse_OUTCOME_GRANTED,
+				Applied:  1,
+				LocksSet: uint32(len(req.Locks)),
+				TtlMs:    uint64(ttl.Milliseconds()),
 			}
 			switch {
 			case req.Action == kvdv1.LockRequest_ACTION_FENCE:
@@ -43,6 +44,7 @@ func TestLeaseIsRenewedWhileAFenceWaits(t *testing.T) {
 			case string(req.Locks[0].Key) == "revoked" && req.Fence < fence:
 				resp.Outcome = kvdv1.LockResponse_OUTCOME_UNFENCED
 				resp.Fence = fence
+				resp.LocksSet = 0
 			}
 			return resp, nil
 		}

@@ -83,7 +83,7 @@ func (s *Reservations) Reserve(ctx context.Context, key []byte) (*Reservation, e
 			}
 			return nil
 		},
-		request: func(req *kvdv1.LockRequest) { req.Reserve = &kvdv1.LockRequest_Reservation{Key: key} },
+		reserve: &kvdv1.LockRequest_Reservation{Key: key},
 		granted: func(*kvdv1.LockResponse) {
 			r.confirmed = s.confirmed
 			r.lease = s.id
@@ -164,7 +164,7 @@ func (r *Reservation) confirmation() *change {
 			}
 			return nil
 		},
-		request: func(req *kvdv1.LockRequest) { req.Reserve = &kvdv1.LockRequest_Reservation{Key: r.key, Confirm: true} },
+		reserve: &kvdv1.LockRequest_Reservation{Key: r.key, Confirm: true},
 		granted: func(*kvdv1.LockResponse) { r.confirmed = r.set.confirmed },
 		refused: errReservationLost,
 	}

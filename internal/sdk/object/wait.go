@@ -7,6 +7,9 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/poll"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
@@ -23,11 +26,10 @@ func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version 
 	if err := ns.Info().CheckKey(key); err != nil {
 		return 0, err
 	}
-	// The shard's index moves with every write of another key, which is no reason to ask the origin again.
+	// The waiters of a key share the origin's answers, so that their number does not affect its load.
 	cached := ns.withAges(func(a *maxAges) { *a = maxAges{ttl: originPollInterval, listing: originPollInterval} })
 	opts := read.Options{Consistency: read.Linearizable, OmitValue: true, Unreported: true}
-	var changed poll.Condition
-	changed.Check = func() (bool, error) {
+	changed := func() (bool, error) {
 		o, err := cached.Lookup(ctx, key, opts)
 		if err != nil && !errors.Is(err, kvd.ErrNotFound) {
 			return false, err
@@ -35,17 +37,53 @@ func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version 
 		version = o.Version
 		return version != old, nil
 	}
-	changed.Applied = func() (uint64, bool) {
-		if ns.direct != nil {
-			return 0, true // there are no shards
-		}
-		return ns.layers.Records.Applied(ctx, ns.Info().StoredKey(key))
+	if ns.direct != nil {
+		err = poll.Until(ctx, &backoff.Backoff{Min: originPollInterval}, changed)
+	} else {
+		err = ns.waitInCluster(ctx, ns.Info().StoredKey(key), changed)
 	}
-	if ns.Info().Origin != "" {
-		changed.MaxAge = originPollInterval
-	}
-	if err := changed.Wait(ctx); err != nil {
+	if err != nil {
 		return 0, err
 	}
 	return version, nil
+}
+
+// waitInCluster waits until changed, which reads a stored key, returns true.
+func (ns *Namespace) waitInCluster(ctx context.Context, key []byte, changed func() (bool, error)) error {
+	// A key that has changed already needs no poll.
+	if done, err := changed(); done || (err != nil && !conn.Retryable(err)) {
+		return err
+	}
+	cluster := ns.layers.Cluster
+	_, shard := cluster.Namespace().HashKey(key)
+	return poll.Until(ctx, cluster.NewBackoff(shard.ID), func() (bool, error) {
+		p, err := poll.Key(ctx, cluster, key)
+		if err != nil {
+			return false, err
+		}
+		defer p.Close()
+		// The poll does not report the writes that preceded it.
+		if !chaos.Broken(chaos.WaitUnchecked) {
+			if done, err := changed(); done || err != nil {
+				return done, err
+			}
+		}
+		for {
+			event, err := p.Wait(ctx, ns.nextOriginPoll())
+			if err != nil {
+				return false, err
+			}
+			if done, err := changed(); done || err != nil || event != poll.Ticked {
+				return done, err
+			}
+		}
+	})
+}
+
+// nextOriginPoll returns a channel that says when to ask the origin again, or nil if there is no origin.
+func (ns *Namespace) nextOriginPoll() <-chan time.Time {
+	if ns.Info().Origin == "" {
+		return nil
+	}
+	return time.After(originPollInterval)
 }

@@ -1,75 +1,177 @@
-// Package poll waits for a condition on a shard's state, for which the servers keep no state.
+// Package poll waits for keys and locks with long polls, each of which is a stream that a shard's leader
+// keeps open until the waiter should look again. server/internal/store/kv/wait.go has the protocol.
 //
-// A shard's state changes only with its applied index, which a client can read one-sided. A waiter
-// therefore polls that index, and checks its condition only if the index has moved. While the shard
-// is idle, a poll thus reads a few control records, even if the check needs an RPC.
-//
-// The index is read before the check. A write that the check misses advances the index afterwards,
-// so no change goes unnoticed.
+// A poll proves nothing. The waiter learns its result from a linearizable read or a request for the lock.
 package poll
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"math"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
-// The pause between polls is the time waited so far, divided by pauseDivisor. Polling thus prolongs a
-// wait by a small fraction, whereas a pause that doubled could double it.
-const (
-	pauseDivisor = 16
-	minPause     = 200 * time.Microsecond
-	maxPause     = 100 * time.Millisecond
-)
+type stream = grpc.ServerStreamingClient[kvdv1.WaitResponse]
 
-// A Condition is something to wait for.
-type Condition struct {
-	// Check reports whether the condition holds.
-	Check func() (bool, error)
-	// Applied returns the applied index of the shard on which the condition depends, as
-	// read.Reader.Applied does.
-	Applied func() (index uint64, ok bool)
-	// MaxAge, unless it is zero, is how long a check is trusted. It is for a condition that also depends
-	// on something besides the shard.
-	MaxAge time.Duration
+// A Poll is one long poll. It must be closed.
+//
+// If no leader accepts a poll within CallTimeout, as in an outage or when the client has too many,
+// it counts as woken. Its waiter thus still checks for itself at that interval.
+type Poll struct {
+	cluster    *session.Cluster
+	shard      *session.Shard
+	succession uint32 // of the cluster that has accepted the poll
+	term       uint64 // of the leader that has accepted the poll
+	cancel     context.CancelFunc
+
+	done  chan struct{} // closed when the leader has woken the waiter or ended the poll
+	woken bool          // valid once done is closed
 }
 
-// Wait returns once the condition holds, a check fails with an error that is not retryable, or ctx is
-// done. In the last case the error wraps ctx.Err().
-func (c Condition) Wait(ctx context.Context) error {
-	began := time.Now()
-	var last struct { // the latest check
-		valid bool // its result holds for as long as the index stays
-		index uint64
-		time  time.Time
-		err   error
+// Key starts a poll for a stored key. It is done after the key's next change, or earlier.
+func Key(ctx context.Context, cluster *session.Cluster, key []byte) (*Poll, error) {
+	_, shard := cluster.Namespace().HashKey(key)
+	return start(ctx, cluster, shard, func(ctx context.Context, r *conn.Remote) (stream, error) {
+		return r.KV.WaitKey(ctx, newRequest(cluster, key))
+	})
+}
+
+// Lock joins the queue for the lock of a key, with a caller that has been waiting since the given time.
+// The poll is woken when the caller should request the lock. It leaves the queue when it is closed.
+func Lock(
+	ctx context.Context, cluster *session.Cluster, lockShard *session.Shard, key []byte, since time.Time,
+) (*Poll, error) {
+	return start(ctx, cluster, lockShard, func(ctx context.Context, r *conn.Remote) (stream, error) {
+		req := newRequest(cluster, key)
+		req.WaitedMs = uint32(min(time.Since(since).Milliseconds(), math.MaxUint32))
+		return r.KV.WaitLock(ctx, req)
+	})
+}
+
+func newRequest(cluster *session.Cluster, key []byte) *kvdv1.WaitRequest {
+	return &kvdv1.WaitRequest{NamespaceId: cluster.Namespace().ID, Key: key, Client: cluster.ClientID()}
+}
+
+func start(
+	ctx context.Context, cluster *session.Cluster, shard *session.Shard,
+	open func(context.Context, *conn.Remote) (stream, error),
+) (*Poll, error) {
+	p := &Poll{cluster: cluster, shard: shard, cancel: func() {}, done: make(chan struct{})}
+	call, cancelCall := context.WithTimeout(ctx, cluster.Config().CallTimeout)
+	defer cancelCall()
+	var responses stream
+	err := cluster.CallLeader(call, "wait", shard, func(attempt context.Context, r *conn.Remote) (err error) {
+		// The stream outlasts the attempt, which limits only the wait for the first response.
+		streamCtx, cancel := context.WithCancel(ctx)
+		detach := context.AfterFunc(attempt, cancel)
+		var accepted *kvdv1.WaitResponse
+		responses, err = open(streamCtx, r)
+		if err == nil {
+			accepted, err = responses.Recv()
+		}
+		if !detach() {
+			err = status.FromContextError(attempt.Err()).Err()
+		}
+		if err != nil {
+			cancel()
+			return err
+		}
+		p.succession = r.Succession
+		p.term = accepted.GetTerm()
+		p.cancel = cancel
+		return nil
+	})
+	switch {
+	case err == nil:
+		go func() {
+			// If the poll has failed, the next one reports why.
+			_, err := responses.Recv()
+			p.woken = err == nil
+			close(p.done)
+		}()
+	case conn.Retryable(err) && ctx.Err() == nil:
+		p.woken = true
+		close(p.done)
+	default:
+		return nil, err
 	}
+	return p, nil
+}
+
+// An Event is the reason for which [Poll.Wait] has returned.
+type Event int
+
+// The events.
+const (
+	Woken  Event = iota + 1 // the caller is first in the queue of a free lock
+	Ended                   // the poll is over, or its leader has been replaced
+	Ticked                  // the poll goes on
+)
+
+// Wait waits for the poll's next event, or for a value from tick, which may be nil. It fails if ctx is
+// done or the client is closed.
+func (p *Poll) Wait(ctx context.Context, tick <-chan time.Time) (Event, error) {
 	for {
-		index, known := c.Applied()
-		expired := c.MaxAge > 0 && time.Since(last.time) >= c.MaxAge
-		if !known || !last.valid || index != last.index || expired {
-			holds, err := c.Check()
-			if err == nil && holds {
-				return nil
-			}
-			if err != nil && !conn.Retryable(err) && ctx.Err() == nil {
-				return err
-			}
-			last.valid = known && err == nil
-			last.index = index
-			last.time = time.Now()
-			last.err = err
+		changed := p.cluster.Changed()
+		if p.superseded() {
+			return Ended, nil
 		}
-		pause := min(max(time.Since(began)/pauseDivisor, minPause), maxPause)
-		if !syncutil.Sleep(ctx, pause) {
-			break
+		select {
+		case <-changed:
+		case <-tick:
+			return Ticked, nil
+		case <-p.done:
+			if p.woken {
+				return Woken, nil
+			}
+			return Ended, ctx.Err()
+		case <-ctx.Done():
+			return Ended, ctx.Err()
+		case <-p.cluster.Context().Done():
+			return Ended, kvd.ErrClosed
 		}
 	}
-	if last.err != nil {
-		return fmt.Errorf("%w (last attempt: %v)", ctx.Err(), last.err)
+}
+
+// superseded reports whether the client knows of a later leader than the one that has accepted the poll.
+func (p *Poll) superseded() bool {
+	if p.term == 0 {
+		return false
 	}
-	return ctx.Err()
+	return p.succession != p.cluster.Succession() || p.cluster.Routes.Term(p.shard) > p.term
+}
+
+// Close ends the poll.
+func (p *Poll) Close() { p.cancel() }
+
+// Until repeats an attempt until it returns true, fails with an error that is not retryable, or ctx is
+// done. In the last case the error wraps ctx.Err(). The delays of pace separate the starts of attempts,
+// so there is no pause after one that has waited.
+func Until(ctx context.Context, pace *backoff.Backoff, attempt func() (bool, error)) error {
+	for {
+		next := time.Now().Add(pace.Next())
+		done, err := attempt()
+		switch {
+		case err == nil && done:
+			return nil
+		case err != nil && !conn.Retryable(err) && ctx.Err() == nil:
+			return err
+		case ctx.Err() == nil && syncutil.Sleep(ctx, time.Until(next)):
+		case err == nil || errors.Is(ctx.Err(), err):
+			return ctx.Err()
+		default:
+			return fmt.Errorf("%w (last attempt: %v)", ctx.Err(), err)
+		}
+	}
 }

@@ -6,58 +6,73 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/sdk/clienttest"
+	"github.com/kvd-io/kvd/internal/sdk/sessiontest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-func TestWaitEndsSoonAfterTheChange(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		for after := 10 * time.Millisecond; after < time.Minute; after *= 3 {
-			began := time.Now()
-			checks := 0
-			c := Condition{
-				Applied: func() (uint64, bool) { return uint64(time.Since(began) / after), true },
-				Check: func() (bool, error) {
-					checks++
-					return time.Since(began) >= after, nil
-				},
-			}
-			require.NoError(t, c.Wait(t.Context()))
-			require.Equal(t, 2, checks)
-			require.LessOrEqual(t, time.Since(began)-after, min(after/16, 100*time.Millisecond))
-		}
-	})
+func TestUntil(t *testing.T) {
+	const pause = time.Second
+	for name, c := range map[string]struct {
+		lasts       time.Duration // the first attempt; the second succeeds at once
+		first, want error
+		took        time.Duration
+	}{
+		"brief attempt": {took: pause},
+		"long attempt":  {lasts: 3 * pause, took: 3 * pause},
+		"outage":        {first: kvd.ErrUnavailable, took: pause},
+		"denied":        {first: kvd.ErrDenied, want: kvd.ErrDenied},
+		"deadline":      {lasts: time.Hour, first: kvd.ErrUnavailable, want: context.DeadlineExceeded, took: time.Hour},
+	} {
+		testutil.Bubble(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			began, tried := time.Now(), false
+			err := Until(ctx, &backoff.Backoff{Min: pause}, func() (bool, error) {
+				if tried {
+					return true, nil
+				}
+				tried = true
+				time.Sleep(c.lasts)
+				return false, c.first
+			})
+			require.ErrorIs(t, err, c.want, name)
+			require.Equal(t, c.took, time.Since(began), name)
+		})
+	}
 }
 
-func TestWaitWhileTheIndexStays(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		for name, c := range map[string]struct {
-			unknown     bool
-			maxAge      time.Duration
-			first, want error
-		}{
-			"idle":          {want: context.DeadlineExceeded},
-			"unknown index": {unknown: true},
-			"old check":     {maxAge: time.Second},
-			"outage":        {first: kvd.ErrUnavailable},
-			"denied":        {first: kvd.ErrDenied, want: kvd.ErrDenied},
-		} {
-			checked := false
-			secondCheck := Condition{
-				MaxAge:  c.maxAge,
-				Applied: func() (uint64, bool) { return 0, !c.unknown },
-				Check: func() (bool, error) {
-					if checked {
-						return true, nil
-					}
-					checked = true
-					return false, c.first
-				},
+func TestPollThatNoLeaderAcceptsIsWoken(t *testing.T) {
+	for name, refuse := range map[string]func(context.Context) error{
+		"hung":        func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() },
+		"unavailable": func(context.Context) error { return status.Error(codes.Unavailable, "no leader") },
+	} {
+		testutil.Bubble(t, func(t *testing.T) {
+			serve := func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+				if info.FullMethod == kvdv1.KV_WaitKey_FullMethodName {
+					return refuse(ss.Context())
+				}
+				return next(srv, ss)
 			}
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			require.ErrorIs(t, secondCheck.Wait(ctx), c.want, name)
-			cancel()
-		}
-	})
+			options := clienttest.Options{Shards: 1, Server: []grpc.ServerOption{grpc.StreamInterceptor(serve)}}
+			fake := clienttest.NewCluster(t, options)
+			cfg := sessiontest.Config(fake, &clienttest.Net{Cluster: fake, Transport: "fake"})
+			cluster := sessiontest.Dial(t, cfg)
+			began := time.Now()
+			p, err := Key(t.Context(), cluster, []byte("k"))
+			require.NoError(t, err, name)
+			defer p.Close()
+			event, err := p.Wait(t.Context(), nil)
+			require.NoError(t, err, name)
+			require.Equal(t, Woken, event, name)
+			require.Equal(t, cfg.CallTimeout, time.Since(began), name)
+		})
+	}
 }

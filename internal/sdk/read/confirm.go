@@ -1,7 +1,6 @@
 package read
 
 import (
-	"math"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/chaos"
@@ -22,9 +21,6 @@ func (g *getState) begin(rt *session.Route, at layout.Place, dst []byte) {
 	req.at, req.dst = at, dst
 	req.submit(rt.Leader)
 }
-
-// anyLayout is the layout generation of an attempt that uses no addresses.
-const anyLayout = math.MaxUint64
 
 // confirm waits until the control records of the leader and of a quorum of voters show that the
 // route's leader is still current, and then returns reasonNone. Otherwise it returns the reason for
@@ -129,7 +125,7 @@ func (req *readRequest) check(rt *session.Route, gen uint64) reason {
 		return reasonIdentity
 	}
 	why := checkRecord(rt, &req.rec, req.expectedTerm(rt), req.leader)
-	if why == reasonNone && req.leader && gen != anyLayout && !addressesValid(gen, req.rec.LayoutGen) {
+	if why == reasonNone && req.leader && !addressesValid(gen, req.rec.LayoutGen) {
 		return reasonLayout
 	}
 	return why

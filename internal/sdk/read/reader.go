@@ -146,30 +146,6 @@ func (rd *Reader) Get(ctx context.Context, key, dst []byte, opts Options) (Recor
 	return r.record, nil
 }
 
-// Applied returns the applied index of a key's shard, as its leader publishes it and a quorum confirms.
-// It makes one attempt, with one-sided READs. If the route is outdated, it starts a refresh.
-func (rd *Reader) Applied(ctx context.Context, key []byte) (index uint64, ok bool) {
-	if rd.whyDisabled() != reasonNone || rd.cluster.Context().Err() != nil {
-		return 0, false
-	}
-	r := readCall{Reader: rd, ctx: ctx, g: rd.acquire(key)}
-	defer r.g.release()
-	rt := r.g.sh.Route()
-	if rt == nil || rt.Leader.Ended() {
-		rd.cluster.Routes.RefreshAsync(r.g.sh, rt)
-		return 0, false
-	}
-	if whyUnusable(rt) != reasonNone {
-		return 0, false
-	}
-	r.g.begin(rt, layout.Place{}, nil)
-	if r.confirm(rt, anyLayout) != reasonNone {
-		rd.cluster.Routes.RefreshAsync(r.g.sh, rt)
-		return 0, false
-	}
-	return r.g.requests[0].rec.Applied, true
-}
-
 // whyDisabled returns the setting that rules out one-sided reads, or reasonNone.
 func (rd *Reader) whyDisabled() reason {
 	switch {

@@ -217,7 +217,7 @@ func (s *Store) noteCatalog(c *kvdv1.Catalog, succession uint32) {
 // get reads the head or the catalog, which are empty until the first job starts.
 func (s *Store) get(ctx context.Context, key []byte, consistency read.Consistency) (read.Record, error) {
 	opts := read.Options{Consistency: consistency, Brief: consistency != read.Linearizable}
-	opts.Unreported = consistency == read.Linearizable // waiters poll at this level, and must cause no RPCs
+	opts.Unreported = consistency == read.Linearizable // each waiter under a URL reads this every second
 	if consistency == read.Newest {
 		opts.Consistency = read.Linearizable
 	}

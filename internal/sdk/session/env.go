@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"sync/atomic"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 // Env is what the components of one client share: the configuration, the clock and the lifetime.
 type Env struct {
 	cfg       Config
+	id        uint64
 	steady    clock.Steady              // monotonic view of cfg.Clock
 	namespace atomic.Pointer[Namespace] // set by the first session
 	changed   syncutil.Notifier         // notified when a session or route changes
@@ -27,7 +29,7 @@ type Env struct {
 }
 
 func newEnv(cfg Config) *Env {
-	e := &Env{cfg: cfg, steady: clock.NewSteady(cfg.Clock)}
+	e := &Env{cfg: cfg, id: rand.Uint64(), steady: clock.NewSteady(cfg.Clock)}
 	e.ctx, e.cancel = context.WithCancel(context.Background())
 	return e
 }
@@ -37,6 +39,12 @@ func (e *Env) Namespace() *Namespace { return e.namespace.Load() }
 
 // Config returns the configuration. The caller must not modify it.
 func (e *Env) Config() *Config { return &e.cfg }
+
+// ClientID returns a random number that identifies the client.
+func (e *Env) ClientID() uint64 { return e.id }
+
+// Changed returns a channel that is closed when a session or route next changes.
+func (e *Env) Changed() <-chan struct{} { return e.changed.Changed() }
 
 // Context returns a context that is done once Close has been called.
 func (e *Env) Context() context.Context { return e.ctx }

@@ -169,6 +169,21 @@ func (rs *Routes) bestRoute(sh *Shard) *Route {
 	return best
 }
 
+// Term returns the latest term in which the shard is known to have had a leader, or zero.
+func (rs *Routes) Term(sh *Shard) uint64 {
+	if r := rs.bestRoute(sh); r != nil {
+		return r.Term
+	}
+	return 0
+}
+
+// setRoute replaces the shard's route, and tells those who wait for another leader.
+func (rs *Routes) setRoute(sh *Shard, r *Route) {
+	if old := sh.route.Swap(r); old == nil || old.Term < r.Term {
+		rs.env.changed.Notify()
+	}
+}
+
 // route returns a route to s, or nil if its node is not serving as leader.
 func (info *ReplicaInfo) route(s *Session) *Route {
 	rec := &info.record
@@ -238,7 +253,7 @@ func (rs *Routes) Refresh(ctx context.Context, sh *Shard, stale *Route) *Route {
 	}
 	rs.awaitReplicas(ctx, sh)
 	if r := rs.bestRoute(sh); r != nil && !r.same(stale) {
-		sh.route.Store(r)
+		rs.setRoute(sh, r)
 		return r
 	}
 	result := rs.inflight.DoChan("route "+strconv.FormatUint(uint64(sh.ID), 10), func() (any, error) {
@@ -305,7 +320,7 @@ func (rs *Routes) fetchRoute(sh *Shard, stale *Route) *Route {
 		<-responses
 		rest--
 		if r := rs.bestRoute(sh); r != nil && !r.same(stale) {
-			sh.route.Store(r)
+			rs.setRoute(sh, r)
 			return r
 		}
 	}

@@ -454,7 +454,7 @@ class Client:
         """Wait until the version of `key` differs from `version`, and return the new one.
 
         Version 0 stands for an absent key, so by default this waits for the key to exist. It
-        polls, and so may skip versions. It outlasts outages of the cluster.
+        may skip versions, and outlasts outages of the cluster.
 
         Raises:
             TimedOutError: `timeout` seconds have passed. The client's timeout does not apply.
@@ -482,6 +482,8 @@ class Client:
 
     def lock(self, key: Key, *, blocking: bool = True, timeout: Duration | None = None) -> Lock:
         """Take the exclusive, advisory lock of `key`, which need not exist. It is not reentrant.
+
+        Callers that wait get the lock in the order of their calls.
 
         The lock is renewed until it is released, the client is closed or the process exits. If
         someone else takes it over, writes raise `LockLostError` until it is released. So do those

@@ -356,7 +356,7 @@ func (s *Server) interceptStream(
 	if r.audience == anyone || r.unaryLike {
 		ss = chargedStream{ss, s, r, p}
 	}
-	if r.audience != anyone {
+	if r.audience != anyone && !r.selfAdmitting {
 		release, err := s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Streams: 1})
 		if err != nil {
 			return err

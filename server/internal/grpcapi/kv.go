@@ -37,6 +37,16 @@ func (s kvService) Lock(ctx context.Context, req *kvdv1.LockRequest) (*kvdv1.Loc
 	return s.backend().KV.Lock(ctx, auth.FromContext(ctx), req)
 }
 
+func (s kvService) WaitKey(req *kvdv1.WaitRequest, stream kvdv1.KV_WaitKeyServer) error {
+	ctx := stream.Context()
+	return s.backend().KV.WaitKey(ctx, auth.FromContext(ctx), req, stream.Send)
+}
+
+func (s kvService) WaitLock(req *kvdv1.WaitRequest, stream kvdv1.KV_WaitLockServer) error {
+	ctx := stream.Context()
+	return s.backend().KV.WaitLock(ctx, auth.FromContext(ctx), req, stream.Send)
+}
+
 func (s kvService) OpenWriter(ctx context.Context, req *kvdv1.OpenWriterRequest) (*kvdv1.OpenWriterResponse, error) {
 	return s.backend().KV.OpenWriter(ctx, auth.FromContext(ctx), req)
 }

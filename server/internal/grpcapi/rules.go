@@ -57,6 +57,8 @@ var rules = map[string]rule{
 	kvdv1.KV_Delete_FullMethodName:     {audience: clients, selfAdmitting: true},
 	kvdv1.KV_OpenWriter_FullMethodName: {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Lock_FullMethodName:       {audience: clients, selfAdmitting: true},
+	kvdv1.KV_WaitKey_FullMethodName:    {audience: clients, selfAdmitting: true},
+	kvdv1.KV_WaitLock_FullMethodName:   {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Write_FullMethodName:      {audience: clients},
 
 	kvdv1.Blobs_Begin_FullMethodName:          {audience: clients, selfAdmitting: true},

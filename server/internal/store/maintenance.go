@@ -52,6 +52,9 @@ func (s *Store) SweepInterval() time.Duration { return min(s.cfg.ChunkGrace/4, m
 func (s *Store) Tick() {
 	s.Arena.Tick()
 	s.Arena.RemoveNamespaces(s.cluster.Namespaces.Dropped)
+	for _, r := range s.Replicas.All() {
+		r.NotifyDropped(s.cluster.Namespaces.Dropped)
+	}
 	s.checkDisk()
 	now := s.cfg.Clock.Now()
 	if s.Engine.Metrics().LogBytes >= flushLogBytes && now.Sub(s.lastFlush) >= minFlushInterval {

@@ -45,4 +45,5 @@
 //   - pieces.go: pieces and their copies, the files that hold the chunks of queued values.
 //   - locks.go: locks, with their leases and fencing.
 //   - reservations.go: the exclusive creation of files, under the same leases.
+//   - watch.go: notifying the long polls that wait for a key or a lock.
 package fsm

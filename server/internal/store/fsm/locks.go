@@ -84,8 +84,9 @@ import (
 // Leases could expire by the clock, like blobs and writer IDs. They would then expire during an
 // outage of the cluster, when no client can renew them.
 //
-// There is no queue of waiters and no detection of deadlocks. Waiters poll with reads that do not
-// enter the log (Shard.LockBlocker).
+// A replicated queue of waiters would survive elections, but each waiter would need a lease and two
+// more entries. They queue in the leader's memory instead (see package kv), and a mount's waiters poll
+// with reads that do not enter the log (Shard.LockBlocker). Deadlocks are not detected.
 
 // Kinds of auxiliary records for locks. The comments show each record as key -> value, where |
 // means concatenation.
@@ -248,6 +249,13 @@ func (s *Shard) LockBlocker(req *kvdv1.LockRequest) (kvdv1.LockMode, error) {
 	return c.blocker, err
 }
 
+// Locked reports whether a key has a lock, in any mode, whose lease has not expired.
+func (s *Shard) Locked(namespace uint32, key []byte) (bool, error) {
+	want := &kvdv1.LockRequest_Lock{Key: key, Mode: exclusive}
+	c, err := inspectLock(s.Store, &kvdv1.LockRequest{NamespaceId: namespace}, want)
+	return c.blocker != unlocked, err
+}
+
 // LockFence returns this shard's fence for a namespace.
 func (s *Shard) LockFence(namespace uint32) (uint64, error) {
 	state, err := loadLockState(s.Store, namespace)
@@ -400,6 +408,7 @@ func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 		if err := e.setMode(lease, key, c.held, want.GetMode()); err != nil {
 			return err
 		}
+		resp.LocksSet++
 	}
 	if req.GetReserve() != nil && resp.Outcome == kvdv1.LockResponse_OUTCOME_GRANTED {
 		if err := e.reserve(op, lease, resp); err != nil {

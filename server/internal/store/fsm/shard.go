@@ -86,6 +86,7 @@ func NewShard(cfg ShardConfig) *Shard {
 func (s *Shard) Retire() {
 	s.Record.Retire()
 	s.retired.Store(true)
+	s.watches.notifyAll()
 }
 
 // Retired reports whether Retire has been called. A read of Store is valid only if Retired returns
@@ -269,8 +270,10 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 	case *kvdv1.Command_WriteBack:
 		return s.applyWriteBack(b, index, op.WriteBack)
 	case *kvdv1.Command_Lock:
+		s.watches.recordReleases(op.Lock.GetRequest())
 		return applyLock(b, index, op.Lock)
 	case *kvdv1.Command_ExpireLeases:
+		s.watches.record(event{kind: watchLeases})
 		return nil, expireLeases(b, index, op.ExpireLeases)
 	case *kvdv1.Command_Expire:
 		return nil, s.expire(b, index, op.Expire)
@@ -427,6 +430,7 @@ func (s *Shard) store(
 ) (WriteResult, error) {
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
 	s.lastWrite[s.stripe(key)] = index
+	s.watches.record(event{watchValue, namespace, key})
 	r.Location, r.Resident = s.publishPut(s.openSpace(namespace), arenaItem(key, v), len(v.Data))
 	s.usage.add(namespace, key, chargedSize(v, len(v.Data)), +1)
 	if v.Expiry != 0 {
@@ -505,6 +509,7 @@ func (s *Shard) remove(
 		return err
 	}
 	s.lastWrite[s.stripe(key)] = index
+	s.watches.record(event{watchValue, namespace, key})
 	s.publishDelete(s.openSpace(namespace), key, state)
 	if err := dropExpiry(b, namespace, key, expiry); err != nil {
 		return err

@@ -41,6 +41,7 @@ type StateMachine struct {
 	maxVisible atomic.Uint64
 
 	prepared atomic.Pointer[preparedState] // snapshot for comparing replicas; nil once taken or expired
+	watches  watchTable
 
 	mu struct {
 		sync.Mutex
@@ -131,6 +132,7 @@ func (m *StateMachine) SetServing(term uint64) {
 	if m.Record != nil {
 		m.Record.SetServedTerm(term)
 	}
+	m.watches.notifyAll()
 	m.notifyChange()
 }
 
@@ -231,6 +233,7 @@ func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
 	// The Keys and Bytes fields of m.meta are not kept current. Read them from Store.Meta.
 	m.meta = meta
 	m.publishApplied(meta.Applied)
+	m.watches.flush()
 	return nil
 }
 

@@ -36,9 +36,8 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if err != nil {
 		return nil, err
 	}
-	if req.GetOmitValue() || ns.GetOrigin() != "" {
-		// A client that waits for an absent key would otherwise have to ask again and again. So would
-		// live readers, whose namespace may never get a head.
+	if ns.GetOrigin() != "" {
+		// Live readers would otherwise have to ask again and again, since a namespace may never get a head.
 		r.EnsureTable(req.GetNamespaceId())
 	}
 	if req.GetOmitValue() {
@@ -174,18 +173,26 @@ func readBarrier(ctx context.Context, r *replica.Replica, c kvdv1.Consistency) (
 	if c == kvdv1.Consistency_CONSISTENCY_STALE {
 		return 0, checkInitialized(r)
 	}
-	term := r.ServedTerm()
-	if term == 0 {
-		if r.Raft.Status().Leading {
-			return 0, rpcerr.FromRaft(raft.ErrNotReady, r.Number, r.Raft)
-		}
-		return 0, rpcerr.NotLeader(r.Number, r.Raft)
+	term, err := leaderTerm(r)
+	if err != nil {
+		return 0, err
 	}
 	index, err := r.Raft.ReadIndex(ctx)
 	if err == nil {
 		err = r.WaitApplied(ctx, index)
 	}
 	return term, rpcerr.FromRaft(err, r.Number, r.Raft)
+}
+
+// leaderTerm returns the term in which a replica serves as leader, without confirming it with a quorum.
+func leaderTerm(r *replica.Replica) (uint64, error) {
+	if term := r.ServedTerm(); term != 0 {
+		return term, nil
+	}
+	if r.Raft.Status().Leading {
+		return 0, rpcerr.FromRaft(raft.ErrNotReady, r.Number, r.Raft)
+	}
+	return 0, rpcerr.NotLeader(r.Number, r.Raft)
 }
 
 // checkInitialized rejects a new, empty replica, in which every key would appear absent.

@@ -1,6 +1,6 @@
 // Package kv implements the key-value operations on a node's replicas. It validates requests and
 // proposes them to Raft. Package fsm applies them, and has the overviews of deduplication, large
-// values, the upload queue and locks.
+// values, the upload queue and locks. wait.go and lockqueue.go describe how clients wait.
 //
 // Every operation of [Service] takes an explicit auth.Principal and performs its own authorization
 // and admission control, so neither depends on how the request arrived. [Shards] serves the node's
@@ -149,6 +149,8 @@ type Service struct {
 	putBytes    *prometheus.CounterVec
 	holds       holdTable
 	leaseTimers leaseTimers
+	polls       *pollLimiter
+	lockQueues  lockQueues
 
 	openedWriters atomic.Uint32
 }
@@ -158,6 +160,7 @@ func New(cfg Config) *Service {
 	return &Service{
 		Shards:    cfg.Shards,
 		cfg:       cfg,
+		polls:     newPollLimiter(),
 		fallbacks: newFallbackCounts(cfg.Metrics),
 		getBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_get_bytes_total", Help: "Bytes of replicated values read over gRPC.",
