@@ -22,7 +22,7 @@ var essential = map[string][]string{
 	"set": {"add", "list"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
 	"compose": {"append", "copy", "rename"}, "cache": {"snapshot", "epoch", "browse", "unmount"},
 	"checkpoint": {"save", "move", "flush", "load", "survey", "arrive"},
-	"coordinate": {"increment", "count", "lock"},
+	"coordinate": {"increment", "count", "wait", "lock"},
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.

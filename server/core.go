@@ -173,6 +173,15 @@ func (c *Core) Tick() { c.n.store.Arena.Tick() }
 // node leads.
 func (c *Core) Expire(ctx context.Context) { c.n.store.KV.Expire(ctx) }
 
+// ExpireLeases expires the leases of locks in the shards that this node leads. Calls must not overlap.
+func (c *Core) ExpireLeases(ctx context.Context) error {
+	c.n.store.KV.ExpireLeases(ctx)
+	return ctx.Err()
+}
+
+// AnnounceRoutes pushes the changes of leaders and replicas since the previous call to the node's clients.
+func (c *Core) AnnounceRoutes() { c.n.access.Topology.Poll() }
+
 // Sweep deletes unused chunks from the shards that this node leads. Calls must not overlap.
 func (c *Core) Sweep(ctx context.Context) error { return c.n.store.Sweeper.Sweep(ctx) }
 

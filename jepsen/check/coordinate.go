@@ -31,6 +31,7 @@ func (x *keyedHistory) checkCoordination(ops []*history.Op) int {
 //   - No two increments return the same sum.
 //   - An operation finds at least what any operation before it has left.
 //   - No sum exceeds the number of increments that may be part of it.
+//   - A wait returns a later version than it was given, and no later one than the next read.
 func (x *keyedHistory) checkCounter(ops []*history.Op) {
 	taken := map[int64]bool{}
 	for _, op := range ops {
@@ -59,6 +60,9 @@ func (x *keyedHistory) checkCounter(ops []*history.Op) {
 			x.report(KindTorn, op, op.Key, "operation %d read a corrupted value: %s", op.ID, op.Corruption)
 		case op.Sum < least || op.Sum > most:
 			x.report(KindCounter, op, op.Key, "operation %d returned %d, want %d to %d", op.ID, op.Sum, least, most)
+		case op.Kind == history.Wait && (op.Version <= op.Expect || op.Version > op.Reread):
+			x.report(KindWait, op, op.Key, "operation %d returned version %d between reads of versions %d and %d",
+				op.ID, op.Version, op.Expect, op.Reread)
 		}
 	}
 }

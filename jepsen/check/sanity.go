@@ -19,6 +19,7 @@ const (
 	KindLock         = "lock"
 	KindToken        = "fencing token"
 	KindCounter      = "counter"
+	KindWait         = "wait"
 	KindList         = "list"
 	KindCompose      = "composition" // wrong contents after a copy, rename or append
 	KindWriteBack    = "write-back"  // a reader or the origin missed an acknowledged change

@@ -34,6 +34,7 @@ const (
 	// These concern counters and leased locks.
 	Increment Kind = "increment" // add one, which gives Sum
 	Count     Kind = "count"     // read Sum, which is 0 for an absent key
+	Wait      Kind = "wait"      // read version Expect, wait for another Version, and then read Sum at version Reread
 	Lock      Kind = "lock"      // take a lock, keep it for Duration or until it is lost, and release it
 
 	// These concern a cache namespace and its origin.
@@ -73,7 +74,7 @@ func (k Kind) WritesBack() bool {
 }
 
 // Coordinates reports whether the operation concerns a counter or a leased lock.
-func (k Kind) Coordinates() bool { return k == Increment || k == Count || k == Lock }
+func (k Kind) Coordinates() bool { return k == Increment || k == Count || k == Wait || k == Lock }
 
 // Writes reports whether the operation can modify a replicated key.
 func (k Kind) Writes() bool {
@@ -141,7 +142,8 @@ type Op struct {
 	Opened  string            `json:"opened,omitempty"`
 	Listing map[string]uint64 `json:"listing,omitzero"` // nil if the listing failed
 
-	Sum int64 `json:"sum,omitempty"` // Increment and Count
+	Sum    int64  `json:"sum,omitempty"`    // Increment, Count and Wait
+	Reread uint64 `json:"reread,omitempty"` // Wait
 	// A Lock got the fencing token Token, and was said to be held from HeldFrom to HeldUntil.
 	Duration  time.Duration `json:"duration,omitempty"`
 	Token     uint64        `json:"token,omitempty"`
@@ -344,7 +346,7 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 var (
 	kinds = []Kind{
 		Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Snapshot, Epoch, Browse,
-		Save, Move, Erase, Flush, Load, Survey, Arrive, Increment, Count, Lock,
+		Save, Move, Erase, Flush, Load, Survey, Arrive, Increment, Count, Wait, Lock,
 	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
 	levels   = []string{"", "stale"} // empty means linearizable

@@ -253,7 +253,9 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		case req.Op.Kind.Cached():
 			s.cfg.Origin.run(ctx, s.caches[req.Client], req.Op)
 		case req.Op.Kind.Coordinates():
-			runCoordination(ctx, s.clients[req.Client], req.Op)
+			req.Op.Call = Now()
+			RunCoordination(ctx, s.clients[req.Client], req.Op, maxWait, Now)
+			req.Op.Return = Now()
 		case req.Op.Composed():
 			req.Op.Call = Now()
 			RunComposed(ctx, s.clientFor(req), req.Op)

@@ -13,9 +13,9 @@ const LockTTL = time.Second
 // leasedLocks is the number of locks in the coordinate workload.
 const leasedLocks = 6
 
-var coordinateMix = []choice{{65, history.Increment}, {25, history.Count}, {10, history.Lock}}
+var coordinateMix = []choice{{62, history.Increment}, {20, history.Count}, {8, history.Wait}, {10, history.Lock}}
 
-// coordinate generates an operation of the "coordinate" workload, which uses counters and leased locks.
+// coordinate generates an operation of the "coordinate" workload, which uses counters, waits and leased locks.
 func (w *Workload) coordinate(p *Process) *history.Op {
 	kind := choose(p.Rng, coordinateMix)
 	if kind != history.Lock {

@@ -144,6 +144,10 @@ func (a *actor) jitter(id uint64) float64 {
 
 // do executes op and records its outcome.
 func (a *actor) do(ctx context.Context, op *history.Op) {
+	if op.Kind.Coordinates() {
+		a.coordinate(ctx, op)
+		return
+	}
 	timeout := callTimeout
 	if a.s.run.Writable && op.Kind.Stores() {
 		timeout = writeTimeout

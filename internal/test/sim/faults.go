@@ -52,6 +52,9 @@ func (s *sim) step() bool {
 		n, _ := pick(s, s.nodes)
 		t, _ := pick(s, writableTasks)
 		s.startTask(n, t)
+	case r < 8 && s.run.Coordinate:
+		n, _ := pick(s, s.nodes)
+		s.startTask(n, expireLeasesTask)
 	case r < 380:
 		return s.deliver()
 	case r < 640:
@@ -107,6 +110,9 @@ func (s *sim) timeStep() time.Duration {
 func (s *sim) operation() *history.Op {
 	if s.run.Writable && s.chance(5) { // nothing replaces it, so checkDurable follows it until its upload
 		return &history.Op{Kind: history.Put, Key: s.freshKey()}
+	}
+	if s.run.Coordinate {
+		return s.coordinationOperation()
 	}
 	if s.run.Compose {
 		return s.composedOperation()
@@ -205,7 +211,7 @@ func (s *sim) fault() {
 	case r < 94:
 		s.delayApply(n)
 	case r < 97:
-		if s.opt.ttl {
+		if s.opt.ttl || s.run.Coordinate { // real nodes time leases by a monotonic clock
 			return
 		}
 		s.recordFault("clock jump", "node %d", n.id)

@@ -35,6 +35,8 @@ var focuses = map[string]focus{
 	"slow new leader":  {scenario: (*sim).slowNewLeader},
 	"growth":           {scenario: (*sim).hiddenGrowth},
 	"catch up":         {scenario: (*sim).hiddenCatchUp},
+	"wake waiter":      {scenario: (*sim).wakeWaiter},
+	"lock queue":       {scenario: (*sim).queueForLock},
 
 	"blackout":            {scenario: (*sim).blackout, writable: true},
 	"holder dies":         {scenario: (*sim).holderDies, writable: true},

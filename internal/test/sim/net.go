@@ -74,13 +74,28 @@ func (m *outbox) take() []*packet {
 func sum(m any) uint64 {
 	h := fnv.New64a()
 	if p, ok := m.(proto.Message); ok {
-		b, err := proto.MarshalOptions{Deterministic: true}.Marshal(p)
+		b, err := proto.MarshalOptions{Deterministic: true}.Marshal(withoutRandomFields(p))
 		if err != nil {
 			panic(fmt.Sprintf("sim: encode %T: %v", m, err)) // bug: gRPC could not send this message either
 		}
 		_, _ = h.Write(b)
 	}
 	return h.Sum64()
+}
+
+// withoutRandomFields returns m without the numbers that a client draws independently of the seed.
+func withoutRandomFields(m proto.Message) proto.Message {
+	switch m := m.(type) {
+	case *kvdv1.LockRequest:
+		m = proto.CloneOf(m)
+		m.Secret = 0
+		return m
+	case *kvdv1.WaitRequest:
+		m = proto.CloneOf(m)
+		m.Client = 0
+		return m
+	}
+	return m
 }
 
 // wire is a simulated gRPC connection from one process to another.

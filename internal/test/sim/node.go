@@ -116,6 +116,7 @@ func (n *node) start() {
 			QuiesceTicks:     s.opt.quiesce,
 			LogRetainEntries: s.opt.logEntries,
 			LogRetainBytes:   1 << 20,
+			LockTTL:          lockTTL,
 			Role:             n.role,
 			HostID:           n.host(),
 		},

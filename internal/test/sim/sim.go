@@ -46,6 +46,8 @@ type Options struct {
 	Compose bool
 	// Writable is like Large, but in a writable cache namespace.
 	Writable bool
+	// Coordinate replaces the operations with increments of a counter, waits for it, and locks.
+	Coordinate bool
 	// Damage corrupts one node's stored data instead of injecting other faults. See Result.Damage.
 	Damage bool
 	// Focus names a scenario to repeat instead of injecting random faults. See focuses.
@@ -292,7 +294,7 @@ func (s *sim) chooseParams() {
 		o.sizes = []int{64, 9000, 20000, 48000}
 		o.hiddenElections = false
 	}
-	if s.run.Compose || s.run.Writable {
+	if s.run.Compose || s.run.Writable || s.run.Coordinate {
 		// Every key must be known and must last until it is deleted.
 		o.ttl = false
 		o.grows = false

@@ -123,8 +123,9 @@ var (
 	writableSuite = suite{"TestWritable", func(seed uint64) Options {
 		return Options{Writable: true, Compose: seed%2 == 0}
 	}}
+	coordinationSuite = suite{"TestCoordination", func(uint64) Options { return Options{Coordinate: true} }}
 
-	suites = []suite{plainSuite, writableSuite}
+	suites = []suite{plainSuite, writableSuite, coordinationSuite}
 )
 
 // run runs n seeds and returns how often each event occurred. A run uses one CPU, so the range is split across

@@ -108,13 +108,13 @@ func (t *Topology) Run(ctx context.Context) {
 		select {
 		case <-t.wake:
 		case <-tick.C:
-			t.poll()
+			t.Poll()
 			continue
 		case <-ctx.Done():
 			return
 		}
 		for quiet := 0; quiet < settlePolls && ctx.Err() == nil; quiet++ {
-			if t.poll() {
+			if t.Poll() {
 				quiet = 0
 			}
 			select {
@@ -125,8 +125,8 @@ func (t *Topology) Run(ctx context.Context) {
 	}
 }
 
-// poll records the changes since the previous poll and wakes the sessions if there are any.
-func (t *Topology) poll() (changed bool) {
+// Poll records the changes since the previous poll and wakes the sessions if there are any.
+func (t *Topology) Poll() (changed bool) {
 	members, version := t.members.Members()
 	current := t.replicas.ReplicaStates()
 	t.mu.Lock()

@@ -27,14 +27,14 @@ func TestAddressChangesWithinAVersion(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		list := &oneMember{address: "old", version: 1}
 		topology := NewTopology(list, list, nil, syncutil.NewSignal())
-		require.True(t, topology.poll())
+		require.True(t, topology.Poll())
 		_, _, sent, _ := topology.since(0)
 
 		list.version = 2 // for a change that the list does not show
-		require.False(t, topology.poll())
+		require.False(t, topology.Poll())
 		time.Sleep(membersInterval)
 		list.address = "new"
-		require.True(t, topology.poll())
+		require.True(t, topology.Poll())
 
 		members, _ := topology.membersSince(sent)
 		require.Len(t, members, 1)
