@@ -6,9 +6,11 @@ import (
 	"net"
 	"path/filepath"
 	"strings"
+	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/internal/base/ports"
@@ -85,11 +87,15 @@ func etcdLeader(ctx context.Context, endpoints []string) (string, error) {
 	return "", fmt.Errorf("no leader among %s", strings.Join(endpoints, ", "))
 }
 
-type etcdConn struct{ client *clientv3.Client }
+type etcdConn struct {
+	client  *clientv3.Client
+	session func() (*concurrency.Session, error) // has the lease of all locks, and ends with the client
+}
 
 func dialEtcd(_ context.Context, w workload) (conn, error) {
 	c, err := clientv3.New(clientv3.Config{Endpoints: w.Addresses, DialTimeout: harness.ReadyTimeout})
-	return etcdConn{c}, err
+	session := sync.OnceValues(func() (*concurrency.Session, error) { return concurrency.NewSession(c) })
+	return etcdConn{c, session}, err
 }
 
 func (c etcdConn) get(ctx context.Context, k key, _ []byte) ([]byte, error) {
@@ -119,6 +125,15 @@ func (c etcdConn) wait(ctx context.Context, k key) error {
 		return fmt.Errorf("the watch of %s has ended", k.text)
 	}
 	return event.Err()
+}
+
+func (c etcdConn) lock(ctx context.Context, k key) (unlock func(context.Context) error, err error) {
+	session, err := c.session()
+	if err != nil {
+		return nil, err
+	}
+	mutex := concurrency.NewMutex(session, k.text)
+	return mutex.Unlock, mutex.Lock(ctx)
 }
 
 func (c etcdConn) Close() error { return c.client.Close() }

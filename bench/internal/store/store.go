@@ -103,7 +103,7 @@ func Command() *cobra.Command {
 	}
 	flags := cmd.Flags()
 	harness.CountVar(flags, &b.missed, "missed", 100_000, "number of puts that a restarted node has missed")
-	harness.CountVar(flags, &b.keys, "keys", 10_000, "number of keys, with values of 1 KiB")
+	harness.CountVar(flags, &b.keys, "keys", 10_000, "number of keys, with values of 1 KiB, and of idle waiters")
 	harness.CountVar(flags, &b.rounds, "rounds", 3, "number of measurements per system")
 	flags.DurationVar(&b.duration, "duration", time.Second, "duration of each measurement")
 	flags.DurationVar(&b.warmup, "warmup", 200*time.Millisecond, "duration of the load before each measurement")
@@ -114,7 +114,9 @@ func Command() *cobra.Command {
 		harness.Scenario{Name: "restart", Summary: "the latency of puts while a node restarts", Run: b.restart},
 		b.scenario("put", "durable puts against etcd", puts),
 		b.scenario("ycsb", "mixes of gets and puts against etcd and Valkey", mixes),
-		harness.Scenario{Name: "wait", Summary: "from a put to its waiter's return, against etcd's watch", Run: b.wait})
+		waitScenario("wait", "from a put to its waiter's return, against etcd's watch", b.waitWith),
+		waitScenario("lock", "the longest wait for a contended lock, against etcd's mutex", b.lockWith),
+		waitScenario("idle", "puts beside idle waiters, against etcd's watches", b.idleWith))
 }
 
 func (b *benchmark) scenario(name, summary string, comparisons []comparison) harness.Scenario {

@@ -54,12 +54,14 @@ type batchConn interface {
 	getMany(ctx context.Context, keys []key, values [][]byte) error
 }
 
-// A waitConn can wait for a key.
+// A waitConn can wait for a key or a lock.
 type waitConn interface {
 	conn
 	io.Closer
 	// wait returns once k exists.
 	wait(ctx context.Context, k key) error
+	// lock returns once it has the lock of k.
+	lock(ctx context.Context, k key) (unlock func(context.Context) error, err error)
 }
 
 const immutableNamespace = "immutable"
@@ -131,6 +133,14 @@ func (c kvdConn) getMany(ctx context.Context, keys []key, values [][]byte) error
 func (c kvdConn) wait(ctx context.Context, k key) error {
 	_, err := c.client.Wait(ctx, k.bytes, 0)
 	return err
+}
+
+func (c kvdConn) lock(ctx context.Context, k key) (unlock func(context.Context) error, err error) {
+	l, err := c.client.Lock(ctx, k.bytes)
+	if err != nil {
+		return nil, err
+	}
+	return l.Unlock, nil
 }
 
 func (c kvdConn) Close() error { return c.client.Close() }

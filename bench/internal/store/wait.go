@@ -14,42 +14,64 @@ import (
 // waitSpacing is the time between the starts of overlapping waits.
 const waitSpacing = 30 * time.Millisecond
 
-// waitLengths has a short and a long wait, because kvd polls less often the longer it has waited.
+// waitLengths has a short and a long wait, to show whether an idle waiter is slower to wake.
 var waitLengths = []time.Duration{10 * time.Millisecond, 3 * time.Second}
 
-func (b *benchmark) wait(ctx context.Context, r *harness.Run) error {
-	if err := r.RequireDisk(); err != nil {
-		return err
-	}
-	for _, name := range []string{harness.KVD, etcd} {
-		if err := r.Sub(func(r *harness.Run) error { return b.waitWith(ctx, r, name) }); err != nil {
-			return fmt.Errorf("%s: %w", name, err)
+// A waitMeasurement measures one system, whose servers are running.
+type waitMeasurement func(ctx context.Context, r *harness.Run, name string, servers harness.Servers) error
+
+// waitScenario returns a scenario that measures kvd and etcd in turn.
+func waitScenario(name, summary string, measure waitMeasurement) harness.Scenario {
+	run := func(ctx context.Context, r *harness.Run) error {
+		if err := r.RequireDisk(); err != nil {
+			return err
 		}
+		for _, system := range []string{harness.KVD, etcd} {
+			err := r.Sub(func(r *harness.Run) error {
+				servers, err := systems[system].start(ctx, r)
+				if err != nil {
+					return err
+				}
+				return measure(ctx, r, system, servers)
+			})
+			if err != nil {
+				return fmt.Errorf("%s: %w", system, err)
+			}
+		}
+		return nil
 	}
-	return nil
+	return harness.Scenario{Name: name, Summary: summary, Run: run}
 }
 
-func (b *benchmark) waitWith(ctx context.Context, r *harness.Run, name string) error {
-	servers, err := systems[name].start(ctx, r)
+// dialWaiters returns n clients, which are closed when r ends.
+func dialWaiters(
+	ctx context.Context, r *harness.Run, name string, servers harness.Servers, n int,
+) (clients []waitConn, err error) {
+	for range n {
+		dialed, err := systems[name].dial(ctx, workload{Addresses: servers.Addresses})
+		if err != nil {
+			return nil, err
+		}
+		c := dialed.(waitConn)
+		r.Cleanup(func() { _ = c.Close() })
+		clients = append(clients, c)
+	}
+	return clients, nil
+}
+
+func (b *benchmark) waitWith(ctx context.Context, r *harness.Run, name string, servers harness.Servers) error {
+	clients, err := dialWaiters(ctx, r, name, servers, 2)
 	if err != nil {
 		return err
 	}
-	var writer, waiter waitConn
-	for _, c := range []*waitConn{&writer, &waiter} {
-		dialed, err := systems[name].dial(ctx, workload{Addresses: servers.Addresses})
-		if err != nil {
-			return err
-		}
-		*c = dialed.(waitConn)
-		defer (*c).Close()
-	}
+	writer, waiter := clients[0], clients[1]
 	rng := rand.New(rand.NewPCG(harness.Seed, 0))
 	keys := makeKeys(len(waitLengths)*b.waits, harness.Seed)
 	for n, length := range waitLengths {
 		millis := make([]float64, b.waits)
 		var g errgroup.Group
 		for i := range millis {
-			// The jitter spreads the puts over the interval between two polls.
+			// The jitter keeps the puts from coinciding with any periodic task.
 			delay := length + time.Duration(rng.Int64N(int64(length/8)))
 			g.Go(func() error {
 				latency, err := timeWait(ctx, writer, waiter, keys[n*b.waits+i], delay)
