@@ -12,6 +12,9 @@
 // Config.Namespace to a URL such as s3://bucket/prefix. [Dial] reads no environment variables for a cluster;
 // [FromEnv] does.
 //
+// The cluster hashes keys into shards, each of which is a Raft group with a leader. Clients read values straight
+// from the nodes' memory where they can, and write over gRPC.
+//
 // This package is public, as are those below it.
 //
 // # Keys and values

@@ -100,7 +100,8 @@ func TestErrorsMatchThoseOfContexts(t *testing.T) {
 	const limit = 300 * time.Millisecond
 	key := []byte("k")
 	var lost atomic.Bool
-	cfg := newCluster(t).Config()
+	dir := t.TempDir()
+	cfg := newCluster(t, dir).Config()
 	cfg.CallTimeout = limit
 	cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
@@ -115,13 +116,29 @@ func TestErrorsMatchThoseOfContexts(t *testing.T) {
 	operator, err := admin.Dial(cfg)
 	require.NoError(t, err)
 	defer operator.Close()
+	urlConfig := cfg
+	urlConfig.Namespace = "file://" + dir
+	urlConfig.Writable = true
+	url, err := client.Dial(patient, urlConfig)
+	require.NoError(t, err)
+	defer url.Close()
+	require.NoError(t, errorOf(url.Put(patient, key, nil)))
 	lost.Store(true)
 
-	// Config.CallTimeout does not limit these.
+	// Config.CallTimeout does not limit all of these.
 	waits := map[string]call{
 		"Wait":  func(ctx context.Context, c *client.Client) error { return errorOf(c.Wait(ctx, key, 0)) },
 		"Lock":  func(ctx context.Context, c *client.Client) error { return errorOf(c.Lock(ctx, key)) },
 		"Dial":  func(ctx context.Context, _ *client.Client) error { return errorOf(client.Dial(ctx, cfg)) },
+		"Flush": func(ctx context.Context, _ *client.Client) error { return url.Flush(ctx, nil, nil) },
+		"At":    func(ctx context.Context, _ *client.Client) error { return errorOf(url.At(ctx, "")) },
+		"Warm": func(ctx context.Context, _ *client.Client) error {
+			return errorOf(url.Warm(ctx, nil, client.WarmOptions{}))
+		},
+		"Get of a URL": func(ctx context.Context, _ *client.Client) error { return errorOf(url.Get(ctx, key)) },
+		"Put to a URL": func(ctx context.Context, _ *client.Client) error {
+			return errorOf(url.Put(ctx, key, make([]byte, 2<<20)))
+		},
 		"admin": func(ctx context.Context, _ *client.Client) error { return errorOf(operator.Namespaces(ctx)) },
 	}
 	expiring, cancel := context.WithTimeout(t.Context(), limit)

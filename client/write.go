@@ -164,19 +164,19 @@ func (w *Writer) Abort() { w.core.Abort() }
 // A Multipart is a value that is written in parts, in any order and by any number of clients that may
 // write to the namespace. The key is unchanged until [Multipart.Complete].
 //
-// The cluster stores it as a multipart blob and has all of its state, so a Multipart is only a name
-// and is safe for concurrent use. Its methods return [ErrNoSuchMultipart] once the blob has ended.
-// A blob that gets no new part for seven days is aborted. Until then its parts count against the
+// The cluster has all of its state, so a Multipart is only a name and is safe for concurrent use. Its
+// methods return [ErrNoSuchMultipart] once it has been completed or aborted.
+// One that gets no new part for seven days is aborted. Until then its parts count against the
 // storage quota.
 type Multipart struct{ core *core.Multipart }
 
-// CreateMultipart starts a multipart blob for key. It accepts the options [ContentType] and
+// CreateMultipart starts a Multipart for key. It accepts the options [ContentType] and
 // [Metadata]; pass any others to [Multipart.Complete].
 func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteOption) (*Multipart, error) {
 	return wrap[Multipart](c.core.CreateMultipart(ctx, key, unwrap(opts)...))
 }
 
-// Multipart returns the blob for key that has the given [Multipart.ID]. It sends no request.
+// Multipart returns the Multipart for key that has the given [Multipart.ID]. It sends no request.
 func (c *Client) Multipart(key []byte, id string) *Multipart {
 	return &Multipart{c.core.Multipart(key, id)}
 }
@@ -189,7 +189,7 @@ type Part struct {
 	ModTime time.Time // set only by Multipart.Parts
 }
 
-// ID returns the string by which other clients can name the blob. See [Client.Multipart].
+// ID returns the string by which other clients can name the Multipart. See [Client.Multipart].
 func (m *Multipart) ID() string { return m.core.ID() }
 
 // CreatePart returns a Writer for the part with the given number. Close commits the part and
@@ -217,13 +217,13 @@ func (m *Multipart) Parts(ctx context.Context) ([]Part, error) {
 //
 // Each part needs a Number; its ETag and Size are checked unless they are zero. A part that is
 // missing, listed twice or different gives [ErrInvalid]. After that error or [ErrConflict], the
-// blob is still open and has all its parts.
+// Multipart is still open and has all its parts.
 func (m *Multipart) Complete(ctx context.Context, parts []Part, opts ...WriteOption) (Info, error) {
 	unwrapped := convert(parts, func(p *Part) kvd.Part { return kvd.Part(*p) })
 	return described(m.core.Complete(ctx, unwrapped, unwrap(opts)...))
 }
 
-// Abort discards the blob and its parts. It does not undo a Complete that runs at the same time.
+// Abort discards the parts. It does not undo a Complete that runs at the same time.
 func (m *Multipart) Abort(ctx context.Context) error { return m.core.Abort(ctx) }
 
 // A Backlog describes writes and deletes that the origin does not have yet.

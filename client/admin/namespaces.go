@@ -27,7 +27,7 @@ type NamespaceSpec struct {
 	// Origin, if set, makes the namespace a read-through cache of this URL.
 	Origin string
 	// Writable lets every token with write permission on the namespace write to its Origin, without setting
-	// client.Config.Writable. Otherwise that takes a grant on a URL. See [client.Client.WritesBack].
+	// client.Config.Writable. Otherwise that takes a grant on a URL.
 	Writable bool
 	// DirtyLimit is the size in bytes of the writes that the origin may lack before further ones wait.
 	// Values that the origin has stay replicated in the rest of that space. Zero means a quarter of the
