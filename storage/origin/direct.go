@@ -345,10 +345,17 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 		return err // the key has another's write, and the caller may start over
 	}
 	if err != nil && c.uncertain {
-		return fmt.Errorf("%w: %v", ErrUncertain, err) // the cause may claim that the key is unchanged
+		return &UncertainError{Cause: err}
 	}
 	return err
 }
+
+// An UncertainError is an [ErrUncertain] with the reason why no further request was made. It does not wrap that,
+// which may claim that the key is unchanged.
+type UncertainError struct{ Cause error }
+
+func (e *UncertainError) Error() string { return fmt.Sprintf("%v: %v", ErrUncertain, e.Cause) }
+func (*UncertainError) Unwrap() error   { return ErrUncertain }
 
 // step calls f with a context whose requests are retried through an outage, and which ends when they
 // have made no progress for the timeout.

@@ -311,5 +311,9 @@ func fromOrigin(err error) error {
 	if len(classes) == 1 {
 		return err
 	}
-	return &conn.Error{Class: errors.Join(classes...), Message: err.Error()}
+	classified := &conn.Error{Class: errors.Join(classes...), Message: err.Error()}
+	if uncertain, ok := errors.AsType[*origin.UncertainError](err); ok {
+		return conn.WithContextError(classified, uncertain.Cause)
+	}
+	return classified
 }

@@ -1,0 +1,22 @@
+package object
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func TestUncertainWriteKeepsOnlyTheErrorOfItsContext(t *testing.T) {
+	for _, ended := range []error{context.DeadlineExceeded, context.Canceled} {
+		err := fromOrigin(&origin.UncertainError{Cause: errors.Join(ended, origin.ErrUnavailable)})
+		require.ErrorIs(t, err, kvd.ErrOutcomeUnknown)
+		require.ErrorIs(t, err, ended)
+		require.False(t, conn.Retryable(err))
+	}
+}
