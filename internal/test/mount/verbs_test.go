@@ -133,7 +133,7 @@ func TestReadOverVerbs(t *testing.T) {
 		index := "file://" + c.origin + "/index"
 		env := []string{"KVD_TOKEN=" + creds.RootToken, "TMPDIR=" + tempDir(t)}
 		output(t, ns.job(t, python, "-m", "kvd.index", data, index), env...)
-		read := func() { output(t, ns.job(t, python, "testdata/samples.py", data, index), env...) }
+		read := func() { output(t, ns.job(t, python, "testdata/tar_samples.py", data, index), env...) }
 		require.Less(t, bouncedShare(t, host, len(archive), read), maxBounced)
 	})
 	t.Run("little locked memory", func(t *testing.T) {

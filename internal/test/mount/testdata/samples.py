@@ -1,9 +1,20 @@
-"""Read all samples of tar files in a random order: samples.py URL INDEX_URL."""
+"""Reads random samples of a file, and prints their hash. Usage: samples.py FILE HOW SIZE COUNT"""
 
+import hashlib
+import mmap
+import random
 import sys
 
-import kvd.torch
+path, how = sys.argv[1:3]
+size, count = map(int, sys.argv[3:])
+file = open(path, "rb", buffering=-1 if how == "buffered" else 0)  # noqa: SIM115
+memory = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+if how == "advised":
+    memory.madvise(mmap.MADV_RANDOM)
+reader = memory if how in ("mapped", "advised") else file
 
-dataset = kvd.torch.TarDataset(sys.argv[1], index=sys.argv[2], pattern="*.tar")
-for batch in kvd.torch.DataLoader(dataset, batch_size=16, shuffle=True, collate_fn=list):
-    assert all(sample["bin"] for sample in batch)
+digest = hashlib.sha256()
+for sample in random.Random(1).sample(range(len(memory) // size), count):
+    reader.seek(sample * size)
+    digest.update(reader.read(size))
+print(digest.hexdigest())
