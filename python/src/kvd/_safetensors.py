@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from ._client import Client
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError
-from ._types import Info
+from ._types import Info, encode_consistency
 
 
 class DType(NamedTuple):
@@ -96,6 +96,9 @@ class Model:
             client = client.at(revision, prefix=self._prefix)
         elif client.origin and not client.revision and not path.endswith(_SUFFIX):
             client = client.at(prefix=self._prefix)
+        if client._scope.level == encode_consistency("stale") and not client.revision:
+            # A lagging replica could serve an older version between two checks of the newer one.
+            client = client._view(level=encode_consistency("linearizable"))
         self.client = client
         self._files: dict[str, Info] = {}
         self._key = path if _is_file(path) else self._choose_file()

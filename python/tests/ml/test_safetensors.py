@@ -1,5 +1,6 @@
 """What `load_safetensors` returns, compared with the safetensors library."""
 
+import contextlib
 import gc
 import json
 import os
@@ -12,7 +13,9 @@ import safetensors.torch
 import torch
 
 import kvd
+from kvd._connection import Connection
 from kvd._safetensors import split_url
+from kvd._types import encode_consistency
 from kvd.torch import load_safetensors
 from ranks import SEED
 from weights import assert_same, guide_example, random_tensor, sharded, tensor_memory
@@ -284,6 +287,29 @@ def test_version_without_a_revision(client, key, after_first_segment, shards):
     with pytest.raises(kvd.ChangedError):
         load_safetensors(client, key)
     assert_same(load_safetensors(client, key), version(2))
+
+
+def test_replaced_file_is_not_mixed(s3_url, write, after_first_segment):
+    write(sharded(version(1), 1))
+    after_first_segment(lambda: write(sharded(version(2), 1)))
+    with contextlib.suppress(kvd.ChangedError):  # unless a cache has all of the old file
+        assert_same(load_safetensors(f"{s3_url}/model.safetensors"), version(1))
+
+
+def test_load_makes_no_stale_read(client, key, monkeypatch):
+    client.put(f"{key}/model.safetensors", GOOD)
+    call, levels = Connection.call, set()
+
+    def record(connection, op, fields=(), args=None, scope=None):
+        if scope is None:  # not a read
+            return call(connection, op, fields, args)
+        levels.add(scope.level)
+        return call(connection, op, fields, args, scope)
+
+    with kvd.Client(consistency="stale") as stale:
+        monkeypatch.setattr(Connection, "call", record)
+        assert bytes(load_safetensors(stale, key)["t"]) == b"good"
+    assert levels == {encode_consistency("linearizable")}
 
 
 def test_memory_is_freed_with_each_tensor(cache, key, write):
