@@ -4,7 +4,7 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts epoch checkpoint loader parquet mount s3 store)
+all_sections=(hosts epoch checkpoint model loader parquet mount s3 store)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
 
@@ -36,7 +36,7 @@ check_section() {
 	case $section in
 	hosts) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
 	epoch) need_conda valkey-server ;;
-	checkpoint | loader | parquet) ;;
+	checkpoint | model | loader | parquet) ;;
 	mount) need_fuse; need_conda rclone s5cmd ;;
 	s3) need_conda minio ;;
 	store) need_program memcached memcached; need_conda valkey-server ;;
@@ -63,7 +63,7 @@ check_prerequisites() {
 build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
-	[[ ! ${sections[*]} =~ hosts|checkpoint|loader|parquet ]] || targets+=(bench-env)
+	[[ ! ${sections[*]} =~ hosts|checkpoint|model|loader|parquet ]] || targets+=(bench-env)
 	make --no-print-directory "${targets[@]}"
 }
 
@@ -72,6 +72,7 @@ run_section() {
 	local flags variable=${section^^}_ARGS bench=(bin/bench "$section")
 	read -ra flags <<<"${!variable:-}"
 	case $section in
+	model) bench=("$python" python/tools/bench_model.py) ;;
 	loader) bench=("$python" python/tools/bench.py) ;;
 	parquet) bench=("$python" python/tools/bench_parquet.py) ;;
 	# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.

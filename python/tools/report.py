@@ -23,6 +23,7 @@ SECTIONS = {  # name: heading in docs/performance.md
     "hosts": "Several hosts",
     "epoch": "An epoch on one host",
     "checkpoint": "Checkpoints",
+    "model": "Loading a model",
     "loader": "The Python loader",
     "parquet": "Parquet",
     "mount": "The mount",
