@@ -30,6 +30,9 @@ _KEYWORD = re.compile(
     rf"(?:(?<![^{_DELIMITERS}])|(?<=\bsplit=))(?:{'|'.join(_SPLIT_OF_KEYWORD)})(?![^{_DELIMITERS}])",
     re.IGNORECASE | re.ASCII,
 )
+_SPLIT_DIRECTORY = re.compile(
+    rf"(?:split=)?(?:{'|'.join(_SPLIT_OF_KEYWORD)})[{_DELIMITERS}]*", re.IGNORECASE | re.ASCII
+)
 _SHARD = re.compile(r"/data/([\w.]+)-[0-9]{5}-of-[0-9]{5}[^/]*\.[^/]*$")
 _MAX_CHOICES = 12
 
@@ -50,12 +53,13 @@ def group_files(url: str, names: Sequence[str]) -> Groups:
     """Group files of many samples by split. Their names follow `url`.
 
     Files that name no split form a group of their own, as in data.jsonl beside test.jsonl, unless
-    they are within a split. If all are within the same one, as in train_v2/{train,test}.jsonl,
-    the rest of their names decides.
+    they are within a split. A directory that all of them share is one only if its name says no
+    more, as train/ does, since training_data/ may well hold a test set. If all are within the same
+    split, as in train/{train,test}.jsonl, the rest of their names decides.
     """
     shared = posixpath.commonprefix([url + name for name in names]).rpartition("/")[0]
     start = len(shared) + 1
-    is_within_split = bool(_KEYWORD.search(posixpath.basename(shared)))
+    is_within_split = bool(_SPLIT_DIRECTORY.fullmatch(posixpath.basename(shared)))
     remaining = {name: iter(_splits_in(url, name, start)) for name in names}
     while True:
         groups: Groups = defaultdict(dict)

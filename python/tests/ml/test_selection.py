@@ -225,6 +225,9 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
         (["train_v2/train.x", "train_v2/test.x"], True),
         (["train_v1/train.x", "train_v2/test.x"], True),
         (["train/a", "train/dev_tools"], False),
+        (["split=train/a", "split=train/dev_tools"], False),
+        (["training-data/corpus.x", "training-data/test.x"], True),
+        (["train_data/0.x", "train_data/val/0.x"], True),
     ],
 )
 def test_names_that_the_hub_does_not_tell_apart(names, is_mixed):
