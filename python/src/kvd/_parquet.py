@@ -227,10 +227,8 @@ def _converter(stored: Any, wanted: Any, arrays: bool) -> Converter | None:
     if _is_number_list(wanted):
         return _number_list_converter(stored.value_type, wanted.value_type, arrays)
     if is_list(wanted):
-        if _is_number_list(stored):  # another file has text in its place
-            return lambda numbers: pa.array(numbers, stored.value_type).cast("string").to_pylist()
         item = _nullable_converter(stored.value_type, wanted.value_type, arrays)
-        return lambda items: list(map(item, items))
+        return lambda items: list(map(item, _as_list(items)))
     if pa.types.is_struct(wanted):
         types = {field.name: field.type for field in stored}
         fields = {
@@ -245,6 +243,11 @@ def _converter(stored: Any, wanted: Any, arrays: bool) -> Converter | None:
     return _scalar_converter(stored, wanted)
 
 
+def _as_list(items: Any) -> Any:
+    """A list of numbers is packed even if another file has text or decimals in its place."""
+    return items if isinstance(items, list) else items.tolist()
+
+
 def _nullable_converter(stored: Any, wanted: Any, arrays: bool) -> Converter:
     convert = _converter(stored, wanted, arrays)
     return lambda value: value if convert is None or value is None else convert(value)
@@ -255,9 +258,12 @@ def _extension_converter(kind: Any, arrays: bool) -> Converter | None:
     if arrays and is_list(storage):  # a tensor
         return _converter(storage, storage, arrays)
     restore = _nullable_converter(storage, storage, arrays=False)
-    return lambda value: kind.wrap_array(pa.array([restore(value)], kind.storage_type)).to_pylist()[
-        0
-    ]
+
+    def convert(value: Any) -> Any:
+        stored = pa.array([restore(value)], kind.storage_type)
+        return kind.wrap_array(stored).to_pylist()[0]
+
+    return convert
 
 
 def _number_list_converter(stored: Any, wanted: Any, arrays: bool) -> Converter:
@@ -283,6 +289,8 @@ def _scalar_converter(stored: Any, wanted: Any) -> Converter | None:
     for is_same_in_python in pa.types.is_integer, pa.types.is_floating:
         if is_same_in_python(stored) and is_same_in_python(wanted):
             return None
+    if pa.types.is_integer(stored) and pa.types.is_decimal(wanted):
+        return Decimal  # Arrow's cast wants a digit more than the type that it has chosen
     if pa.types.is_decimal(stored):
         if stored == wanted:
             return Decimal

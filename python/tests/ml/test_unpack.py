@@ -273,6 +273,14 @@ def test_a_narrow_first_file_loses_nothing(url, index, unpack, capsys):
     assert "'new' is None in files that lack it, such as 'a.parquet'" in capsys.readouterr().err
 
 
+def test_integers_beside_decimals_stay_numbers(url, index, unpack):
+    half = Decimal("0.5")
+    first, second = {"x": [3], "list": [[3]]}, {"x": [half], "list": [[half]]}
+    unpack({"a.parquet": parquet_of(first), "b.parquet": parquet_of(second)})
+    rows = read_all(ParquetDataset(url, index=index))
+    assert rows == [{"x": 3, "list": [3]}, {"x": half, "list": [half]}]
+
+
 def test_partitions_and_odd_names(url, index, unpack, origin, key):
     data = parquet_of({"a.b": [1], "a": [{"b": 2, "c": 3}], "": [4], "\N{SNOWMAN} x": [5]})
     names = [
