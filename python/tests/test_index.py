@@ -65,6 +65,7 @@ def test_bad_files_are_named_and_the_others_indexed(write, index):
         "text.jsonl": (b"{}\n\xff\n{}\n", "line 2 is not valid JSON"),
         "deep.jsonl": (b"[" * 200_000 + b"\n", "line 1 is not valid JSON"),
         "array.jsonl": (b'[{"a": 1}, {"a": 2}]\n', "one JSON array"),
+        "items.jsonl": (b'[\n{"a": 1},\n{"a": 2}\n]\n', "is JSON, not JSON Lines"),
         "gzip.jsonl": (gzip.compress(b"{}\n"), "compressed"),
     }
     write({"good.tar": GOOD} | {name: data for name, (data, _) in cases.items()})

@@ -48,6 +48,8 @@ _COMPRESSED_DATA = re.compile(rb"BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22
 _PARQUET_MAGIC = b"PAR1"
 # Whitespace, and the byte-order marks that concatenated files have at the start of any line.
 _JSON_PADDING = b" \t\r\n\xef\xbb\xbf"
+# The first line of one JSON value that spans many, such as an array with an item on each line.
+_JSON_DOCUMENT = re.compile(rb"\[|\{|\[ *\{|\[ *\{.*,")
 MAGIC_SIZE = 4096
 """The bytes at the start of a file by which compression and headers are recognized."""
 _INDEX_NAME = re.compile(
@@ -108,6 +110,11 @@ def json_lines(lines: Iterable[bytes], allow_bad: bool) -> Iterator[tuple[bytes,
         try:
             value = parse_json(line)
         except BadSampleError:
+            if not count and _JSON_DOCUMENT.fullmatch(line.strip(_JSON_PADDING)):
+                raise ValueError(
+                    "the file is JSON, not JSON Lines; write each sample on its own line, as "
+                    "jq -c '.[]' does for an array"
+                ) from None
             if not allow_bad:
                 raise ValueError(
                     f"line {number} is not valid JSON; to skip such lines, pass --allow-bad-lines, "
