@@ -176,8 +176,13 @@ def test_refusals(monkeypatch):
     with pytest.raises(IndexError):
         shuffled(Mixture([Subset(range(5), [5]), range(5)]))
 
+    class Negated(Mixture):
+        def __getitem__(self, index):
+            return -super().__getitem__(index)
+
     weighted = Mixture([range(5), range(50)], [1, 1])
-    for whole in weighted, Mixture([weighted]), GroupedDataset(weighted, [[0], [1]]):
+    negated = Negated(weighted.datasets, weighted.weights)
+    for whole in weighted, negated, Mixture([weighted]), GroupedDataset(weighted, [[0], [1]]):
         with pytest.raises(kvd.InvalidError, match="split each of its datasets"):
             shuffled(random_split(whole, [0.5, 0.5])[0])
 

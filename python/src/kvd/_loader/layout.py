@@ -96,6 +96,7 @@ class Leaf(Node):
         stored = stored_samples(dataset)
         self._files = stored if isinstance(stored, FileSamples) else None
         self.sample_size = self._files.size / self.size if self._files else 0
+        self.has_weights = isinstance(dataset, Mixture) and bool(dataset.weights)  # a subclass
 
     def ids(self, indices: Indices) -> Indices:
         return self._first + indices
