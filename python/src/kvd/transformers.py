@@ -113,7 +113,9 @@ class Trainer(transformers.Trainer):
         return self._evaluation_loader(own if eval_dataset is None else eval_dataset)
 
     def get_test_dataloader(self, test_dataset: Any) -> Any:
-        return self._evaluation_loader(test_dataset)
+        loader = self._evaluation_loader(test_dataset)
+        loader.needs_all_samples = True
+        return loader
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         loop = functools.partial(super().evaluation_loop, dataloader, *args, **kwargs)
@@ -217,6 +219,9 @@ class _EvaluationLoader:
     that is divided and padded is a whole batch.
     """
 
+    needs_all_samples = False
+    """Whether the caller matches results with samples by their places, as with `predict`."""
+
     def __init__(
         self, dataset: Any, batch_size: int, collate: Callable[[Any], Any], options: dict[str, Any]
     ) -> None:
@@ -237,6 +242,11 @@ class _EvaluationLoader:
 
     def __iter__(self) -> Iterator[Any]:
         for samples, batch in self._loader:
+            if self.needs_all_samples and self._loader.skipped:
+                raise InvalidError(
+                    "cannot predict with a bad sample, as all later predictions would shift; "
+                    "the log names it, so leave it out with a Subset"
+                )
             self._samples = 0 if self._loader.padding.item() else samples
             yield batch
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from torch.utils.data import Subset
 
 import kvd
 from kvd.torch import DataLoader, Dataset, GroupedDataset, Mixture
@@ -243,6 +244,8 @@ def test_trainer_with_whole_batches_and_bad_samples(tmp_path):
         finished = trainer()
         finished.train()
         finished.evaluate()
+        with pytest.raises(kvd.InvalidError, match="predictions would shift"):
+            list(finished.get_test_dataloader(Subset(batches, [2, 2])))
         return finished.model.seen
 
     good = [[i for i in group if i != 4] for group in groups]
