@@ -267,7 +267,8 @@ class Client:
         `kvd.torch.empty` or a view of one, and are copied once into any other memory.
 
         Nothing writes to `out` after the call ends, so an interrupted call first waits until the
-        agent has stopped writing or has died. If it raises, the contents of `out` are undefined.
+        agent has stopped writing or has died. If it raises, the contents of `out` are undefined. So
+        are those after the last value, if `out` is from `kvd.torch.empty`.
 
         Args:
             keys: The keys to read. The result is not a snapshot.
