@@ -296,6 +296,10 @@ func (l *lease) batchLocked(c *change) []*change {
 		return nil
 	}
 	batch := []*change{c}
+	// With an origin, a whole update waits or fails if another namespace is using one of its keys.
+	if l.cluster.Namespace().Origin != "" {
+		return batch
+	}
 	for _, other := range l.pending[:min(len(l.pending), maxBatch)] {
 		if other != c {
 			other.batched = true

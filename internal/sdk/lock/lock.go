@@ -6,8 +6,9 @@
 // key whose request had no certain outcome is unsettled: later requests restate its mode until one is
 // answered.
 //
-// One update is in flight at a time. It also carries the changes of locks that are waiting to be sent, so
-// callers that lock many keys at once share a log entry, and a renewal waits for few others.
+// One update is in flight at a time. Unless the namespace has an origin, it also carries the changes of locks
+// that are waiting to be sent, so callers that lock many keys at once share a log entry, and a renewal waits
+// for few others.
 //
 // The lease's deadline is its TTL after the latest confirmed renewal was sent. The cluster counts from
 // applying that renewal, so it grants none of the lease's locks to another client before the deadline.
