@@ -58,7 +58,8 @@ func writeResults(written []kvd.WriteResult, key func(i int) []byte) []Result {
 // With an origin, it removes one key at a time, from the newest to the oldest, so that a checkpoint loses its
 // completion marker before its data. Names that [Client.List] omits remain.
 //
-// An empty prefix is [ErrInvalid], because it is usually a mistake that would remove everything.
+// The prefix is not a directory: "step-1" also matches "step-10/model", whereas "step-1/" does not. An empty
+// prefix is [ErrInvalid], because it is usually a mistake that would remove everything.
 func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
 	return c.core.DeletePrefix(ctx, prefix)
 }
