@@ -5,9 +5,11 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -66,17 +68,22 @@ func (s *Service) GetMany(
 		return nil
 	}
 	resp := &kvdv1.GetManyResponse{Shards: map[uint32]*kvdv1.GetManyResponse_Shard{}}
-	var wg sync.WaitGroup
+	var shards errgroup.Group
 	for shard := range byShard {
 		result := &kvdv1.GetManyResponse_Shard{}
 		resp.Shards[shard] = result
-		wg.Go(func() {
+		read := func() error {
 			if err := readShard(shard, result); err != nil {
 				result.Error = rpcerr.Item(err)
 			}
-		})
+			return nil
+		}
+		// As in the handler's own goroutine, a panic fails the request instead of the node.
+		shards.Go(func() error { return syncutil.Catch(read) })
 	}
-	wg.Wait()
+	if err := shards.Wait(); err != nil {
+		return nil, err
+	}
 	return resp, nil
 }
 
