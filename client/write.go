@@ -56,7 +56,8 @@ func writeResults(written []kvd.WriteResult, key func(i int) []byte) []Result {
 // It is safe to repeat. If ctx has no deadline, Config.CallTimeout applies to each request.
 //
 // With an origin, it removes one key at a time, from the newest to the oldest, so that a checkpoint loses its
-// completion marker before its data. Names that [Client.List] omits remain.
+// completion marker before its data. It stops with [ErrConflict] at a key that was rewritten during the call.
+// Names that [Client.List] omits remain.
 //
 // The prefix is not a directory: "step-1" also matches "step-10/model", whereas "step-1/" does not. An empty
 // prefix is [ErrInvalid], because it is usually a mistake that would remove everything.

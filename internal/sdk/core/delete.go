@@ -32,6 +32,7 @@ func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64
 }
 
 // deleteNewestFirst never leaves the origin with a completion marker that lacks the files written before it.
+// It therefore stops at a key that has changed since the listing, which may be such a marker.
 func (c *Client) deleteNewestFirst(ctx context.Context, prefix []byte) (deleted int64, err error) {
 	items, _, err := c.ListInWriteOrder(ctx, prefix, nil)
 	if err != nil {
@@ -41,7 +42,10 @@ func (c *Client) deleteNewestFirst(ctx context.Context, prefix []byte) (deleted 
 		switch _, err := c.Delete(ctx, it.Key, IfUnchanged(it.Version)); {
 		case err == nil:
 			deleted++
-		case !errors.Is(err, kvd.ErrNotFound) && !errors.Is(err, kvd.ErrConflict): // else it has changed since
+		case errors.Is(err, kvd.ErrNotFound):
+		case errors.Is(err, kvd.ErrConflict):
+			return deleted, fmt.Errorf("%q was written meanwhile; stop its writer, and delete again: %w", it.Key, err)
+		default:
 			return deleted, err
 		}
 	}
