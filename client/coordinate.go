@@ -75,6 +75,6 @@ func (l *Lock) Deadline() time.Time { return l.core.Deadline() }
 // clock, whereas Lost depends on a timer, which may be late after a pause.
 func (l *Lock) Err() error { return l.core.Err() }
 
-// Unlock releases the lock, and returns [ErrLockLost] if it may have been lost before. If the cluster
-// does not answer in time, others see the release late. Further calls do nothing.
+// Unlock releases the lock, and returns [ErrLockLost] if it may have been lost before. If ctx ends
+// first, the release continues in the background. Further calls do nothing.
 func (l *Lock) Unlock(ctx context.Context) error { return l.core.Unlock(ctx) }

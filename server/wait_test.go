@@ -150,6 +150,18 @@ func TestLockIsGrantedInOrder(t *testing.T) {
 	})
 }
 
+// A deferred Unlock often has the context whose end has made its function return.
+func TestUnlockWithCanceledContext(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		held := <-startLock(t, c.dial("default"), "k")
+		next := startLock(t, c.dial("default"), "k")
+		canceled, cancel := context.WithCancel(c.ctx)
+		cancel()
+		require.NoError(t, held.Unlock(canceled))
+		receiveWithin(t, soon, next)
+	})
+}
+
 func TestStoppedWaiterDelaysOthersBriefly(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		holder, live := c.dial("default"), c.dial("default")

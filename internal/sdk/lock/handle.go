@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/poll"
 )
 
@@ -24,6 +26,8 @@ type Handle struct {
 	lost    chan struct{}
 	removed chan struct{} // closed when the key can have another Handle
 	unlock  sync.Once
+	// released is set if Unlock, and not a loss, has ended the lock.
+	released atomic.Bool
 
 	timer *time.Timer // fires by the deadline; nil unless the lock is held; guarded by Table.mu
 }
@@ -73,6 +77,12 @@ func (t *Table) settle(ctx context.Context, key []byte) error {
 	return t.update(ctx, nil)
 }
 
+// settleLater calls settle in the background, for a caller whose context has ended.
+func (t *Table) settleLater(key []byte) {
+	// If this fails too, the next renewal repeats it, or the lease expires.
+	t.cluster.Go(func() { _ = t.settle(t.cluster.Context(), key) })
+}
+
 // awaitUnlock waits for the key's Handle, if it has one, to be removed. The cluster takes the key for
 // free before that if the Handle is lost, or if the response to its release is still in transit.
 func (t *Table) awaitUnlock(ctx context.Context, key []byte) error {
@@ -101,6 +111,9 @@ func (t *Table) TryLock(ctx context.Context, key []byte) (*Handle, error) {
 	want := &kvdv1.LockRequest_Lock{Key: key, Mode: kvdv1.LockMode_LOCK_MODE_EXCLUSIVE}
 	if err := t.raise(ctx, want, h); err != nil {
 		t.removeHandle(h)
+		if ctx.Err() != nil {
+			t.settleLater([]byte(h.key))
+		}
 		return nil, err
 	}
 	if h.Err() != nil {
@@ -182,11 +195,16 @@ func (h *Handle) Deadline() time.Time {
 
 // Err returns kvd.ErrLockLost unless the lock is certain to be held.
 func (h *Handle) Err() error {
-	if h.Deadline().IsZero() {
-		return kvd.ErrLockLost
+	switch {
+	case !h.Deadline().IsZero():
+		return nil
+	case h.released.Load():
+		return errReleased
 	}
-	return nil
+	return kvd.ErrLockLost
 }
+
+var errReleased = &conn.Error{Class: kvd.ErrLockLost, Message: "the lock has been released"}
 
 // Unlock releases the lock. It returns kvd.ErrLockLost if the lock may have been lost before.
 func (h *Handle) Unlock(ctx context.Context) (err error) {
@@ -195,10 +213,15 @@ func (h *Handle) Unlock(ctx context.Context) (err error) {
 		defer t.removeHandle(h)
 		t.mu.Lock()
 		held := h.checkLocked()
+		h.released.Store(held)
 		h.endLocked()
 		t.mu.Unlock()
+		key := []byte(h.key)
 		// If the request fails, the next renewal repeats it, or the lease expires.
-		_ = t.lower(ctx, &kvdv1.LockRequest_Lock{Key: []byte(h.key), Mode: unlocked})
+		_ = t.lower(ctx, &kvdv1.LockRequest_Lock{Key: key, Mode: unlocked})
+		if ctx.Err() != nil {
+			t.settleLater(key)
+		}
 		if !held {
 			err = kvd.ErrLockLost
 		}
