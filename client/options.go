@@ -69,7 +69,7 @@ func EndBefore(key []byte) ListOption { return listOption{core.EndBefore(key)} }
 // by one item for each common prefix up to and including d. Bounds apply to that item's Key.
 func Delimiter(d []byte) ListOption { return listOption{core.Delimiter(d)} }
 
-// Limit ends the list after n items.
+// Limit ends the list after n items. If n is zero or negative, there is no limit.
 func Limit(n int) ListOption { return listOption{core.Limit(n)} }
 
 // CountSkipped adds to *s the names of an origin that the listing passes over. A listing with a limit or a
@@ -77,7 +77,7 @@ func Limit(n int) ListOption { return listOption{core.Limit(n)} }
 func CountSkipped(s *Skipped) ListOption { return listOption{core.CountSkipped((*kvd.Skipped)(s))} }
 
 // ContentType stores a media type, such as "image/jpeg", with the value. It must be UTF-8 without
-// control characters, and at most [MaxContentTypeSize] bytes long.
+// control characters, and at most [MaxContentTypeSize] bytes long. A file:// origin does not keep it.
 func ContentType(mediaType string) WriteOption { return WriteOption{core.ContentType(mediaType)} }
 
 // Metadata stores user-defined names and values with the value. They must be UTF-8 without control

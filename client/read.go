@@ -12,7 +12,7 @@ import (
 
 // Get reads a key into newly allocated memory. It returns [ErrNotFound] if the key does not exist
 // and [ErrUnavailable] if the read does not complete before the deadline. To read a large value in
-// bounded memory, use [Client.Open].
+// bounded memory, use [Client.Open]. For its time, ETag and attributes, use [Client.Stat].
 func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Item, error) {
 	return c.GetInto(ctx, key, nil, opts...)
 }

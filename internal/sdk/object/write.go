@@ -142,7 +142,7 @@ func (ns *Namespace) checkDelete(key []byte) error {
 			kvd.ErrInvalid, ns.fixed.ID)
 	}
 	return fmt.Errorf("%w: this is a read-only cache of %s; to write, open the URL of a directory with --writable, "+
-		"or with writable=True in Python", kvd.ErrInvalid, ns.Info().Origin+ns.Info().Prefix)
+		"with writable=True in Python, or with Config.Writable in Go", kvd.ErrInvalid, ns.Info().Origin+ns.Info().Prefix)
 }
 
 // Writable reports whether the namespace accepts writes.
