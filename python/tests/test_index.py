@@ -31,7 +31,7 @@ def test_hosts_share_the_work_and_repeat_none(origin, key, write, index):
     assert part.stderr.splitlines() == [
         f"selected 3 files, 10.01 KiB under file://{origin}/{key}/",
         "  ./: 2 files, 10 KiB",
-        "  b/: 1 files, 11 B",
+        "  b/: 1 file, 11 B",
         "[1/1] b/c.jsonl: 3 samples",
     ]
     rest = index()

@@ -11,3 +11,8 @@ def _name_source(record: logging.LogRecord) -> bool:
 
 log = logging.getLogger("kvd")
 log.addFilter(_name_source)
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a phrase such as "1 file" or "1,000 files"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

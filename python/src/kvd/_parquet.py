@@ -183,7 +183,8 @@ class Decoder:
         arrays: bool,
     ) -> None:
         self._arguments = schemas, directory, columns, arrays
-        merged = Schema(schemas, directory, columns)
+        self._schemas = schemas
+        self._merged = merged = Schema(schemas, directory, columns)
         converters = {
             schema: _column_converters(column_types(schema), merged.types, arrays)
             for schema in set(schemas.values())
@@ -202,7 +203,11 @@ class Decoder:
         for (name, convert), value in zip(converters, values, strict=True):
             try:
                 row[name] = value if convert is None or value is None else convert(value)
-            except (ValueError, OverflowError, NotImplementedError) as error:
+            except (ValueError, OverflowError, NotImplementedError, pa.ArrowException) as error:
+                stored = column_types(self._schemas[key])[name]
+                if isinstance(error, pa.ArrowException) and stored != self._merged.types[name]:
+                    # The row is valid in its own file, so a loader must not skip it.
+                    raise self._merged.conflict(key, name, stored, error) from None
                 # One example is a date after the year 9999.
                 raise BadSampleError(f"cannot convert its column {name!r}: {error}") from None
         return row

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from ._client import Client
-from ._errors import ChangedError, FormatError, InvalidError, NotFoundError
+from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, UnknownRevisionError
 from ._types import Info, encode_consistency
 
 
@@ -50,6 +50,9 @@ DTYPES = {
 
 _SUFFIX = ".safetensors"
 _INDEX_SUFFIX = ".safetensors.index.json"
+ACCEPTED_NAMES = (
+    f"a model is a *{_SUFFIX} file, the *.json index of such files, or a directory that has either"
+)
 _SHARD_NAME = re.compile(r"-\d+-of-\d+\.safetensors$")
 _LENGTH_BYTES = 8
 _MAX_JSON_BYTES = 100_000_000  # the limit of the safetensors library
@@ -95,7 +98,11 @@ class Model:
         if revision is not None:
             client = client.at(revision, prefix=self._prefix)
         elif client.origin and not client.revision and not path.endswith(_SUFFIX):
-            client = client.at(prefix=self._prefix)
+            try:
+                client = client.at(prefix=self._prefix)
+            except UnknownRevisionError:  # a prefix without objects has no revision
+                url = posixpath.join(client._pool.url or client.namespace, path)
+                raise NotFoundError(f"found no model at {url}; {ACCEPTED_NAMES}") from None
         if client._scope.level == encode_consistency("stale") and not client.revision:
             # A lagging replica could serve an older version between two checks of the newer one.
             client = client._view(level=encode_consistency("linearizable"))

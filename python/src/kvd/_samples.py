@@ -47,7 +47,7 @@ from ._log import log
 from ._offsets import Offsets
 from ._permutation import Spans
 from ._ranges import RUN_SIZE, EncodedRange, RangeFetcher
-from ._selection import check_one_split, check_only_metadata, list_files
+from ._selection import check_one_split, check_only_metadata, check_outside_tables, list_files
 from ._sources import Listing, Source, run_owners
 from ._types import Info, decode_key, encode_key
 
@@ -208,6 +208,7 @@ class IndexedSamples(FileSamples):
             _check_parquet(kind, index.file, is_parquet=bool(index.schema_size))
         if missing := [file for file in files if file.key not in found]:
             _check_parquet(kind, missing[0], detect_format(source.client, missing[0]) == PARQUET)
+            _check_can_index(source, kind)
             remedy = f"run {_index_command(source, selection, client.namespace, has_copies)}"
             file_id = index_id(source.client, missing[0], selection.columns)
             for version in stored_versions(client, file_id):
@@ -351,11 +352,18 @@ def open_indexes(source: Source, selection: Selection, url: str) -> Client:
         if type(error) is not OriginError:  # a subclass names another cause
             raise
         files = _find_files(source, selection.kind.suffixes, selection.pattern)
+        _check_can_index(source, selection.kind)
         unpack = _need_copies(selection.kind, files)
         raise NotFoundError(
             f"failed to open the indexes: {error}; if you have yet to build them, run "
             f"{_index_command(source, selection, url, unpack)}"
         ) from error
+
+
+def _check_can_index(source: Source, kind: Format) -> None:
+    """Raise the indexer's error for a part of a table, so that no advice says to run it."""
+    if kind == PARQUET and isinstance(source, Listing):
+        check_outside_tables(source.client, decode_key(source.prefix))
 
 
 def _index_command(source: Source, selection: Selection, index_url: str, unpack: bool) -> str:

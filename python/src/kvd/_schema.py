@@ -1,9 +1,9 @@
 """The columns of a dataset of Parquet files. Import it only when it is needed.
 
 Files that were written at different times or by different tools *drift*: they have other types for
-the same values, or lack a column. pyarrow casts each file to the types of the first, which fails or
-rounds if that has the narrower type. kvd finds a type that fits all files, which otherwise gives
-equal values.
+the same values, or lack a column. As in pyarrow, the first file decides whether a column has text,
+integers or floats, and a later value that cannot be cast safely is a conflict. Where pyarrow would
+overflow or round only because the first type is narrower, kvd takes the wider one.
 """
 
 from __future__ import annotations
@@ -104,6 +104,16 @@ class Schema:
         """Return the values of a file's rows in all columns, unless the file has its own."""
         return self._defaults[posixpath.dirname(key)]
 
+    def conflict(self, key: str, name: str, stored: Any, cause: Exception) -> FormatError:
+        """Return the error for a value of a file that does not fit the type of its column."""
+        found = {other: types[name] for other, types in self._files.items() if name in types}
+        rivals = [other for other, kind in found.items() if kind not in (stored, pa.null())]
+        rival = next((other for other in rivals if found[other] == self.types[name]), rivals[0])
+        return FormatError(
+            f"the column {name!r} is {stored} in {key!r}, but {found[rival]} in {rival!r}, and a "
+            f"value does not fit both: {cause}; {_REMEDY}"
+        )
+
     def describe_drift(self) -> Iterator[str]:
         """Yield a sentence for each column in which some rows change their type or get None."""
         for name, merged in self.types.items():
@@ -164,12 +174,28 @@ def _merge(first: Any, second: Any) -> Any:
         return None if item is None else pa.list_(item)
     if pa.types.is_nested(first) or pa.types.is_nested(second):
         return None
-    return _merge_scalars(first, second)
+    merged = _merge_scalars(first, second)
+    if merged is None or not (_has_cast(first, merged) and _has_cast(second, merged)):
+        return None
+    return merged
+
+
+def _has_cast(source: Any, target: Any) -> bool:
+    """Report whether Arrow has a cast between two types. It may still fail for some values."""
+    try:
+        pa.nulls(1, source).cast(target)
+    except pa.ArrowException as error:
+        return not isinstance(error, pa.ArrowNotImplementedError)
+    return True
 
 
 def _merge_scalars(first: Any, second: Any) -> Any:
     if pa.types.is_string(first):
         return first  # pyarrow writes any scalar as text
+    if is_number(first) and pa.types.is_string(second):
+        return first
+    if pa.types.is_integer(first) and pa.types.is_floating(second):
+        return first  # a float cannot hold every integer
     for wide, narrow in (first, second), (second, first):
         if is_number(wide) and pa.types.is_boolean(narrow):
             return wide

@@ -123,15 +123,18 @@ def _check_no_table(client: Client, key: str) -> None:
 def check_outside_tables(client: Client, prefix: str) -> None:
     """Raise `InvalidError` if a prefix is a part of a table, such as one of its partitions.
 
-    The metadata of that table is in no revision of the prefix, so this asks the bucket.
+    The metadata of that table is in no revision of the prefix, so this asks the bucket. Nor is
+    the _temporary/ beside a prefix such as "part-", which it also refuses.
     """
     url = url_of(client) + prefix
     root = _BELOW_TABLE.sub("", url, count=1)
     if root == url or not client.origin:
         return
+    is_in_root = "/" not in url[len(root) :]
+    prefixes = (*_TABLE_PREFIXES, "_temporary/") if is_in_root else _TABLE_PREFIXES
     try:
         with client._sibling(root) as parent:
-            listings = [parent.list(each, limit=_PAGE_SIZE) for each in _TABLE_PREFIXES]
+            listings = [parent.list(each, limit=_PAGE_SIZE) for each in prefixes]
             metadata = list(itertools.chain.from_iterable(listings))
     except UnavailableError:
         raise
@@ -139,7 +142,7 @@ def check_outside_tables(client: Client, prefix: str) -> None:
         log.warning("cannot check whether %s is a Delta Lake or Iceberg table: %s", root, error)
         return
     for file in metadata:
-        _check_no_table(parent, file.key)
+        _check_plain_directory(parent, "", file.key)
 
 
 def _check_no_internal_parquet(files: list[Info], prefix: str) -> None:

@@ -7,7 +7,8 @@ The rules are those of https://huggingface.co/docs/hub/datasets-file-names-and-s
   must be delimited by dashes, underscores, dots, spaces or digits.
 
 kvd never chooses a split, but only refuses to mix them. So it can afford to recognize more than
-the Hub: keywords in any case, and Hive partitions such as split=test.
+the Hub: keywords in any case, a NAME with a keyword outside data/, and Hive partitions. A
+partition counts if its column is "split", or has the keywords of several splits as its values.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from ._log import counted
+
 _SPLIT_OF_KEYWORD = {
     **dict.fromkeys(["train", "training"], "train"),
     **dict.fromkeys(["validation", "valid", "val", "dev"], "validation"),
@@ -27,13 +30,13 @@ _SPLIT_OF_KEYWORD = {
 }
 _DELIMITERS = "-_. 0-9/"
 _KEYWORD = re.compile(
-    rf"(?:(?<![^{_DELIMITERS}])|(?<=\bsplit=))(?:{'|'.join(_SPLIT_OF_KEYWORD)})(?![^{_DELIMITERS}])",
+    rf"(?<![^{_DELIMITERS}=])(?:{'|'.join(_SPLIT_OF_KEYWORD)})(?![^{_DELIMITERS}])",
     re.IGNORECASE | re.ASCII,
 )
-_SPLIT_DIRECTORY = re.compile(
+_SPLIT_NAME = re.compile(
     rf"(?:split=)?(?:{'|'.join(_SPLIT_OF_KEYWORD)})[{_DELIMITERS}]*", re.IGNORECASE | re.ASCII
 )
-_SHARD = re.compile(r"/data/([\w.]+)-[0-9]{5}-of-[0-9]{5}[^/]*\.[^/]*$")
+_SHARD = re.compile(r"/([\w.]+)-[0-9]{5}-of-[0-9]{5}[^/]*\.[^/]*$")
 _MAX_CHOICES = 12
 
 
@@ -43,6 +46,8 @@ class Split(NamedTuple):
     name: str
     end: int
     """The position in the file's name at which that part ends."""
+    is_whole: bool = False
+    """Whether the name says no more than the split, as test/ does, unlike test_tube/."""
 
 
 NO_SPLIT = Split("", 0)
@@ -55,12 +60,14 @@ def group_files(url: str, names: Sequence[str]) -> Groups:
     Files that name no split form a group of their own, as in data.jsonl beside test.jsonl, unless
     they are within a split. A directory that all of them share is one only if its name says no
     more, as train/ does, since training_data/ may well hold a test set. If all are within the same
-    split, as in train/{train,test}.jsonl, the rest of their names decides.
+    split, as in train/{train,test}.jsonl, the rest of their names decides. There, only a name that
+    says no more than a split stands out from those without one: test.jsonl, but not dev_tools/.
     """
     shared = posixpath.commonprefix([url + name for name in names]).rpartition("/")[0]
     start = len(shared) + 1
-    is_within_split = bool(_SPLIT_DIRECTORY.fullmatch(posixpath.basename(shared)))
-    remaining = {name: iter(_splits_in(url, name, start)) for name in names}
+    is_within_split = bool(_SPLIT_NAME.fullmatch(posixpath.basename(shared)))
+    columns = _split_columns([url + name for name in names], start)
+    remaining = {name: iter(_splits_in(url, name, start, columns)) for name in names}
     while True:
         groups: Groups = defaultdict(dict)
         for name, splits in remaining.items():
@@ -69,20 +76,47 @@ def group_files(url: str, names: Sequence[str]) -> Groups:
         named = groups.keys() - {NO_SPLIT.name}
         if not named:
             return {NO_SPLIT.name: dict.fromkeys(names, NO_SPLIT)}
-        if len(named) > 1 or (len(groups) > 1 and not is_within_split):
+        has_whole = any(split.is_whole for files in groups.values() for split in files.values())
+        if len(named) > 1 or (len(groups) > 1 and (has_whole or not is_within_split)):
             return groups
         is_within_split = True
 
 
-def _splits_in(url: str, name: str, start: int) -> list[Split]:
+def _column_of(keyword: re.Match[str]) -> str | None:
+    """Return the column of the Hive partition whose value begins with a keyword, if any."""
+    before = keyword.string[: keyword.start()]
+    return posixpath.basename(before[:-1]).lower() if before.endswith("=") else None
+
+
+def _split_columns(paths: Sequence[str], start: int) -> set[str]:
+    """Return the Hive columns that hold splits. One keyword, as in env=dev, does not show that."""
+    splits = defaultdict(set)
+    for path in paths:
+        for keyword in _KEYWORD.finditer(path, start):
+            if column := _column_of(keyword):
+                splits[column].add(_SPLIT_OF_KEYWORD[keyword[0].lower()])
+    return {"split", *(column for column in splits if len(splits[column]) > 1)}
+
+
+def _splits_in(url: str, name: str, start: int, columns: set[str]) -> list[Split]:
     """Return the splits that a file's URL names after the position `start`, outermost first."""
     path = url + name
     shard = _SHARD.search(path)
-    keywords = _KEYWORD.finditer(path, start, shard.start(1) if shard else len(path))
-    ends = [(_SPLIT_OF_KEYWORD[keyword[0].lower()], keyword.end()) for keyword in keywords]
+    if shard and not (path.endswith("/data", 0, shard.start()) or _KEYWORD.search(shard[1])):
+        shard = None
+    found = []
+    for keyword in _KEYWORD.finditer(path, start, shard.start(1) if shard else len(path)):
+        column = _column_of(keyword)
+        if column is None or column in columns:
+            entry = path[path.rfind("/", 0, keyword.start()) + 1 :].partition("/")[0]
+            stem = entry.rpartition("=")[2].partition(".")[0]
+            found.append((_SPLIT_OF_KEYWORD[keyword[0].lower()], keyword.end(), stem))
     if shard:
-        ends.append((shard[1], shard.end(1)))
-    return [Split(split, max(end - len(url), 0)) for split, end in ends]
+        found.append((shard[1], shard.end(1), shard[1]))
+    return [
+        Split(split, max(end - len(url), 0), bool(_SPLIT_NAME.fullmatch(stem)))
+        for split, end, stem in found
+    ]
 
 
 def describe_choices(groups: Groups, all_names: Sequence[str]) -> str:
@@ -99,7 +133,7 @@ def describe_choices(groups: Groups, all_names: Sequence[str]) -> str:
         start = start or glob.escape(posixpath.commonprefix(names))
         pattern = exact_pattern(start, names, all_names)
         means = f"pattern={pattern!r}" if pattern else f"such as {names[0]!r}"
-        lines.append(f"  {split_name or 'no split'}: {len(names)} files, {means}")
+        lines.append(f"  {split_name or 'no split'}: {counted(len(names), 'file')}, {means}")
     if len(choices) > _MAX_CHOICES:
         lines.append(f"  and {len(choices) - _MAX_CHOICES} more")
     return "\n".join(lines)

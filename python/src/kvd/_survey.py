@@ -15,6 +15,7 @@ from typing import NamedTuple
 from . import _splits
 from ._client import Client
 from ._formats import PARQUET, Format
+from ._log import counted
 from ._types import Info
 
 _MAX_DIRECTORIES = 20
@@ -64,7 +65,7 @@ def report(url: str, prefix: str, files: list[File], left_out: list[Info]) -> It
     yield f"selected {_totals(files)} under {url}{prefix}"
     yield from _directories(splits)
     if left_out:
-        yield f"left out {len(left_out)} files, such as {left_out[0].key!r}"
+        yield f"left out {counted(len(left_out), 'file')}, such as {left_out[0].key!r}"
     if len(groups) > 1:
         all_names = [*by_name, *(file.key[len(prefix) :] for file in left_out)]
         yield "a dataset reads only one of the splits:"
@@ -97,9 +98,9 @@ def _totals(files: list[File]) -> str:
     size = _format_size(sum(file.info.size for file in files))
     counts = [file.rows for file in files if file.rows is not None]
     if not counts:
-        return f"{len(files):,} files, {size}"
+        return f"{counted(len(files), 'file')}, {size}"
     bound = "" if len(counts) == len(files) else "at least "
-    return f"{len(files):,} files, {bound}{sum(counts):,} rows, {size}"
+    return f"{counted(len(files), 'file')}, {bound}{counted(sum(counts), 'row')}, {size}"
 
 
 def _format_size(size: int) -> str:

@@ -12,7 +12,7 @@ from ._batch import batched
 from ._client import Client
 from ._errors import Error, InvalidError, UnavailableError
 from ._ranges import EncodedRange
-from ._safetensors import DTYPES, Model, Stored, split_url
+from ._safetensors import ACCEPTED_NAMES, DTYPES, Model, Stored, split_url
 from ._segment import Segment, allocate, round_up
 from ._types import encode_key
 
@@ -93,7 +93,14 @@ def load_safetensors(
         raise TypeError(f"url must be a string or a kvd.Client, not {type(url).__name__}")
     if not path:
         url, path = split_url(url)
-    with Client(url) as client:
+    try:
+        client = Client(url)
+    except InvalidError as error:
+        if path:
+            raise
+        # The URL may be that of a file with another name, such as model.bin.
+        raise type(error)(f"{error} ({ACCEPTED_NAMES})") from None
+    with client:
         return _load(Model(client, path, revision), names, rows or {})
 
 

@@ -705,7 +705,7 @@ class ParquetDataset(_IndexedDataset[T]):
     """The rows of Parquet files, as the dictionaries that pyarrow's `to_pylist` returns.
 
     Directories such as lang=en/ after the prefix add a column. If the files differ, each column has
-    a type that fits all of them, and is None in the files that lack it.
+    one type, and is None in the files that lack it. A value that does not fit raises `FormatError`.
 
     It reads the copies that `python -m kvd.index --unpack` has stored under `index`, and needs
     kvd's extra [parquet].

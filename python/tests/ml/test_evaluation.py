@@ -146,6 +146,25 @@ def test_gather_for_metrics_refuses_to_count_replacements(bad):
     assert run_ranks(1, run) == [[i for i in range(10) if i != bad]]
 
 
+def test_gather_for_metrics_only_warns_a_training_loop(caplog):
+    from accelerate import Accelerator
+
+    class Samples(list):
+        def __getitem__(self, index):
+            return index + 0 // index
+
+    def run():
+        accelerator = Accelerator(cpu=True)
+        loader = DataLoader(Samples(range(10)), BATCH_SIZE, shuffle=True, max_bad_samples=1)
+        list(loader)
+        assert "loader.padding" not in caplog.text
+        for batch in loader:
+            accelerator.gather_for_metrics(batch)
+        assert "loader.padding" in caplog.text
+
+    run_ranks(1, run)
+
+
 def test_lightning():
     import torchmetrics
 

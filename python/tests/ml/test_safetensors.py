@@ -342,9 +342,17 @@ def test_child_keeps_a_tensor_that_its_parent_drops(cache, key, write):
     assert got["a"].all()
 
 
+def test_a_wrong_url_gets_the_accepted_names(write, key):
+    write({"model.bin": GOOD})
+    for name, error in ("typo", kvd.NotFoundError), ("model.bin", kvd.InvalidError):
+        with pytest.raises(error, match=r"a model is a \*\.safetensors file"):
+            load_safetensors(f"s3://bucket/{key}/{name}")
+
+
 def test_guide_follows_published_weights(writable_s3, key):
     example = guide_example("publish")
     trained, serving = torch.nn.Linear(600, 600), torch.nn.Linear(600, 600)
+    trained.tied, serving.tied = trained.weight, serving.weight
     url = f"s3://writable/{key}"
     with kvd.Client(url, writable=True) as trainer, kvd.Client(url) as reader:
         steps = example["follow"](reader, serving)

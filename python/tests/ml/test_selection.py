@@ -221,6 +221,11 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
     [
         (["Train/a", "Test/a"], True),
         (["split=train/a", "split=test/a"], True),
+        (["set=train/a", "set=test/a"], True),
+        (["training/corpus.x", "training/test.x"], True),
+        (["a/train/0", "a/train/test/0"], True),
+        (["all/dev-00000-of-00001.x", "all/validation-00000-of-00001.x"], True),
+        (["en/a-00000-of-00001.x", "en/b-00000-of-00001.x"], False),
         (["env=dev/a", "env=prod/a"], False),
         (["train_v2/train.x", "train_v2/test.x"], True),
         (["train_v1/train.x", "train_v2/test.x"], True),
@@ -232,6 +237,13 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
 )
 def test_names_that_the_hub_does_not_tell_apart(names, is_mixed):
     assert (len(_splits.group_files("s3://bucket/", names)) > 1) == is_mixed
+
+
+def test_each_named_split_is_a_choice_of_its_own():
+    splits = "train", "validation_matched", "validation_mismatched"
+    names = [f"mnli/{split}-00000-of-00001.parquet" for split in splits]
+    choices = _splits.describe_choices(_splits.group_files("s3://bucket/", names), names)
+    assert advised_patterns(choices) == [f"mnli/{split}-*.parquet" for split in splits]
 
 
 def test_each_subset_is_a_choice_of_its_own(root, write):
@@ -306,6 +318,10 @@ def test_tables_are_refused_by_name(root, write, metadata, reason):
             open_rows(root, pattern=pattern)
     with pytest.raises(kvd.InvalidError, match=reason):
         Dataset(f"file://{root}")
+    write({"t/part-1.parquet": (root / "t/data/day=1/part-0.parquet").read_bytes()})
+    for index in f"file://{root}-index", f"file://{root}-missing":
+        with pytest.raises(kvd.InvalidError, match=reason):
+            ParquetDataset(f"file://{root}/t", keys="part-", index=index)
     if "table" in reason:
         for directory, prefix in (root, "t/data/"), (root / "t/data/day=1", ""):
             with pytest.raises(SystemExit, match=f"/t/ {reason}"):
@@ -324,8 +340,8 @@ def test_the_summary_comes_first_and_shows_each_directory(root, capsys):
     assert lines[:4] == [
         f"selected 3 files, 1,003 rows, SIZE under file://{root}/",
         "  data/: 2 files, 1,002 rows, SIZE",
-        "  sample/: 1 files, 1 rows, SIZE",
-        "left out 1 files, such as 'extra.csv'",
+        "  sample/: 1 file, 1 row, SIZE",
+        "left out 1 file, such as 'extra.csv'",
     ]
 
 

@@ -191,7 +191,7 @@ def test_damaged_files_are_named(unpack, origin, key, capsys):
 @pytest.mark.parametrize(
     ("columns", "reason"),
     [
-        ({"id": [2], "x": ["c"], "y": ["1"]}, r"'y' is string in 'c\.parquet', but int64 in 'a\."),
+        ({"id": [2], "x": ["c"], "y": [b"1"]}, r"'y' is binary in 'c\.parquet', but int64 in 'a\."),
         ({"id": [2], "x": ["c"], "y": [[1]]}, r"'y' is list.* in 'c\.parquet', but int64 in 'a\."),
         ({"id": [2], "x": ["c"], "z": [1]}, r"'z' is in 'c\.parquet' but not in 'a\.parquet'"),
     ],
@@ -234,6 +234,8 @@ DRIFTS = {
     "sign": (pa.array([-1]), pa.array([2], pa.uint32())),
     "precision": (pa.array([0.1]), pa.array([0.1], pa.float32())),
     "integer": (pa.array([0.5]), pa.array([2])),
+    "large integer": (pa.array([2**60 + 1]), pa.array([2.0])),
+    "digits": (pa.array([1]), pa.array(["2"])),
     "boolean": (pa.array([2]), pa.array([True])),
     "decimal": (pa.array([Decimal("10.25")]), pa.array([Decimal("1.5")])),
     "unit": (pa.array([1], pa.timestamp("us")), pa.array([1], pa.timestamp("ms"))),
@@ -264,13 +266,26 @@ def test_drifting_columns_have_the_values_of_pyarrow(url, index, unpack, origin,
 
 def test_a_narrow_first_file_loses_nothing(url, index, unpack, capsys):
     first = {"x": pa.array([1], pa.int8()), "text": pa.nulls(1)}
-    second = {"x": [0.5], "text": ["a"], "new": [1]}
+    second = {"x": [300], "text": ["a"], "new": [1]}
     unpack({"a.parquet": parquet_of(first), "b.parquet": parquet_of(second)})
     assert read_all(ParquetDataset(url, index=index)) == [
-        {"x": 1.0, "text": None, "new": None},
-        {"x": 0.5, "text": "a", "new": 1},
+        {"x": 1, "text": None, "new": None},
+        {"x": 300, "text": "a", "new": 1},
     ]
     assert "'new' is None in files that lack it, such as 'a.parquet'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("values", [(1, 0.5), (1, "a"), (0.5, 2**60 + 1), ([1], [0.5])])
+def test_a_value_that_does_not_fit_is_a_conflict(url, index, unpack, values):
+    unpack({f"{n}.parquet": parquet_of({"x": [value]}) for n, value in enumerate(values)})
+    with pytest.raises(kvd.FormatError, match=r"'x' is .* in '1\.parquet', but .* in '0\.parquet'"):
+        ParquetDataset(url, index=index)[1]
+
+
+def test_types_without_a_cast_conflict_before_unpacking(unpack):
+    half = pa.array([1.0]).cast(pa.float16())
+    with pytest.raises(SystemExit, match=r"'x' is bool in 'b\.parquet', but halffloat"):
+        unpack({"a.parquet": parquet_of({"x": half}), "b.parquet": parquet_of({"x": [True]})})
 
 
 def test_integers_beside_decimals_stay_numbers(url, index, unpack):

@@ -393,7 +393,7 @@ def save_in_shards(pretrained, directory):
 def load_on_rank(hosts, url, config):
     """Return the logits of the whole model, and those from this rank's rows of the last layer."""
     with hosts[dist.get_rank()].enter(), torch.no_grad():
-        model = guide_example("assign")["load_model"](config, url).eval()
+        model = guide_example("assign")["load_model"](config, url)
         assert segments(os.getpid()) == 1, "the parameters must be the loaded tensors"
         share = guide_example("rows")["load_share"](model, url, ["transformer.wte.weight"])
         hidden = model.transformer(TOKENS).last_hidden_state

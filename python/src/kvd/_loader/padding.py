@@ -18,7 +18,7 @@ class Padding:
     """
 
     def __init__(self, must_be_read: bool) -> None:
-        self._must_be_read = must_be_read
+        self.must_be_read = must_be_read
         self._mask = np.zeros(0, np.bool_)
         self._is_unread = False
         self._has_warned = False
@@ -32,7 +32,7 @@ class Padding:
     def begin_batch(self, mask: NDArray[np.bool_]) -> None:
         self.end_batch()
         self._mask = mask
-        self._is_unread = self._must_be_read and bool(mask.any())
+        self._is_unread = bool(mask.any())
 
     def read(self) -> NDArray[np.bool_]:
         self._is_unread = False
@@ -44,6 +44,10 @@ class Padding:
             return
         self._is_unread = False
         self.was_ignored = True
+        if self.must_be_read:
+            self.warn_once()
+
+    def warn_once(self) -> None:
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -91,7 +95,10 @@ class AcceleratePass:
         if self._removes_padding:
             self._padding.read()
         self._padding.end_batch()
-        if self._padding.was_ignored:
+        if self._padding.was_ignored and not self._padding.must_be_read:
+            # A training loop may gather its loss only to log it, and an error would end the job.
+            self._padding.warn_once()
+        elif self._padding.was_ignored:
             raise InexactMetricError(
                 "gather_for_metrics cannot remove this loader's padding, because that replaces bad "
                 "samples, batch_size is None, or not all ranks are data-parallel; in each step, "

@@ -142,7 +142,7 @@ class Reader(torch.utils.data.Dataset[Any]):
                 reason = "max_bad_samples cannot help, as all that could replace it are bad too"
                 return Batch(None, [], [], _describe(part.errors[0][1], reason).failure)
         limit = self._plan.options.max_bad_samples
-        advice = f"to skip such samples, give the loader a higher max_bad_samples than {limit}"
+        advice = f"to skip such samples, set the loader's max_bad_samples to {limit + 1} or more"
         padding = self._plan.padding(task.start, task.step)
         bad = [_describe(error, advice) for place, error in part.errors if not padding[place]]
         return Batch(part.samples, replaced, bad)
