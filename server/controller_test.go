@@ -408,9 +408,9 @@ func TestRebalance(t *testing.T) {
 			return c.leaderCount(0)+c.leaderCount(2) == 6 && c.metaLeader() != c.nodes[1]
 		})
 		require.NoError(t, c.drain(0, &kvdv1.DrainRequest{NodeId: 2, Undo: true}))
-		moves := rebalance(true).GetMoves()
-		require.NotEmpty(t, moves)
-		for _, m := range moves {
+		// The new leaders need a tick to learn that node 2 has caught up.
+		eventually(t, "moves are planned", func() bool { return len(rebalance(true).GetMoves()) > 0 })
+		for _, m := range rebalance(true).GetMoves() {
 			require.True(t, m.GetLeader(), "replicas are already balanced: %v", m)
 		}
 		c.rounds(2)
