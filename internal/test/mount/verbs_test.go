@@ -121,6 +121,7 @@ func TestReadOverVerbs(t *testing.T) {
 		require.Less(t, bouncedShare(t, host, len(archive), read), maxBounced)
 	})
 	t.Run("kvd-s3", func(t *testing.T) {
+		testutil.Slow(t) // it needs the Python packages of make test-mount
 		env := ns.startEndpoint(t)
 		read := func() {
 			requireSame(t, archive, output(t, ns.job(t, python, "-c", getWithBoto3, ns.name, archiveKey), env...))
@@ -128,6 +129,7 @@ func TestReadOverVerbs(t *testing.T) {
 		require.Less(t, bouncedShare(t, host, len(archive), read), maxBounced)
 	})
 	t.Run("TarDataset", func(t *testing.T) {
+		testutil.Slow(t) // it needs the Python packages of make test-mount
 		writeFile(t, filepath.Join(c.origin, "index", "README"), "an origin must not be empty")
 		data := "file://" + c.origin + "/data"
 		index := "file://" + c.origin + "/index"
