@@ -71,7 +71,7 @@ linters:
         text: libraries return errors
       - path: _test\.go$|^(bench|cmd|jepsen|internal)/
         text: drops the monotonic reading
-      - path: ^storage/origin/writeid.go # Other processes read these times.
+      - path: ^origin/writeid.go # Other processes read these times.
         text: drops the monotonic reading
       - path: ^(rdma|storage/arena|storage/layout)/ # Registered memory consists of plain words.
         text: use a typed atomic

@@ -63,14 +63,14 @@ endif
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS and JEPSEN_ARGS.
 # PKGS names the slowest packages first, so that the others run beside them.
-SLOWEST_PKGS = ./server ./storage/origin/cloud ./storage/engine ./storage/arena
+SLOWEST_PKGS = ./server ./origin/cloud ./storage/engine ./storage/arena
 PKGS        ?= $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
 RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session blob write) \
 	$(addprefix ./server/internal/,access/session cache/readthrough cache/revision grpcapi store/kv store/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
-	./storage/origin ./storage/piece ./storage/vlog \
+	./origin ./storage/piece ./storage/vlog \
 	./internal/frontend/... ./internal/frontend/s3gateway ./cmd/kvd-s3
 RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
@@ -231,12 +231,12 @@ test-stores: python-env-smoke $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azu
 		npm=$$(internal/tools/conda-bin.sh npm nodejs) && \
 		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$${npm%/*}:$(FAKE_GCS_BIN):$(AZURITE_BIN)" \
 		$(GOTEST) -tags $(TAGS),e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
-		./storage/origin/cloud ./internal/test/e2e ./internal/test/mount
+		./origin/cloud ./internal/test/e2e ./internal/test/mount
 
 .PHONY: test-bucket
 test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/PREFIX
 	@KVD_TEST_BUCKET='$(URL)' $(GO) test -tags $(TAGS),servers -count=1 -timeout 30m -v -run '^TestOwnBucket$$' $(TEST_FLAGS) \
-		./storage/origin/cloud
+		./origin/cloud
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint

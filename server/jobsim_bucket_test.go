@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // The bucket has a directory for each namespace under dataDir, and the cluster's state under

@@ -13,7 +13,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 // A MemBucket is an object store in memory that behaves like S3. Unlike package s3test, it needs no

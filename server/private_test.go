@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 // The umask belongs to the process, so this test must not be parallel.

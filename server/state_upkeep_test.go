@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 func TestFlushLeavesNoPossibleLoss(t *testing.T) {

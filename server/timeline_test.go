@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 // requireFenced checks that a client can make no kind of change and cannot flush, but still reads

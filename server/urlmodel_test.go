@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/urlmodel"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const defaultURLSeeds = 6

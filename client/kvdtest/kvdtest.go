@@ -24,8 +24,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // timeout limits each step. It is generous, because tests often share a busy machine.

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/kvd-io/kvd/storage/origin"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/cloud"
 )
 
 var storeUsage = "`URL` of the data that the cluster may cache and write, such as s3://bucket/prefix, or s3:// for " +

@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/compat"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
+	"github.com/kvd-io/kvd/origin/cloud"
 )
 
 // CacheCommand is the hidden command of kvd that runs a cache.

@@ -10,8 +10,8 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/storage/origin"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/cloud"
 )
 
 // A Store tells a cache how one client reaches the origin of its URL. It may contain secrets.

@@ -27,9 +27,9 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/test/issuer"
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/origin"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 const (

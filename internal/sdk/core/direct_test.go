@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 func TestDirectClientReadsWithoutTheLocalCache(t *testing.T) {

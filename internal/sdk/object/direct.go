@@ -17,10 +17,10 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // A direct namespace is a writable URL without a cluster. Hosts then share only the origin, so the

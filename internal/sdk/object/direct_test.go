@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 func TestUncertainWriteKeepsOnlyTheErrorOfItsContext(t *testing.T) {

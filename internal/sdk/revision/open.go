@@ -13,8 +13,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/index"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // Open returns the revision with an ID or a tag. scope is the prefix that the caller wants to read. The

@@ -37,7 +37,7 @@ func TestClientsDoNotLinkTheServer(t *testing.T) {
 func TestOnlyPackageLocalLinksCloudLibraries(t *testing.T) {
 	cloud := []string{
 		"github.com/aws/...", "github.com/Azure/...", "cloud.google.com/...", "google.golang.org/api/...",
-		modulePrefix + "storage/origin/cloud",
+		modulePrefix + "origin/cloud",
 	}
 	for _, pkg := range sdk {
 		libraries := linked(t, pkg, cloud...)

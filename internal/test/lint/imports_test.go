@@ -67,15 +67,15 @@ var allowed = map[string][]string{
 	"storage/diskcache": {"storage/layout"},
 	"storage/index":     {"storage/layout"},
 	"storage/piece":     {"storage/layout"},
-	"storage/origin":    {"storage/layout", "storage/origin"},
+	"origin":            {"storage/layout", "origin"},
 
 	"raft":              {"api/..."},
 	"server":            {"api/...", "raft", "rdma/...", "storage/...", "server/internal/..."},
 	"client":            {core},
-	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "storage/origin", "internal/sdk/..."},
+	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "origin", "internal/sdk/..."},
 	"client/admin":      {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
 	"client/clientprom": {"client", core, "internal/sdk/promstats"},
-	"client/kvdtest":    {"client", "server", "storage/origin"},
+	"client/kvdtest":    {"client", "server", "origin"},
 	"client/local":      {core, "internal/frontend/local"},
 
 	"server/internal/clustertest": {"api/...", "server/internal/...", "internal/test/...", "raft", "storage/..."},
@@ -85,7 +85,7 @@ var allowed = map[string][]string{
 	// Front ends and diagnostics do not import each other.
 	"internal/frontend/agent": {core, "internal/frontend/local",
 		"internal/frontend/revisionfile", "rdma"}, // for the memory that it shares with Python and a device
-	"internal/frontend/local": {core, "storage/layout", "storage/origin/..."},
+	"internal/frontend/local": {core, "storage/layout", "origin/..."},
 	"internal/frontend/local/node": {"internal/frontend/local", core, admin, "raft", "rdma/...",
 		"server", "storage/..."},
 	"internal/frontend/mount":            {core, "internal/frontend/mount/..."},
@@ -173,7 +173,7 @@ func checkImport(file, to string) error {
 		}
 		return nil
 	}
-	if to == "storage/origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/local/...") {
+	if to == "origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/local/...") {
 		return fmt.Errorf("%s: only kvd and the programs that work without a cluster may link the cloud SDKs", file)
 	}
 	if matches(to, base) {

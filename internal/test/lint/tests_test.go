@@ -39,7 +39,7 @@ func parseTests(t *testing.T, positions *token.FileSet) map[string][]*ast.File {
 // environmentReaders are the packages whose behavior depends on the environment.
 var environmentReaders = []string{
 	"client", "cmd/...", "internal/ops/doctor", "internal/frontend/local/...", "internal/base/hostcheck",
-	"internal/test/release", "rdma/shm", "rdma/verbs", "server", "storage/origin/cloud",
+	"internal/test/release", "rdma/shm", "rdma/verbs", "server", "origin/cloud",
 }
 
 func TestTestsIgnoreTheEnvironment(t *testing.T) {

@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/test/ceph"
 	"github.com/kvd-io/kvd/internal/test/seaweed"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 // rotateCheckpoints saves $weights four times, and keeps the last two checkpoints.

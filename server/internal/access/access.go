@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -25,7 +26,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/storage/arena"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // Config configures an Access. All fields are required.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/logutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache"
@@ -20,7 +21,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/store"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // leftoverInterval is how often a node looks for the copies that it stored while it was a member of

@@ -80,7 +80,7 @@
 // first hand their pieces to the nodes that stay, or to the origin (writeback/stop.go).
 //
 // Every request with which package writeback changes the origin first waits for
-// [writeback.Permits], in origin.Origin.attemptWrite (storage/origin/write.go). If the cluster
+// [writeback.Permits], in origin.Origin.attemptWrite (origin/write.go). If the cluster
 // saves its state for a successor, package state grants that permit only under the cluster's lease,
 // and explains why that keeps the two clusters from uploading at once. Creating a namespace needs
 // no permit, but writes only hidden objects: the mark that identifies the origin, and probes that

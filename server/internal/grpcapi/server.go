@@ -34,6 +34,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/connlimit"
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
@@ -60,7 +61,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/server/internal/store/snapshot"
 	"github.com/kvd-io/kvd/storage/arena"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (

@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/index"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // Archive reads indexes directly from the state, for when their replicas in the cluster are

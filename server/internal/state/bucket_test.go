@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 const (

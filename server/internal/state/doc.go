@@ -26,7 +26,7 @@
 //     that it still leads and that the record is its cluster's, and appends. It then regards the
 //     lease as valid until 4/5 L after it sent the record.
 //  2. A node needs a permit for a namespace before each request that uploads to the origin
-//     (Service.AwaitUploadable, enforced by origin.Origin.attemptWrite in storage/origin/write.go),
+//     (Service.AwaitUploadable, enforced by origin.Origin.attemptWrite in origin/write.go),
 //     and to acknowledge a write (Service.AwaitWritable, enforced by kv.Service.acknowledge). The
 //     leader grants one (leaderTerm.permit) once the newest record lists the namespace as dirty. A
 //     permit lasts at most L/8 from when the node sent its request, and never longer than the

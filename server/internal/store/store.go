@@ -25,6 +25,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
@@ -40,7 +41,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/sweeper"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // Config configures a Store. All fields except those of the simulator are required.

@@ -21,9 +21,9 @@ import (
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/origin"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 const (

@@ -12,8 +12,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/frontend/local"
-	"github.com/kvd-io/kvd/storage/origin"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/cloud"
 )
 
 const (

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
+	"github.com/kvd-io/kvd/origin/cloud"
 )
 
 func TestCredentialsComeFromTheUser(t *testing.T) {

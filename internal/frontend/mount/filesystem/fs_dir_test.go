@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/storage/origin/cloud"
+	"github.com/kvd-io/kvd/origin/cloud"
 )
 
 func namesOf(entries []fuse.DirEntry) (names []string) {

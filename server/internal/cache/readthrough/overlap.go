@@ -10,8 +10,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // errUncompared does not name the other origin, which may be another tenant's.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 var blockedDesc = prometheus.NewDesc("kvd_origin_blocked_seconds",

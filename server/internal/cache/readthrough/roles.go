@@ -7,9 +7,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // A node serves a request for cached chunks in one of four roles, which the request's mode selects.

@@ -8,10 +8,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // oldCheckpoint is what the origin has after loseCheckpoint.

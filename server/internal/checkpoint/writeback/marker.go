@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/origin"
 )
 
 // publishMarker is like publish for a directory marker, which is an empty object whose key ends in

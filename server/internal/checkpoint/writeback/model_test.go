@@ -15,8 +15,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // TestModel runs a job that rotates checkpoints beside its logs, while the origin fails, other programs

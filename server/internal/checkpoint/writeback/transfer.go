@@ -7,9 +7,9 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
