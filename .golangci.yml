@@ -34,7 +34,7 @@ linters:
           files: ["!$test", "!**/*test/**"]
           deny:
             - { pkg: testing, desc: for tests only }
-            - { pkg: github.com/kvd-io/kvd/internal/test/testutil, desc: for tests only }
+            - { pkg: github.com/kvd-io/kvd/test/testutil, desc: for tests only }
             - { pkg: github.com/kvd-io/kvd/rdma/rdmatest, desc: for tests only }
     forbidigo:
       analyze-types: true
@@ -67,9 +67,9 @@ linters:
       checks: [all, -QF*, -ST1000, -ST1003, -ST1016, -ST1020, -ST1021, -ST1022]
   exclusions:
     rules:
-      - path: _test\.go$|^(bench|cmd|demo|jepsen|internal/test/model|internal/tools)/
+      - path: _test\.go$|^(bench|cmd|demo|jepsen|test/(model|tools)|internal/tools)/
         text: libraries return errors
-      - path: _test\.go$|^(bench|cmd|jepsen|internal)/
+      - path: _test\.go$|^(bench|cmd|jepsen|internal|test)/
         text: drops the monotonic reading
       - path: ^origin/writeid.go # Other processes read these times.
         text: drops the monotonic reading
@@ -77,7 +77,7 @@ linters:
         text: use a typed atomic
       - path: ^server/internal/store/kv/backup.go # Protobuf fields are plain integers.
         text: use a typed atomic
-      - path: ^internal/test/memfs/
+      - path: ^test/memfs/
         text: use memfs.New
-      - path: ^internal/test/(testutil|sim)/ # The simulator always runs with GOMAXPROCS=1.
+      - path: ^test/(testutil|sim)/ # The simulator always runs with GOMAXPROCS=1.
         text: use testutil.Bubble

@@ -20,7 +20,7 @@ export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath -tags=$(TAGS)
 # those programs run as other users.
 ifneq ($(COVER),)
 GOFLAGS += -cover -coverpkg=github.com/kvd-io/kvd/...
-COVER_FLAGS = -count=1 -exec '$(CURDIR)/internal/tools/coverreport/exec.sh $(abspath $(COVER))'
+COVER_FLAGS = -count=1 -exec '$(CURDIR)/test/tools/coverreport/exec.sh $(abspath $(COVER))'
 export GOCOVERDIR := $(abspath $(COVER))/programs
 $(shell mkdir -p -m 777 $(GOCOVERDIR))
 endif
@@ -76,8 +76,8 @@ RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
 NOCGO_PKGS  ?= ./client ./internal/sdk/core ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/ops/doctor
-E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
-RDMA_PKGS   ?= ./rdma/verbs/... ./internal/ops/doctor ./internal/test/e2e
+E2E_PKGS    ?= ./test/e2e ./jepsen/...
+RDMA_PKGS   ?= ./rdma/verbs/... ./internal/ops/doctor ./test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each run. With setup and checking, the runs take one hour.
 JEPSEN_TIME ?= 108s
@@ -130,7 +130,7 @@ SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
 # The tests of these tools build or start programs, or depend on real time. They run only in test-full,
 # or if PKGS names them.
-TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools/(fuzzsmoke|genproto|rdmaguest))
+TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools|test/tools/(fuzzsmoke|rdmaguest))
 test: PKGS = $(SLOWEST_PKGS) $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
 test: ## tier 1: fast tests with fixed seeds
 	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
@@ -142,7 +142,7 @@ check-full: ## tier 3: every check; installs missing Debian packages
 	@.ci/run full
 
 .PHONY: cover cover-report
-NOT_PRODUCT = ^github.com/kvd-io/kvd/(api|bench|demo|jepsen|internal/(base/chaos|test|tools)|rdma/simnic|.*test$$)
+NOT_PRODUCT = ^github.com/kvd-io/kvd/(api|bench|demo|jepsen|test|internal/(base/chaos|tools)|rdma/simnic|.*test$$)
 
 cover: ## report coverage by package, and the error paths that the fast tests do not reach
 	rm -rf artifacts/cover
@@ -150,7 +150,7 @@ cover: ## report coverage by package, and the error paths that the fast tests do
 	@$(MAKE) --no-print-directory cover-report COVER=artifacts/cover
 
 cover-report: ## report on all targets that have run with COVER=DIR
-	@$(GO) run -cover=false ./internal/tools/coverreport $(or $(COVER),artifacts/cover) \
+	@$(GO) run -cover=false ./test/tools/coverreport $(or $(COVER),artifacts/cover) \
 		$$($(GO) list work | grep -Ev '$(NOT_PRODUCT)')
 
 .PHONY: lint vulncheck tidy generate clean
@@ -192,21 +192,21 @@ nocgo: ## build and test without cgo
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
-	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/store/fsm,./server/internal/cluster/meta,./storage/engine
+	@$(GO) run ./test/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/store/fsm,./server/internal/cluster/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, bad input
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(E2E_PKGS)
 
 e2e-smoke: build ## run the fast subset of e2e
-	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
+	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./test/e2e
 
 .PHONY: breaking test-upgrade
 breaking: ## compare the protobuf definitions, the Go API and the fixtures with those of .ci/baseline
-	@GO='$(GO)' internal/tools/baseline.sh internal/tools/breaking.sh
+	@GO='$(GO)' test/tools/baseline.sh test/tools/breaking.sh
 
 test-upgrade: python-env-smoke ## upgrade a cluster from .ci/baseline while a job with that commit's wheel runs
-	@internal/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
-		./internal/test/e2e -python $(VENV)/python
+	@test/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
+		./test/e2e -python $(VENV)/python
 
 # fake-gcs-server is not a tool in go.mod for the same reason as golangci-lint.
 FAKE_GCS     = github.com/fsouza/fake-gcs-server@v1.56.1
@@ -221,17 +221,17 @@ AZURITE_BIN = $(AZURITE_DIR)/node_modules/.bin
 
 $(AZURITE_BIN)/azurite-blob:
 	mkdir -p $(AZURITE_DIR)
-	npm=$$(internal/tools/conda-bin.sh npm nodejs) && PATH="$$PATH:$${npm%/*}" \
+	npm=$$(test/tools/conda-bin.sh npm nodejs) && PATH="$$PATH:$${npm%/*}" \
 		npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(AZURITE_DIR) $(AZURITE)
 
 .PHONY: test-stores
 test-stores: python-env-smoke $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
-		npm=$$(internal/tools/conda-bin.sh npm nodejs) && \
+	@weed=$$(test/tools/conda-bin.sh weed seaweedfs) && minio=$$(test/tools/conda-bin.sh minio minio-server) && \
+		npm=$$(test/tools/conda-bin.sh npm nodejs) && \
 		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$${npm%/*}:$(FAKE_GCS_BIN):$(AZURITE_BIN)" \
 		$(GOTEST) -tags $(TAGS),e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
-		./origin/cloud ./internal/test/e2e ./internal/test/mount
+		./origin/cloud ./test/e2e ./test/mount
 
 .PHONY: test-bucket
 test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/PREFIX
@@ -246,26 +246,26 @@ test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
 test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket
 	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
 	@set -e; for tool in 'aws awscli' 's5cmd s5cmd' 'rclone rclone' 'duckdb duckdb-cli duckdb-extension-httpfs'; do \
-		program=$$(internal/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
+		program=$$(test/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
 	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 .PHONY: mount-smoke test-mount
 mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
-	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
+	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./test/mount ./cmd/kvd-csi
 
 CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
 
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
-	@cargo=$$(internal/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
+	@cargo=$$(test/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
 		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
 	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
-		./internal/test/mount ./cmd/kvd-csi
+		./test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
-	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./internal/test/... ./jepsen/... ./server
-	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./internal/test/faults ./jepsen/...
+	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./test/... ./jepsen/... ./server
+	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/faults ./jepsen/...
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
-		./server ./internal/test/sim ./cmd/kvd
+		./server ./test/sim ./cmd/kvd
 
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control rollback-unbounded,rollback-intransitive,fenced-by-key,resolved-loss-forgotten,append-resolves-loss
@@ -290,16 +290,16 @@ test-limits: ## restart a shard of 30 million keys, and age an arena through a m
 test-arm64: ## test shared memory and the memory format on an emulated arm64 machine (needs Debian and QEMU)
 	@$(GO) tool gotestsum $(ON_SKIP) --jsonfile artifacts/tests/$@.json --raw-command -- \
 		env GOARCH=arm64 CGO_ENABLED=0 $(GO) test -json -vet=off -count=1 -p 1 \
-		-exec $(CURDIR)/internal/tools/arm64-guest.sh $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout
+		-exec $(CURDIR)/test/tools/arm64-guest.sh $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
-	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
+	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./test/sim
 
 model-check: ## check the read and takeover protocols and their broken variants with Spin
-	@$(GOTEST) -tags $(TAGS),spin -count=1 $(TEST_FLAGS) ./internal/test/model
+	@$(GOTEST) -tags $(TAGS),spin -count=1 $(TEST_FLAGS) ./test/model
 
 model: ## run model-check with larger bounds (30 minutes)
-	$(GO) run ./internal/test/model -full
+	$(GO) run ./test/model -full
 
 # The Python targets share a virtual environment. python-env-GROUP installs a dependency group from
 # python/pyproject.toml and a freshly built wheel.
@@ -311,7 +311,7 @@ $(VENV)/uv:
 	$(VENV)/pip install --quiet uv
 
 python-env-%: build | $(VENV)/uv
-	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test ./internal/tools/fakeverbs
+	$(GO) build -buildvcs=false -o bin/ ./test/tools/s3test ./test/tools/fakeverbs
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
 .PHONY: demo-train python-smoke training-smoke test-python test-python-oldest
@@ -329,15 +329,15 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and b
 		tests/ml/test_frameworks.py::test_accelerate
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
-	minio=$$(internal/tools/conda-bin.sh minio minio-server) && cd python && $(VENV)/mypy && \
+	minio=$$(test/tools/conda-bin.sh minio minio-server) && cd python && $(VENV)/mypy && \
 		PATH="$$PATH:$${minio%/*}" $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
 
 OLDEST_VENV    = $(CURDIR)/python/.venv/oldest
 OLDEST_INSTALL = $(VENV)/uv pip install --python $(OLDEST_VENV)/bin/python
 
 test-python-oldest: build | $(VENV)/uv ## test the loader and the frameworks with the oldest versions that the package allows
-	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
-	python=$$(internal/tools/conda-bin.sh --always python python=3.10) && \
+	$(GO) build -buildvcs=false -o bin/ ./test/tools/s3test
+	python=$$(test/tools/conda-bin.sh --always python python=3.10) && \
 		$(VENV)/uv venv --clear --python "$$python" $(OLDEST_VENV)
 	cd python && $(OLDEST_INSTALL) --resolution lowest-direct --requirements pyproject.toml \
 		$(addprefix --extra ,torch fsspec lightning transformers parquet)
@@ -364,30 +364,30 @@ GUEST_TEST_FLAGS = -tags $(TAGS),rdmaguest -count=1 -p 1 -timeout 45m
 
 .PHONY: guest test-rdma test-rails rdma-smoke python-rdma bench-rdma
 guest: build
-	$(GO) build -o bin/ ./internal/tools/rdmaguest ./jepsen
+	$(GO) build -o bin/ ./test/tools/rdmaguest ./jepsen
 	@bin/rdmaguest build
-	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads internal/tools/rdmaguest/testdata/threereads.c -libverbs
+	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads test/tools/rdmaguest/testdata/threereads.c -libverbs
 
 test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and QEMU)
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^Test(RDMASpeed|RDMAPython|RailsBy)' \
 		$(RUN_SHARD) $(TEST_FLAGS) $(RDMA_PKGS)
 
 rdma-smoke: guest ## run the conformance suite and three cluster tests over Soft-RoCE
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache|TestRDMAWait)$$' ./rdma/verbs ./internal/test/e2e
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache|TestRDMAWait)$$' ./rdma/verbs ./test/e2e
 
 GUEST_PYTHON = --copy $(CURDIR)/python/src:/python \
 	$(foreach p,/usr/bin/python3 /usr/lib/$(notdir $(realpath /usr/bin/python3)),--copy $p:$p)
 
 python-rdma: guest ## read from Python over Soft-RoCE (needs Debian's python3)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON)' -run '^TestRDMAPython$$' ./internal/test/e2e
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON)' -run '^TestRDMAPython$$' ./test/e2e
 
 test-rails: guest ## test pairing, striping and failover on four isolated Soft-RoCE rails
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON) --device none' -run '^TestRailsBy' $(TEST_FLAGS) ./internal/test/e2e
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON) --device none' -run '^TestRailsBy' $(TEST_FLAGS) ./test/e2e
 
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
-	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
+	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./test/e2e
 
 .PHONY: bin/bench bench bench-env bench-report bench-report-env bench-smoke
 bin/bench:
@@ -430,11 +430,11 @@ image: ## build the container image and tag it IMAGE
 	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
 
 test-release: release ## check the files of a release, and run the arm64 programs under QEMU
-	@actionlint=$$(internal/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
-	@$(GOTEST) -tags $(TAGS),release -count=1 $(TEST_FLAGS) ./internal/test/release
+	@actionlint=$$(test/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
+	@$(GOTEST) -tags $(TAGS),release -count=1 $(TEST_FLAGS) ./test/release
 
 test-deploy: release ## run the package, the image and the Compose file in containers (needs Debian and root)
-	@$(GOTEST) -tags $(TAGS),deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy
+	@$(GOTEST) -tags $(TAGS),deploy -count=1 -exec $(CURDIR)/test/deploy/run.sh $(TEST_FLAGS) ./test/deploy
 
 CSI_SANITY     = github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v5.6.0
 CSI_SANITY_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(CSI_SANITY))
@@ -444,8 +444,8 @@ $(CSI_SANITY_BIN)/csi-sanity:
 
 test-kubernetes: bin/NOTICES $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags $(TAGS),kubernetes -count=1 -exec $(CURDIR)/internal/test/kubernetes/run.sh \
-		$(TEST_FLAGS) ./internal/test/kubernetes
+	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags $(TAGS),kubernetes -count=1 -exec $(CURDIR)/test/kubernetes/run.sh \
+		$(TEST_FLAGS) ./test/kubernetes
 
 test-slurm: python-env-test ## run kvd.sbatch under real Slurm daemons, with preemptions (needs root, Slurm and munge)
-	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags $(TAGS),slurm -count=1 $(TEST_FLAGS) ./internal/test/slurm
+	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags $(TAGS),slurm -count=1 $(TEST_FLAGS) ./test/slurm

@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/kvdtest"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func newCluster(t *testing.T, dirs ...string) *kvdtest.Cluster {

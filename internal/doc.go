@@ -5,5 +5,5 @@
 //	frontend  what jobs use through the SDK: the Python agent, the mount and the S3 endpoint
 //	ops       what operators use through the SDK: backups, draining and diagnostics
 //
-// Neither test nor tools is part of the product.
+// The generators and release scripts in tools are not part of the product.
 package internal

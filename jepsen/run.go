@@ -19,12 +19,12 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/nemesis"
 	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/jepsen/workload"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // largeInlineLimit is the size in bytes above which values are split into chunks in the workloads

@@ -17,11 +17,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/check"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // TestNodeThatDiesAtStart checks that if a node exits during startup, the run fails with that

@@ -14,10 +14,10 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
-	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/writetest"
 )
 
 // A token that exhausts its share of the admission limits leaves capacity for other tokens, and its

@@ -20,7 +20,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -28,6 +27,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/writetest"
 )
 
 const peerSecret = "a peer secret for tests that is longer than 32 bytes"

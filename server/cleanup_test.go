@@ -21,10 +21,10 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const (

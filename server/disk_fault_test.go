@@ -15,9 +15,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/faults"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/test/faults"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // startFaulty starts one node and returns a function that injects disk and clock faults.

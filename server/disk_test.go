@@ -17,10 +17,10 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/cluster/controller"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const testMinFree = 64 << 20

@@ -10,8 +10,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/memnet"
 )
 
 // This file lets the simulations in package server_test use this package's virtual clusters.

@@ -14,8 +14,8 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func (w *writableFixture) rename(from, to string) {

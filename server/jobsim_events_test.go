@@ -12,8 +12,8 @@ import (
 
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/faultfs"
 )
 
 // An event is an action at a time after the start of its round. Events may overlap, also on one

@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/faultfs"
 )
 
 // Sizes are small, to make seeds cheap. Most timeouts have their defaults.

@@ -23,9 +23,9 @@ import (
 
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/faultfs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 var largestJob = flag.Int("jobsim.hosts", 32, "the size of the largest job of TestLargeJobs")

@@ -46,8 +46,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 var (

@@ -26,7 +26,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/server/internal/cache"
@@ -34,6 +33,7 @@ import (
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // An inventedListing lists objects that the origin does not have, with names like ImageNet's.

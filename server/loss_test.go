@@ -13,10 +13,10 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // withCacheHolders runs f with one server and three cache nodes. The node at index 1 has the

@@ -15,9 +15,9 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/internal/test/memnet"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/shm"
+	"github.com/kvd-io/kvd/test/memnet"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestMain(m *testing.M) {

@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // sickDriver is one node's view of a directory. While it has a fault, every request runs that instead.

@@ -12,11 +12,11 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/rdma/verbs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const defaultNamespaceID = 1

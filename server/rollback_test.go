@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A directoryClient is a client of one directory in the namespace "runs".

@@ -15,9 +15,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // laggingCluster has one shard and three nodes. One follower is stopped and needs a snapshot to

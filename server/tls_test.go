@@ -18,7 +18,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -27,6 +26,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // tlsFiles writes a node's TLS files to dir and returns their configuration.

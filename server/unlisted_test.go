@@ -9,8 +9,8 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/shm"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestLiveReadsCommitNothing(t *testing.T) {

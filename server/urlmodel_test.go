@@ -17,10 +17,10 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/internal/test/urlmodel"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/urlmodel"
 )
 
 const defaultURLSeeds = 6

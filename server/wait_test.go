@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // soon is the virtual time within which a waiter must react. It is below every interval at which it

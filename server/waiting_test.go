@@ -10,9 +10,9 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/internal/test/faultfs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // withSmallDrives runs f with two nodes whose drives have room for a value of three pieces and the

@@ -27,8 +27,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/ops/backup"
-	"github.com/kvd-io/kvd/internal/test/memnet"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/memnet"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // fakeNode is a gRPC server that acts as the leader of every shard and injects failures.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // Revoking a mistyped token ID must not report success, even if the first attempt timed out.

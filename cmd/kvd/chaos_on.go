@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/internal/base/chaos"
-	"github.com/kvd-io/kvd/internal/test/faults"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/faults"
 )
 
 // chaosSettings configures fault injection. Never run a chaos build on real data.

@@ -15,8 +15,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
-	_ "github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/server"
+	_ "github.com/kvd-io/kvd/test/testenv"
 )
 
 func load(t *testing.T, args []string, env []string, yaml string) (*startSettings, []string, error) {

@@ -7,8 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // random generates a history that is linearizable by construction. Some responses are lost, and

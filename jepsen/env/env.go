@@ -18,8 +18,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/internal/test/netns"
-	"github.com/kvd-io/kvd/internal/test/testcreds"
+	"github.com/kvd-io/kvd/test/netns"
+	"github.com/kvd-io/kvd/test/testcreds"
 )
 
 // Config configures an Env.

@@ -7,10 +7,10 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/test/faults"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
+	"github.com/kvd-io/kvd/test/faults"
 )
 
 // commandTimeout limits one attempt to send a fault command to a node.

@@ -9,9 +9,9 @@ import (
 	"os"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/test/corrupt"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/test/corrupt"
 )
 
 const (

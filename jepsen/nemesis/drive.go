@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/internal/test/faults"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/test/faults"
 )
 
 // driveFaults gives the fault to inject for each kind, and the word by which health must report it.

@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // Runner injects the faults of a plan.

@@ -14,10 +14,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // newFakeNodes returns an environment whose three nodes are processes that do nothing but sleep.

@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/worker"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // startGracefulNodes starts three fake nodes that log a clean shutdown on SIGTERM.

@@ -5,8 +5,8 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // uploadFaults gives the variants of each fault in the uploads to a writable origin.

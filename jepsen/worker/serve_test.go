@@ -13,8 +13,8 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // slowStore blocks a call until released and records its start and end times.

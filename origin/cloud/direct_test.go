@@ -19,10 +19,10 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/internal/test/s3test"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func openDirect(t *testing.T, url string, timeout time.Duration) *origin.Direct {

@@ -13,8 +13,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // A reply is an error response in the style of one provider. Without a code, it is a proxy's page.

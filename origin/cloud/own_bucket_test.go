@@ -15,8 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/testenv"
 )
 
 // TestOwnBucket is the only test that uses the caller's credentials.

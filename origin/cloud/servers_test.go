@@ -14,11 +14,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/internal/test/ceph"
-	"github.com/kvd-io/kvd/internal/test/minio"
-	"github.com/kvd-io/kvd/internal/test/seaweed"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/ceph"
+	"github.com/kvd-io/kvd/test/minio"
+	"github.com/kvd-io/kvd/test/seaweed"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // These tests run the conformance suite against other projects' servers. "make test-stores" installs

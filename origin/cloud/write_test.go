@@ -16,8 +16,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 func openWritable(t *testing.T, url string) *origin.Origin {

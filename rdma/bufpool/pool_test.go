@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A device is an initiator that can register a number of segments.

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // held returns a fixture whose READs do not complete until the returned release function is called.

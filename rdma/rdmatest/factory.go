@@ -4,8 +4,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // Factory creates the provider under test and describes its behavior. Only New is required. The

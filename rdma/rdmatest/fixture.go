@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // env holds the target and initiator under test and the memory allocated for the test.

@@ -8,8 +8,8 @@ import (
 	"runtime"
 	"testing"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func testReadUnknownRegion(t *testing.T, f Factory) {

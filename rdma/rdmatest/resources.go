@@ -6,8 +6,8 @@ import (
 	"runtime"
 	"testing"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // testReconnects checks that closing connections from either side leaks no endpoints, goroutines or

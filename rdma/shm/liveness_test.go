@@ -21,8 +21,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // serverChild is a server subprocess with a client connection. The test maps the status pages

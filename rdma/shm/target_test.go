@@ -14,8 +14,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // rawClient connects to the socket without performing a handshake.

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
+	"github.com/kvd-io/kvd/test/testutil"
 	"github.com/stretchr/testify/require"
 )
 

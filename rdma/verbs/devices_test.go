@@ -12,10 +12,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/fakeverbs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
+	"github.com/kvd-io/kvd/test/fakeverbs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // prompt notices changes and retries without noticeable delay.

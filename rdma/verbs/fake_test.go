@@ -7,8 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/fakeverbs"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
+	"github.com/kvd-io/kvd/test/fakeverbs"
 )
 
 const fakeDevices = 8

@@ -15,10 +15,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const waitTimeout = testutil.WaitTimeout

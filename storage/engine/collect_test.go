@@ -20,8 +20,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/internal/base/fsutil"
-	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/storage/vlog"
+	"github.com/kvd-io/kvd/test/memfs"
 )
 
 func payloadConfig(fs vfs.FS) Config {

@@ -12,8 +12,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvd-io/kvd/internal/test/memfs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // logModel is a reference implementation of the log.

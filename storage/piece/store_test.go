@@ -17,10 +17,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/protoalias"
-	"github.com/kvd-io/kvd/internal/test/faultfs"
-	"github.com/kvd-io/kvd/internal/test/memfs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A sample is a piece and the name of one of its copies.

@@ -11,8 +11,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/internal/test/netns"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/netns"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestMain(m *testing.M) {

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/internal/test/netns"
-	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/test/netns"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 const (

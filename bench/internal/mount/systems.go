@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // A fileSystem is a directory that shows the bucket's files.

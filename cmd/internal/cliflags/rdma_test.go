@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
-	_ "github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/rdma/verbs"
+	_ "github.com/kvd-io/kvd/test/testenv"
 )
 
 func TestEverySettingHasAFlag(t *testing.T) {

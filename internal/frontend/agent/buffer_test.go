@@ -11,9 +11,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/internal/test/fakeverbs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/fakeverbs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A buffer that a device registers has huge pages, if the host offers any.

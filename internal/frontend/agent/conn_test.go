@@ -21,9 +21,9 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/compat"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // FuzzRequests sends arbitrary bytes after a valid hello, to a replicated namespace or to a cache.

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestServiceAccount(t *testing.T) {

@@ -26,8 +26,8 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/s3test"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 var store, cache = aws.String("store"), aws.String("cache")

@@ -25,11 +25,11 @@ import (
 
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/issuer"
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/issuer"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 const (

@@ -6,8 +6,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	_ "github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/rdma"
+	_ "github.com/kvd-io/kvd/test/testenv"
 )
 
 func TestCounters(t *testing.T) {

@@ -11,11 +11,11 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/verbs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
-// These tests run in the VM that internal/tools/rdmaguest starts. It has a software RoCE device
+// These tests run in the VM that test/tools/rdmaguest starts. It has a software RoCE device
 // (rxe0) and a software iWARP device (siw0).
 
 func ip(t *testing.T, args ...string) {

@@ -8,7 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
-	_ "github.com/kvd-io/kvd/internal/test/testenv"
+	_ "github.com/kvd-io/kvd/test/testenv"
 )
 
 func TestPiecesInBacklogs(t *testing.T) {

@@ -20,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/write"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const testChunkSize = 3

@@ -16,9 +16,9 @@ import (
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

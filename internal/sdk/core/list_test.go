@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestList(t *testing.T) {

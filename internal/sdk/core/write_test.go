@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func (f *fixture) onPutDo(do func(n *clienttest.Node, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error)) {

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // Each metric is exported under the expected name and labels.

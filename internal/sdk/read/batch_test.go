@@ -16,9 +16,9 @@ import (
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // putKeys stores n keys, each with itself as its value, and lets the Reader learn their locations.

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // When a shard has lost its quorum, GetMany must not wait a full CallTimeout for each key.

@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/sdk/sessiontest"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestMain(m *testing.M) {

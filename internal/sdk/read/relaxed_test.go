@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A Stale read needs one READ, and may use a lagging replica.

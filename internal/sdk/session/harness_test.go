@@ -11,9 +11,9 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestMain(m *testing.M) {

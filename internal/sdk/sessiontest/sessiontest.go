@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // Config returns the configuration for reading the fake cluster through net, with the defaults of

@@ -16,9 +16,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/internal/test/memnet"
-	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/internal/test/writetest"
+	"github.com/kvd-io/kvd/test/memnet"
+	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/writetest"
 )
 
 type handler func(*writetest.Server) error

@@ -20,9 +20,9 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/sdk/sessiontest"
-	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/writetest"
 )
 
 func TestMain(m *testing.M) {

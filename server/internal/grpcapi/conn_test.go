@@ -19,11 +19,11 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // stalledClient is an HTTP/2 client without credentials whose flow control window is zero, so the

@@ -29,8 +29,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/connlimit"
 	"github.com/kvd-io/kvd/internal/base/logutil"
-	"github.com/kvd-io/kvd/internal/test/memnet"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -39,6 +37,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/test/memnet"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const (

@@ -5,10 +5,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func (c *cluster) openArchive() *Archive {

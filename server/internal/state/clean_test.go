@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestNamespaceStaysDirtyUntilUploadedAndIdle(t *testing.T) {

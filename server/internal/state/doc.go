@@ -122,7 +122,7 @@
 //
 // # Invariants
 //
-// internal/test/model/takeover.pml checks the lease, the permits and the dirty list with Spin. It assumes that
+// test/model/takeover.pml checks the lease, the permits and the dirty list with Spin. It assumes that
 // only the leader deletes records.
 //
 //  1. A file is complete before a record names it, and its name is never used again. A reader thus

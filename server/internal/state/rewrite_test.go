@@ -6,8 +6,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // The deleted records may have been those of a successor, whose permits must end first.

@@ -9,10 +9,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A logWriter uses a store as a leaderTerm does.

@@ -6,8 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestClientsAreFencedByAnyLossSinceTheirCluster(t *testing.T) {

@@ -11,8 +11,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/frontend/local"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin/cloud"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestCredentialsComeFromTheUser(t *testing.T) {

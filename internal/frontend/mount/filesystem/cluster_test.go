@@ -24,12 +24,12 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/memnet"
-	"github.com/kvd-io/kvd/internal/test/s3test"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/memnet"
+	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const (

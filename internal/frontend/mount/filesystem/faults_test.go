@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // beforeChange is what each of the changes starts from.

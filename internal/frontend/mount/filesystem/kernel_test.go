@@ -19,7 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // The flags with which Python opens a file in the modes "r", "w", "x", "a" and "r+".
@@ -33,7 +33,7 @@ const (
 
 // A mount stands in for the kernel: it turns system calls into the requests that Linux would send to an
 // FS. It caches nothing, so every call reaches the FS. What depends on the real kernel, such as the page
-// cache and inherited descriptors, is tested in internal/test/mount.
+// cache and inherited descriptors, is tested in test/mount.
 //
 // Methods that return no error fail the test instead.
 type mount struct {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestLargeFilesNeedLittleSpool(t *testing.T) {

@@ -19,10 +19,10 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/logutil"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // fakeTarget is a fake transport that records memory registrations and can block or fail them.

@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func openReporter(t *testing.T, m *Manager, name string, first *kvdv1.ClientUsage) *session {

@@ -13,10 +13,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const (

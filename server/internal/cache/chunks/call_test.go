@@ -9,10 +9,10 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // silentMember is a cluster in which node 2 has not been heard for some time, but others have.

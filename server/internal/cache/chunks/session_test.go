@@ -10,11 +10,11 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A firewall that drops packets makes every attempt to connect time out.

@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A gatedDriver reads only if its gate returns nil.

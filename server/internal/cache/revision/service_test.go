@@ -13,13 +13,13 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // A fixture has two nodes, and a namespace whose origin has been listed once. It implements the

@@ -11,8 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/faultfs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -23,6 +21,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/piece"
+	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const (

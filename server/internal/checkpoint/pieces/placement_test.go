@@ -9,10 +9,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // testRecords returns the registry of a cluster whose hosts alternate between two racks.

@@ -14,9 +14,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // TestModel runs a job that rotates checkpoints beside its logs, while the origin fails, other programs

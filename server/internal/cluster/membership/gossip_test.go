@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 // startNode starts a single-node cluster in real time, because gossip uses sockets.

@@ -10,9 +10,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const commitDelay = time.Second

@@ -9,11 +9,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/test/memfs"
 )
 
 // fixture is the meta group of a two-node cluster without Raft: the test supplies the log entries.

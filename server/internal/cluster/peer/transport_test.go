@@ -18,10 +18,10 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
-	"github.com/kvd-io/kvd/internal/test/memnet"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/test/memnet"
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 const testAddr = "127.0.0.1:2"

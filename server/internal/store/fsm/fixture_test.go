@@ -11,12 +11,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/memfs"
 )
 
 const hashSeed = 0x5eed

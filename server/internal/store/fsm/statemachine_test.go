@@ -11,10 +11,10 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/memfs"
 )
 
 // orderChecker is an Applier that checks what readers can observe during each apply and load.

@@ -1,0 +1,76 @@
+//go:build rdmaguest
+
+package e2e
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/ops/doctor"
+	"github.com/kvd-io/kvd/test/testutil"
+)
+
+// TestRDMADoctor checks that the doctor report includes the device, its GIDs and verbs READs.
+func TestRDMADoctor(t *testing.T) {
+	testutil.Slow(t)
+	c := rdmaNodes(t)
+	args := []string{"--timeout", "100s", "--connect-timeout", "30s", "-o", "json", "doctor", "--reads", "100"}
+	r := doctorReport(t,
+		command{bin: kvctlBin, args: args, env: append(c.env(), "KVD_RDMA_DEVICES=rxe*"), limit: 2 * time.Minute}.run(t))
+	require.True(t, r.RDMA.Usable, r.RDMA.Verdict)
+	require.Contains(t, r.Host.Devices, "rxe0")
+	require.NotEmpty(t, r.Host.DeviceFiles)
+	for _, f := range r.Host.DeviceFiles {
+		require.Empty(t, f.Problem, f.Path)
+	}
+	var gids []doctorGID
+	for _, d := range r.RDMA.Devices {
+		require.NotEmpty(t, d.Verdict, d.Name)
+		require.Equal(t, d.Name == "rxe0", d.Used, "%s: %s", d.Name, d.Verdict)
+		for _, p := range d.Ports {
+			for _, g := range p.GIDs {
+				require.NotEmpty(t, g.Verdict)
+				gids = append(gids, doctorGID{d.Name, g.Address})
+			}
+		}
+	}
+	for _, addr := range strings.Split(guestEnv(t, "KVD_GUEST_RXE_ADDRS"), ",") {
+		require.Contains(t, gids, doctorGID{"rxe0", addr})
+	}
+	for _, n := range r.Cluster.Nodes {
+		require.Equal(t, "verbs", n.Transport, n.Reason)
+		verbs := pathBy(t, n, "verbs")
+		require.True(t, verbs.Usable, verbs.Detail)
+		require.Equal(t, 100, verbs.Reads)
+		require.False(t, verbs.Confidential)
+		t.Logf("node %d: p50 of a %d-byte READ is %v over verbs, %v over tcp", n.ID, verbs.ReadBytes,
+			time.Duration(verbs.P50NS), time.Duration(pathBy(t, n, "tcp").P50NS))
+	}
+	for _, f := range findingsIn(r, "node") {
+		require.Equal(t, doctor.Notice, f.Level, "%+v", f)
+	}
+	for _, id := range []uint64{1, 2, 3} {
+		require.Contains(t, c.logOf(t, id), `msg="RDMA devices"`, "kvd must log its RDMA devices")
+	}
+}
+
+type doctorGID struct{ device, address string }
+
+// TestRDMALoadTest checks that kvctl doctor measures the default path and the rail over verbs.
+func TestRDMALoadTest(t *testing.T) {
+	t.Setenv("KVD_RDMA_DEVICES", guestEnv(t, "KVD_GUEST_RXE"))
+	out, report := rdmaNodes(t).loadTest(t, "--nodes", "1", "--timeout", "100s", "--connect-timeout", "30s")
+	require.Zero(t, out.code, out.text())
+	require.Contains(t, out.stdout, "emulated in software")
+	require.Len(t, report.Network.Results, 2)
+	require.Positive(t, report.Reads.Count)
+	for _, r := range report.Network.Results {
+		require.Equal(t, "verbs", r.Transport)
+		require.NotEmpty(t, r.Rails)
+		require.Positive(t, r.BitsPerSecond)
+		require.NotEmpty(t, r.Counters, "Soft-RoCE counts its packets")
+	}
+}

@@ -1,0 +1,265 @@
+package lint
+
+import (
+	"fmt"
+	"go/parser"
+	"go/token"
+	"io/fs"
+	"os"
+	"path"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+const modulePrefix = "github.com/kvd-io/kvd/"
+
+// layers orders the packages in a directory from lowest to highest. A package may import only those
+// before it, and never the parent package that wires them together. The server has two levels: its
+// groups, and the components of each group.
+var layers = map[string][]string{
+	"server": {"base", "cluster", "access", "store", "cache", "state", "checkpoint", "grpcapi", "clustertest"},
+
+	"server/internal/base": {"rpcerr", "lifecycle", "proposal"},
+	"server/internal/cluster": {
+		"datadir", "health", "gossip", "peer", "router", "meta", "membership", "repair", "placement", "controller",
+	},
+	"server/internal/access": {"admission", "auth", "audit", "locate", "session"},
+	"server/internal/store": {
+		"fsm", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
+	},
+	"server/internal/cache":      {"chunks", "catalog", "readthrough", "revision"},
+	"server/internal/checkpoint": {"pieces", "holder", "writeback"},
+	"server/internal/grpcapi":    {"activity"},
+
+	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
+	"internal/sdk": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
+		"listing", "blob", "revision", "object", "core", "promstats", "clienttest", "sessiontest"},
+}
+
+// base may be imported by any package, so its packages import only each other.
+const base = "internal/base/..."
+
+// kvd's own programs use the SDK through these packages. Whoever may import core may also import values.
+const (
+	core   = "internal/sdk/core"
+	admin  = "client/admin"
+	values = "api/kvd"
+)
+
+// allowed maps a directory to the packages of this module that non-test code in it may import. The
+// entry of the closest parent directory applies. A pattern "x/..." matches x and its subpackages.
+var allowed = map[string][]string{
+	"api":            {"storage/layout"},
+	"rdma":           {"rdma", "rdma/wire"},
+	"rdma/rdmatest":  {"rdma", "test/testutil"},
+	"rdma/tcp":       {"rdma", "storage/layout"}, // the serving side of the TCP transport performs index lookups
+	"rdma/verbs":     {"rdma", "rdma/wire", "rdma/verbs/ibv"},
+	"rdma/verbs/ibv": nil,
+	"storage/layout": nil,
+	"storage/arena":  {"rdma", "storage/layout"},
+	"storage/engine": {"api/...", "storage/vlog"},
+	"storage/vlog":   {},
+
+	"storage/diskcache": {"storage/layout"},
+	"storage/index":     {"storage/layout"},
+	"storage/piece":     {"storage/layout"},
+	"origin":            {"storage/layout", "origin"},
+
+	"raft":              {"api/..."},
+	"server":            {"api/...", "raft", "rdma/...", "storage/...", "server/internal/..."},
+	"client":            {core},
+	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "origin", "internal/sdk/..."},
+	"client/admin":      {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
+	"client/clientprom": {"client", core, "internal/sdk/promstats"},
+	"client/kvdtest":    {"client", "server", "origin"},
+	"client/local":      {core, "internal/frontend/local"},
+
+	"server/internal/clustertest": {"api/...", "server/internal/...", "test/...", "raft", "storage/..."},
+	"internal/sdk/sessiontest":    {"internal/sdk/...", "test/...", "rdma"},
+	"internal/sdk/clienttest":     {"api/...", "internal/sdk/...", "test/...", "rdma", "storage/..."},
+
+	// Front ends and diagnostics do not import each other.
+	"internal/frontend/agent": {core, "internal/frontend/local",
+		"internal/frontend/revisionfile", "rdma"}, // for the memory that it shares with Python and a device
+	"internal/frontend/local": {core, "storage/layout", "origin/..."},
+	"internal/frontend/local/node": {"internal/frontend/local", core, admin, "raft", "rdma/...",
+		"server", "storage/..."},
+	"internal/frontend/mount":            {core, "internal/frontend/mount/..."},
+	"internal/frontend/mount/filesystem": {core, "internal/frontend/mount/fuseconn"},
+	"internal/frontend/mount/fuseconn":   nil,
+	"internal/frontend/revisionfile":     {core, "internal/frontend/local"},
+	"internal/frontend/s3gateway":        {core, admin, "internal/sdk/promstats"},
+
+	"internal/ops/doctor": {core, admin, "rdma/..."},
+	"internal/ops/health": {"api/...", core, admin},
+	"internal/ops/web":    {"api/...", core, admin, "internal/ops/health"},
+
+	"internal/ops/backup":     {"api/...", core, "storage/layout"},
+	"internal/ops/devcluster": nil,
+	"internal/ops/drain":      {"api/...", core, admin, "internal/ops/health"},
+	"test":                    {"..."},
+	"test/tools":              nil,
+	"internal/tools":          nil,
+	"test/tools/s3test":       {"test/s3test"},
+
+	"test/tools/fakeverbs": {"test/fakeverbs"},
+
+	"cmd": {"..."},
+	"bench": {"bench/...", core, admin, "internal/ops/devcluster",
+		"test/netns", "test/s3test", "storage/piece"},
+	"demo": {"client/...", "internal/ops/devcluster", "test/s3test"},
+	"jepsen": {"api/...", core, admin, "jepsen/...", "internal/ops/health",
+		"test/corrupt", "test/faults", "test/netns", "test/s3test",
+		"test/testcreds", "storage/layout"},
+}
+
+func matches(pkg string, patterns ...string) bool {
+	return slices.ContainsFunc(patterns, func(p string) bool {
+		prefix, wildcard := strings.CutSuffix(p, "...")
+		return p == pkg || (wildcard && strings.HasPrefix(pkg+"/", prefix))
+	})
+}
+
+// pieceImporters may use the files in which pieces are stored. Package salvage reads those of stopped nodes.
+var pieceImporters = []string{
+	"server/internal/checkpoint/...", "server/internal/store/salvage", "test/...", "bench/...",
+}
+
+// layerOf returns the entry of layers[dir] that contains a package, or "" if the package is not below dir.
+func layerOf(dir, pkg string) string {
+	rest, ok := strings.CutPrefix(pkg, dir+"/")
+	if !ok {
+		return ""
+	}
+	if !strings.Contains(dir, "internal/") {
+		rest, ok = strings.CutPrefix(rest, "internal/")
+		if !ok {
+			return ""
+		}
+	}
+	layer, _, _ := strings.Cut(rest, "/")
+	return layer
+}
+
+// checkLayers returns an error if an import goes upward in one of the orders in layers.
+func checkLayers(from, to string) error {
+	for dir, order := range layers {
+		importer := layerOf(dir, from)
+		imported := layerOf(dir, to)
+		switch {
+		case importer == "":
+		case to == dir:
+			return fmt.Errorf("%s imports its parent", importer)
+		case imported == "" || imported == importer:
+		case !slices.Contains(order, imported) || slices.Index(order, imported) > slices.Index(order, importer):
+			return fmt.Errorf("%s is not listed as a layer below %s", imported, importer)
+		}
+	}
+	return nil
+}
+
+// checkImport returns an error if the given file must not import the given package. Both paths are
+// relative to the module root.
+func checkImport(file, to string) error {
+	from := path.Dir(file)
+	parent, _, isComponent := strings.Cut(from, "/internal/")
+	if strings.HasSuffix(file, "_test.go") {
+		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...", "internal/sdk/...")
+		if (isComponent && to == parent) || (lowLevel && matches(to, "server/...", "client/...", "jepsen/...")) {
+			return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
+		}
+		return nil
+	}
+	if to == "origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/local/...") {
+		return fmt.Errorf("%s: only kvd and the programs that work without a cluster may link the cloud SDKs", file)
+	}
+	if matches(to, base) {
+		return nil
+	}
+	if to == "storage/piece" && !matches(from, pieceImporters...) {
+		return fmt.Errorf("%s: only the checkpoint group may use the files of pieces", file)
+	}
+	if err := checkLayers(from, to); err != nil {
+		return fmt.Errorf("%s: %w", file, err)
+	}
+	for dir := from; dir != "."; dir = path.Dir(dir) {
+		if patterns, ok := allowed[dir]; ok {
+			if matches(to, patterns...) || (to == values && matches(core, patterns...)) {
+				return nil
+			}
+			break
+		}
+	}
+	return fmt.Errorf("%s: the import table does not allow %s", file, to)
+}
+
+// TestImports checks that every import follows the layering rules. It parses the source files
+// instead of loading packages, so that it covers every build tag and platform.
+func TestImports(t *testing.T) {
+	root, checked := os.DirFS("../.."), 0
+	require.NoError(t, fs.WalkDir(root, ".", func(file string, _ fs.DirEntry, err error) error {
+		if err != nil || path.Ext(file) != ".go" {
+			return err
+		}
+		src, err := fs.ReadFile(root, file)
+		require.NoError(t, err)
+		f, err := parser.ParseFile(token.NewFileSet(), file, src, parser.ImportsOnly)
+		require.NoError(t, err)
+		for _, spec := range f.Imports {
+			imported := strings.Trim(spec.Path.Value, `"`)
+			if imported == "C" {
+				assert.Contains(t, []string{"rdma/verbs/ibv", "internal/base/memory"}, path.Dir(file), "unexpected use of cgo")
+			}
+			if to, ok := strings.CutPrefix(imported, modulePrefix); ok {
+				checked++
+				assert.NoError(t, checkImport(file, to))
+			}
+		}
+		return nil
+	}))
+	require.NotZero(t, checked)
+}
+
+func TestCheckImportRejects(t *testing.T) {
+	for _, c := range []struct{ file, to string }{
+		{"rdma/a.go", "api/kvd/v1"},
+		{"rdma/shm/a.go", "storage/layout"},
+		{"raft/a_test.go", "server"},
+		{"client/a.go", "server"},
+		{"client/a.go", "client/admin"},
+		{"client/a.go", "internal/sdk/object"},
+		{"internal/sdk/read/a.go", "client"},
+		{"internal/sdk/read/a_test.go", "client"},
+		{"internal/sdk/session/a.go", "internal/sdk/read"},
+		{"internal/sdk/chunk/a.go", "internal/sdk/object"},
+		{"internal/frontend/agent/a.go", "internal/sdk/object"},
+		{"internal/frontend/agent/a.go", "client"},
+		{"server/a.go", "test/testutil"},
+		{"server/internal/store/fsm/a.go", "server"},
+		{"server/internal/store/fsm/a_test.go", "server"},
+		{"server/internal/store/fsm/a.go", "server/internal/store"},
+		{"server/internal/store/fsm/a.go", "server/internal/store/kv"},
+		{"server/internal/store/kv/a.go", "server/internal/checkpoint/writeback"},
+		{"server/internal/store/a.go", "server/internal/cache"},
+		{"server/internal/store/kv/a.go", "server/internal/unlisted"},
+		{"server/internal/store/unlisted/a.go", "server/internal/store/fsm"},
+		{"server/internal/cache/readthrough/a.go", "storage/piece"},
+		{"internal/base/clock/a.go", "rdma"},
+		{"unlisted/a.go", "raft"},
+	} {
+		assert.Error(t, checkImport(c.file, c.to), "%s imports %s", c.file, c.to)
+	}
+}
+
+// TestModuleGraph checks that the users of the SDK do not inherit what only the nested modules need.
+func TestModuleGraph(t *testing.T) {
+	requirements, err := os.ReadFile("../../go.mod")
+	require.NoError(t, err)
+	for _, module := range []string{modulePrefix, "versitygw", "gofiber", "porcupine", "go-redis", "go.etcd.io/etcd"} {
+		assert.NotContains(t, string(requirements), module)
+	}
+}

@@ -1,0 +1,66 @@
+package lint
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+var (
+	markdownCode    = regexp.MustCompile("(?s)```.*?```")
+	markdownLink    = regexp.MustCompile(`\]\(([^):\s]+)\)`) // links with a scheme do not match
+	markdownHeading = regexp.MustCompile(`(?m)^#+ (.*)$`)
+	notInAnchor     = regexp.MustCompile(`[^a-z0-9_ -]`)
+)
+
+// readProse returns a Markdown file without its code blocks.
+func readProse(t *testing.T, file string) string {
+	text, err := os.ReadFile(file)
+	require.NoError(t, err)
+	return markdownCode.ReplaceAllString(string(text), "")
+}
+
+// anchors returns the names that GitHub gives to the headings of a Markdown file.
+func anchors(t *testing.T, file string) []string {
+	var names []string
+	for _, heading := range markdownHeading.FindAllStringSubmatch(readProse(t, file), -1) {
+		name := notInAnchor.ReplaceAllString(strings.ToLower(heading[1]), "")
+		names = append(names, strings.ReplaceAll(name, " ", "-"))
+	}
+	return names
+}
+
+// TestLinks checks that the documents' relative links lead to files and headings that exist.
+func TestLinks(t *testing.T) {
+	err := filepath.WalkDir("../..", func(file string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if entry.IsDir() && slices.Contains([]string{".git", ".venv", "artifacts"}, entry.Name()) {
+			return fs.SkipDir
+		}
+		if filepath.Ext(file) != ".md" {
+			return nil
+		}
+		for _, link := range markdownLink.FindAllStringSubmatch(readProse(t, file), -1) {
+			path, anchor, _ := strings.Cut(link[1], "#")
+			target := file
+			if path != "" {
+				target = filepath.Join(filepath.Dir(file), path)
+			}
+			_, err := os.Stat(target)
+			if assert.NoError(t, err, "link in %s", file) && anchor != "" {
+				assert.Contains(t, anchors(t, target), anchor, "link in %s to %s", file, path)
+			}
+		}
+		return nil
+	})
+	require.NoError(t, err)
+}

@@ -1,0 +1,214 @@
+//go:build e2e
+
+package mount
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/test/s3test"
+)
+
+const (
+	waitingForCredentials = "waiting for new credentials"
+	waitingToResume       = "calls wait while kvd keeps trying"
+)
+
+// startCounting starts a job that, once it is resumed, prints the number of bytes in all files. Like most programs,
+// it overlooks the directories that it cannot list.
+func startCounting(t *testing.T, m *mounted) *job {
+	j := startJob(t, m.dir, "python3", "-ISc", `if True:
+		import os, sys
+		print(flush=True)
+		sys.stdin.read()
+		print(sum(len(open(f"{d}/{f}").read()) for d, _, files in os.walk("data") for f in files))`)
+	j.awaitLines(1)
+	return j
+}
+
+func bucketWith40Bytes(t *testing.T) *bucket {
+	b := newBucket(t)
+	for i := range 40 {
+		b.Put(fmt.Sprintf("data/%d/%d", i%4, i), []byte("x"))
+	}
+	return b
+}
+
+// Nodes treat a revoked token like an expired one, and revoking needs no clock.
+func TestMountWaitsForANewToken(t *testing.T) {
+	ns := bucketWith40Bytes(t).namespace()
+	operator := ns.cluster.admin(t)
+	for _, name := range []string{"running", "restarted"} {
+		t.Run(name, func(t *testing.T) {
+			text, token, err := operator.CreateToken(t.Context(), admin.TokenSpec{
+				Name: name, Grants: []admin.Grant{{Namespace: ns.name, Read: true, Write: true}},
+			})
+			require.NoError(t, err)
+			file := tokenFile(t, text)
+			m := ns.mount("--token-file", file)
+			writeFile(t, m.path(name), "old")
+			walk := startCounting(t, m)
+			save := startJob(t, m.dir, "sh", "-c", "echo; read _; printf new >"+name)
+			save.awaitLines(1)
+
+			require.NoError(t, operator.RevokeToken(t.Context(), token.ID))
+			m.awaitLog(waitingForCredentials)
+			if name == "restarted" {
+				require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL))
+				m.awaitLog(waitingToResume)
+			}
+			walk.resume()
+			save.resume()
+			m.outlast()
+			walk.requireRunning()
+			writeFile(t, file, readFile(t, ns.tokenFile))
+			require.Contains(t, walk.finish(), "40")
+			save.finish()
+			require.Equal(t, "new", ns.stored(name))
+		})
+	}
+}
+
+func TestMountOutlastsItsNamespace(t *testing.T) {
+	b := newBucket(t)
+	c := ownCluster(t, 1, "--store="+b.url(""))
+	operator := c.admin(t)
+	for _, mode := range []string{"read-only", "snapshot", "writable"} {
+		t.Run(mode, func(t *testing.T) {
+			for i := range 40 {
+				b.Put(fmt.Sprintf("%s/data/%d/%d", mode, i%4, i), []byte("x"))
+			}
+			url := "s3://bucket/" + mode + "/"
+			grant := func(name string) (text, id string) {
+				text, token, err := operator.CreateToken(t.Context(), admin.TokenSpec{
+					Name: name + mode, Grants: []admin.Grant{{Namespace: url, Read: true, Write: true}},
+				})
+				require.NoError(t, err)
+				return text, token.ID
+			}
+			lapsing, id := grant("lapsing")
+			file := tokenFile(t, lapsing)
+			m := start(t, tempDir(t), nil, url, "--"+mode, "--token-file", file, "--endpoints", c.Endpoints()[0])
+			walk := startCounting(t, m)
+			require.NoError(t, operator.RevokeToken(t.Context(), id))
+			require.NoError(t, operator.DropNamespace(t.Context(), url))
+
+			renewed, _ := grant("renewed")
+			writeFile(t, file, renewed)
+			walk.resume()
+			require.Contains(t, walk.finish(), "40")
+			require.ErrorIs(t, os.WriteFile(m.path("done"), nil, 0o600), syscall.EROFS)
+		})
+	}
+}
+
+// The old token is revoked at once, so the mount has no time for a planned restart.
+func TestMountFollowsANarrowerToken(t *testing.T) {
+	b := newBucket(t)
+	c := ownCluster(t, 1, "--store="+b.url(""))
+	operator := c.admin(t)
+	for _, mode := range []string{"read-only", "snapshot", "writable"} {
+		t.Run(mode, func(t *testing.T) {
+			for i := range 40 {
+				b.Put(fmt.Sprintf("%s/job/data/%d/%d", mode, i%4, i), []byte("x"))
+			}
+			grant := func(name, url string) (text, id string) {
+				text, token, err := operator.CreateToken(t.Context(), admin.TokenSpec{
+					Name: name + mode, Grants: []admin.Grant{{Namespace: url, Read: true, Write: mode == "writable"}},
+				})
+				require.NoError(t, err)
+				return text, token.ID
+			}
+			url := "s3://bucket/" + mode + "/job"
+			wide, id := grant("wide", "s3://bucket/"+mode)
+			narrow, _ := grant("narrow", url)
+			file := tokenFile(t, wide)
+			m := start(t, tempDir(t), nil, url, "--"+mode, "--token-file", file, "--endpoints", c.Endpoints()[0])
+			walk := startCounting(t, m)
+			switch mode {
+			case "snapshot":
+				b.Put(mode+"/job/data/later", []byte("x"))
+			case "writable":
+				writeFile(t, m.path("model"), "old")
+			}
+			f, err := os.Open(m.path("data/0/0"))
+			require.NoError(t, err)
+			defer func() { _ = f.Close() }()
+
+			writeFile(t, file, narrow)
+			require.NoError(t, operator.RevokeToken(t.Context(), id))
+			walk.resume()
+			require.Contains(t, walk.finish(), "40")
+			data, err := io.ReadAll(f)
+			require.NoError(t, err)
+			require.Equal(t, "x", string(data))
+			if mode == "writable" {
+				require.Equal(t, "old", readFile(t, m.path("model")))
+				writeFile(t, m.path("model"), "new")
+			}
+		})
+	}
+}
+
+// The namespace of the new token has other ETags for what was written through the old one.
+func TestOpenLogsOutlastANarrowerToken(t *testing.T) {
+	c := ownCluster(t, 1, "--store="+newBucket(t).url(""))
+	grant := func(name, url string) string {
+		text, _, err := c.admin(t).CreateToken(t.Context(), admin.TokenSpec{
+			Name: name, Grants: []admin.Grant{{Namespace: url, Read: true, Write: true}},
+		})
+		require.NoError(t, err)
+		return text
+	}
+	const url = "s3://bucket/team/job"
+	file := tokenFile(t, grant("wide", "s3://bucket/team"))
+	m := start(t, tempDir(t), nil, url,
+		"--writable", "--ttl", shortTTL.String(), "--token-file", file, "--endpoints", c.Endpoints()[0])
+	logger := startJob(t, m.dir, "sh", "-ec", `exec 3>>a 4>>b; echo 1 >&3; echo 1 >&4; echo; read _ || true
+		echo 2 >&3; cat b; echo 2 >&4`)
+	logger.awaitLines(1)
+	writeFile(t, file, grant("narrow", url))
+	m.awaitLog("msg=resumed")
+	logger.resume()
+	logger.finish()
+	require.Equal(t, "1\n2\n", readFile(t, m.path("a")))
+	require.Equal(t, "1\n2\n", readFile(t, m.path("b")))
+}
+
+func TestMountWaitsForNewBucketKeys(t *testing.T) {
+	requireWait := func(t *testing.T, b *bucket, m *mounted, forget func()) {
+		walk := startCounting(t, m)
+		b.server.SetFaults(s3test.Faults{Failure: s3test.Expired})
+		forget()
+		walk.resume()
+		m.awaitLog("credentials")
+		m.outlast()
+		walk.requireRunning()
+		b.server.SetFaults(s3test.Faults{})
+		require.Contains(t, walk.finish(), "40")
+	}
+	// Each case restarts the process that knows that the keys have worked.
+	t.Run("cluster", func(t *testing.T) {
+		b := bucketWith40Bytes(t)
+		ns := b.namespace()
+		requireWait(t, b, ns.mount(), func() {
+			require.NoError(t, ns.cluster.Node(1).Kill())
+			require.NoError(t, ns.cluster.Node(1).Start())
+		})
+	})
+	t.Run("local cache", func(t *testing.T) {
+		b := bucketWith40Bytes(t)
+		requireWait(t, b, b.mount(""), func() { stopCaches(t, syscall.SIGKILL) })
+	})
+	t.Run("writable", func(t *testing.T) {
+		b := bucketWith40Bytes(t)
+		m := b.mount("", "--writable")
+		requireWait(t, b, m, func() { require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL)) })
+	})
+}

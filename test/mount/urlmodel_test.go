@@ -1,0 +1,359 @@
+//go:build e2e
+
+package mount
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/urlmodel"
+)
+
+// TestURLModel runs package urlmodel with sessions that are in turn a mount, a Python program and kvctl.
+func TestURLModel(t *testing.T) {
+	testutil.Slow(t)
+	c := ownCluster(t, 1)
+	require.NoError(t, os.Remove(c.origin+"/README"))
+	t.Setenv("KVD_ENDPOINTS", c.Endpoints()[0])
+	newHost(t)
+	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
+	opened := 0
+	open := func(ctx context.Context, cfg core.Config) (urlmodel.Session, error) {
+		sdk, err := urlmodel.OpenSDK(ctx, cfg)
+		if err != nil {
+			return nil, err
+		}
+		commands := kvctlSession{Session: sdk, cfg: cfg, tokenFile: tokenFile(t, cfg.Token)}
+		opened++
+		switch opened % 3 {
+		case 0:
+			return commands, nil
+		case 1:
+			return newMountSession(t, commands), nil
+		default:
+			return newPythonSession(t, sdk, cfg), nil
+		}
+	}
+	urlmodel.Run(t, urlmodel.Config{
+		Seed:      testutil.Seed(t),
+		Steps:     150,
+		Bucket:    dirBucket(c.origin),
+		URL:       "file://" + c.origin + "/",
+		Operator:  c.config(),
+		Open:      open,
+		OpenLocal: openLocal,
+		TTLs:      []time.Duration{time.Minute}, // the default, which Python and kvctl have
+		MaxPause:  time.Second,
+	})
+}
+
+// A localURL is a URL that is open without a cluster.
+type localURL interface {
+	Dial(context.Context, core.Config) (*core.Client, error)
+	Close()
+}
+
+type localSession struct {
+	urlmodel.Session
+	url localURL
+}
+
+func openLocal(ctx context.Context, cfg core.Config) (_ urlmodel.Session, err error) {
+	var url localURL
+	if cfg.Writable {
+		url, err = local.OpenDirect(cfg.Namespace, local.Options{})
+	} else {
+		url, err = local.Open(ctx, cfg.Namespace, local.Options{})
+	}
+	if err != nil {
+		return nil, err
+	}
+	c, err := url.Dial(ctx, core.Config{Config: kvd.Config{MaxAge: cfg.MaxAge}})
+	if err != nil {
+		url.Close()
+		return nil, err
+	}
+	return localSession{Session: urlmodel.NewSession(c), url: url}, nil
+}
+
+func (s localSession) Close() error {
+	defer s.url.Close()
+	return s.Session.Close()
+}
+
+// A dirBucket is the path of a directory.
+type dirBucket string
+
+func (b dirBucket) Set(key string, data []byte) error {
+	path := filepath.Join(string(b), key)
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	return os.WriteFile(path, data, 0o644)
+}
+
+func (b dirBucket) Remove(key string) error { return os.Remove(filepath.Join(string(b), key)) }
+
+func (b dirBucket) Contents(key string) []byte {
+	data, _ := os.ReadFile(filepath.Join(string(b), key))
+	return data
+}
+
+func frontEndError(text string, notFound bool) error {
+	if notFound {
+		return fmt.Errorf("%w: %s", kvd.ErrNotFound, text)
+	}
+	return fmt.Errorf("%w: %s", urlmodel.ErrUnclassified, text)
+}
+
+// A kvctlSession runs a command for each call. The SDK's session keeps the URL open between them.
+type kvctlSession struct {
+	urlmodel.Session
+	cfg       core.Config
+	tokenFile string
+}
+
+// run runs a command on the URL of a key, or on that of the session if the key is empty.
+func (s kvctlSession) run(ctx context.Context, command, key string, args ...string) ([]byte, error) {
+	const exitNotFound = 3
+	url := strings.TrimSuffix(s.cfg.Namespace, "/") + "/" + key
+	args = append([]string{command, url, "--token-file", s.tokenFile}, args...)
+	out, err := exec.CommandContext(ctx, kvctlBin, args...).Output()
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		return nil, frontEndError(string(exit.Stderr), command == "get" && exit.ExitCode() == exitNotFound)
+	}
+	return out, err
+}
+
+func (s kvctlSession) do(ctx context.Context, command, key string, args ...string) error {
+	_, err := s.run(ctx, command, key, args...)
+	return err
+}
+
+func (s kvctlSession) Get(ctx context.Context, tag, key string) (string, error) {
+	if tag != "" {
+		// The key's own directory may have a tag of the same name.
+		return s.Session.Get(ctx, tag, key)
+	}
+	out, err := s.run(ctx, "get", key)
+	return string(out), err
+}
+
+func (s kvctlSession) List(ctx context.Context, tag string) (map[string]int, error) {
+	args := []string{"--output=json"}
+	if tag != "" {
+		args = append(args, "--revision", tag)
+	}
+	out, err := s.run(ctx, "ls", "", args...)
+	if err != nil {
+		return nil, err
+	}
+	sizes := map[string]int{}
+	for line := range bytes.Lines(out) {
+		var item struct {
+			Key  string
+			Size int
+		}
+		if err := json.Unmarshal(line, &item); err != nil {
+			return nil, err
+		}
+		sizes[item.Key] = item.Size
+	}
+	return sizes, nil
+}
+
+func (s kvctlSession) Put(ctx context.Context, key, value string) error {
+	return s.do(ctx, "put", key, value, "--writable")
+}
+
+func (s kvctlSession) Delete(ctx context.Context, key string) error {
+	return s.do(ctx, "del", key, "--writable")
+}
+
+func (s kvctlSession) Flush(ctx context.Context) error { return s.do(ctx, "flush", "") }
+
+func (s kvctlSession) Tag(ctx context.Context, name string) (string, error) {
+	out, err := s.run(ctx, "tag", "", name, "--output=json")
+	if err != nil {
+		return "", err
+	}
+	var result struct{ Revision string }
+	err = json.Unmarshal(out, &result)
+	return result.Revision, err
+}
+
+func (s kvctlSession) DeleteTag(ctx context.Context, name string) error {
+	return s.do(ctx, "tag", "", name, "--delete")
+}
+
+// A mountSession reads and writes files, and uses kvctl for the rest.
+type mountSession struct {
+	kvctlSession
+	t       *testing.T
+	current *mounted
+}
+
+func newMountSession(t *testing.T, commands kvctlSession) mountSession {
+	s := mountSession{kvctlSession: commands, t: t}
+	s.current = s.mount(fmt.Sprint("--writable=", s.cfg.Writable), "--ttl", shortTTL.String())
+	return s
+}
+
+func (s mountSession) mount(args ...string) *mounted {
+	return start(s.t, tempDir(s.t), nil, s.cfg.Namespace, append(args, "--token-file", s.tokenFile)...)
+}
+
+func fileError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return frontEndError(errors.Unwrap(err).Error(), errors.Is(err, fs.ErrNotExist))
+}
+
+func (s mountSession) Get(ctx context.Context, tag, key string) (string, error) {
+	if tag != "" {
+		return s.kvctlSession.Get(ctx, tag, key)
+	}
+	outlastTTL()
+	data, err := os.ReadFile(s.current.path(key))
+	return string(data), fileError(err)
+}
+
+func (s mountSession) List(ctx context.Context, tag string) (map[string]int, error) {
+	if tag == "" {
+		return s.Walk(ctx)
+	}
+	if _, err := s.kvctlSession.List(ctx, tag); err != nil {
+		return nil, err
+	}
+	tagged := s.mount("--revision", tag)
+	defer tagged.stop(syscall.SIGTERM)
+	return fileSizes(tagged.dir)
+}
+
+func (s mountSession) Walk(context.Context) (map[string]int, error) {
+	outlastTTL()
+	return fileSizes(s.current.dir)
+}
+
+func fileSizes(dir string) (map[string]int, error) {
+	sizes := map[string]int{}
+	err := fs.WalkDir(os.DirFS(dir), ".", func(name string, entry fs.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		info, err := entry.Info()
+		if err == nil {
+			sizes[name] = int(info.Size())
+		}
+		if errors.Is(err, fs.ErrNotExist) {
+			return nil // another team's delete has just reached the origin
+		}
+		return err
+	})
+	return sizes, err
+}
+
+func (s mountSession) Put(_ context.Context, key, value string) error {
+	outlastTTL()
+	return fileError(os.WriteFile(s.current.path(key), []byte(value), 0o644))
+}
+
+func (s mountSession) Delete(_ context.Context, key string) error {
+	outlastTTL()
+	return fileError(os.Remove(s.current.path(key)))
+}
+
+func (s mountSession) Close() error {
+	if code := s.current.stop(syscall.SIGTERM); code != 0 {
+		return fmt.Errorf("the mount has exited with status %d", code)
+	}
+	return s.Session.Close()
+}
+
+// A pythonSession passes calls to testdata/session.py.
+type pythonSession struct {
+	urlmodel.Session
+	cmd       *exec.Cmd
+	requests  io.WriteCloser
+	responses *json.Decoder
+}
+
+func newPythonSession(t *testing.T, sdk urlmodel.Session, cfg core.Config) pythonSession {
+	cmd := exec.Command(python, "testdata/session.py", cfg.Namespace, fmt.Sprint(cfg.Writable))
+	cmd.Env = append(os.Environ(), "KVD_TOKEN="+cfg.Token)
+	cmd.Stderr = os.Stderr
+	requests, err := cmd.StdinPipe()
+	require.NoError(t, err)
+	responses, err := cmd.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, cmd.Start())
+	return pythonSession{Session: sdk, cmd: cmd, requests: requests, responses: json.NewDecoder(responses)}
+}
+
+// call stores the call's result in the value that result points to, unless that is nil.
+func (s pythonSession) call(result any, request ...string) error {
+	if err := json.NewEncoder(s.requests).Encode(request); err != nil {
+		return err
+	}
+	response := struct {
+		Result any
+		Error  string
+		Absent bool
+	}{Result: result}
+	if err := s.responses.Decode(&response); err != nil {
+		return err
+	}
+	if response.Error != "" {
+		return frontEndError(response.Error, response.Absent)
+	}
+	return nil
+}
+
+func (s pythonSession) Get(_ context.Context, tag, key string) (value string, err error) {
+	err = s.call(&value, "get", tag, key)
+	return value, err
+}
+
+func (s pythonSession) List(_ context.Context, tag string) (sizes map[string]int, err error) {
+	err = s.call(&sizes, "list", tag)
+	return sizes, err
+}
+
+func (s pythonSession) Put(_ context.Context, key, value string) error {
+	return s.call(nil, "put", key, value)
+}
+
+func (s pythonSession) Delete(_ context.Context, key string) error { return s.call(nil, "delete", key) }
+func (s pythonSession) Flush(context.Context) error                { return s.call(nil, "flush") }
+
+func (s pythonSession) Tag(_ context.Context, name string) (id string, err error) {
+	err = s.call(&id, "tag", name)
+	return id, err
+}
+
+func (s pythonSession) DeleteTag(_ context.Context, name string) error {
+	return s.call(nil, "delete_tag", name)
+}
+
+func (s pythonSession) Close() error {
+	return errors.Join(s.requests.Close(), s.cmd.Wait(), s.Session.Close())
+}

@@ -1,0 +1,5 @@
+// Package testutil provides shared test helpers. It imports no package of the product, so any test
+// can use it.
+package testutil
+
+import _ "github.com/kvd-io/kvd/test/testenv" // Tests ignore the caller's environment.
