@@ -75,7 +75,7 @@ linters:
         text: drops the monotonic reading
       - path: ^(rdma|storage/arena|storage/layout)/ # Registered memory consists of plain words.
         text: use a typed atomic
-      - path: ^server/internal/store/kv/backup.go # Protobuf fields are plain integers.
+      - path: ^server/internal/kvstore/kv/backup.go # Protobuf fields are plain integers.
         text: use a typed atomic
       - path: ^test/memfs/
         text: use memfs.New

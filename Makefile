@@ -192,7 +192,7 @@ nocgo: ## build and test without cgo
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
-	@$(GO) run ./test/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/store/fsm,./server/internal/cluster/meta,./storage/engine
+	@$(GO) run ./test/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/kvstore/fsm,./server/internal/cluster/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, bad input
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(E2E_PKGS)
@@ -284,7 +284,7 @@ test-scale: ## count the work of a job on 32, 64 and 128 hosts; needs 12 GiB of 
 
 .PHONY: test-limits test-arm64
 test-limits: ## restart a shard of 30 million keys, and age an arena through a million regions; needs 5 GiB of memory
-	@KVD_FULL_SIZE=1 $(GOTEST) -count=1 -p 1 -run '^TestLimits' $(TEST_FLAGS) ./storage/arena ./server/internal/store/fsm
+	@KVD_FULL_SIZE=1 $(GOTEST) -count=1 -p 1 -run '^TestLimits' $(TEST_FLAGS) ./storage/arena ./server/internal/kvstore/fsm
 
 # gotestsum runs on the host, so only the command that it starts gets GOARCH.
 test-arm64: ## test shared memory and the memory format on an emulated arm64 machine (needs Debian and QEMU)

@@ -136,7 +136,7 @@ var controls = []control{
 	{variant: "append-resolves-loss", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
 	{variant: "old-answer-contradicts", pkg: "server", test: "TestOldAnswerCannotContradictRecord"},
 	{variant: "old-answer-outlives-record", pkg: "server", test: "TestOldAnswerEndsWithRecord"},
-	{variant: "rows-unfenced", pkg: "server/internal/store/fsm", test: "TestPieceChanges"},
+	{variant: "rows-unfenced", pkg: "server/internal/kvstore/fsm", test: "TestPieceChanges"},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 

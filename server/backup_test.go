@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
-	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 )
 
 func (c *testCluster) backup(i int) kvdv1.BackupClient { return kvdv1.NewBackupClient(c.conns[i]) }

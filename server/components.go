@@ -24,8 +24,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/kvstore"
 	"github.com/kvd-io/kvd/server/internal/state"
-	"github.com/kvd-io/kvd/server/internal/store"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -153,9 +153,9 @@ func (n *Node) newAccess() *access.Access {
 	})
 }
 
-func (n *Node) newStore(sim simulation) *store.Store {
+func (n *Node) newStore(sim simulation) *kvstore.Store {
 	cfg := n.cfg
-	return store.New(store.Config{
+	return kvstore.New(kvstore.Config{
 		Cluster: n.cluster,
 		Copies:  n.drives,
 		BootID:  n.bootID,
@@ -233,7 +233,7 @@ func (n *Node) openTransports(ctx context.Context) error {
 
 // openGroups opens storage and the node's Raft groups, which are its replicas of the shards and of
 // the cluster's metadata. They send their Raft messages through the given sender.
-func (n *Node) openGroups(messages store.MessageSender) error {
+func (n *Node) openGroups(messages kvstore.MessageSender) error {
 	if err := n.store.OpenStorage(); err != nil {
 		return err
 	}
@@ -310,7 +310,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Timelines:      n.state,
 	})
 	n.checkpoint = n.openCheckpoint()
-	n.store.OpenKV(store.KVConfig{
+	n.store.OpenKV(kvstore.KVConfig{
 		MaxInlineBytes: n.cfg.MaxInlineBytes,
 		LockTTL:        n.cfg.LockTTL,
 		Stores:         n.cfg.Stores,

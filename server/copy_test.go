@@ -17,8 +17,8 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/server/internal/store/fsm"
-	"github.com/kvd-io/kvd/server/internal/store/sweeper"
+	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
+	"github.com/kvd-io/kvd/server/internal/kvstore/sweeper"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

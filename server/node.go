@@ -25,10 +25,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/kvstore"
+	"github.com/kvd-io/kvd/server/internal/kvstore/quota"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/state"
-	"github.com/kvd-io/kvd/server/internal/store"
-	"github.com/kvd-io/kvd/server/internal/store/quota"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -58,7 +58,7 @@ type Node struct {
 	cluster *cluster.Cluster
 	access  *access.Access
 	drives  *holder.Drives
-	store   *store.Store
+	store   *kvstore.Store
 	api     *grpcapi.Server
 
 	// These components are nil until the Raft groups are open, and are then created together.

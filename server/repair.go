@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/repair"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
-	"github.com/kvd-io/kvd/server/internal/store/salvage"
+	"github.com/kvd-io/kvd/server/internal/kvstore/salvage"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 

@@ -28,7 +28,7 @@ var layers = map[string][]string{
 		"datadir", "health", "gossip", "peer", "router", "meta", "membership", "repair", "placement", "controller",
 	},
 	"server/internal/access": {"admission", "auth", "audit", "locate", "session"},
-	"server/internal/store": {
+	"server/internal/kvstore": {
 		"fsm", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
 	},
 	"server/internal/cache":      {"chunks", "catalog", "readthrough", "revision"},
@@ -126,7 +126,7 @@ func matches(pkg string, patterns ...string) bool {
 
 // pieceImporters may use the files in which pieces are stored. Package salvage reads those of stopped nodes.
 var pieceImporters = []string{
-	"server/internal/checkpoint/...", "server/internal/store/salvage", "test/...", "bench/...",
+	"server/internal/checkpoint/...", "server/internal/kvstore/salvage", "test/...", "bench/...",
 }
 
 // layerOf returns the entry of layers[dir] that contains a package, or "" if the package is not below dir.
@@ -239,14 +239,14 @@ func TestCheckImportRejects(t *testing.T) {
 		{"internal/frontend/agent/a.go", "internal/sdk/object"},
 		{"internal/frontend/agent/a.go", "client"},
 		{"server/a.go", "test/testutil"},
-		{"server/internal/store/fsm/a.go", "server"},
-		{"server/internal/store/fsm/a_test.go", "server"},
-		{"server/internal/store/fsm/a.go", "server/internal/store"},
-		{"server/internal/store/fsm/a.go", "server/internal/store/kv"},
-		{"server/internal/store/kv/a.go", "server/internal/checkpoint/writeback"},
-		{"server/internal/store/a.go", "server/internal/cache"},
-		{"server/internal/store/kv/a.go", "server/internal/unlisted"},
-		{"server/internal/store/unlisted/a.go", "server/internal/store/fsm"},
+		{"server/internal/kvstore/fsm/a.go", "server"},
+		{"server/internal/kvstore/fsm/a_test.go", "server"},
+		{"server/internal/kvstore/fsm/a.go", "server/internal/kvstore"},
+		{"server/internal/kvstore/fsm/a.go", "server/internal/kvstore/kv"},
+		{"server/internal/kvstore/kv/a.go", "server/internal/checkpoint/writeback"},
+		{"server/internal/kvstore/a.go", "server/internal/cache"},
+		{"server/internal/kvstore/kv/a.go", "server/internal/unlisted"},
+		{"server/internal/kvstore/unlisted/a.go", "server/internal/kvstore/fsm"},
 		{"server/internal/cache/readthrough/a.go", "storage/piece"},
 		{"internal/base/clock/a.go", "rdma"},
 		{"unlisted/a.go", "raft"},

@@ -1,5 +1,5 @@
 // Package poll waits for keys and locks with long polls, each of which is a stream that a shard's leader
-// keeps open until the waiter should look again. server/internal/store/kv/wait.go has the protocol.
+// keeps open until the waiter should look again. server/internal/kvstore/kv/wait.go has the protocol.
 //
 // A poll proves nothing. The waiter learns its result from a linearizable read or a request for the lock.
 package poll

@@ -27,7 +27,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cache/revision"
 	"github.com/kvd-io/kvd/server/internal/cluster"
-	"github.com/kvd-io/kvd/server/internal/store"
+	"github.com/kvd-io/kvd/server/internal/kvstore"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -35,7 +35,7 @@ import (
 // Config configures a Cache. All fields except Disk are required.
 type Config struct {
 	Cluster *cluster.Cluster
-	Store   *store.Store
+	Store   *kvstore.Store
 	Limiter *admission.Limiter
 	// Disk is the disk tier, or nil if the node has no object stores to cache. The Cache closes it.
 	Disk *diskcache.Cache

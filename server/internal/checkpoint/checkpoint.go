@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
 	"github.com/kvd-io/kvd/server/internal/cluster"
-	"github.com/kvd-io/kvd/server/internal/store"
+	"github.com/kvd-io/kvd/server/internal/kvstore"
 )
 
 // leftoverInterval is how often a node looks for the copies that it stored while it was a member of
@@ -34,7 +34,7 @@ const reconcileInterval = 5 * time.Second
 type Config struct {
 	Cluster *cluster.Cluster
 	Access  *access.Access
-	Store   *store.Store
+	Store   *kvstore.Store
 	Cache   *cache.Cache
 	Permits writeback.Permits
 	State   ownership.State

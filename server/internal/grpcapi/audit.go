@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 )
 
 // maxAuditChars limits the length of a request in the audit log.

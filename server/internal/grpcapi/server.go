@@ -55,11 +55,11 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/grpcapi/activity"
+	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
+	"github.com/kvd-io/kvd/server/internal/kvstore/quota"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/kvstore/snapshot"
 	"github.com/kvd-io/kvd/server/internal/state"
-	"github.com/kvd-io/kvd/server/internal/store/kv"
-	"github.com/kvd-io/kvd/server/internal/store/quota"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
-	"github.com/kvd-io/kvd/server/internal/store/snapshot"
 	"github.com/kvd-io/kvd/storage/arena"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 )
 
 // recordedDirs holds the directories that a leader has found in all the heads that need them. It counts for

@@ -9,8 +9,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
-	"github.com/kvd-io/kvd/server/internal/store/fsm"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 )
 
 // This file has the leader's side of stopping a node. The overview is in writeback/stop.go.

@@ -7,7 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/kv"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 )
 
 // # Limits on dirty data

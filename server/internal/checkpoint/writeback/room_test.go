@@ -8,7 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 )
 
 // TestRoom runs writers that commit only when all of them have finished, like the ranks of a checkpoint

@@ -1,0 +1,77 @@
+package kv
+
+import (
+	"cmp"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+type attributesRequest interface {
+	GetAttributes() []byte
+	GetModifiedUnixMs() int64
+}
+
+// checkAttributes validates the modification time and attributes of a write, and returns the
+// decoded attributes.
+func checkAttributes(req attributesRequest) (layout.Attributes, error) {
+	if ms := req.GetModifiedUnixMs(); ms < -layout.MaxModTime || ms > layout.MaxModTime {
+		return layout.Attributes{}, rpcerr.Invalid("modification time %d is out of range; it must be in Unix milliseconds",
+			ms)
+	}
+	attributes, err := layout.DecodeAttributes(req.GetAttributes())
+	if err != nil {
+		return layout.Attributes{}, rpcerr.Invalid("%v", err)
+	}
+	return attributes, nil
+}
+
+// describeInline answers a request with OmitValue set without reading the value's data. The caller
+// must have passed the read barrier in the given term. It returns nil for a large value, whose
+// manifest (its list of chunks) must be read to describe it.
+func (s *Service) describeInline(r *replica.Replica, term uint64, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	v, size, ok, err := r.Store.Stat(req.GetNamespaceId(), req.GetKey())
+	if err != nil {
+		return nil, readError(r, err)
+	}
+	if v.Flags&layout.FlagManifest != 0 {
+		return nil, nil
+	}
+	if err := validateRead(r, term); err != nil {
+		return nil, err
+	}
+	if !ok || s.expired(v.Expiry) {
+		return &kvdv1.GetResponse{}, nil
+	}
+	return &kvdv1.GetResponse{
+		Found:          true,
+		Version:        v.Version,
+		ExpiresUnixMs:  v.Expiry,
+		ModifiedUnixMs: v.ModTime,
+		Attributes:     v.Attributes,
+		Size:           uint64(size),
+		Digest:         v.Digest[:],
+	}, nil
+}
+
+// listItem converts an entry of an engine listing, which must include the data of manifests.
+func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
+	v := it.Value
+	item := &kvdv1.ListResponse_Item{Key: it.Key, Version: v.Version, ExpiresUnixMs: v.Expiry, ModifiedUnixMs: v.ModTime}
+	if v.Flags&layout.FlagManifest == 0 {
+		item.Size = uint64(it.Size)
+		item.Etag = layout.ETag(v.Digest)
+		return item
+	}
+	// The manifest and the attributes were validated before they were stored, so decoding cannot
+	// fail.
+	m, _ := layout.DecodeManifest(v.Data)
+	attributes, _ := layout.DecodeAttributes(v.Attributes)
+	item.Size = uint64(m.Size)
+	item.Deleted = m.IsTombstone()
+	item.Etag = cmp.Or(attributes.ETag, m.ETag())
+	return item
+}

@@ -1,0 +1,231 @@
+// Package quota tracks how much each namespace stores, enforces storage quotas and deletes the data
+// of dropped namespaces.
+//
+// A node's view of the usage is current for the shards that it replicates, and up to two Intervals
+// old for the others. Quotas are checked before a write is proposed, so concurrent writes can
+// exceed them. Keys are deleted only by log entries that name their versions, so all replicas agree
+// and a newer write is never removed.
+package quota
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/storage/arena"
+)
+
+// Interval is how often Reconcile should be called.
+const Interval = time.Second
+
+// minChunkHeadroom is the least amount by which a namespace's stored chunks may exceed its quota.
+// It lets a namespace with a small quota replace values faster than their old chunks are collected.
+const minChunkHeadroom = 16 << 30
+
+// Replicas lists this node's replicas. replica.Manager implements it.
+type Replicas interface {
+	All() []*replica.Replica
+}
+
+// A Remover deletes keys. kv.Shards implements it.
+type Remover interface {
+	// Remove deletes the keys in op by committing it to a shard that this node leads.
+	Remove(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
+}
+
+// MetaGroup locates the leader of the cluster's metadata, which adds up the usage of all shards.
+// cluster.Cluster implements it.
+type MetaGroup interface {
+	// MetaLeader returns the leader's ID, or 0 if there is no leader.
+	MetaLeader() raft.NodeID
+}
+
+// Members knows the limits that follow the cluster's size. membership.Manager implements it.
+type Members interface {
+	WriteLimits(*kvdv1.NamespaceInfo) meta.WriteLimits
+}
+
+// Config configures a Manager. All fields are required.
+type Config struct {
+	NodeID     uint64
+	Shards     int // number of data shards in the cluster
+	Namespaces *meta.Namespaces
+	Arena      *arena.Arena
+	Replicas   Replicas
+	Remover    Remover
+	Meta       MetaGroup
+	Members    Members
+	Dialer     peer.Dialer
+	Life       *lifecycle.State
+	Clock      clock.Clock
+}
+
+// Manager tracks the usage of namespaces and enforces their storage quotas. It is safe for
+// concurrent use, except that calls to Reconcile must not overlap.
+type Manager struct {
+	cfg        Config
+	view       atomic.Pointer[view]
+	cursors    map[cursorKey][]byte // the last key examined for deletion
+	aggregator aggregator
+}
+
+// view holds what is needed to compute cluster-wide usage: the local replicas, and the usage of all
+// other shards as of the last Reconcile.
+type view struct {
+	local  []*replica.Replica
+	remote *kvdv1.StoredBytes // usage of the shards without a local replica
+}
+
+// New returns a Manager.
+func New(cfg Config) *Manager {
+	m := &Manager{cfg: cfg, cursors: map[cursorKey][]byte{}}
+	m.view.Store(&view{local: cfg.Replicas.All()})
+	return m
+}
+
+// limit returns the storage quota that this package enforces for ns, or 0 if there is none. It
+// returns 0 for a namespace with an origin, whose quota the disk cache and package writeback
+// enforce.
+func limit(ns *kvdv1.NamespaceInfo) int64 {
+	if ns.GetOrigin() != "" {
+		return 0
+	}
+	return int64(min(ns.GetStorageQuotaBytes(), 1<<60))
+}
+
+// neededChunkBytes returns the most bytes of chunks that the values of ns may legitimately occupy,
+// or 0 if there is no limit.
+func (m *Manager) neededChunkBytes(ns *kvdv1.NamespaceInfo) int64 {
+	if ns.HasQueue() {
+		return m.cfg.Members.WriteLimits(ns).Hard
+	}
+	return limit(ns)
+}
+
+func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
+	for _, r := range replicas {
+		u := r.Usage(namespace)
+		sum.Bytes += u.Bytes
+		sum.LogicalBytes += u.LogicalBytes
+		sum.ChunkBytes += u.ChunkBytes
+	}
+	return sum
+}
+
+// clusterBytes returns the bytes that count against a namespace's quota.
+func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
+	v := m.view.Load()
+	local := usageIn(v.local, ns.GetId())
+	stored := local.Bytes + v.remote.GetPhysical()[ns.GetId()]
+	if !ns.GetEvict() {
+		return stored
+	}
+	// Chunks that a deleted value shared with other values still count as stored until the grace
+	// period for the value's readers is over. Use the total size of the live values if that is
+	// lower. Otherwise eviction would see no effect from its deletions, and would delete more keys
+	// than necessary.
+	return min(stored, local.LogicalBytes+v.remote.GetLogical()[ns.GetId()])
+}
+
+func (m *Manager) leading() []*replica.Replica {
+	return slices.DeleteFunc(m.cfg.Replicas.All(), func(r *replica.Replica) bool { return r.ServedTerm() == 0 })
+}
+
+// Check returns a status error if a write would exceed the namespace's storage quota. Its arguments
+// are the sizes in bytes of the new key and value and of the data that they replace.
+func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
+	quota := limit(ns)
+	if quota == 0 || size <= replaced {
+		return nil
+	}
+	used := m.clusterBytes(ns)
+	switch {
+	case size > quota || (!ns.GetEvict() && used+size-replaced > quota):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+			"%s uses %s of its %s storage quota and has no room for %s; "+
+				"delete keys or run kvctl namespace set %s --storage-quota SIZE",
+			objecturl.Describe(ns.GetName()), humanize.IBytes(uint64(used)), humanize.IBytes(uint64(quota)),
+			humanize.IBytes(uint64(size)), shellword.Quote(ns.GetName()))
+	case used > quota+quota/4:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval/4,
+			"%s is evicting keys to meet its storage quota; retry later", objecturl.Describe(ns.GetName()))
+	}
+	return nil
+}
+
+// CheckChunk returns a status error if the namespace cannot store a chunk that makes a
+// blob at least blobBytes long. For a writable namespace, call it on the leader of the shard
+// that stores the namespace's writes.
+//
+// A large value counts against the quota only from its commit to its deletion, and with the size
+// that the client states. A client could thus fill the disks with chunks that it never commits or
+// whose size it understates. CheckChunk therefore also limits the total size of the stored chunks.
+// That limit is well above the quota, to allow for open blobs and uncollected garbage.
+func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, blobBytes int64) error {
+	quota := m.neededChunkBytes(ns)
+	if err := m.Check(ns, blobBytes, 0); err != nil || quota == 0 {
+		return err
+	}
+	v := m.view.Load()
+	stored := usageIn(v.local, ns.GetId()).ChunkBytes + v.remote.GetChunks()[ns.GetId()]
+	if stored < quota+max(2*quota, minChunkHeadroom) {
+		return nil
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval,
+		"%s stores %s including open blobs and deleted values, far above its limit of %s; "+
+			"retry later or run %s",
+		objecturl.Describe(ns.GetName()), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)),
+		meta.RaiseCommand(ns, quota))
+}
+
+// Usage returns this node's share of a namespace's memory and replicated data.
+func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
+	st := m.cfg.Arena.OpenNamespace(ns.GetId()).Stats()
+	u := &kvdv1.NamespaceUsage{
+		NamespaceId: ns.GetId(),
+		MemoryBytes: st.UsedBytes,
+		HitBytes:    st.HitBytes,
+		MissBytes:   st.MissBytes,
+	}
+	for _, r := range m.leading() {
+		stored := r.Usage(ns.GetId())
+		u.Keys += uint64(stored.Keys)
+		u.StoredBytes += uint64(stored.Bytes)
+		u.LogicalBytes += uint64(stored.LogicalBytes)
+	}
+	return u
+}
+
+// Reconcile refreshes the usage, evicts keys from namespaces that exceed their quotas, and deletes
+// the data of dropped namespaces. A later call continues any unfinished work.
+func (m *Manager) Reconcile(ctx context.Context) (err error) {
+	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
+		return limit(ns) == 0
+	})
+	v := &view{local: m.cfg.Replicas.All()}
+	if len(limited) > 0 {
+		v.remote = m.exchange(ctx, limited, v.local)
+	}
+	m.view.Store(v)
+	for _, ns := range limited {
+		if ns.GetEvict() {
+			err = errors.Join(err, m.evict(ctx, ns))
+		}
+	}
+	return errors.Join(err, m.purge(ctx))
+}
