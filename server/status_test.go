@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/internal/ops/web"
+	"github.com/kvd-io/kvd/server/web"
 )
 
 // testWeb is an HTTP server on the virtual network.

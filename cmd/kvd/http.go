@@ -6,8 +6,8 @@ import (
 	"net"
 
 	"github.com/kvd-io/kvd/internal/base/hostcheck"
-	"github.com/kvd-io/kvd/internal/ops/web"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/web"
 )
 
 // serveHTTP starts the HTTP server. It returns nil if --http-listen is off.

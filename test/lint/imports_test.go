@@ -96,7 +96,7 @@ var allowed = map[string][]string{
 
 	"internal/ops/doctor": {core, admin, "rdma/..."},
 	"internal/ops/health": {"api/...", core, admin},
-	"internal/ops/web":    {"api/...", core, admin, "internal/ops/health"},
+	"server/web":          {"api/...", core, admin, "internal/ops/health"},
 
 	"internal/ops/backup":     {"api/...", core, "storage/layout"},
 	"internal/ops/devcluster": nil,
