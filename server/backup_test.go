@@ -15,10 +15,10 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 func (c *testCluster) backup(i int) kvdv1.BackupClient { return kvdv1.NewBackupClient(c.conns[i]) }

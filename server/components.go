@@ -14,9 +14,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/clientsession"
 	"github.com/kvd-io/kvd/server/internal/access/locate"
-	"github.com/kvd-io/kvd/server/internal/access/session"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/checkpoint"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
@@ -25,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kvstore"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/state"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -134,7 +134,7 @@ func (n *Node) newAccess() *access.Access {
 		Auth:        cfg.Auth,
 		Credentials: n.creds,
 		Limits:      limits,
-		Exporter: session.ExporterConfig{
+		Exporter: clientsession.ExporterConfig{
 			Providers:           cfg.Providers,
 			TransportsByDefault: cfg.TransportsByDefault,
 			RequireRDMA:         cfg.RequireRDMA,

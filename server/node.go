@@ -16,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/checkpoint"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
@@ -28,6 +27,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore"
 	"github.com/kvd-io/kvd/server/internal/kvstore/quota"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/state"
 	"github.com/kvd-io/kvd/storage/engine"
 )

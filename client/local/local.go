@@ -27,7 +27,7 @@ package local
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -38,7 +38,7 @@ func dial(ctx context.Context, cfg core.Config) (c *core.Client, release func(),
 	// What FromEnv has found for a cluster does not apply to the user's own cache.
 	cfg.Token, cfg.TokenFile = "", ""
 	cfg.TLS, cfg.RequireTLS = nil, false
-	c, backend, err := local.Dial(ctx, cfg)
+	c, backend, err := localcache.Dial(ctx, cfg)
 	if err != nil {
 		return nil, nil, err
 	}

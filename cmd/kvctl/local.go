@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -44,18 +44,18 @@ func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, 
 	}
 	err = s.withHandle(ctx, handle, f)
 	revision := s.command.Flags().Lookup("revision")
-	if revision != nil && !revision.Changed && s.command.Name() != "warm" && local.MayBeOutage(err) {
+	if revision != nil && !revision.Changed && s.command.Name() != "warm" && localcache.MayBeOutage(err) {
 		return fmt.Errorf("%w; %s", err, cliflags.OutageRemedy(s.namespace))
 	}
 	return err
 }
 
-func (s *settings) openCache(ctx context.Context) (*local.Handle, error) {
-	return local.Open(ctx, s.namespace, localOptions())
+func (s *settings) openCache(ctx context.Context) (*localcache.Handle, error) {
+	return localcache.Open(ctx, s.namespace, localOptions())
 }
 
-func localOptions() local.Options {
-	return local.Options{User: fmt.Sprintf("kvctl@%s:%d", local.Host(), os.Getpid())}
+func localOptions() localcache.Options {
+	return localcache.Options{User: fmt.Sprintf("kvctl@%s:%d", localcache.Host(), os.Getpid())}
 }
 
 // adminConfig returns the configuration for a command that manages the cluster or, given a URL and no cluster, the
@@ -73,7 +73,7 @@ func (s *settings) adminConfig(ctx context.Context) (cfg core.Config, release fu
 
 // withHandle calls f with a client of handle, which it closes.
 func (s *settings) withHandle(
-	ctx context.Context, handle local.Backend, f func(context.Context, *core.Client) error,
+	ctx context.Context, handle localcache.Backend, f func(context.Context, *core.Client) error,
 ) error {
 	defer handle.Close()
 	ctx, cancel := context.WithCancel(ctx)
@@ -93,13 +93,13 @@ func (s *settings) withHandle(
 // withDirect calls f with a client that writes straight to the origin.
 func (s *settings) withDirect(ctx context.Context, f func(context.Context, *core.Client) error) error {
 	// Opening the URL would create a missing directory.
-	dir, isDir := strings.CutPrefix(local.LocationOf(s.namespace).Path, "file://")
+	dir, isDir := strings.CutPrefix(localcache.LocationOf(s.namespace).Path, "file://")
 	if isDir && slices.Contains(sourceCommands, s.command.Name()) {
 		if _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("%s: %w: the directory %s does not exist", s.command.Name(), kvd.ErrNotFound, dir)
 		}
 	}
-	handle, err := local.OpenDirect(s.namespace, localOptions())
+	handle, err := localcache.OpenDirect(s.namespace, localOptions())
 	if err != nil {
 		return err
 	}

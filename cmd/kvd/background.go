@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 )
 
 const (
@@ -125,7 +125,7 @@ func openLog(name, dir string) (*os.File, error) {
 // openDefaultLog opens the log for a mount point with a shared lock. The mount inherits that, which shows kvd clean in
 // any container that the log is in use.
 func openDefaultLog(dir string) (*os.File, error) {
-	root, err := local.Root()
+	root, err := localcache.Root()
 	if err != nil {
 		return nil, err
 	}
@@ -133,8 +133,8 @@ func openDefaultLog(dir string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := os.MkdirAll(local.LogDir(root), 0o700); err != nil {
-		return nil, fmt.Errorf("open the log: %w; %s", err, local.DirRemedy)
+	if err := os.MkdirAll(localcache.LogDir(root), 0o700); err != nil {
+		return nil, fmt.Errorf("open the log: %w; %s", err, localcache.DirRemedy)
 	}
 	log, err := os.OpenFile(defaultLog(root, abs), os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
@@ -161,7 +161,7 @@ func removeUnusedLog(path string) error {
 func defaultLog(root, point string) string {
 	const maxName = 200
 	name := url.PathEscape(point[1:])
-	return filepath.Join(local.LogDir(root), name[max(0, len(name)-maxName):]+".log")
+	return filepath.Join(localcache.LogDir(root), name[max(0, len(name)-maxName):]+".log")
 }
 
 // A starter is the connection to a process that waits in startInBackground.

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/shellword"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
@@ -260,7 +260,7 @@ func (s *devSettings) openDir() (string, error) {
 	}
 	dir := s.dir
 	if dir == "" {
-		home, err := local.DataHome()
+		home, err := localcache.DataHome()
 		if err != nil {
 			return "", usageError{fmt.Errorf("choose the data directory: %w; name one with --dir", err)}
 		}

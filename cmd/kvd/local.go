@@ -15,8 +15,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/frontend/local"
-	"github.com/kvd-io/kvd/internal/frontend/local/node"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
+	"github.com/kvd-io/kvd/internal/frontend/localcache/node"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 )
 
@@ -33,7 +33,7 @@ const (
 
 func newCache() *cobra.Command {
 	return &cobra.Command{
-		Use:    local.CacheCommand,
+		Use:    localcache.CacheCommand,
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
 		RunE:   func(cmd *cobra.Command, args []string) error { return node.ServeCache(cmd.Context(), args[0]) },
@@ -41,7 +41,7 @@ func newCache() *cobra.Command {
 }
 
 func printHost(ctx context.Context, out io.Writer) error {
-	root, err := local.Root()
+	root, err := localcache.Root()
 	if err != nil {
 		return err
 	}
@@ -53,7 +53,7 @@ func printHost(ctx context.Context, out io.Writer) error {
 	printSection(w, "Mounts", mounts)
 
 	var contents []string
-	for _, path := range local.Entries(root, local.CachePrefix) {
+	for _, path := range localcache.Entries(root, localcache.CachePrefix) {
 		contents = append(contents, describeCache(ctx, path)...)
 	}
 	printSection(w, fmt.Sprintf("Local cache (%s in %s)", humanize.IBytes(node.Size(root)), root), contents)
@@ -73,21 +73,21 @@ func ownMounts() []mount.Entry {
 }
 
 // askCache sends a request to the cache in the directory at path. It fails if none is running.
-func askCache(ctx context.Context, path string, req local.Request) (local.Status, error) {
-	dir, err := local.OpenDir(path)
+func askCache(ctx context.Context, path string, req localcache.Request) (localcache.Status, error) {
+	dir, err := localcache.OpenDir(path)
 	if err != nil {
-		return local.Status{}, err
+		return localcache.Status{}, err
 	}
 	defer func() { _ = dir.Close() }()
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
-	resp, err := local.Ask(ctx, dir, req)
+	resp, err := localcache.Ask(ctx, dir, req)
 	return resp.Status, err
 }
 
 func describeCache(ctx context.Context, path string) []string {
-	record, _ := local.ReadRecord(path) // a cache without one is empty
-	status, err := askCache(ctx, path, local.Request{})
+	record, _ := localcache.ReadRecord(path) // a cache without one is empty
+	status, err := askCache(ctx, path, localcache.Request{})
 	if err != nil {
 		status.Cached = record.Cached
 	}
@@ -96,9 +96,9 @@ func describeCache(ctx context.Context, path string) []string {
 	case err == nil:
 		state = fmt.Sprintf("process %d, limited to %s of memory and %s of disk",
 			status.PID, humanize.IBytes(status.MemoryBytes), humanize.IBytes(status.DiskBytes))
-	case !local.IsRunning(path):
+	case !localcache.IsRunning(path):
 		state = "not running"
-	case local.OnThisHost(path):
+	case localcache.OnThisHost(path):
 		state = "not answering; see its log in " + path
 	default:
 		state = "running on another host"
@@ -130,16 +130,16 @@ To free the space of one bucket and keep the tags, run kvctl evict URL.`,
 }
 
 func clean(ctx context.Context, out io.Writer) error {
-	root, err := local.Root()
+	root, err := localcache.Root()
 	if err != nil {
 		return err
 	}
 	before := node.Size(root)
 	var errs []error
-	for _, path := range local.Entries(root, local.CachePrefix) {
+	for _, path := range localcache.Entries(root, localcache.CachePrefix) {
 		errs = append(errs, removeCache(ctx, path))
 	}
-	for _, log := range local.Entries(local.LogDir(root), "") {
+	for _, log := range localcache.Entries(localcache.LogDir(root), "") {
 		errs = append(errs, removeUnusedLog(log))
 	}
 	fmt.Fprintf(out, "freed %s in %s\n", humanize.IBytes(before-min(node.Size(root), before)), root)
@@ -148,13 +148,13 @@ func clean(ctx context.Context, out io.Writer) error {
 
 // removeCache stops the cache in the directory at path and deletes it, unless it has users.
 func removeCache(ctx context.Context, path string) error {
-	if !local.OnThisHost(path) && local.IsRunning(path) {
+	if !localcache.OnThisHost(path) && localcache.IsRunning(path) {
 		return fmt.Errorf("%s is used by another host; run kvd clean there, or here once that has been down for %v",
-			path, local.HeartbeatTimeout)
+			path, localcache.HeartbeatTimeout)
 	}
 	deadline := time.Now().Add(leaveTimeout)
 	for {
-		status, _ := askCache(ctx, path, local.Request{Stop: true}) // the lock shows whether it runs
+		status, _ := askCache(ctx, path, localcache.Request{Stop: true}) // the lock shows whether it runs
 		if len(status.Users) == 0 {
 			return removeNode(ctx, path, exitTimeout)
 		}
@@ -166,8 +166,8 @@ func removeCache(ctx context.Context, path string) error {
 
 // removeNode deletes the directory at path, unless its node runs for longer than patience.
 func removeNode(ctx context.Context, path string, patience time.Duration) error {
-	dir, err := local.LockDir(ctx, path, patience)
-	if errors.Is(err, local.ErrLocked) {
+	dir, err := localcache.LockDir(ctx, path, patience)
+	if errors.Is(err, localcache.ErrLocked) {
 		return fmt.Errorf("%s is used by a mount or job; see kvd status, and stop that first", path)
 	}
 	if err != nil {

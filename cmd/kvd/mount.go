@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
@@ -89,7 +89,7 @@ a file always checks for a newer version. Without a cluster, closing one waits u
 			if s.background && parent == nil {
 				err := startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
 				if err == nil && s.local {
-					fmt.Fprintln(cmd.ErrOrStderr(), local.Notice)
+					fmt.Fprintln(cmd.ErrOrStderr(), localcache.Notice)
 				}
 				return err
 			}
@@ -227,7 +227,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	cfg := s.fs
 	cfg.Logger = p.log
-	cfg.SpoolDir = cmp.Or(cfg.SpoolDir, local.DefaultSpoolDir())
+	cfg.SpoolDir = cmp.Or(cfg.SpoolDir, localcache.DefaultSpoolDir())
 	cfg.SpoolBytes = int64(min(s.spoolBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
 	cfg.Snapshot = s.snapshot

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"os"
 
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -51,14 +51,14 @@ func (s *mountSettings) openLocal(
 	if err := s.adaptToLocal(point, cfg); err != nil {
 		return backend{}, err
 	}
-	opts := local.Options{User: cfg.Name, Confined: cfg.AllowOther, SpoolDir: cfg.SpoolDir}
-	var handle local.Backend
+	opts := localcache.Options{User: cfg.Name, Confined: cfg.AllowOther, SpoolDir: cfg.SpoolDir}
+	var handle localcache.Backend
 	var err error
 	if s.writable {
 		opts.CheckWritable = isNew // a mount that is in use must come back whatever the bucket does
-		handle, err = local.OpenDirect(url, opts)
+		handle, err = localcache.OpenDirect(url, opts)
 	} else {
-		handle, err = local.Open(ctx, url, opts)
+		handle, err = localcache.Open(ctx, url, opts)
 	}
 	if err != nil {
 		return backend{}, err
@@ -70,10 +70,11 @@ func (s *mountSettings) openLocal(
 
 // adaptToLocal makes the changes that all mounts without a cluster need.
 func (s *mountSettings) adaptToLocal(point mount.Point, cfg *mount.Config) error {
-	if dir := os.Getenv(local.DirVariable); dir != "" && point.CoversParentOf(dir+"/") {
-		return usageError{fmt.Errorf("use the local cache in %s: it is inside the mount point; %s", dir, local.DirRemedy)}
+	if dir := os.Getenv(localcache.DirVariable); dir != "" && point.CoversParentOf(dir+"/") {
+		err := fmt.Errorf("use the local cache in %s: it is inside the mount point; %s", dir, localcache.DirRemedy)
+		return usageError{err}
 	}
 	cfg.Direct = s.writable
-	cfg.Logger.Info(local.Notice)
+	cfg.Logger.Info(localcache.Notice)
 	return nil
 }

@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -112,7 +112,7 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		if attempt%60 == 0 {
 			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
 		}
-		if errors.Is(err, local.ErrLocked) {
+		if errors.Is(err, localcache.ErrLocked) {
 			p.session.Unblock()
 		}
 		if !p.pause(ctx) {
@@ -223,7 +223,7 @@ func (p *servingProcess) start(
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return nil, fmt.Errorf("read %s: %w", cfg.Source, errInterrupted)
-	case local.MayBeOutage(err):
+	case localcache.MayBeOutage(err):
 		return nil, fmt.Errorf("%w%s", err, remedy)
 	}
 	return m, err

@@ -1,5 +1,7 @@
 // Package web is a node's HTTP server. It serves the liveness and readiness probes, Prometheus
 // metrics, the status page and, optionally, profiles.
+//
+// This package is not public: it may change in any release.
 package web
 
 import (

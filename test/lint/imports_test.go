@@ -21,17 +21,17 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 // before it, and never the parent package that wires them together. The server has two levels: its
 // groups, and the components of each group.
 var layers = map[string][]string{
-	"server": {"base", "cluster", "access", "store", "cache", "state", "checkpoint", "grpcapi", "clustertest"},
+	"server": {"shared", "cluster", "access", "kvstore", "cache", "state", "checkpoint", "grpcapi", "clustertest"},
 
-	"server/internal/base": {"rpcerr", "lifecycle", "proposal"},
+	"server/internal/shared": {"rpcerr", "lifecycle", "proposal"},
 	"server/internal/cluster": {
-		"datadir", "health", "gossip", "peer", "router", "meta", "membership", "repair", "placement", "controller",
+		"datadir", "peerhealth", "gossip", "peer", "router", "meta", "membership", "repair", "placement", "controller",
 	},
-	"server/internal/access": {"admission", "auth", "audit", "locate", "session"},
+	"server/internal/access": {"admission", "auth", "audit", "locate", "clientsession"},
 	"server/internal/kvstore": {
 		"fsm", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
 	},
-	"server/internal/cache":      {"chunks", "catalog", "readthrough", "revision"},
+	"server/internal/cache":      {"chunks", "catalog", "readthrough", "jobs"},
 	"server/internal/checkpoint": {"pieces", "holder", "writeback"},
 	"server/internal/grpcapi":    {"activity"},
 
@@ -70,28 +70,28 @@ var allowed = map[string][]string{
 	"origin":            {"storage/layout", "origin"},
 
 	"raft":              {"api/..."},
-	"server":            {"api/...", "raft", "rdma/...", "storage/...", "server/internal/..."},
+	"server":            {"api/...", "raft", "rdma/...", "storage/...", "origin/...", "server/internal/..."},
 	"client":            {core},
 	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "origin", "internal/sdk/..."},
 	"client/admin":      {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
 	"client/clientprom": {"client", core, "internal/sdk/promstats"},
 	"client/kvdtest":    {"client", "server", "origin"},
-	"client/local":      {core, "internal/frontend/local"},
+	"client/local":      {core, "internal/frontend/localcache"},
 
-	"server/internal/clustertest": {"api/...", "server/internal/...", "test/...", "raft", "storage/..."},
+	"server/internal/clustertest": {"api/...", "server/internal/...", "test/...", "raft", "storage/...", "origin/..."},
 	"internal/sdk/sessiontest":    {"internal/sdk/...", "test/...", "rdma"},
-	"internal/sdk/clienttest":     {"api/...", "internal/sdk/...", "test/...", "rdma", "storage/..."},
+	"internal/sdk/clienttest":     {"api/...", "internal/sdk/...", "test/...", "rdma", "storage/...", "origin/..."},
 
 	// Front ends and diagnostics do not import each other.
-	"internal/frontend/agent": {core, "internal/frontend/local",
+	"internal/frontend/agent": {core, "internal/frontend/localcache",
 		"internal/frontend/revisionfile", "rdma"}, // for the memory that it shares with Python and a device
-	"internal/frontend/local": {core, "storage/layout", "origin/..."},
-	"internal/frontend/local/node": {"internal/frontend/local", core, admin, "raft", "rdma/...",
-		"server", "storage/..."},
+	"internal/frontend/localcache": {core, "storage/layout", "origin/..."},
+	"internal/frontend/localcache/node": {"internal/frontend/localcache", core, admin, "raft", "rdma/...",
+		"server", "storage/...", "origin/..."},
 	"internal/frontend/mount":            {core, "internal/frontend/mount/..."},
 	"internal/frontend/mount/filesystem": {core, "internal/frontend/mount/fuseconn"},
 	"internal/frontend/mount/fuseconn":   nil,
-	"internal/frontend/revisionfile":     {core, "internal/frontend/local"},
+	"internal/frontend/revisionfile":     {core, "internal/frontend/localcache"},
 	"internal/frontend/s3gateway":        {core, admin, "internal/sdk/promstats"},
 
 	"internal/ops/doctor": {core, admin, "rdma/..."},
@@ -168,13 +168,13 @@ func checkImport(file, to string) error {
 	from := path.Dir(file)
 	parent, _, isComponent := strings.Cut(from, "/internal/")
 	if strings.HasSuffix(file, "_test.go") {
-		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...", "internal/sdk/...")
+		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...", "origin/...", "internal/sdk/...")
 		if (isComponent && to == parent) || (lowLevel && matches(to, "server/...", "client/...", "jepsen/...")) {
 			return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
 		}
 		return nil
 	}
-	if to == "origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/local/...") {
+	if to == "origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/localcache/...") {
 		return fmt.Errorf("%s: only kvd and the programs that work without a cluster may link the cloud SDKs", file)
 	}
 	if matches(to, base) {

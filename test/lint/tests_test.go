@@ -38,7 +38,7 @@ func parseTests(t *testing.T, positions *token.FileSet) map[string][]*ast.File {
 
 // environmentReaders are the packages whose behavior depends on the environment.
 var environmentReaders = []string{
-	"client", "cmd/...", "internal/ops/doctor", "internal/frontend/local/...", "internal/base/hostcheck",
+	"client", "cmd/...", "internal/ops/doctor", "internal/frontend/localcache/...", "internal/base/hostcheck",
 	"test/release", "rdma/shm", "rdma/verbs", "server", "origin/cloud",
 }
 

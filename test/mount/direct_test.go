@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
@@ -24,7 +24,7 @@ import (
 
 func dialDirect(t *testing.T, url string) *core.Client {
 	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
-	direct, err := local.OpenDirect(url, local.Options{CheckWritable: true})
+	direct, err := localcache.OpenDirect(url, localcache.Options{CheckWritable: true})
 	require.NoError(t, err)
 	t.Cleanup(direct.Close)
 	c, err := direct.Dial(t.Context(), core.Config{Config: kvd.Config{CallTimeout: time.Minute}})
@@ -151,7 +151,7 @@ func TestDirectPutLeavesOneFile(t *testing.T) {
 	url := "file://" + dir + "/train/labels.txt"
 	version := strings.TrimSpace(runLocal(t, kvctlBin, "put", url, "x"))
 	require.Equal(t, ".\n./train\n./train/labels.txt\n", shell(t, dir, "find ."))
-	require.Empty(t, local.Entries(localRoot(t), local.CachePrefix))
+	require.Empty(t, localcache.Entries(localRoot(t), localcache.CachePrefix))
 
 	require.Contains(t, runLocal(t, kvctlBin, "stat", url), version, "the local cache reports another version")
 	runLocal(t, kvctlBin, "put", url, "y", "--if-version", version)

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -53,7 +53,7 @@ func TestWriterInvalidatesItsKey(t *testing.T) {
 	}
 	runLocal(t, kvctlBin, "warm", b.url(""))                     // gives the reader a prefix
 	t.Setenv("PATH", filepath.Dir(kvdBin)+":"+os.Getenv("PATH")) // the reader restarts the cache
-	handle, err := local.Open(t.Context(), b.url("/p"), local.Options{})
+	handle, err := localcache.Open(t.Context(), b.url("/p"), localcache.Options{})
 	require.NoError(t, err)
 	defer handle.Close()
 	c, err := handle.Dial(t.Context(), core.Config{Config: kvd.Config{MaxAge: time.Hour}})

@@ -17,7 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testenv"
 	"github.com/kvd-io/kvd/test/testutil"
@@ -46,7 +46,7 @@ func refusedLocal(t *testing.T, program string, args ...string) string {
 }
 
 func localRoot(t testing.TB) string {
-	root, err := local.Root()
+	root, err := localcache.Root()
 	require.NoError(t, err)
 	return root
 }
@@ -126,7 +126,7 @@ func TestFrontEndsShareTheLocalCache(t *testing.T) {
 	}
 	runLocal(t, kvdBin, "unmount", current.dir+"/")
 	runLocal(t, kvdBin, "clean")
-	require.Empty(t, local.Entries(localRoot(t), ""))
+	require.Empty(t, localcache.Entries(localRoot(t), ""))
 }
 
 func TestRevisionFileOutlivesTheCache(t *testing.T) {
@@ -546,5 +546,5 @@ func TestOtherUsersCannotTakeOverTheLocalCache(t *testing.T) {
 	// Nor can they reach a cache that is running.
 	t.Setenv("KVD_CACHE_DIR", m.scratch["a"])
 	runLocal(t, kvctlBin, "ls", b.url(""))
-	m.run("a", "! test -e "+local.Entries(localRoot(t), local.CachePrefix)[0]+"/"+local.NodeSocket)
+	m.run("a", "! test -e "+localcache.Entries(localRoot(t), localcache.CachePrefix)[0]+"/"+localcache.NodeSocket)
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/test/testutil"
 	"github.com/kvd-io/kvd/test/urlmodel"
@@ -79,9 +79,9 @@ type localSession struct {
 func openLocal(ctx context.Context, cfg core.Config) (_ urlmodel.Session, err error) {
 	var url localURL
 	if cfg.Writable {
-		url, err = local.OpenDirect(cfg.Namespace, local.Options{})
+		url, err = localcache.OpenDirect(cfg.Namespace, localcache.Options{})
 	} else {
-		url, err = local.Open(ctx, cfg.Namespace, local.Options{})
+		url, err = localcache.Open(ctx, cfg.Namespace, localcache.Options{})
 	}
 	if err != nil {
 		return nil, err

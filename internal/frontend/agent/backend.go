@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -99,8 +99,8 @@ type backend struct {
 	done   chan struct{}      // closed once the reports have ended
 	ready  chan struct{}      // closed once client or err is set
 	client *core.Client
-	node   local.Backend   // nil if the client has a cluster
-	ended  context.Context // set with client; see lost
+	node   localcache.Backend // nil if the client has a cluster
+	ended  context.Context    // set with client; see lost
 	err    error
 
 	// Guarded by backendSet.mu.

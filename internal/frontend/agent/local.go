@@ -8,15 +8,17 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // localNotice tells a job once that it has no cluster, however many URLs it opens.
 var localNotice sync.Once
 
-func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*core.Client, local.Backend, error) {
-	c, handle, err := local.Dial(ctx, core.Config{Config: kvd.Config{
+func (s settings) dialLocal(
+	ctx context.Context, name string, log *slog.Logger,
+) (*core.Client, localcache.Backend, error) {
+	c, handle, err := localcache.Dial(ctx, core.Config{Config: kvd.Config{
 		Namespace:   s.Namespace,
 		Writable:    s.Writable,
 		DialTimeout: s.Timeout,
@@ -27,7 +29,7 @@ func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) 
 	if err != nil {
 		return nil, nil, err
 	}
-	localNotice.Do(func() { log.Warn(local.Notice + "; set KVD_ENDPOINTS to use a cluster") })
+	localNotice.Do(func() { log.Warn(localcache.Notice + "; set KVD_ENDPOINTS to use a cluster") })
 	return c, handle, nil
 }
 

@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -204,12 +204,12 @@ func (s Store) withClient(ctx context.Context, url string, f func(c *core.Client
 	return f(c, []byte(key))
 }
 
-func openLocal(ctx context.Context, cfg core.Config) (local.Backend, error) {
-	opts := local.Options{User: cfg.ClientName}
+func openLocal(ctx context.Context, cfg core.Config) (localcache.Backend, error) {
+	opts := localcache.Options{User: cfg.ClientName}
 	if cfg.Writable {
-		return local.OpenDirect(cfg.Namespace, opts)
+		return localcache.OpenDirect(cfg.Namespace, opts)
 	}
-	return local.Open(ctx, cfg.Namespace, opts)
+	return localcache.Open(ctx, cfg.Namespace, opts)
 }
 
 func renameByLink(oldPath, newPath string) error {

@@ -21,10 +21,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/clientsession"
 	"github.com/kvd-io/kvd/server/internal/access/locate"
-	"github.com/kvd-io/kvd/server/internal/access/session"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cluster"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
@@ -34,7 +34,7 @@ type Config struct {
 	Auth        auth.Config
 	Credentials auth.Credentials
 	Limits      admission.Cost
-	Exporter    session.ExporterConfig
+	Exporter    clientsession.ExporterConfig
 
 	FS      vfs.FS
 	DataDir string
@@ -54,11 +54,11 @@ type Access struct {
 	Trust         *auth.Trust
 	Audit         *audit.Log
 	Limiter       *admission.Limiter
-	Exporter      *session.Exporter
+	Exporter      *clientsession.Exporter
 
 	// OpenSessions sets these fields.
-	Topology *session.Topology
-	Sessions *session.Manager
+	Topology *clientsession.Topology
+	Sessions *clientsession.Manager
 }
 
 // New returns an Access with the components that a node needs before it has joined a cluster.
@@ -70,7 +70,7 @@ func New(cfg Config) *Access {
 		Trust:    trust,
 		Audit:    audit.NewLog(cfg.Logger, cfg.Clock),
 		Limiter:  admission.NewLimiter(cfg.Limits),
-		Exporter: session.NewExporter(cfg.Exporter),
+		Exporter: clientsession.NewExporter(cfg.Exporter),
 		Authenticator: &auth.Authenticator{
 			Config:      cfg.Auth,
 			Credentials: cfg.Credentials,
@@ -95,21 +95,21 @@ type SessionsConfig struct {
 
 	Stores   []origin.Store
 	Arena    *arena.Arena
-	Replicas session.Replicas
+	Replicas clientsession.Replicas
 	// RoutesChanged is notified whenever a leader, a replica or a member may have changed.
 	RoutesChanged syncutil.Signal
-	Cache         session.Cache
+	Cache         clientsession.Cache
 	Creator       locate.Creator
 	State         locate.State
-	Ownership     session.Ownership
-	Timelines     session.Timelines
+	Ownership     clientsession.Ownership
+	Timelines     clientsession.Timelines
 }
 
 // OpenSessions creates the components that serve the sessions of clients.
 func (a *Access) OpenSessions(cfg SessionsConfig) {
 	c := a.cfg.Cluster
-	a.Topology = session.NewTopology(c.Members, cfg.Replicas, c.ShardMap, cfg.RoutesChanged)
-	a.Sessions = session.NewManager(session.Config{
+	a.Topology = clientsession.NewTopology(c.Members, cfg.Replicas, c.ShardMap, cfg.RoutesChanged)
+	a.Sessions = clientsession.NewManager(clientsession.Config{
 		BootID:         a.cfg.Exporter.BootID,
 		HostID:         cfg.HostID,
 		MaxInlineBytes: cfg.MaxInlineBytes,
@@ -144,7 +144,7 @@ func (a *Access) Start() {
 	life.Go(a.Topology.Run)
 	life.Go(a.Exporter.Run)
 	life.Go(func(ctx context.Context) {
-		session.WatchStaleMappings(ctx, a.cfg.Cluster.Members.Self(), a.cfg.Clock, a.cfg.Logger)
+		clientsession.WatchStaleMappings(ctx, a.cfg.Cluster.Members.Self(), a.cfg.Clock, a.cfg.Logger)
 	})
 }
 

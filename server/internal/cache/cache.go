@@ -21,13 +21,13 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cache/jobs"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
-	"github.com/kvd-io/kvd/server/internal/cache/revision"
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/kvstore"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -79,7 +79,7 @@ type Cache struct {
 
 	// OpenServices sets these fields.
 	Server    *readthrough.Server
-	Revisions *revision.Service
+	Revisions *jobs.Service
 }
 
 // Open creates the components that the rest of the node builds on. The caller must call
@@ -145,10 +145,10 @@ func Open(cfg Config) *Cache {
 // OpenServices creates the gRPC services of the cache. They are separate from [Open] because they
 // need components that depend on the cache: the readers of replicated values and of large values
 // written to writable namespaces, and the service that saves listings outside the cluster.
-func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.Pieces, state revision.State) {
+func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.Pieces, state jobs.State) {
 	cfg := c.cfg
 	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)
-	c.Revisions = revision.New(revision.Config{
+	c.Revisions = jobs.New(jobs.Config{
 		NodeID:      cfg.Cluster.Members.NodeID(),
 		JobRequests: cfg.Memory.JobRequests(),
 		Capacity:    cfg.Cluster.Members.Capacity,

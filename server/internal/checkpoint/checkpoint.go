@@ -12,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/cleanup"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
@@ -21,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/kvstore"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 )
 
 // leftoverInterval is how often a node looks for the copies that it stored while it was a member of

@@ -21,14 +21,14 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cluster/controller"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -62,7 +62,7 @@ type Cluster struct {
 	Members    *membership.Manager
 	Gossip     *membership.Gossip
 	Peers      *peer.Transport
-	Health     *health.Table
+	Health     *peerhealth.Table
 	Disk       *datadir.DiskMonitor
 	Tokens     *meta.Tokens
 	StateLease *meta.StateLease
@@ -88,7 +88,7 @@ type Cluster struct {
 func New(cfg Config) *Cluster {
 	c := &Cluster{
 		cfg:        cfg,
-		Health:     new(health.Table),
+		Health:     new(peerhealth.Table),
 		Disk:       datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
 		Tokens:     meta.NewTokens(cfg.RootToken),
 		StateLease: new(meta.StateLease),

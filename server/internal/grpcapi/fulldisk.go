@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // ServeFullDisk serves l in place of a node that has stopped because its disk is full, until stop

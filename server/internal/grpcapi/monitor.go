@@ -10,9 +10,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/grpcapi/activity"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // monitorService implements kvdv1.MonitorServer.

@@ -39,12 +39,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/access/session"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/access/clientsession"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/jobs"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
-	"github.com/kvd-io/kvd/server/internal/cache/revision"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/cleanup"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/ownership"
@@ -59,6 +57,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/quota"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/kvstore/snapshot"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/state"
 	"github.com/kvd-io/kvd/storage/arena"
 )
@@ -87,7 +87,7 @@ type Config struct {
 	Activity *activity.Recorder
 	Members  *membership.Manager
 	Gossip   *membership.Gossip
-	Exporter *session.Exporter
+	Exporter *clientsession.Exporter
 	Disk     *datadir.DiskMonitor
 	Stalls   *lifecycle.Stalls
 	// StateLease says whether the cluster has loaded its saved state from the bucket. It is used
@@ -117,7 +117,7 @@ type Config struct {
 type Backend struct {
 	KV         *kv.Service
 	Cache      *readthrough.Server
-	Revisions  *revision.Service
+	Revisions  *jobs.Service
 	WriteBack  *writeback.Service
 	Ownership  *ownership.Service
 	Cleanup    *cleanup.Service
@@ -125,7 +125,7 @@ type Backend struct {
 	Pieces     kvdv1.PiecesServer
 	Holder     *holder.Service
 	State      *state.Service
-	Sessions   *session.Manager
+	Sessions   *clientsession.Manager
 	Queues     kv.Queues
 	Quotas     *quota.Manager
 	Meta       *meta.Client

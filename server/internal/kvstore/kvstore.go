@@ -29,8 +29,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
-	"github.com/kvd-io/kvd/server/internal/access/session"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/access/clientsession"
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/integrity"
@@ -39,6 +38,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/kvstore/snapshot"
 	"github.com/kvd-io/kvd/server/internal/kvstore/sweeper"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -126,7 +126,7 @@ func (s *Store) OpenStorage() (err error) {
 	// Each replica needs a slot of memory in which clients check its term. A process never reuses a
 	// slot, so there are extra ones for replicas that are removed and later recreated.
 	cfg.Slots = max(4096, 4*int(spec.GetShards()))
-	cfg.Name = session.MemoryName(s.cluster.Members.Self())
+	cfg.Name = clientsession.MemoryName(s.cluster.Members.Self())
 	cfg.Clock = s.cfg.Clock
 	cfg.Logger = s.cfg.Logger
 	s.Arena, err = arena.New(cfg)

@@ -9,7 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/access/clientsession"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/kvstore/snapshot"
@@ -93,11 +93,11 @@ func (s *Store) newHost(messages MessageSender) (*raft.Host, error) {
 }
 
 // ReplicaStates implements session.Replicas.
-func (s *Store) ReplicaStates() map[uint32]session.ReplicaState {
-	states := map[uint32]session.ReplicaState{}
+func (s *Store) ReplicaStates() map[uint32]clientsession.ReplicaState {
+	states := map[uint32]clientsession.ReplicaState{}
 	for _, r := range s.Replicas.All() {
 		st := r.Raft.Status()
-		states[r.Number] = session.ReplicaState{
+		states[r.Number] = clientsession.ReplicaState{
 			Leader:     uint64(st.Leader),
 			ServedTerm: r.ServedTerm(),
 			ConfigID:   st.ConfigID,

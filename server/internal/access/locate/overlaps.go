@@ -3,8 +3,8 @@ package locate
 import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // Overlaps detects namespaces whose origins conflict, by comparing their URLs. It implements

@@ -45,8 +45,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 )
 
@@ -76,7 +76,7 @@ type Config struct {
 	Router   *router.Router
 	Members  Members
 	Dialer   Peers
-	Health   *health.Table
+	Health   *peerhealth.Table
 
 	// Providers lists the transports for reading other nodes' memory directly (one-sided READs), in
 	// order of preference.

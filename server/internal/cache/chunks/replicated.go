@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // replicaTimeout limits a read from a replica whose node answers pings, but whose drive may hang.

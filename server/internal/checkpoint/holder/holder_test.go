@@ -14,11 +14,11 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/piece"
 	"github.com/kvd-io/kvd/test/faultfs"
@@ -91,7 +91,7 @@ func (f *fixture) startHolder(c *clustertest.Cluster, id uint64) *testHolder {
 		h.drive.Set(faultfs.None)
 		store.Close()
 	})
-	remote := chunks.NewReader(chunks.Config{NodeID: id, Members: peers{n}, Dialer: peers{n}, Health: &health.Table{}})
+	remote := chunks.NewReader(chunks.Config{NodeID: id, Members: peers{n}, Dialer: peers{n}, Health: &peerhealth.Table{}})
 	h.Service = New(Config{
 		NodeID:     id,
 		Store:      store,

@@ -7,10 +7,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // This file has the leader's side of stopping a node. The overview is in writeback/stop.go.
@@ -28,7 +28,7 @@ type survey struct {
 // Depart records that a node is about to stop. Placement and repair take that into account at once.
 // stopping means that the node takes no more copies.
 func (d *Directory) Depart(node uint64, stopping bool) {
-	if d.cfg.Health.Announce(node, health.Departure(true, stopping)) {
+	if d.cfg.Health.Announce(node, peerhealth.Departure(true, stopping)) {
 		d.repairDue.Notify()
 	}
 }
@@ -61,15 +61,15 @@ func (d *Directory) Dependence(shard uint32, req *kvdv1.DepartRequest) (*kvdv1.D
 		return nil, err
 	}
 	v := d.view()
-	v.health[node] = health.Departure(true, req.GetStopping()) // even if this node's polls do not reach it
+	v.health[node] = peerhealth.Departure(true, req.GetStopping()) // even if this node's polls do not reach it
 	staying := v.countNodes(v.stays)
-	dep := &kvdv1.Dependence{QuorumDeparts: d.losesQuorum(v, l.replica, health.Departing)}
+	dep := &kvdv1.Dependence{QuorumDeparts: d.losesQuorum(v, l.replica, peerhealth.Departing)}
 	// If most nodes depart, those that stay are probably a few small servers without room for a
 	// save.
 	dep.TooFewStay = dep.QuorumDeparts || staying < v.required || staying < v.countNodes(v.departs)
 	dep.OtherNodes = int64(v.countNodes(func(other uint64) bool {
 		isCache := v.byID[other].GetRole() == kvdv1.Role_ROLE_CACHE
-		return other != node && v.departs(other) && (isCache || v.health[other] == health.Departing)
+		return other != node && v.departs(other) && (isCache || v.health[other] == peerhealth.Departing)
 	}))
 
 	// While too few nodes stay, the next piece of any write may need this one.
@@ -102,7 +102,7 @@ func (d *Directory) Dependence(shard uint32, req *kvdv1.DepartRequest) (*kvdv1.D
 
 // losesQuorum reports whether the shard of r or the meta group depends on a voter whose departure
 // has reached the given stage. Uploads need both groups.
-func (d *Directory) losesQuorum(v view, r *replica.Replica, stage health.HolderState) bool {
+func (d *Directory) losesQuorum(v view, r *replica.Replica, stage peerhealth.HolderState) bool {
 	goes := func(node uint64) bool { return v.departs(node) && v.health[node] >= stage }
 	if !slices.ContainsFunc(v.departing(), goes) {
 		return false
@@ -125,7 +125,7 @@ func (d *Directory) losesQuorum(v view, r *replica.Replica, stage health.HolderS
 // Those wait only for the writes that are queued already, so no further one may be acknowledged.
 func (d *Directory) CheckQuorum(shard uint32) error {
 	r := d.cfg.Replicas.Get(shard)
-	if r == nil || !d.losesQuorum(d.view(), r, health.Stopping) {
+	if r == nil || !d.losesQuorum(d.view(), r, peerhealth.Stopping) {
 		return nil
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, time.Second,
@@ -142,7 +142,7 @@ func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 		return err
 	}
 	v := d.view()
-	usable := func(m *member) bool { return v.health[m.GetNodeId()] < health.Stopping }
+	usable := func(m *member) bool { return v.health[m.GetNodeId()] < peerhealth.Stopping }
 	for _, p := range needed {
 		var problem string
 		switch {

@@ -13,10 +13,10 @@ import (
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -55,7 +55,7 @@ type DirectoryConfig struct {
 	Replicas Replicas
 	Shards   Shards
 	Registry Registry
-	Health   *health.Table
+	Health   *peerhealth.Table
 	// MetaVoters returns the voters of the meta group. It is called only on servers.
 	MetaVoters func() []uint64
 
@@ -251,7 +251,7 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 		return resp, nil
 	}
 	v := d.view()
-	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != health.Dead }
+	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != peerhealth.Dead }
 	for _, p := range resp.Pieces {
 		evicted := v.condition(p) >= Unreachable && d.evictForReader(ctx, r, p)
 		holders := append(v.syncedMembers(p), v.stalledMembers(p)...)

@@ -9,8 +9,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 const (
@@ -89,7 +89,7 @@ func (h *holders) poll(ctx context.Context, node uint64) (*kvdv1.ConfirmCopiesRe
 	h.mu.Lock()
 	h.generations[node] = resp.GetGeneration()
 	h.mu.Unlock()
-	h.cfg.Health.PollAnswered(node, health.Departure(resp.GetDeparting(), resp.GetStopping()), sent)
+	h.cfg.Health.PollAnswered(node, peerhealth.Departure(resp.GetDeparting(), resp.GetStopping()), sent)
 	return resp, nil
 }
 

@@ -7,9 +7,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 )
 
 // ManagerConfig configures a Manager. All fields are required.
@@ -25,7 +25,7 @@ type ManagerConfig struct {
 	// Holder stores pieces on this node, and Dialer connects to the same service on other nodes.
 	Holder kvdv1.CopiesServer
 	Dialer peer.Dialer
-	Health *health.Table
+	Health *peerhealth.Table
 
 	Life   *lifecycle.State
 	Clock  clock.Clock

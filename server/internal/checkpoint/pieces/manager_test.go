@@ -12,12 +12,12 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/base/proposal"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/shared/proposal"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -134,7 +134,7 @@ func newFixture(t *testing.T) *fixture {
 		f.nodes = append(f.nodes, h)
 	}
 	n := c.StartNode(leaderNode)
-	table := &health.Table{}
+	table := &peerhealth.Table{}
 	f.Manager = NewManager(ManagerConfig{
 		NodeID:      n.ID,
 		PieceChunks: layout.PieceChunks,
@@ -262,7 +262,7 @@ func (f *fixture) refuseAll(err error) {
 }
 
 // repairTime suffices to find a holder dead, and to replace its copy.
-const repairTime = health.DeadAfter + 2*retryInterval
+const repairTime = peerhealth.DeadAfter + 2*retryInterval
 
 func (f *fixture) runFor(d time.Duration) {
 	ctx, cancel := context.WithTimeout(f.ctx, d)
@@ -386,7 +386,7 @@ func TestPieceIsLostOnlyIfNoHolderMayReturn(t *testing.T) {
 		wantLost bool
 	}
 	clustertest.RunCases(t, map[string]test{
-		"briefly down":   {fail: (*fakeHolder).Kill, duration: health.DeadAfter / 2},
+		"briefly down":   {fail: (*fakeHolder).Kill, duration: peerhealth.DeadAfter / 2},
 		"dead":           {fail: (*fakeHolder).Kill, duration: repairTime, wantLost: true},
 		"copies lost":    {fail: (*fakeHolder).loseCopies, duration: retryInterval, wantLost: true},
 		"drives stalled": {fail: (*fakeHolder).stallDrive, duration: repairTime},

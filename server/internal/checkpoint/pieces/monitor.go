@@ -12,7 +12,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 )
 
@@ -317,7 +317,7 @@ func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v Un
 			continue
 		}
 		unavailable = true
-		if condition == Lost || time.Since(r.firstUnavailable(idOf(p))) >= health.DeadAfter {
+		if condition == Lost || time.Since(r.firstUnavailable(idOf(p))) >= peerhealth.DeadAfter {
 			v.Lost = true
 		}
 	}

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -63,18 +63,20 @@ func newMembers(records []*kvdv1.NodeRecord, version uint64) *members {
 // A view is what a Directory knows about the nodes at one moment.
 type view struct {
 	*members
-	health   map[uint64]health.HolderState
+	health   map[uint64]peerhealth.HolderState
 	required int // the number of synced copies that each piece needs
 }
 
 func (v view) isMember(node uint64) bool { return v.byID[node] != nil }
 
 // reachable reports whether a node is a member that has not failed its latest poll.
-func (v view) reachable(node uint64) bool { return v.isMember(node) && v.health[node] < health.Down }
+func (v view) reachable(node uint64) bool {
+	return v.isMember(node) && v.health[node] < peerhealth.Down
+}
 
 // ready reports whether a member is active and healthy, and so a good place for new data.
 func (v view) ready(m *member) bool {
-	return m.GetState() == meta.Active && v.health[m.GetNodeId()] == health.Healthy
+	return m.GetState() == meta.Active && v.health[m.GetNodeId()] == peerhealth.Healthy
 }
 
 func sharesHost(m *member, others []*member) bool {

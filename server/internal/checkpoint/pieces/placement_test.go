@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -29,7 +29,7 @@ func testRecords(hosts, nodesPerHost int) (records []*kvdv1.NodeRecord) {
 	return records
 }
 
-func testView(records []*kvdv1.NodeRecord, states map[uint64]health.HolderState) view {
+func testView(records []*kvdv1.NodeRecord, states map[uint64]peerhealth.HolderState) view {
 	m := newMembers(records, 1)
 	return view{members: m, health: states, required: min(2, max(m.staying, 1))}
 }
@@ -76,14 +76,14 @@ func TestChoiceOfHolders(t *testing.T) {
 		require.EqualValues(t, 4, first(v, choice{piece: id, local: []uint64{3, 4}, failed: []uint64{3}}))
 
 		writer := v.byID[1]
-		v.health = map[uint64]health.HolderState{writer.partner.GetNodeId(): health.Down}
+		v.health = map[uint64]peerhealth.HolderState{writer.partner.GetNodeId(): peerhealth.Down}
 		substitutes[first(v, choice{piece: id, holders: []*member{writer}})] = true
-		v.health = map[uint64]health.HolderState{8: health.Penalized}
+		v.health = map[uint64]peerhealth.HolderState{8: peerhealth.Penalized}
 		for node := uint64(3); node < 8; node++ {
-			v.health[node] = health.Down
+			v.health[node] = peerhealth.Down
 		}
 		require.EqualValues(t, 8, first(v, choice{piece: id, holders: []*member{writer}}), "another host comes first")
-		v.health[8] = health.Down
+		v.health[8] = peerhealth.Down
 		require.EqualValues(t, 2, first(v, choice{piece: id, holders: []*member{writer}}), "any two nodes will do")
 	}
 	require.Len(t, owners, len(records))
@@ -96,12 +96,12 @@ func TestServersTakeCopiesOnlyIfNoCacheNodeCan(t *testing.T) {
 		r.Role = kvdv1.Role_ROLE_CACHE
 		r.Zone = "spot"
 	}
-	v := testView(records, map[uint64]health.HolderState{})
+	v := testView(records, map[uint64]peerhealth.HolderState{})
 	c := choice{holders: []*member{v.byID[4]}, eligible: anyMember}
 	for range 2 {
 		second := v.choose(c)
 		require.Equal(t, "spot", second.GetZone())
-		v.health[second.GetNodeId()] = health.Down
+		v.health[second.GetNodeId()] = peerhealth.Down
 	}
 	require.False(t, meta.IsCache(v.choose(c).NodeRecord))
 }
@@ -112,12 +112,12 @@ func TestRepairConverges(t *testing.T) {
 	states := []kvdv1.NodeState{meta.Active, meta.Active, meta.Active, meta.Draining, meta.Removed}
 	for range 2000 {
 		records := testRecords(1+rnd.IntN(4), 1+rnd.IntN(2))
-		holders := map[uint64]health.HolderState{}
+		holders := map[uint64]peerhealth.HolderState{}
 		p := &kvdv1.Piece{BlobId: make([]byte, len(layout.ValueID{}))}
 		for _, r := range records {
 			r.State = states[rnd.IntN(len(states))]
 			if rnd.IntN(4) == 0 {
-				holders[r.NodeId] = health.Dead
+				holders[r.NodeId] = peerhealth.Dead
 			}
 			for rnd.IntN(3) == 0 {
 				p.Copies = append(p.Copies, &kvdv1.PieceCopy{Id: rnd.Uint64(), NodeId: r.NodeId, Synced: rnd.IntN(4) > 0})

@@ -12,7 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -43,7 +43,7 @@ const (
 // due.
 type lastPass struct {
 	members *members
-	health  map[uint64]health.HolderState
+	health  map[uint64]peerhealth.HolderState
 	audited map[uint64]audit // by node
 	next    time.Time        // the time at which another pass is due even if nothing has changed
 }

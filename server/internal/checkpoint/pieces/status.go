@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 )
 
@@ -48,12 +48,14 @@ func scanUses(shard *fsm.Shard) (all []usedPiece, err error) {
 
 // departs reports whether a node answers, but has said that it is about to stop.
 func (v view) departs(node uint64) bool {
-	return v.health[node] == health.Departing || v.health[node] == health.Stopping
+	return v.health[node] == peerhealth.Departing || v.health[node] == peerhealth.Stopping
 }
 
 // stays reports whether a node answers, and nothing suggests that it will be stopped. An operator
 // may stop a drained node at any time, even one that has kept its replicas.
-func (v view) stays(node uint64) bool { return v.inService(node) && v.health[node] < health.Departing }
+func (v view) stays(node uint64) bool {
+	return v.inService(node) && v.health[node] < peerhealth.Departing
+}
 
 // inService reports whether a node is a member that is not being drained or removed.
 func (v view) inService(node uint64) bool {
@@ -83,11 +85,11 @@ func hasCopyOn(p *kvdv1.Piece, f func(node uint64) bool) bool {
 // cluster goes on without any of the piece's holders, an append could neither use the piece nor,
 // until the holders count as dead, the origin's object. The piece then gives up all copies at once.
 func (v view) obsolete(p *kvdv1.Piece) (ids []uint64) {
-	stopping := func(node uint64) bool { return v.health[node] == health.Stopping }
+	stopping := func(node uint64) bool { return v.health[node] == peerhealth.Stopping }
 	abandoned := hasCopyOn(p, stopping) && v.stayingCopies(p) == 0 && v.countNodes(v.stays) >= v.required
 	for _, c := range p.GetCopies() {
 		m := v.byID[c.GetNodeId()]
-		if abandoned || !c.GetSynced() || m == nil || m.leaving() || v.health[c.GetNodeId()] == health.Dead {
+		if abandoned || !c.GetSynced() || m == nil || m.leaving() || v.health[c.GetNodeId()] == peerhealth.Dead {
 			ids = append(ids, c.GetId())
 		}
 	}
@@ -175,7 +177,7 @@ func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
 	departing := hasCopyOn(p, v.departs)
 	for _, m := range v.syncedMembers(p) {
 		switch {
-		case m.leaving(), v.health[m.GetNodeId()] == health.Dead, departing && !v.stays(m.GetNodeId()):
+		case m.leaving(), v.health[m.GetNodeId()] == peerhealth.Dead, departing && !v.stays(m.GetNodeId()):
 		case sharesHost(m, kept):
 			colocated = append(colocated, m)
 		default:

@@ -15,9 +15,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -134,7 +134,7 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 // allHealthy reports whether none of a piece's holders has failed lately.
 func (v view) allHealthy(p *kvdv1.Piece) bool {
 	return !slices.ContainsFunc(p.GetCopies(), func(c *kvdv1.PieceCopy) bool {
-		return v.health[c.GetNodeId()] != health.Healthy
+		return v.health[c.GetNodeId()] != peerhealth.Healthy
 	})
 }
 
@@ -167,7 +167,7 @@ func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusal
 		OpenedUnixMs:   m.cfg.Clock.Now().UnixMilli(),
 	}
 	eligible := func(m *member) bool {
-		penalized := v.health[m.GetNodeId()] == health.Penalized
+		penalized := v.health[m.GetNodeId()] == peerhealth.Penalized
 		return refused.allows(m) && (!penalized || len(refused) < maxRefusals)
 	}
 	local := req.GetLocalNodes()

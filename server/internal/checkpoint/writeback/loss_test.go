@@ -10,7 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 )
 
@@ -35,7 +35,7 @@ func (w *world) loseCheckpoint() {
 	w.put("latest", "new")
 	w.delete("old/data")
 	w.setDown("rank 0", true)
-	pass(health.DeadAfter / 2)
+	pass(peerhealth.DeadAfter / 2)
 	require.Zero(w.t, w.backlog().LostChanges, "the holders may be restarting")
 	require.EqualValues(w.t, 1, w.backlog().Pieces.LackingCopies)
 	w.setFault(nil)
@@ -210,9 +210,9 @@ func TestCleanValueWithoutCopiesIsReadFromTheOrigin(t *testing.T) {
 		w.putLarge("wanted", "wanted", "")
 		w.settle()
 		w.setDown("lost", true)
-		pass(health.DeadAfter / 2)
+		pass(peerhealth.DeadAfter / 2)
 		require.EqualValues(w.t, 3*largeSize, w.shard.Usage(1).CleanBytes, "the holders may be restarting")
-		pass(health.DeadAfter)
+		pass(peerhealth.DeadAfter)
 		require.Equal(w.t, "lost", w.originVersion("lost"))
 
 		w.setDown("wanted", true)
@@ -281,7 +281,7 @@ func TestUnattendedRollbackOfTiedDirectories(t *testing.T) {
 		w.put("summary", "of both")
 		w.put("a/latest", "second", declaring("a/"))
 		w.put("b/latest", "second", declaring("b/"))
-		pass(health.DeadAfter / 2)
+		pass(peerhealth.DeadAfter / 2)
 		w.setFault(nil)
 		w.settle()
 		require.EqualValues(w.t, 7, w.backlog().Changes)
@@ -305,7 +305,7 @@ func TestLossDoesNotHideAnEarlierConflict(t *testing.T) {
 		w.putLarge("data", "weights", "")
 		w.put("latest", "third")
 		w.setDown("weights", true)
-		pass(health.DeadAfter / 2)
+		pass(peerhealth.DeadAfter / 2)
 		w.setFault(nil)
 		w.settle()
 

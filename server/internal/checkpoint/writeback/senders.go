@@ -11,7 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 )
 
 // # Sending parts
@@ -71,7 +71,7 @@ type senders struct {
 	self      uint64
 	nodes     func() []uint64 // returns the IDs of this node and the nodes connected to it
 	capacity  func(node uint64) *kvdv1.NodeCapacity
-	health    *health.Table // the node's health table, which reads also update
+	health    *peerhealth.Table // the node's health table, which reads also update
 	namespace uint32
 
 	mu      sync.Mutex
@@ -104,7 +104,8 @@ type waiter struct {
 }
 
 func newSenders(
-	namespace uint32, self uint64, nodes func() []uint64, capacity func(uint64) *kvdv1.NodeCapacity, health *health.Table,
+	namespace uint32, self uint64, nodes func() []uint64, capacity func(uint64) *kvdv1.NodeCapacity,
+	health *peerhealth.Table,
 ) *senders {
 	return &senders{
 		namespace: namespace,

@@ -15,7 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -46,7 +46,7 @@ func TestSenders(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
-				var health health.Table
+				var health peerhealth.Table
 				s := newSenders(1, 1, func() []uint64 { return []uint64{1, 2, 3, 4} }, withParts(minWindow), &health)
 				var mu sync.Mutex
 				var senders []uint64
@@ -87,7 +87,7 @@ func withParts(parts uint32) func(uint64) *kvdv1.NodeCapacity {
 func TestWindowFollowsTheNodeAndTheOrigin(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		const capacity = 384
-		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(capacity), &health.Table{})
+		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(capacity), &peerhealth.Table{})
 		// upload returns the most parts in flight, with an origin that serves so many each second.
 		upload := func(perSecond int) (most int) {
 			serving := make(chan struct{}, perSecond)
@@ -118,7 +118,7 @@ func TestWindowFollowsTheNodeAndTheOrigin(t *testing.T) {
 
 func TestOlderChangesAreSentFirst(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(minWindow), &health.Table{})
+		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(minWindow), &peerhealth.Table{})
 		for range minWindow {
 			_, err := s.acquire(t.Context(), partJob{})
 			require.NoError(t, err)
@@ -140,7 +140,7 @@ func TestOlderChangesAreSentFirst(t *testing.T) {
 
 func TestDirectoriesShareAWindow(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(minWindow), &health.Table{})
+		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(minWindow), &peerhealth.Table{})
 		backlog := partJob{change: 1, directory: "a/"}
 		for range minWindow {
 			_, err := s.acquire(t.Context(), backlog)

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 )
 
 const (
@@ -72,7 +72,7 @@ func (c *Controller) removeIfDue(
 	var op *kvdv1.NodeOp
 	var message string
 	switch id := node.GetNodeId(); {
-	case node.GetState() == meta.Decommissioning && (silence > health.DeadAfter || shards().hasNoCopies(id)):
+	case node.GetState() == meta.Decommissioning && (silence > peerhealth.DeadAfter || shards().hasNoCopies(id)):
 		op = meta.StateChange(id, meta.Removed)
 		message = "removed decommissioned node"
 	case silence > c.cfg.ReplaceAfter, silence > forgetAfter && shards().copiesOn(id) == 0:

@@ -6,8 +6,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/cluster/placement"
 )
 
@@ -224,7 +224,7 @@ func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 		mayHaveReplica := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
 		// Ignore the copies of pieces on a dead node. They can no longer be read, and waiting for
 		// them to move would block the node's removal forever.
-		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < health.DeadAfter
+		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < peerhealth.DeadAfter
 		empty := !hasCopies && !slices.ContainsFunc(v.shards, mayHaveReplica)
 		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && empty {
 			ids = append(ids, id)

@@ -10,9 +10,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/placement"
+	"github.com/kvd-io/kvd/server/internal/shared/proposal"
 )
 
 // The scheduler runs at the shorter interval while changes are in flight, and at the longer one

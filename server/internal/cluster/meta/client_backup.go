@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // Export returns the namespaces and tokens at a single Raft log index that covers every

@@ -6,12 +6,12 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/base/proposal"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/proposal"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 const requestTimeout = 2 * time.Second

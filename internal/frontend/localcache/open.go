@@ -1,0 +1,290 @@
+package localcache
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"iter"
+	"net"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/base/invalidation"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin/cloud"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// Notice tells a user that a URL is served by the local cache.
+	Notice = "no cluster is configured; using the local cache"
+	// Endpoint stands for the address of a node that has only a Unix socket.
+	Endpoint = core.LocalEndpoint
+
+	// StartTimeout limits the start of a node.
+	StartTimeout = 20 * time.Second
+	// answerTimeout limits the wait for a cache, which may have to stop and start first.
+	answerTimeout = StartTimeout + 5*time.Second
+	// credentialsTimeout limits the wait for a provider of credentials, which is then reloaded.
+	credentialsTimeout = time.Minute
+	// maxStarts limits the processes that one attempt to reach a cache starts, in case they crash.
+	maxStarts = 3
+)
+
+var (
+	errRefused = errors.New("the local cache now runs in another container")
+	errDeleted = errors.New("the local cache has been deleted")
+)
+
+// Options configure [Open] and [OpenDirect].
+type Options struct {
+	// User names the caller in the cache's status.
+	User string
+	// Confined keeps symbolic links from leading out of a directory. Set it if other users see what is read.
+	Confined bool
+	// CheckWritable makes [Direct.Dial] write a test object, so that a job fails before its first save.
+	CheckWritable bool
+	// SpoolDir takes the direct writes that exceed the memory budget. The default is [DefaultSpoolDir].
+	SpoolDir string
+}
+
+// A Handle keeps a cache running for one URL.
+type Handle struct {
+	namespace string
+	requester string
+	dial      func(context.Context, string) (net.Conn, error)
+	release   func()
+	lost      context.Context
+
+	invalidations *invalidation.Table
+}
+
+// Configure returns cfg with the fields that select a cluster and a namespace set to the URL's.
+func (h *Handle) Configure(cfg core.Config) core.Config {
+	cfg.Endpoints = []string{Endpoint}
+	cfg.Dialer = h.dial
+	cfg.Namespace = h.namespace
+	cfg.Requester = h.requester
+	cfg.Invalidations = h.invalidations
+	return cfg
+}
+
+// Dial returns a client of the URL, with the other settings in cfg.
+func (h *Handle) Dial(ctx context.Context, cfg core.Config) (*core.Client, error) {
+	c, err := core.Dial(ctx, h.Configure(cfg))
+	if errors.Is(err, kvd.ErrOrigin) {
+		return nil, originError{err}
+	}
+	return c, err
+}
+
+// Lost returns a context that ends once the Handle's clients cannot continue, because their node is gone for good.
+// Opening the URL again gives a new one, without the old one's revisions and tags.
+func (h *Handle) Lost() context.Context { return h.lost }
+
+// Close releases the node. Close its clients first.
+func (h *Handle) Close() { h.release() }
+
+// An originError is a node's refusal of an origin. Its message omits the node's address, which would mislead a user
+// who has named only a URL.
+type originError struct{ error }
+
+func (e originError) Error() string { return core.Cause(e.error) }
+func (e originError) Unwrap() error { return e.error }
+
+// MayBeOutage reports whether a read through the local cache may have failed because the origin is down or stalls.
+func MayBeOutage(err error) bool {
+	return errors.Is(err, kvd.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
+}
+
+// Open returns a Handle for reading a URL through the local cache, which it starts if necessary. It does not contact
+// the origin.
+func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
+	store, credentials, err := resolveStore(rawURL, opts.Confined)
+	if err != nil {
+		return nil, err
+	}
+	root, err := Root()
+	if err != nil {
+		return nil, NewFailure(err)
+	}
+	lost, lose := context.WithCancelCause(context.Background())
+	request := Request{Protocol: compat.Protocol, Store: &store, ID: rand.Text(), User: opts.User}
+	u := &cacheUser{request: request, credentials: credentials, lose: lose}
+	for path := range candidates(root, store) {
+		u.path = path
+		err = u.register(ctx)
+		if !errors.Is(err, errRefused) {
+			break
+		}
+	}
+	if err != nil {
+		return nil, NewFailure(err)
+	}
+	invalidations, err := invalidation.Open(u.dir.Entry(invalidationsName), LocationOf(rawURL).Path)
+	if err != nil {
+		u.close()
+		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", u.path, err, DirRemedy))
+	}
+	return &Handle{
+		namespace: withoutQuery(rawURL),
+		requester: u.request.ID,
+		dial:      u.dial,
+		release:   u.close,
+		lost:      lost,
+
+		invalidations: invalidations,
+	}, nil
+}
+
+// candidates yields the directories of the caches that may serve a store. The first does, unless the store needs a
+// [View] and that cache is in use with another. The order is the same for all clients of a View, and has no end.
+func candidates(root string, store Store) iter.Seq[string] {
+	// Builds share a cache only if each can serve the clients of the other.
+	prefix := CachePrefix + ShortName(store.Service, fmt.Sprint(layout.Version), fmt.Sprint(compat.Protocol.Min)) + "-"
+	return func(yield func(string) bool) {
+		for _, path := range Entries(root, prefix) {
+			record, _ := ReadRecord(path) // the cache decides
+			usedBefore := store.View != View{} && store.View == record.View
+			if usedBefore && OnThisHost(path) && !yield(path) {
+				return
+			}
+		}
+		for n := 1; ; n++ {
+			if !yield(filepath.Join(root, fmt.Sprint(prefix, n, hostSuffix(root)))) {
+				return
+			}
+		}
+	}
+}
+
+// A cacheUser is a process's registration with a cache. It is safe for concurrent use once it has registered.
+type cacheUser struct {
+	path        string
+	request     Request
+	credentials cloud.CredentialSource
+	lose        context.CancelCauseFunc
+
+	mu        sync.Mutex
+	closed    bool
+	dir       *Dir
+	control   net.Conn
+	clusterID string
+}
+
+// dial connects to the node. It registers first, because the process may be gone, or be a new one that lacks the
+// store.
+func (u *cacheUser) dial(ctx context.Context, _ string) (net.Conn, error) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.closed {
+		return nil, net.ErrClosed
+	}
+	// A start can take longer than an attempt to connect, and a cache that its only user leaves would stop again.
+	err := u.register(context.WithoutCancel(ctx))
+	if errors.Is(err, errRefused) || errors.Is(err, errDeleted) || errors.Is(err, compat.ErrVersion) {
+		u.lose(err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return u.dir.Dial(ctx, NodeSocket)
+}
+
+// register makes this process a user of the cache, which it starts if necessary.
+func (u *cacheUser) register(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+	defer cancel()
+	log := filepath.Join(u.path, logName)
+	for starts := 0; starts < maxStarts; {
+		answered, err := u.tryRegister(ctx)
+		if answered {
+			return err
+		}
+		started, err := startIfStopped(u.path)
+		switch {
+		case err != nil:
+			return fmt.Errorf("start the local cache: %w", err)
+		case started:
+			starts++
+			if answered, err := u.tryRegister(ctx); answered {
+				return err
+			}
+		}
+		if !syncutil.Sleep(ctx, pollInterval) {
+			return fmt.Errorf("reach the local cache: %w; see %s, and kill the process kvd cache if it hangs", ctx.Err(), log)
+		}
+	}
+	return fmt.Errorf("start the local cache: its process keeps ending; see %s, or run kvd clean to start afresh", log)
+}
+
+// tryRegister sends the request to a cache that is running. The error is valid only if that has answered.
+func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) {
+	dir, err := OpenDir(u.path)
+	if err != nil {
+		return false, err
+	}
+	conn, err := dir.Dial(ctx, controlSocket)
+	if err != nil {
+		return false, errors.Join(err, dir.Close())
+	}
+	control := newControlConn(conn)
+	resp, err := control.exchange(ctx, u.request)
+	answered = err == nil
+	switch {
+	case resp.Failure != nil:
+		err = resp.Failure
+	case resp.Refused:
+		err = errRefused
+	case answered && u.clusterID != "" && u.clusterID != resp.ClusterID:
+		err = errDeleted
+	}
+	if err != nil {
+		_ = control.Close()
+		_ = dir.Close()
+		return answered, err
+	}
+	go control.serveCredentials(u.credentials)
+	u.disconnect()
+	u.dir = dir
+	u.control = control
+	u.clusterID = resp.ClusterID
+	u.request.Returning = true
+	return true, nil
+}
+
+// startIfStopped starts the cache at path, unless a process holds its lock.
+func startIfStopped(path string) (started bool, err error) {
+	if _, err := createRoot(filepath.Dir(filepath.Dir(path))); err != nil {
+		return false, fmt.Errorf("%w; %s", err, DirRemedy)
+	}
+	dir, err := LockDir(context.Background(), path, 0)
+	if errors.Is(err, ErrLocked) || errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	if err != nil {
+		return false, fmt.Errorf("%w; %s", err, DirRemedy)
+	}
+	defer func() { _ = dir.Close() }()
+	return true, startCache(dir)
+}
+
+func (u *cacheUser) disconnect() {
+	if u.control != nil {
+		_ = u.control.Close()
+		_ = u.dir.Close()
+	}
+}
+
+func (u *cacheUser) close() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.closed = true
+	u.disconnect()
+}

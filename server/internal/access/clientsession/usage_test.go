@@ -1,0 +1,66 @@
+package clientsession
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+	"unicode/utf8"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/test/testutil"
+)
+
+func openReporter(t *testing.T, m *Manager, name string, first *kvdv1.ClientUsage) *session {
+	s, err := m.sessions.open(name, auth.Principal{Unrestricted: true}, &kvdv1.NamespaceInfo{Name: "train"})
+	require.NoError(t, err)
+	m.recordUsage(s, first)
+	return s
+}
+
+func TestClientRates(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		m := newTestManager(t)
+		s := openReporter(t, m, "reader", nil)
+		for range rateWindow / time.Second {
+			<-time.After(time.Second)
+			m.recordUsage(s, &kvdv1.ClientUsage{Reads: 2, ReadBytes: 100, LookupNs: 5e8})
+		}
+		require.EqualValues(t, 2, m.Clients()[0].GetReadsPerSecond())
+		require.EqualValues(t, 100, m.Clients()[0].GetBytesPerSecond())
+		require.EqualValues(t, 0.5, m.Clients()[0].GetLookupSecondsPerSecond())
+		<-time.After(2 * maxReportInterval)
+		require.Zero(t, m.Clients()[0].GetBytesPerSecond())
+	})
+}
+
+func TestOneSidedBytesKeepTheirTransport(t *testing.T) {
+	m := newTestManager(t)
+	m.cfg.Exporter.targets = []*target{newTarget("verbs", newFakeTarget())}
+	report := &kvdv1.ClientUsage{Transport: "verbs", Reads: 1, ReadBytes: 10, ConnectionBytes: 10, RpcBytes: 20}
+	openReporter(t, m, "reader", report)
+	require.Equal(t, "grpc", m.Clients()[0].GetTransport())
+	require.False(t, m.readBytes.DeleteLabelValues("train", "grpc"))
+	require.True(t, m.readBytes.DeleteLabelValues("train", "verbs"))
+}
+
+func TestClientsAreBounded(t *testing.T) {
+	m := newTestManager(t)
+	for i := range 2 * targetReportRate {
+		openReporter(t, m, fmt.Sprint(i), nil)
+	}
+	require.Equal(t, 2*time.Second, m.reportInterval())
+	long := strings.Repeat("€", 10*maxDetailBytes)
+	s := openReporter(t, m, "last", &kvdv1.ClientUsage{Transport: long, Fallback: long, FallbackDetail: long})
+	require.Equal(t, "other", s.mu.usage.fallback)
+
+	listed := m.Clients()
+	require.Len(t, listed, maxListedClients)
+	require.Equal(t, "last", listed[0].GetName(), "a client that fell back is always listed")
+	require.Equal(t, "other", listed[0].GetTransport())
+	require.Less(t, len(listed[0].GetFallbackReason()), 2*maxDetailBytes)
+	require.True(t, utf8.ValidString(listed[0].GetFallbackReason()))
+}
