@@ -351,7 +351,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 func (n *Node) newArchive() *state.Archive {
 	spec := n.cluster.Members.Spec()
 	return state.NewArchive(n.cfg.Stores, func() string {
-		return cmp.Or(state.Name(n.cfg.State, spec, n.cluster.StateLease), spec.GetStateFrom())
+		return state.Name(n.cfg.State, spec, n.cluster.StateLease)
 	})
 }
 

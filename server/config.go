@@ -184,9 +184,6 @@ type Config struct {
 	// a URL. A new cluster starts from what is saved there. A node without this setting uses
 	// the location that its cluster has recorded.
 	State string
-	// StateFrom, if set, names another cluster's saved state, which is only read. A new cluster
-	// that finds nothing in State copies the read-only namespaces from there.
-	StateFrom string
 	// StateLease is the duration of the lease, stored under State, that lets only one cluster
 	// upload to the origins. A cluster that replaces a failed one waits this long before it starts
 	// to upload. The default is 15 seconds.
@@ -278,7 +275,6 @@ func (c Config) withDefaults() Config {
 	c.FlushTimeout = cmp.Or(c.FlushTimeout, 30*time.Second)
 	c.StopTimeout = cmp.Or(c.StopTimeout, 15*time.Second)
 	c.State = canonicalURL(c.State)
-	c.StateFrom = canonicalURL(c.StateFrom)
 	c.StateLease = cmp.Or(c.StateLease, 15*time.Second)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)

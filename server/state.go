@@ -10,7 +10,7 @@ import (
 )
 
 func (c Config) stateSettings() state.Settings {
-	return state.Settings{Stores: c.Stores, Name: c.State, From: c.StateFrom}
+	return state.Settings{Stores: c.Stores, Name: c.State}
 }
 
 // inherit implements membership.Config.Inherit. It fills in a new cluster's spec from the state

@@ -467,41 +467,6 @@ func TestRunningClusterGetsAState(t *testing.T) {
 	})
 }
 
-func TestJobsCopyASharedState(t *testing.T) {
-	withSite(t, func(t *testing.T, s *site) {
-		shared := s.startFirst(1)
-		_, _, err := shared.admin.CreateToken(shared.ctx,
-			admin.TokenSpec{Name: "reader", Grants: []admin.Grant{{Namespace: "*", Read: true}}})
-		require.NoError(t, err)
-		revision := shared.requireSamples("v1", 20)
-		start := func(state string) *stateCluster {
-			c := s.start(1, func(cfg *Config) {
-				cfg.State = state
-				cfg.StateFrom = "s3://states/main"
-			})
-			require.Equal(t, revision, c.requireSamples("v1", 20))
-			require.Empty(t, c.nodes[0].cluster.Tokens.Records())
-			require.NotEqual(t, shared.nodes[0].cluster.Members.Spec().GetHashSeed(),
-				c.nodes[0].cluster.Members.Spec().GetHashSeed())
-			return c
-		}
-		for _, c := range []*stateCluster{start(""), start("s3://states/job")} {
-			c.create(admin.NamespaceSpec{Name: "runs", Origin: "s3://files/job", Writable: true})
-			c.listAndTag("private")
-			c.awaitReasons()
-			c.terminate()
-		}
-		shared.awaitReasons()
-		_, err = shared.dial("data").At(shared.ctx, "private")
-		require.ErrorIs(t, err, kvd.ErrUnknownRevision)
-
-		// The job's own state is complete.
-		setHook(shared.states, neverAnswer)
-		require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main")))
-		start("s3://states/job").requireSamples("private", 20)
-	})
-}
-
 func TestIndexesAreReadFromTheState(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)

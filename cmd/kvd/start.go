@@ -83,8 +83,6 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringSliceVar(&s.stores, "store", nil, storeUsage+"; must be the same on all nodes")
 		fs.StringVar(&s.State, "state", "",
 			"`URL` in which to keep cache namespaces, tokens and tags; a cluster with empty disks starts from it")
-		fs.StringVar(&s.StateFrom, "state-from", "",
-			"`URL` of another cluster's state, whose read-only namespaces and tags a new cluster copies")
 		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache",
 			"maximum size of the on-disk cache in each directory (default: 80% of its volume, or half inside --data-dir)")
 		fs.StringSliceVar(&s.DiskCacheDirs, "disk-cache-dir", nil,

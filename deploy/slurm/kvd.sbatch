@@ -17,7 +17,6 @@
 #   HOST_SUFFIX   what turns a host's name into its name on a faster network, such as -ib
 #   SERVERS       how many hosts run servers, 3 or 5; the others run cache nodes (5 from 32 hosts on)
 #   STATE         a URL at which the dataset's tags outlive the job, for one job at a time
-#   TAGS_FROM     such a URL, from which any number of jobs copy the tags
 #   RESUME_JOB    the ID of a job that ended before its uploads, to take over its cluster
 #
 #SBATCH --job-name=kvd
@@ -385,15 +384,11 @@ if [[ $server_count != [35] ]]; then
 	die "SERVERS must be 3 or 5"
 fi
 if [ -n "${STATE:-}" ] && [ -n "${CHECKPOINTS:-}" ]; then
-	die "STATE is for jobs that prepare tags; set TAGS_FROM instead for a job with CHECKPOINTS"
+	die "a job with CHECKPOINTS cannot use STATE; to share a listing, set REVISION to a revision file"
 fi
 state_url=${STATE:-file://$state/store}
 stores+=(--store "$state_url")
 state_options=(--state "$(bare "$state_url")/kvd")
-if [ -n "${TAGS_FROM:-}" ]; then
-	stores+=(--store "$TAGS_FROM")
-	state_options+=(--state-from "$(bare "$TAGS_FROM")/kvd")
-fi
 trap finish EXIT
 trap 'forward TERM' TERM
 trap 'forward USR1' USR1

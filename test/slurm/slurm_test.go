@@ -5,6 +5,7 @@ package slurm
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -60,8 +61,9 @@ func TestDrivesAndHostSuffix(t *testing.T) {
 	require.NoDirExists(t, "/run/hosts/gpu1/second/kvd-"+j.id)
 }
 
-// One job tags the dataset. A larger one, with cache nodes, reads that tag after the bucket has changed.
-func TestSharedTags(t *testing.T) {
+// One job tags the dataset, and the next saves that tag to a file after the bucket has changed. A
+// larger job, with cache nodes, reads the file.
+func TestSharedRevision(t *testing.T) {
 	u := newUser(t, nobody)
 	env := slices.Clip(u.env)
 	shared := serve(t, "shared", &s3test.Memory{}).BucketURL("shared")
@@ -70,7 +72,11 @@ func TestSharedTags(t *testing.T) {
 	require.Equal(t, "COMPLETED 0:0", tagger.awaitEnd())
 
 	u.dataset.Put("later", []byte(sample))
-	u.env = append(env, "TAGS_FROM="+shared, "REVISION=v1")
+	file := filepath.Join(u.dir, "v1.rev")
+	saver := u.submit("gpu1", "kvctl", "-n", "dataset", "revisions", "--revision", "v1", "--save", file)
+	require.Equal(t, "COMPLETED 0:0", saver.awaitEnd())
+
+	u.env = append(env, "REVISION="+file)
 	j := u.submit("gpu[1-5]", "sh", "-ec", `
 		kvctl -n dataset ls --revision "$DATASET_REVISION" >"listed.$SLURM_PROCID"
 		kvctl -n checkpoints put "rank-$SLURM_PROCID" saved

@@ -517,10 +517,9 @@ type ClusterSpec struct {
 	TargetReplication uint32 `protobuf:"varint,8,opt,name=target_replication,json=targetReplication,proto3" json:"target_replication,omitempty"`
 	GossipSecret      string `protobuf:"bytes,9,opt,name=gossip_secret,json=gossipSecret,proto3" json:"gossip_secret,omitempty"`     // Random input to the gossip key. It is never sent to clients.
 	RecoveredFrom     string `protobuf:"bytes,10,opt,name=recovered_from,json=recoveredFrom,proto3" json:"recovered_from,omitempty"` // The cluster from whose directories "kvd recover" built this one.
-	// The values of --state and --state-from with which the cluster was created. If either is set, it
-	// serves no client until it has loaded them.
-	State     string `protobuf:"bytes,11,opt,name=state,proto3" json:"state,omitempty"`
-	StateFrom string `protobuf:"bytes,12,opt,name=state_from,json=stateFrom,proto3" json:"state_from,omitempty"`
+	// The value of --state with which the cluster was created. If it is set, the cluster serves no
+	// client until it has loaded that state.
+	State string `protobuf:"bytes,11,opt,name=state,proto3" json:"state,omitempty"`
 	// Greater than that of every cluster that had held the state by then. A successor has the hash_seed
 	// and shards of its predecessor.
 	Generation    uint64 `protobuf:"varint,13,opt,name=generation,proto3" json:"generation,omitempty"`
@@ -631,13 +630,6 @@ func (x *ClusterSpec) GetRecoveredFrom() string {
 func (x *ClusterSpec) GetState() string {
 	if x != nil {
 		return x.State
-	}
-	return ""
-}
-
-func (x *ClusterSpec) GetStateFrom() string {
-	if x != nil {
-		return x.StateFrom
 	}
 	return ""
 }
@@ -2612,7 +2604,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
 	"nodesIndex\x12*\n" +
-	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xbd\x03\n" +
+	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x9e\x03\n" +
 	"\vClusterSpec\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x1d\n" +
 	"\n" +
@@ -2626,9 +2618,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\rgossip_secret\x18\t \x01(\tR\fgossipSecret\x12%\n" +
 	"\x0erecovered_from\x18\n" +
 	" \x01(\tR\rrecoveredFrom\x12\x14\n" +
-	"\x05state\x18\v \x01(\tR\x05state\x12\x1d\n" +
-	"\n" +
-	"state_from\x18\f \x01(\tR\tstateFrom\x12\x1e\n" +
+	"\x05state\x18\v \x01(\tR\x05state\x12\x1e\n" +
 	"\n" +
 	"generation\x18\r \x01(\x04R\n" +
 	"generation\"\xe4\x01\n" +

@@ -874,7 +874,7 @@ func (x *StateFile) GetChecksums() []uint64 {
 // StateLease is what a cluster's meta group has recorded about the lease on the cluster's state.
 type StateLease struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
-	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                            // A URL. Empty if the cluster has only copied another's state.
+	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                            // A URL.
 	ClusterId string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // After "kvd recover", this is not the present cluster.
 	Status    StateLease_Status      `protobuf:"varint,3,opt,name=status,proto3,enum=kvd.v1.StateLease_Status" json:"status,omitempty"`
 	// The number of a record that the state has had. A state without one so high has lost records.

@@ -41,7 +41,7 @@ func (c *checker) checkState() {
 	case contested:
 		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
 			"this cluster only serves reads, because %s is running and holds state %s; stop one of them, "+
-				"or start this one with empty disks and --state-from instead of --state", lease.GetLeaseHolder(), lease.GetName()))
+				"or start this one with empty disks and another --state", lease.GetLeaseHolder(), lease.GetName()))
 	default:
 		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
 			"this cluster only serves reads until it has taken the lease on state %s from %s",

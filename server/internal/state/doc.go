@@ -157,6 +157,5 @@
 // Recording each write in the state would put the bucket's latency on every write; with the dirty
 // list, only the first write after a flush or an idle period waits for it.
 //
-// Clusters that run at once cannot share a state. Each copies the read-only namespaces of a source
-// state instead (--state-from), without its tokens or its lease.
+// Clusters that run at once cannot share a state. They share a listing through a revision file.
 package state

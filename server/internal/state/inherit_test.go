@@ -17,16 +17,15 @@ const otherURL = "s3://state/other/"
 func TestValidateSettings(t *testing.T) {
 	stores := newBucketClient(newVersionedBucket()).storesAt("s3://state/")
 	for name, test := range map[string]struct {
-		state, from string
-		valid       bool
+		state string
+		valid bool
 	}{
 		"none":          {valid: true},
-		"apart":         {state: stateURL, from: otherURL, valid: true},
-		"nested":        {state: stateURL, from: stateURL + "nested/"},
+		"in a store":    {state: stateURL, valid: true},
 		"not a URL":     {state: "://"},
-		"without store": {from: "gs://state/"},
+		"without store": {state: "gs://state/"},
 	} {
-		err := Settings{Stores: stores, Name: test.state, From: test.from}.Validate()
+		err := Settings{Stores: stores, Name: test.state}.Validate()
 		require.Equal(t, test.valid, err == nil, "%s: %v", name, err)
 	}
 }
@@ -52,10 +51,6 @@ func TestInvalidStateIsRefusedAndLeftAlone(t *testing.T) {
 		"no atomic create": func(c *cluster) {
 			c.bucket.deleteAll("")
 			c.bucket.ignoresConditions = true
-		},
-		"empty source": func(c *cluster) {
-			c.bucket.deleteAll("")
-			c.settings = Settings{Stores: c.first.client.storesAt(stateURL), From: stateURL}
 		},
 	}, func(t *testing.T, damage func(*cluster)) {
 		old := startCluster(t)
@@ -112,44 +107,5 @@ func TestClustersThatCreateAStateAtOnceAgreeOnItsSeed(t *testing.T) {
 		loser.inject(only(opCreate, logDir, precededBy(func() { assert.NoError(t, winner.inherit()) })))
 		require.NoError(t, loser.inherit())
 		require.Equal(t, winner.spec.GetHashSeed(), loser.spec.GetHashSeed())
-	})
-}
-
-// newCopy returns a cluster that is to copy another's state. own is the URL of its own state, or "".
-func newCopy(source *cluster, own string) *cluster {
-	c := newCluster(source.t, newVersionedBucket())
-	c.settings = Settings{Stores: newBucketClient(source.bucket).storesAt(stateURL), Name: own, From: stateURL}
-	return c
-}
-
-func TestSourceGivesOnlyItsReadOnlyNamespaces(t *testing.T) {
-	clustertest.RunCases(t, map[string]string{
-		"without a state": "",
-		"with a state":    otherURL,
-	}, func(t *testing.T, own string) {
-		source := startCluster(t)
-		source.createToken("job")
-		source.stop()
-		before := source.bucket.contents()
-
-		c := newCopy(source, own)
-		c.bootstrap()
-		elapse(leaseDuration)
-		c.requireListing(firstIndex)
-		require.Nil(t, c.Meta.Namespaces.ByID(runs))
-		require.Empty(t, c.tokens())
-		require.NotEqual(t, source.spec.GetHashSeed(), c.spec.GetHashSeed())
-		require.Equal(t, before, source.bucket.contents())
-	})
-}
-
-// A successor that finds a snapshot does not copy the source again.
-func TestFirstSnapshotWaitsForTheCopiedIndexes(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		c := newCopy(startCluster(t), otherURL)
-		c.inject(only(opCreate, fileDir, responseDelayed(renewInterval)))
-		c.bootstrap()
-		c.await("a snapshot", func() bool { return c.newestRecord().GetSnapshot() != nil })
-		require.Contains(t, c.savedSnapshot().GetIndexes(), firstIndex)
 	})
 }

@@ -51,7 +51,7 @@ func (m *leaseManager) run(ctx context.Context) {
 			return
 		}
 		status := m.cfg.Meta.Group.Status()
-		if !status.Leading || (m.cfg.name() == "" && m.cfg.restored()) {
+		if !status.Leading || m.cfg.name() == "" {
 			continue
 		}
 		t := newLeaderTerm(m.cfg, m.giveBack, status.Term)
@@ -141,8 +141,7 @@ type leaderTerm struct {
 	// began is when this leaderTerm started. Permits to write that earlier leaders granted are
 	// unknown to it, but were all requested before this time, which bounds when they expire.
 	began time.Time
-	// store accesses the state. It is nil if the state cannot be opened, or if the cluster saves
-	// nothing and only loads the metadata that another cluster saved (--state-from).
+	// store accesses the state. It is nil if the state cannot be opened.
 	store *store
 
 	// ctx is done once the term has ended.
@@ -231,10 +230,8 @@ func newLeaderTerm(cfg *Config, giveBack giveBackFunc, term uint64) *leaderTerm 
 // run renews the lease and saves the state until this leaderTerm ends.
 func (t *leaderTerm) run(ctx context.Context) {
 	var openErr error
-	if name := t.cfg.name(); name != "" {
-		t.store, openErr = openStore(t.cfg.Settings.Stores, name)
-	}
-	if t.store != nil {
+	t.store, openErr = openStore(t.cfg.Settings.Stores, t.cfg.name())
+	if openErr == nil {
 		defer t.store.close()
 	}
 	var wg sync.WaitGroup
@@ -291,13 +288,10 @@ func (t *leaderTerm) renew(ctx context.Context) error {
 	if err := t.confirmLeadership(ctx); err != nil {
 		return err
 	}
-	switch {
-	case t.store == nil:
-		defer t.endIfRestored()
-		return t.copySource(ctx)
-	case t.cfg.leaseStatus() == replaced:
+	switch t.cfg.leaseStatus() {
+	case replaced:
 		return nil
-	case t.cfg.leaseStatus() == held:
+	case held:
 		return t.extendLease(ctx)
 	}
 	return t.acquireLease(ctx)
@@ -318,12 +312,6 @@ func (t *leaderTerm) extendLease(ctx context.Context) error {
 }
 
 func milliseconds(ms int64) time.Duration { return time.Duration(ms) * time.Millisecond }
-
-func (t *leaderTerm) endIfRestored() {
-	if t.cfg.restored() {
-		t.end()
-	}
-}
 
 // recordRenewal stores the outcome of an attempt to acquire or renew the lease, so that a failure
 // can be reported to health checks and to nodes that ask for a permit. It stops this node if the

@@ -176,11 +176,9 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 		delete(clean, unread)
 	}
 	// Postpone the first snapshot until it can include the revisions of every namespace, because a
-	// successor would take it for complete. A catalog that cannot be saved at all holds it back
-	// only if it was copied from another state (--state-from). A successor skips that copying if it
-	// finds a snapshot, so it would never get the revisions that the snapshot lacks.
-	lacksCopied := len(result.failed) > 0 && t.cfg.Spec.GetStateFrom() != ""
-	if s.saved.GetCluster() == nil && (len(result.pending) > 0 || lacksCopied) {
+	// successor would take it for complete. A catalog that cannot be saved at all does not hold it
+	// back.
+	if s.saved.GetCluster() == nil && len(result.pending) > 0 {
 		result.pending[0] = cmp.Or(slices.Collect(maps.Values(result.pending))...)
 		return cmp.Or(slices.Collect(maps.Values(result.failed))...)
 	}

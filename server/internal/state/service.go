@@ -139,8 +139,7 @@ func (c *Config) leaseStatus() kvdv1.StateLease_Status {
 	return lease.GetStatus()
 }
 
-// restored reports whether the cluster has loaded the saved states (--state, --state-from) that it
-// was created with.
+// restored reports whether the cluster has loaded the state that it was created with.
 func (c *Config) restored() bool { return c.StateLease.Restored(c.Spec) }
 
 func (c *Config) renewInterval() time.Duration { return c.LeaseDuration / 4 }
@@ -222,9 +221,7 @@ func (s *Service) AwaitRestored(ctx context.Context) error {
 // CheckOrigin returns an error if the origin of a new namespace overlaps the prefix of a saved
 // cluster state, which the namespace's clients must not be able to read or write.
 func (s *Service) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
-	settings := s.cfg.Settings
-	settings.Name = s.cfg.name()
-	return settings.checkNoOverlap(ns)
+	return checkNoOverlap(s.cfg.name(), ns)
 }
 
 // CheckChange returns an error unless the cluster may change namespaces, tokens and tags.

@@ -175,15 +175,10 @@ func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1
 		return nil
 	}
 	op := &kvdv1.StateOp{Lease: t.newStateLease(waiting, r)}
-	var err error
-	switch {
-	case r.GetSnapshot() != nil:
-		err = t.store.supersededIfCollected(ctx, r, t.loadSnapshot(ctx, r, final, op))
-	case !t.cfg.restored():
-		err = t.loadSource(ctx, op)
-	}
-	if err != nil {
-		return err
+	if r.GetSnapshot() != nil {
+		if err := t.store.supersededIfCollected(ctx, r, t.loadSnapshot(ctx, r, final, op)); err != nil {
+			return err
+		}
 	}
 	if err := t.proposeLease(ctx, lease, op); err != nil {
 		return err
@@ -233,7 +228,7 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 		if final && meta.IsOwned(namespaces, ns, "") {
 			order = 2*r.GetNumber() + 1
 		}
-		if err := t.restoreCatalog(ctx, t.store, snapshot, ns, order); err != nil {
+		if err := t.restoreCatalog(ctx, snapshot, ns, order); err != nil {
 			return err
 		}
 	}
@@ -282,9 +277,8 @@ func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.Namesp
 }
 
 func (t *leaderTerm) checkNoOverlap(namespaces []*kvdv1.NamespaceInfo) error {
-	own := Settings{Stores: t.cfg.Settings.Stores, Name: t.cfg.name()}
 	for _, ns := range namespaces {
-		if err := own.checkNoOverlap(ns); err != nil {
+		if err := checkNoOverlap(t.cfg.name(), ns); err != nil {
 			return t.store.invalid("%s", rpcerr.Item(err).GetMessage())
 		}
 	}
@@ -292,72 +286,15 @@ func (t *leaderTerm) checkNoOverlap(namespaces []*kvdv1.NamespaceInfo) error {
 }
 
 func (t *leaderTerm) restoreCatalog(
-	ctx context.Context, from *store, snapshot *kvdv1.StateSnapshot, ns *kvdv1.NamespaceInfo, order uint64,
+	ctx context.Context, snapshot *kvdv1.StateSnapshot, ns *kvdv1.NamespaceInfo, order uint64,
 ) error {
 	saved := snapshot.GetCatalogs()[ns.GetId()]
-	segments := newSegmentCache(from)
+	segments := newSegmentCache(t.store)
 	putIndex := func(id uint64) error {
 		return t.cfg.Catalogs.PutIndex(ctx, ns.GetId(), id, segments.open(ctx, snapshot.GetIndexes()[id]))
 	}
 	if err := t.cfg.Catalogs.Restore(ctx, ns, saved, order, putIndex); err != nil {
 		return fmt.Errorf("load namespace %s: %w", ns.GetName(), err)
-	}
-	return nil
-}
-
-// copySource loads another cluster's saved state (--state-from) into a new cluster that has no
-// state of its own.
-func (t *leaderTerm) copySource(ctx context.Context) error {
-	if t.cfg.restored() {
-		return nil
-	}
-	op := &kvdv1.StateOp{Lease: &kvdv1.StateLease{ClusterId: t.cfg.Spec.GetClusterId()}}
-	if err := t.loadSource(ctx, op); err != nil {
-		return err
-	}
-	return t.proposeLease(ctx, nil, op)
-}
-
-// loadSource restores the revisions and tags of the read-only namespaces in the source state
-// (--state-from), if there is one, and adds those namespaces to op. It copies no tokens, because
-// this cluster would never learn of their revocation.
-func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
-	if t.cfg.Spec.GetStateFrom() == "" {
-		return nil
-	}
-	source, err := openStore(t.cfg.Settings.Stores, t.cfg.Spec.GetStateFrom())
-	if err != nil {
-		return err
-	}
-	defer source.close()
-	r, err := source.newestToCopy(ctx)
-	if err != nil {
-		return err
-	}
-	snapshot, err := source.snapshot(ctx, r)
-	if err != nil {
-		return source.supersededIfCollected(ctx, r, err)
-	}
-	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
-	namespaces := slices.Clone(snapshot.GetCluster().GetNamespaces())
-	op.Namespaces = slices.DeleteFunc(namespaces, (*kvdv1.NamespaceInfo).GetWritable)
-	if err := t.checkNoOverlap(op.Namespaces); err != nil {
-		return err
-	}
-	for _, ns := range op.Namespaces {
-		// restoreCatalog does nothing unless its last argument is higher than in its previous call
-		// for the namespace. Pass the lowest value, 1, so that a snapshot from this cluster's own
-		// saved state can later replace the revisions and tags copied from --state-from.
-		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
-			return source.supersededIfCollected(ctx, r, err)
-		}
-	}
-	// The source's writes, and their losses, remain its own.
-	for _, ns := range op.Namespaces {
-		ns.Ownership = nil
-		ns.PossibleLoss = ""
-		ns.RolledBack = false
-		ns.Restored = false
 	}
 	return nil
 }

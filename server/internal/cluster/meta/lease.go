@@ -116,5 +116,5 @@ func (l *StateLease) Restored(spec *kvdv1.ClusterSpec) bool {
 	if lease.GetName() != "" && spec.GetRecoveredFrom() != "" {
 		return lease.GetClusterId() == spec.GetClusterId()
 	}
-	return lease != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
+	return lease != nil || spec.GetState() == ""
 }
