@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -35,7 +36,7 @@ const (
 // A sharedCluster has tokens and a state, and cleans up after testIdleTime.
 type sharedCluster struct {
 	*cacheFixture
-	bucket  *MemBucket
+	bucket  *s3test.Memory
 	refused atomic.Bool // whether uploads of files named "stuck" fail
 	down    atomic.Bool // whether all requests fail, except those of the state
 }
@@ -43,13 +44,13 @@ type sharedCluster struct {
 func withSharedCluster(t *testing.T, nodes int, f func(*testing.T, *sharedCluster)) {
 	virtual(t, func(t *testing.T) {
 		virtualNet.BufferBytes = 8 << 10 // There are many short connections.
-		s := &sharedCluster{bucket: NewMemBucket(false, func(string, []byte, bool) {})}
-		store := s.bucket.Store("lab", func(_ context.Context, key string, size int, serve func() error) error {
+		s := &sharedCluster{bucket: &s3test.Memory{}}
+		store := s.bucket.Store("lab", func(_ context.Context, r s3test.Request, serve func() error) error {
 			time.Sleep(time.Millisecond)
-			if s.down.Load() && !strings.Contains(key, "state") {
+			if s.down.Load() && !strings.Contains(r.Key, "state") {
 				return origin.Answered(origin.ErrUnavailable)
 			}
-			if size > 0 && strings.HasSuffix(key, "/stuck") && s.refused.Load() {
+			if r.Size > 0 && strings.HasSuffix(r.Key, "/stuck") && s.refused.Load() {
 				return origin.Answered(origin.ErrDenied)
 			}
 			return serve()
@@ -221,7 +222,7 @@ func TestCleanupRacesWithUse(t *testing.T) {
 		}
 		// begin takes all steps of a new namespace's collection but the last.
 		begin := func(dir string) (_ core.Config, finish func() (dropped bool)) {
-			require.NoError(t, s.bucket.Set(dir+"file", []byte("data")))
+			s.bucket.Put(dir+"file", []byte("data"))
 			cfg, _ := s.grant(dir)
 			cfg.Writable = false
 			require.NoError(t, s.open(cfg).Close())
@@ -296,7 +297,7 @@ func TestCleanupFencesAClientThatWasCutOff(t *testing.T) {
 
 func TestClientOutlastsItsNamespaces(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
-		require.NoError(t, s.bucket.Set("job/sample", []byte("data")))
+		s.bucket.Put("job/sample", []byte("data"))
 		tenant, _ := s.grant("job/")
 		operator := s.cfg
 		operator.Namespace = tenant.Namespace
@@ -329,7 +330,7 @@ func TestReplacementOfAWriterReadsCurrentData(t *testing.T) {
 		defer c.Close()
 		require.NoError(t, s.admin.ForceDropNamespace(s.ctx, cfg.Namespace))
 		for _, step := range []string{"100", "900"} {
-			require.NoError(t, s.bucket.Set("job/last", []byte(step)))
+			s.bucket.Put("job/last", []byte(step))
 			time.Sleep(time.Second)
 			value, err := c.Get(s.ctx, []byte("last"))
 			require.NoError(t, err)
@@ -340,7 +341,7 @@ func TestReplacementOfAWriterReadsCurrentData(t *testing.T) {
 
 func TestClientReadsWithANarrowerTokenAfterADrop(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
-		require.NoError(t, s.bucket.Set("team/job/sample", []byte("data")))
+		s.bucket.Put("team/job/sample", []byte("data"))
 		cfg, wideID := s.grant("team/")
 		narrow, _ := s.grant("team/job/")
 		cfg.Namespace = narrow.Namespace
@@ -381,7 +382,7 @@ func TestCleanupFencesTheTimelineOfAClosedClient(t *testing.T) {
 
 func TestCleanupSplitsWrittenDirectoriesAgain(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
-		require.NoError(t, s.bucket.Set("team/proj/0/model", []byte("old")))
+		s.bucket.Put("team/proj/0/model", []byte("old"))
 		team, _ := s.grant("team/proj/")
 		wide, _ := s.grant("team/")
 		var readers []*core.Client
@@ -440,17 +441,8 @@ func TestCleanupReachesTheSuccessor(t *testing.T) {
 	})
 }
 
-// marks returns the marks in a directory.
-func (b *MemBucket) marks(dir string) (keys []string) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	for key := range b.objects {
-		if strings.HasPrefix(key, dir+origin.MarkDir+"/") {
-			keys = append(keys, key)
-		}
-	}
-	return keys
-}
+// marksIn returns the marks in a directory.
+func marksIn(b *s3test.Memory, dir string) []string { return b.Keys(dir + origin.MarkDir + "/") }
 
 func TestNamespacesOfADirectoryLeaveOneMark(t *testing.T) {
 	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
@@ -459,7 +451,7 @@ func TestNamespacesOfADirectoryLeaveOneMark(t *testing.T) {
 		operator.Writable = true
 		s.runJob(operator, "model", "first")
 		s.awaitCleanup()
-		first := s.bucket.marks("job/")
+		first := marksIn(s.bucket, "job/")
 		require.NotEmpty(t, first)
 
 		cfg, _ := s.grant("job/")
@@ -467,7 +459,7 @@ func TestNamespacesOfADirectoryLeaveOneMark(t *testing.T) {
 			s.runJob(cfg, "model", "weights")
 			s.awaitCleanup()
 			require.Nil(t, s.namespace("job/"))
-			require.ElementsMatch(t, first, s.bucket.marks("job/"))
+			require.ElementsMatch(t, first, marksIn(s.bucket, "job/"))
 		}
 	})
 }
@@ -483,7 +475,7 @@ func TestSuccessorUploadsToADeletedDirectory(t *testing.T) {
 				require.NoError(t, c.Flush(s.ctx, nil, nil))
 			}
 			saveAndFlush("first")
-			marks := s.bucket.marks("job/")
+			marks := marksIn(s.bucket, "job/")
 			id := s.namespace("job/").GetId()
 			var stops sync.WaitGroup
 			for i := range nodes {
@@ -491,7 +483,7 @@ func TestSuccessorUploadsToADeletedDirectory(t *testing.T) {
 			}
 			stops.Wait()
 			for _, key := range append(marks, "job/model") {
-				require.NoError(t, s.bucket.Remove(key))
+				s.bucket.Delete(key)
 			}
 
 			all := make([]int, nodes)
@@ -503,7 +495,7 @@ func TestSuccessorUploadsToADeletedDirectory(t *testing.T) {
 			saveAndFlush("second")
 			require.Equal(t, id, s.namespace("job/").GetId(), "a new namespace would have made the mark")
 			require.Equal(t, "second", string(s.bucket.Contents("job/model")))
-			require.Len(t, s.bucket.marks("job/"), 1)
+			require.Len(t, marksIn(s.bucket, "job/"), 1)
 		})
 	}
 }
@@ -511,13 +503,12 @@ func TestSuccessorUploadsToADeletedDirectory(t *testing.T) {
 func TestMarkThatAnotherNodeSeesIsNotRecreated(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		virtualNet.BufferBytes = 8 << 10 // There are many short connections.
-		var buckets [3]*MemBucket        // The same URL leads to another on each node.
+		var buckets [3]*s3test.Memory    // The same URL leads to another on each node.
 		for i := range buckets {
-			buckets[i] = NewMemBucket(false, func(string, []byte, bool) {})
+			buckets[i] = &s3test.Memory{}
 		}
-		direct := func(_ context.Context, _ string, _ int, serve func() error) error { return serve() }
 		s := &sharedCluster{cacheFixture: startWritable(t, len(buckets), 0, func(cfg *Config) {
-			cfg.Stores = append(cfg.Stores, buckets[max(founderID(cfg), 1)-1].Store("lab", direct))
+			cfg.Stores = append(cfg.Stores, buckets[max(founderID(cfg), 1)-1].Store("lab", nil))
 			cfg.ArenaBytes = 256 << 20
 		}).cacheFixture}
 		for job := range 4 { // so that some queues are led by nodes that have not made their marks
@@ -527,7 +518,7 @@ func TestMarkThatAnotherNodeSeesIsNotRecreated(t *testing.T) {
 			time.Sleep(time.Second)
 			marked := 0
 			for _, b := range buckets {
-				marked += len(b.marks(dir))
+				marked += len(marksIn(b, dir))
 			}
 			require.Equal(t, 1, marked)
 		}

@@ -50,7 +50,7 @@ func (s *simulation) costOf(period time.Duration) map[string]int {
 	for name := range cost {
 		cost[name] -= before[name]
 	}
-	cost["objects in the bucket"] = s.bucket.Usage(dataDir).Objects + s.bucket.Usage(stateDir).Objects
+	cost["objects in the bucket"] = len(s.bucket.Keys(""))
 	cost["goroutines"] = runtime.NumGoroutine()
 	s.fleet.each(s.fleet.names, func(h *host) { cost["KiB of pieces on the disks"] += len(readTags(h.cfg.DataDir)) })
 	return cost

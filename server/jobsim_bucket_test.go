@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // The bucket has a directory for each namespace under dataDir, and the cluster's state under
@@ -36,7 +36,7 @@ const (
 
 // A bucket is the object store, with its faults.
 type bucket struct {
-	*server.MemBucket
+	*s3test.Memory
 	latency, timePerKiB time.Duration
 
 	mu        sync.Mutex
@@ -45,14 +45,20 @@ type bucket struct {
 }
 
 func newBucket(sc scenario, l *ledger) *bucket {
-	onChange := func(key string, data []byte, exists bool) {
+	b := &bucket{Memory: &s3test.Memory{}, latency: sc.latency, timePerKiB: sc.timePerKiB}
+	if sc.versioned {
+		b.KeepVersions()
+	}
+	b.Watch(func(key string) {
+		b.Expire(key) // Only the delete markers matter, and old checkpoints would fill the memory.
 		for _, j := range sc.jobSpecs {
 			if file, ok := strings.CutPrefix(key, j.objectOf(j.name+"/")); ok {
-				l.bucketChanged(j, j.name+"/"+file, data, exists)
+				data := b.Contents(key)
+				l.bucketChanged(j, j.name+"/"+file, data, data != nil)
 			}
 		}
-	}
-	return &bucket{MemBucket: server.NewMemBucket(sc.versioned, onChange), latency: sc.latency, timePerKiB: sc.timePerKiB}
+	})
+	return b
 }
 
 func (b *bucket) inject(f *bucketFault) (end func()) {
@@ -95,10 +101,10 @@ func (b *bucket) problemOf(key string) bucketProblem {
 
 // routeFor returns the way by which a process reaches the bucket, until alive ends. A request takes
 // effect halfway through its latency, so its sender may never learn that it did.
-func (b *bucket) routeFor(alive context.Context) server.BucketRoute {
-	return func(ctx context.Context, key string, size int, serve func() error) error {
+func (b *bucket) routeFor(alive context.Context) s3test.Route {
+	return func(ctx context.Context, r s3test.Request, serve func() error) error {
 		latency := b.latency
-		switch b.problemOf(key) {
+		switch b.problemOf(r.Key) {
 		case slow:
 			latency = slowLatency
 		case down:
@@ -108,10 +114,10 @@ func (b *bucket) routeFor(alive context.Context) server.BucketRoute {
 		case silent:
 			<-ctx.Done()
 		}
-		if size > 0 && b.denies(key) {
+		if r.Size > 0 && b.denies(r.Key) {
 			return origin.Answered(fmt.Errorf("%w: the bucket's policy forbids it", origin.ErrDenied))
 		}
-		transfer := time.Duration(size>>10) * b.timePerKiB
+		transfer := time.Duration(r.Size>>10) * b.timePerKiB
 		if !syncutil.Sleep(ctx, transfer+latency/2) || ctx.Err() != nil {
 			return ctx.Err()
 		}

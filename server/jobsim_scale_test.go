@@ -154,7 +154,7 @@ func runLargeJob(t *testing.T, hosts, samples int) jobCost {
 		ledger := newLedger(tl, sc)
 		j := &largeJob{bucket: newBucket(sc, ledger), order: rand.Perm(samples)}
 		for i := range samples {
-			require.NoError(t, j.bucket.Add(objectOf(sampleKey(i)), []byte(sampleKey(i))))
+			j.bucket.Put(objectOf(sampleKey(i)), []byte(sampleKey(i)))
 		}
 		j.fleet = newFleet(t, sc, j.bucket, ledger, tl)
 		j.fleet.each(j.fleet.names, func(h *host) { h.cfg.Logger = slog.New(slog.DiscardHandler) })

@@ -31,7 +31,7 @@ func (c conflict) run(s *simulation, o *occurrence) {
 			if _, err := writer.Put(ctx, []byte(key), data, core.IfAbsent()); err != nil {
 				return err
 			}
-			return s.bucket.Add(j.objectOf(key), []byte("theirs"))
+			return s.bucket.Create(j.objectOf(key), []byte("theirs"))
 		})
 	})
 	if err != nil {

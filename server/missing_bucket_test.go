@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // A removableDriver answers as S3 does while its bucket is missing.
@@ -36,9 +37,9 @@ func (d removableDriver) Read(ctx context.Context, r origin.Range) (origin.Objec
 
 func TestMissingBucketIsNotADeletedObject(t *testing.T) {
 	virtual(t, func(t *testing.T) {
-		bucket := NewMemBucket(false, func(string, []byte, bool) {})
-		require.NoError(t, bucket.Add("sample", []byte("cat")))
-		store := bucket.Store("lab", func(_ context.Context, _ string, _ int, serve func() error) error {
+		bucket := &s3test.Memory{}
+		bucket.Put("sample", []byte("cat"))
+		store := bucket.Store("lab", func(_ context.Context, _ s3test.Request, serve func() error) error {
 			time.Sleep(time.Millisecond)
 			return serve()
 		})
@@ -64,7 +65,7 @@ func TestMissingBucketIsNotADeletedObject(t *testing.T) {
 		require.ErrorIs(t, get(), kvd.ErrOrigin)
 
 		missing.Store(false)
-		require.NoError(t, bucket.Remove("sample"))
+		bucket.Delete("sample")
 		require.ErrorIs(t, get(), kvd.ErrNotFound)
 	})
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 // uploadTime is how long each upload of a slowUploads takes.
@@ -29,19 +30,19 @@ type slowUploads struct {
 func withSlowUploads(t *testing.T, nodes int, f func(*testing.T, *slowUploads)) {
 	virtual(t, func(t *testing.T) {
 		virtualNet.BufferBytes = 8 << 10 // There are many short connections.
-		s := &slowUploads{sharedCluster: &sharedCluster{bucket: NewMemBucket(false, func(string, []byte, bool) {})}}
-		store := s.bucket.Store("lab", func(_ context.Context, key string, size int, serve func() error) error {
+		s := &slowUploads{sharedCluster: &sharedCluster{bucket: &s3test.Memory{}}}
+		store := s.bucket.Store("lab", func(_ context.Context, r s3test.Request, serve func() error) error {
 			time.Sleep(time.Millisecond)
-			if size == 0 || strings.Contains(key, ".kvd-") {
+			if r.Size == 0 || strings.Contains(r.Key, ".kvd-") {
 				return serve()
 			}
-			if err, fails := s.failures.Load(path.Base(key)); fails {
+			if err, fails := s.failures.Load(path.Base(r.Key)); fails {
 				return origin.Answered(err.(error))
 			}
 			time.Sleep(uploadTime)
 			return serve()
 		})
-		require.NoError(t, s.bucket.Add("proj/data/old", []byte("sample")))
+		s.bucket.Put("proj/data/old", []byte("sample"))
 		s.cacheFixture = startWritable(t, nodes, 0, func(cfg *Config) {
 			cfg.Stores = append(cfg.Stores, store)
 			cfg.ArenaBytes = 256 << 20
@@ -177,7 +178,7 @@ func TestRevisionOfAWrittenPrefixWithoutQuorum(t *testing.T) {
 
 		s.stopNode((leader + 1) % len(s.nodes))
 		require.Equal(t, stored, mustAt(t, reader, "").Revision())
-		require.NoError(t, s.bucket.Add("proj/data/c", []byte("sample")))
+		s.bucket.Put("proj/data/c", []byte("sample"))
 		_, err = reader.At(s.ctx, "")
 		require.ErrorIs(t, err, kvd.ErrUnavailable, "a new revision would lack b")
 	})

@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 	"github.com/kvd-io/kvd/test/urlmodel"
 )
@@ -49,7 +50,7 @@ func runURLModel(t *testing.T, seed uint64) {
 		maxPause = 70 * time.Second
 	}
 	var link faultyLink
-	bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
+	bucket := &s3test.Memory{}
 	store := bucket.Store("lab", link.route)
 	store.Classifier = &origin.Classifier{}
 	store.Classifier.AssumeWorked() // so that a fault is not taken for a mistyped endpoint
@@ -98,14 +99,17 @@ func (l *faultyLink) faultOf(key string) (f urlmodel.Fault, ok bool) {
 	return l.fault, time.Now().Before(l.ends) && (isListing || !l.fault.OnlyListings)
 }
 
-// route is a server.BucketRoute. Uploads take much longer than other requests, so that changes stay dirty
+// route is an s3test.Route. Uploads take much longer than other requests, so that changes stay dirty
 // for several steps.
-func (l *faultyLink) route(_ context.Context, key string, size int, serve func() error) error {
+func (l *faultyLink) route(_ context.Context, r s3test.Request, serve func() error) error {
+	if r.Object != nil {
+		r.Object.WriteID = redate(r.Object.WriteID)
+	}
 	time.Sleep(time.Millisecond)
-	if size > 0 {
+	if r.Size > 0 {
 		time.Sleep(100 * time.Millisecond)
 	}
-	fault, ok := l.faultOf(key)
+	fault, ok := l.faultOf(r.Key)
 	if !ok {
 		return serve()
 	}
@@ -115,6 +119,16 @@ func (l *faultyLink) route(_ context.Context, key string, size int, serve func()
 	err := serve()
 	time.Sleep(fault.Latency)
 	return err
+}
+
+// redate gives the ID of a direct write the current time. The times in a process's IDs never go back,
+// but each virtual test starts its clock anew, so they would otherwise be in its future.
+func redate(writeID string) string {
+	written, isDirect := origin.DirectWriteTime(writeID)
+	if !isDirect {
+		return writeID
+	}
+	return strings.Replace(writeID, fmt.Sprint(written.UnixNano()), fmt.Sprint(time.Now().UnixNano()), 1)
 }
 
 // A localCache stands for package local, whose processes and sockets cannot run in virtual time. As there,
@@ -152,15 +166,15 @@ func TestWriterCostsACachedEpochNothing(t *testing.T) {
 	server.Virtual(t, func(t *testing.T) {
 		const samples, batchSize = 64, 8
 		ctx := t.Context()
-		bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
+		bucket := &s3test.Memory{}
 		var items []kvd.Item
 		for i := range samples {
 			items = append(items, kvd.Item{Key: fmt.Append(nil, "train/", i)})
-			require.NoError(t, bucket.Add(fmt.Sprint("data/train/", i), []byte("sample")))
+			bucket.Put(fmt.Sprint("data/train/", i), []byte("sample"))
 		}
 		var fetches atomic.Int64
-		store := bucket.Store("lab", func(_ context.Context, key string, _ int, serve func() error) error {
-			if strings.HasPrefix(key, "data/train/") && key != "data/train/" { // an object, and not the listing
+		store := bucket.Store("lab", func(_ context.Context, r s3test.Request, serve func() error) error {
+			if strings.HasPrefix(r.Key, "data/train/") && r.Key != "data/train/" { // an object, and not the listing
 				fetches.Add(1)
 			}
 			return serve()

@@ -55,7 +55,7 @@ func TestURLModel(t *testing.T) {
 	urlmodel.Run(t, urlmodel.Config{
 		Seed:      testutil.Seed(t),
 		Steps:     150,
-		Bucket:    dirBucket(c.origin),
+		Bucket:    dirBucket{t, c.origin},
 		URL:       "file://" + c.origin + "/",
 		Operator:  c.config(),
 		Open:      open,
@@ -99,21 +99,22 @@ func (s localSession) Close() error {
 	return s.Session.Close()
 }
 
-// A dirBucket is the path of a directory.
-type dirBucket string
-
-func (b dirBucket) Set(key string, data []byte) error {
-	path := filepath.Join(string(b), key)
-	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-		return err
-	}
-	return os.WriteFile(path, data, 0o644)
+// A dirBucket is a directory.
+type dirBucket struct {
+	t   *testing.T
+	dir string
 }
 
-func (b dirBucket) Remove(key string) error { return os.Remove(filepath.Join(string(b), key)) }
+func (b dirBucket) Put(key string, data []byte) {
+	path := filepath.Join(b.dir, key)
+	require.NoError(b.t, os.MkdirAll(filepath.Dir(path), 0o755))
+	require.NoError(b.t, os.WriteFile(path, data, 0o644))
+}
+
+func (b dirBucket) Delete(key string) { require.NoError(b.t, os.Remove(filepath.Join(b.dir, key))) }
 
 func (b dirBucket) Contents(key string) []byte {
-	data, _ := os.ReadFile(filepath.Join(string(b), key))
+	data, _ := os.ReadFile(filepath.Join(b.dir, key))
 	return data
 }
 

@@ -19,6 +19,8 @@ import (
 	"time"
 
 	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/origin"
 )
 
 // A Bucket holds objects. It is safe for concurrent use.
@@ -42,28 +44,33 @@ type Object struct {
 	ModTime   time.Time
 	VersionID string      // set by a Memory
 	Header    http.Header // the attributes, as in the request that wrote it; may be nil
+	// WriteID and Attributes are as in package origin. Only a [Memory.Driver] writes and reads them.
+	WriteID, Attributes string
 	// WriteRange writes n bytes of this version, starting at offset off. Listings may leave it nil.
 	WriteRange func(w io.Writer, off, n int64) error
 }
 
 // Bytes returns the contents of an object that Get returned.
 func (o Object) Bytes() []byte {
-	var b bytes.Buffer
-	b.Grow(int(o.Size))
-	_ = o.WriteRange(&b, 0, o.Size)
+	b := bytes.NewBuffer(make([]byte, 0, o.Size))
+	_ = o.WriteRange(b, 0, o.Size)
 	return b.Bytes()
 }
 
 // Memory is a bucket whose objects can be changed, also by requests. The zero value is empty.
 type Memory struct {
-	changing sync.Mutex // held during a change and its watcher; guards the next two fields
+	changing sync.Mutex // held during a change and its watcher; guards the next three fields
 	uploads  map[string]*upload
 	watcher  func(key string)
+	usage    map[string]Usage // by top-level directory
 
 	mu         sync.Mutex
 	objects    []Object            // sorted by key
 	stored     int                 // the number of versions so far
 	noncurrent map[string][]Object // by key, oldest first; nil unless the bucket keeps versions
+	// deleteMarkers has the key of each delete in a bucket that keeps versions, until that key is written
+	// again. It is sorted.
+	deleteMarkers []string
 }
 
 func (m *Memory) searchLocked(key string) (int, bool) {
@@ -79,6 +86,17 @@ func (m *Memory) Watch(f func(key string)) {
 
 // Put creates or replaces an object. It keeps data. As in S3, the ETag depends only on the contents.
 func (m *Memory) Put(key string, data []byte) { m.PutWithHeader(key, data, nil) }
+
+// Create is like Put, but returns [origin.ErrChanged] if the key exists.
+func (m *Memory) Create(key string, data []byte) error {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	if _, exists := m.Get(key); exists {
+		return origin.ErrChanged
+	}
+	m.store(objectOf(key, data))
+	return nil
+}
 
 // PutWithHeader is like Put for an object with attributes.
 func (m *Memory) PutWithHeader(key string, data []byte, header http.Header) {
@@ -126,6 +144,8 @@ func (m *Memory) store(obj Object) {
 		m.objects[i] = obj
 	} else {
 		m.objects = slices.Insert(m.objects, i, obj)
+		first, end := m.deleteMarkersLocked(obj.Key, obj.Key+"\x00")
+		m.deleteMarkers = slices.Delete(m.deleteMarkers, first, end)
 	}
 	m.mu.Unlock()
 	if m.watcher != nil {
@@ -139,6 +159,10 @@ func (m *Memory) remove(key string) {
 	if found {
 		m.retireLocked(m.objects[i])
 		m.objects = slices.Delete(m.objects, i, i+1)
+	}
+	if m.noncurrent != nil {
+		position, _ := slices.BinarySearch(m.deleteMarkers, key)
+		m.deleteMarkers = slices.Insert(m.deleteMarkers, position, key)
 	}
 	m.mu.Unlock()
 	if found && m.watcher != nil {
@@ -171,6 +195,23 @@ func (m *Memory) List(from string) iter.Seq[Object] {
 			obj, ok = m.ceiling(obj.Key + "\x00")
 		}
 	}
+}
+
+// Contents returns the data of an object, or nil if there is none.
+func (m *Memory) Contents(key string) []byte {
+	obj, ok := m.Get(key)
+	if !ok {
+		return nil
+	}
+	return obj.Bytes()
+}
+
+// Keys returns the keys that have a prefix, in order.
+func (m *Memory) Keys(prefix string) (keys []string) {
+	for e := range entries(m, prefix, "", "") {
+		keys = append(keys, e.Key)
+	}
+	return keys
 }
 
 // Dir is a bucket of the regular files under a directory. Replace a file by renaming another.

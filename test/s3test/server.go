@@ -1,7 +1,10 @@
-// Package s3test is an S3 server for tests and benchmarks that injects faults.
+// Package s3test is a fake of S3 for tests and benchmarks that injects faults.
 //
-// It serves GetObject, HeadObject, GetObjectTagging, HeadBucket and ListObjects (both versions) with
-// path-style addressing, and does not verify signatures. A [Memory] bucket also accepts conditional
+// A [Memory] is a bucket. Programs reach it through a [Server]. Tests in virtual time, which cannot use
+// sockets, reach it through [Memory.Store], and inject their faults with a [Route].
+//
+// A Server serves GetObject, HeadObject, GetObjectTagging, HeadBucket and ListObjects (both versions)
+// with path-style addressing, and does not verify signatures. A Memory also accepts conditional
 // writes and deletes, copies and uploads, and can keep versions. Objects in the storage class GLACIER
 // cannot be read. Faults and counts belong to a [Server], and several servers can share a [Bucket]. To
 // break the origin for one node only, give each node its own server.

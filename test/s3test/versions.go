@@ -28,6 +28,21 @@ func (m *Memory) retireLocked(obj Object) {
 	}
 }
 
+// deleteMarkersLocked returns the positions of the delete markers whose keys are in [from, to).
+func (m *Memory) deleteMarkersLocked(from, to string) (first, end int) {
+	first, _ = slices.BinarySearch(m.deleteMarkers, from)
+	end, _ = slices.BinarySearch(m.deleteMarkers, to)
+	return first, max(first, end)
+}
+
+// countDeleteMarkers returns how many a listing of the keys with a prefix that follow after must skip.
+func (m *Memory) countDeleteMarkers(prefix, after string) int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	first, end := m.deleteMarkersLocked(max(prefix, after+"\x00"), prefix+"\xff")
+	return end - first
+}
+
 func (m *Memory) keepsVersions() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

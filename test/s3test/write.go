@@ -140,11 +140,7 @@ func (m *Memory) apply(r writeRequest) reply {
 	case r.query.Has("uploadId"):
 		return m.applyToUpload(r)
 	case r.method == http.MethodPost && r.query.Has("uploads"):
-		id := rand.Text()
-		if m.uploads == nil {
-			m.uploads = map[string]*upload{}
-		}
-		m.uploads[id] = &upload{key: r.key, header: r.attributes(), parts: map[int]Object{}}
+		id := m.createUpload(r.key, r.attributes())
 		if r.header.Get("X-Amz-Checksum-Algorithm") == "CRC32" {
 			m.uploads[id].checksums = map[int]string{}
 		}
@@ -155,7 +151,7 @@ func (m *Memory) apply(r writeRequest) reply {
 	case r.method == http.MethodPost:
 		return notImplemented
 	}
-	if refusal, ok := m.checkConditions(r); !ok {
+	if refusal, ok := m.checkHeaders(r); !ok {
 		return refusal
 	}
 	if r.method == http.MethodDelete {
@@ -171,13 +167,26 @@ func (m *Memory) apply(r writeRequest) reply {
 	return reply{status: http.StatusOK, etag: obj.ETag}
 }
 
-func (m *Memory) checkConditions(r writeRequest) (refusal reply, ok bool) {
-	current, exists := m.Get(r.key)
-	want := strings.Trim(r.header.Get("If-Match"), `"`)
+func (m *Memory) createUpload(key string, header http.Header) (id string) {
+	if m.uploads == nil {
+		m.uploads = map[string]*upload{}
+	}
+	id = rand.Text()
+	m.uploads[id] = &upload{key: key, header: header, parts: map[int]Object{}}
+	return id
+}
+
+func (m *Memory) checkHeaders(r writeRequest) (refusal reply, ok bool) {
+	return m.checkCondition(r.key, strings.Trim(r.header.Get("If-Match"), `"`), r.header.Get("If-None-Match") == "*")
+}
+
+// checkCondition reports whether a key has the ETag, if that is not empty, and is absent if it must be.
+func (m *Memory) checkCondition(key, etag string, absent bool) (refusal reply, ok bool) {
+	current, exists := m.Get(key)
 	switch {
-	case want != "" && !exists:
+	case etag != "" && !exists:
 		return noSuchKey, false
-	case want != "" && want != current.ETag, r.header.Get("If-None-Match") == "*" && exists:
+	case etag != "" && etag != current.ETag, absent && exists:
 		return preconditionFailed, false
 	}
 	return reply{}, true
@@ -241,10 +250,7 @@ func (m *Memory) copyPart(r writeRequest, u *upload, number int) reply {
 	if spec, ok := strings.CutPrefix(r.header.Get("X-Amz-Copy-Source-Range"), "bytes="); ok {
 		start, end = parseRange(spec, source.Size)
 	}
-	part := Object{
-		Size: end - start, ETag: etagOf(fmt.Append(nil, source.ETag, start, end)),
-		WriteRange: func(w io.Writer, off, n int64) error { return source.WriteRange(w, start+off, n) },
-	}
+	part := source.slice(start, end)
 	u.parts[number] = part
 	return reply{status: http.StatusOK, body: `<CopyPartResult><ETag>"` + part.ETag + `"</ETag></CopyPartResult>`}
 }
@@ -280,7 +286,7 @@ func (m *Memory) complete(r writeRequest, id string) reply {
 			return reply{status: http.StatusBadRequest, code: "InvalidPart"}
 		}
 	}
-	if refusal, ok := m.checkConditions(r); !ok {
+	if refusal, ok := m.checkHeaders(r); !ok {
 		return refusal
 	}
 	obj := concatenate(r.key, parts)
@@ -290,6 +296,15 @@ func (m *Memory) complete(r writeRequest, id string) reply {
 	return reply{
 		status: http.StatusOK,
 		body:   `<CompleteMultipartUploadResult><ETag>"` + obj.ETag + `"</ETag></CompleteMultipartUploadResult>`,
+	}
+}
+
+// slice returns a part that shares the bytes of o in [start, end).
+func (o Object) slice(start, end int64) Object {
+	return Object{
+		Size:       end - start,
+		ETag:       etagOf(fmt.Append(nil, o.ETag, start, end)),
+		WriteRange: func(w io.Writer, off, n int64) error { return o.WriteRange(w, start+off, n) },
 	}
 }
 

@@ -39,10 +39,10 @@ var dirs = []string{
 
 // A Bucket gives access to an origin behind the cluster's back.
 type Bucket interface {
-	// Set creates or replaces an object.
-	Set(key string, data []byte) error
-	// Remove deletes an object.
-	Remove(key string) error
+	// Put creates or replaces an object.
+	Put(key string, data []byte)
+	// Delete removes an object.
+	Delete(key string)
 	// Contents returns the data of an object, or nil if there is none.
 	Contents(key string) []byte
 }
@@ -192,7 +192,7 @@ func (r *run) fillBucket() {
 	for _, dir := range dirs {
 		for _, name := range []string{"fixed", writtenNames[0]} {
 			v := r.model.newVersion(absent)
-			require.NoError(r.t, r.cfg.Bucket.Set(dir+name, []byte(r.model.values[v])))
+			r.cfg.Bucket.Put(dir+name, []byte(r.model.values[v]))
 			r.model.store(dir+name, v)
 		}
 	}

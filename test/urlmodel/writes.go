@@ -28,11 +28,11 @@ func (r *run) changeBucket(ctx context.Context, key string) {
 	v := absent
 	if r.model.objects[key].latest() != absent && r.oneIn(3) {
 		r.logf("another program deletes /%s", key)
-		require.NoError(r.t, r.cfg.Bucket.Remove(key))
+		r.cfg.Bucket.Delete(key)
 	} else {
 		v = r.model.newVersion(absent)
 		r.logf("another program puts version %d of /%s", v, key)
-		require.NoError(r.t, r.cfg.Bucket.Set(key, []byte(r.model.values[v])))
+		r.cfg.Bucket.Put(key, []byte(r.model.values[v]))
 	}
 	r.model.store(key, v)
 	r.written = append(r.written, key)
