@@ -275,8 +275,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Backup_Import_FullMethodName:        operators,
 	kvdv1.Backup_ImportCluster_FullMethodName: operators,
 
-	kvdv1.Operator_Shards_FullMethodName:  operators,
-	kvdv1.Operator_Explain_FullMethodName: readers,
+	kvdv1.Operator_Shards_FullMethodName: operators,
 
 	kvdv1.Integrity_Scrub_FullMethodName:       operators,
 	kvdv1.Integrity_PrepareHash_FullMethodName: operators,
@@ -594,8 +593,6 @@ func callMethod(
 		err = callBackup(ctx, kvdv1.NewBackupClient(conn), method, namespace, k)
 	case kvdv1.Operator_Shards_FullMethodName:
 		_, err = kvdv1.NewOperatorClient(conn).Shards(ctx, &kvdv1.ShardsRequest{})
-	case kvdv1.Operator_Explain_FullMethodName:
-		_, err = kvdv1.NewOperatorClient(conn).Explain(ctx, &kvdv1.ExplainRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.Integrity_Scrub_FullMethodName:
 		_, err = kvdv1.NewIntegrityClient(conn).Scrub(ctx, &kvdv1.ScrubRequest{})
 	case kvdv1.Integrity_PrepareHash_FullMethodName:

@@ -229,10 +229,7 @@ func TestCacheReadThrough(t *testing.T) {
 	_, err = r.ReadAt(part, layout.ChunkSize-10)
 	require.NoError(t, err)
 	require.Equal(t, randomValue(big)[layout.ChunkSize-10:][:20], part)
-	where, err := c.sdk.Locate(c.ctx, keys[0])
-	require.NoError(t, err)
-	require.Equal(t,
-		[]core.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
+	require.Equal(t, kvd.ChunkStats{Origin: 2}, c.sdk.Stats().Chunks, "a range fetches only its chunks")
 	all, err := io.ReadAll(r)
 	require.NoError(t, err)
 	require.Equal(t, randomValue(big), all)

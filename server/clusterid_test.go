@@ -48,7 +48,6 @@ func TestClusterIDBinding(t *testing.T) {
 				rejected(nil, data.GetMany(ctx, core.Items(key), nil)[0].Err)
 				rejected(data.Put(ctx, key, nil))
 				rejected(data.Delete(ctx, key))
-				rejected(data.Explain(ctx, key))
 				for item, err := range data.List(ctx, nil) {
 					rejected(item, err)
 				}

@@ -129,7 +129,6 @@ def test_reads(place, job, tmp_path):
     assert contents == dict.fromkeys(contents, run("aws", "s3", "cp", place.file, "-"))
     assert listings == dict.fromkeys(listings, aws_keys(place.data))
     assert json.loads(kvctl("stat", place.file, "-ojson"))["size"] == len(place.content)
-    assert place.data in kvctl("explain", place.file)
 
 
 def test_dataset_commands(place, job):

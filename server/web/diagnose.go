@@ -291,7 +291,7 @@ func findBottleneck(ns *namespaceView) bottleneck {
 	case ns.Rates[flowRPC] > slowShare*total:
 		return bottleneck{"rpc_bound", "reads over gRPC",
 			share(flowRPC) + " pass through the nodes' CPUs. Either the clients have no one-sided transport or " +
-				"the values are not in memory; kvctl explain KEY shows which."}
+				"the values are not in memory; kvctl get -v on the job's host shows which."}
 	}
 	return bottleneck{"kvd_bound", "kvd",
 		share(flowOneSided) + " are one-sided reads from memory. To read faster, use more workers or larger batches."}

@@ -14,9 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
-	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -161,99 +159,4 @@ func (c *cluster) shardsIgnoringStderr(t testing.TB, args ...string) (rows []sha
 	r.stderr = ""
 	decode(t, r, &rows)
 	return rows
-}
-
-type explainJSON struct {
-	Shard    uint32
-	Leader   uint64
-	Voters   []uint64
-	Get      string
-	Replicas []struct {
-		Node      uint64
-		Leader    bool
-		Transport string
-		Located   bool `json:"location_known"`
-		Stored    bool
-		Version   uint64
-		Resident  bool
-		Region    uint32
-		Length    uint32 `json:"object_bytes"`
-		Class     uint32 `json:"class_bytes"`
-		Reason    string
-		Detail    string
-	}
-}
-
-// TestExplain checks that kvctl explain reports each replica's transport, and either the key's
-// location or the reason that it is not in memory.
-func TestExplain(t *testing.T) {
-	testutil.Slow(t)
-	c := sharedNodes(t)
-	require.Zero(t, c.kvctl(t, "put", "explain/a", "value").code)
-	c.awaitConverged(t)
-	explain := func(args ...string) (x explainJSON) {
-		t.Helper()
-		decode(t, c.kvctl(t, append([]string{"-o", "json", "explain"}, args...)...), &x)
-		require.Len(t, x.Replicas, 3)
-		require.Equal(t, []uint64{1, 2, 3}, x.Voters)
-		return x
-	}
-	for _, transport := range []string{"shm", "tcp"} {
-		var x explainJSON
-		await(t, "the get is served via "+transport, func() error { // Gets use gRPC until the session is open.
-			if x = explain("explain/a", "--transport", transport); !strings.Contains(x.Get, "served via "+transport) {
-				return errors.New(x.Get)
-			}
-			return nil
-		})
-		for _, r := range x.Replicas {
-			require.True(t, r.Stored && r.Resident, r)
-			require.Empty(t, r.Reason)
-			require.Equal(t, transport, r.Transport)
-			require.Equal(t, r.Node == x.Leader, r.Leader)
-			require.Equal(t, r.Leader, r.Located, "only the location on the leader should be known")
-			require.Positive(t, r.Version)
-			require.Positive(t, r.Region)
-			require.GreaterOrEqual(t, r.Class, r.Length)
-		}
-	}
-	for _, r := range explain("explain/none").Replicas {
-		require.False(t, r.Stored || r.Resident)
-		require.Equal(t, "absent", r.Reason)
-	}
-	text := c.kvctl(t, "explain", "explain/a", "--transport", "grpc")
-	require.Zero(t, text.code, text.stderr)
-	for _, words := range []string{"gRPC is configured", "region", "block size", "(leader)", "version", "not known"} {
-		require.Contains(t, text.stdout, words)
-	}
-	c.kvctl(t, "explain", "").failed(t, 2, "empty")
-	c.kvctl(t, "-n", "nowhere", "explain", "x").failed(t, 3, "nowhere")
-
-	// Exceed the namespace's memory quota so that the first keys are evicted.
-	a := c.admin(t)
-	_, err := a.CreateNamespace(context.Background(), admin.NamespaceSpec{Name: "explain-small", MemoryQuota: 2 << 20})
-	require.NoError(t, err)
-	small := c.dial(t, func(cfg *core.Config) { cfg.Namespace = "explain-small" })
-	for i := range 200 {
-		_, err := small.Put(context.Background(), fmt.Appendf(nil, "k%03d", i), make([]byte, 100_000))
-		require.NoError(t, err)
-	}
-	c.awaitConverged(t)
-	gone := map[string]int{}
-	for i := range 5 {
-		for _, r := range explain("-n", "explain-small", "--transport", "grpc", fmt.Sprintf("k%03d", i)).Replicas {
-			require.True(t, r.Stored)
-			if !r.Leader {
-				require.False(t, r.Resident)
-			} else if !r.Resident {
-				gone[r.Reason]++
-				require.Contains(t, r.Detail, "bytes")
-			}
-		}
-	}
-	t.Logf("%v", gone)
-	require.NotEmpty(t, gone)
-	for why := range gone {
-		require.Contains(t, []string{"evicted", "memory_full", "evicted_or_memory_full"}, why)
-	}
 }

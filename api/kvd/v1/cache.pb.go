@@ -83,7 +83,7 @@ const (
 	FetchRequest_MODE_UNSPECIFIED FetchRequest_Mode = 0
 	FetchRequest_MODE_READ        FetchRequest_Mode = 1 // Cache the chunks and return them.
 	FetchRequest_MODE_WARM        FetchRequest_Mode = 3 // Cache the chunks without returning them. Only for Maintain.
-	FetchRequest_MODE_LOCATE      FetchRequest_Mode = 4 // Only report the tiers.
+	FetchRequest_MODE_LOCATE      FetchRequest_Mode = 4 // Only report the tiers. Only for Maintain.
 	// Return replicated chunks from the node's replicas, in any namespace. A chunk's key is its
 	// layout.ChunkKey and its size is its own.
 	FetchRequest_MODE_READ_REPLICATED FetchRequest_Mode = 6

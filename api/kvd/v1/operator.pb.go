@@ -376,182 +376,11 @@ func (x *ReplicaProgress) GetSnapshot() bool {
 	return false
 }
 
-type ExplainRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainRequest) Reset() {
-	*x = ExplainRequest{}
-	mi := &file_kvd_v1_operator_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainRequest) ProtoMessage() {}
-
-func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_operator_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
-func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_operator_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *ExplainRequest) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *ExplainRequest) GetKey() []byte {
-	if x != nil {
-		return x.Key
-	}
-	return nil
-}
-
-type ExplainResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Replica *ShardReplica          `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"` // Unset if the node has no replica of the key's shard.
-	// The key's state in the storage engine.
-	Stored        bool   `protobuf:"varint,4,opt,name=stored,proto3" json:"stored,omitempty"`
-	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
-	ValueBytes    uint64 `protobuf:"varint,6,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
-	ExpiresUnixMs int64  `protobuf:"varint,7,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
-	// The key's state in memory, as seen by one-sided reads.
-	Location   *Location `protobuf:"bytes,8,opt,name=location,proto3" json:"location,omitempty"`                        // Unset if the value is not resident.
-	ClassBytes uint32    `protobuf:"varint,9,opt,name=class_bytes,json=classBytes,proto3" json:"class_bytes,omitempty"` // Block size of the object's size class.
-	LayoutGen  uint64    `protobuf:"varint,10,opt,name=layout_gen,json=layoutGen,proto3" json:"layout_gen,omitempty"`
-	// Why the value is not resident, as a machine-readable code and a human-readable explanation.
-	Reason        string `protobuf:"bytes,11,opt,name=reason,proto3" json:"reason,omitempty"`
-	Detail        string `protobuf:"bytes,12,opt,name=detail,proto3" json:"detail,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainResponse) Reset() {
-	*x = ExplainResponse{}
-	mi := &file_kvd_v1_operator_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainResponse) ProtoMessage() {}
-
-func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_operator_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
-func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_operator_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *ExplainResponse) GetReplica() *ShardReplica {
-	if x != nil {
-		return x.Replica
-	}
-	return nil
-}
-
-func (x *ExplainResponse) GetStored() bool {
-	if x != nil {
-		return x.Stored
-	}
-	return false
-}
-
-func (x *ExplainResponse) GetVersion() uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
-}
-
-func (x *ExplainResponse) GetValueBytes() uint64 {
-	if x != nil {
-		return x.ValueBytes
-	}
-	return 0
-}
-
-func (x *ExplainResponse) GetExpiresUnixMs() int64 {
-	if x != nil {
-		return x.ExpiresUnixMs
-	}
-	return 0
-}
-
-func (x *ExplainResponse) GetLocation() *Location {
-	if x != nil {
-		return x.Location
-	}
-	return nil
-}
-
-func (x *ExplainResponse) GetClassBytes() uint32 {
-	if x != nil {
-		return x.ClassBytes
-	}
-	return 0
-}
-
-func (x *ExplainResponse) GetLayoutGen() uint64 {
-	if x != nil {
-		return x.LayoutGen
-	}
-	return 0
-}
-
-func (x *ExplainResponse) GetReason() string {
-	if x != nil {
-		return x.Reason
-	}
-	return ""
-}
-
-func (x *ExplainResponse) GetDetail() string {
-	if x != nil {
-		return x.Detail
-	}
-	return ""
-}
-
 var File_kvd_v1_operator_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvd/v1/operator.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"'\n" +
+	"\x15kvd/v1/operator.proto\x12\x06kvd.v1\"'\n" +
 	"\rShardsRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"B\n" +
 	"\x0eShardsResponse\x120\n" +
@@ -588,28 +417,9 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\x05match\x18\x02 \x01(\x04R\x05match\x12\x18\n" +
 	"\alearner\x18\x03 \x01(\bR\alearner\x12\x16\n" +
 	"\x06active\x18\x04 \x01(\bR\x06active\x12\x1a\n" +
-	"\bsnapshot\x18\x05 \x01(\bR\bsnapshot\"E\n" +
-	"\x0eExplainRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"\xda\x02\n" +
-	"\x0fExplainResponse\x12.\n" +
-	"\areplica\x18\x03 \x01(\v2\x14.kvd.v1.ShardReplicaR\areplica\x12\x16\n" +
-	"\x06stored\x18\x04 \x01(\bR\x06stored\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x1f\n" +
-	"\vvalue_bytes\x18\x06 \x01(\x04R\n" +
-	"valueBytes\x12&\n" +
-	"\x0fexpires_unix_ms\x18\a \x01(\x03R\rexpiresUnixMs\x12,\n" +
-	"\blocation\x18\b \x01(\v2\x10.kvd.v1.LocationR\blocation\x12\x1f\n" +
-	"\vclass_bytes\x18\t \x01(\rR\n" +
-	"classBytes\x12\x1d\n" +
-	"\n" +
-	"layout_gen\x18\n" +
-	" \x01(\x04R\tlayoutGen\x12\x16\n" +
-	"\x06reason\x18\v \x01(\tR\x06reason\x12\x16\n" +
-	"\x06detail\x18\f \x01(\tR\x06detail2\x7f\n" +
+	"\bsnapshot\x18\x05 \x01(\bR\bsnapshot2C\n" +
 	"\bOperator\x127\n" +
-	"\x06Shards\x12\x15.kvd.v1.ShardsRequest\x1a\x16.kvd.v1.ShardsResponse\x12:\n" +
-	"\aExplain\x12\x16.kvd.v1.ExplainRequest\x1a\x17.kvd.v1.ExplainResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x06Shards\x12\x15.kvd.v1.ShardsRequest\x1a\x16.kvd.v1.ShardsResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_operator_proto_rawDescOnce sync.Once
@@ -623,30 +433,23 @@ func file_kvd_v1_operator_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_operator_proto_rawDescData
 }
 
-var file_kvd_v1_operator_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_kvd_v1_operator_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_kvd_v1_operator_proto_goTypes = []any{
 	(*ShardsRequest)(nil),   // 0: kvd.v1.ShardsRequest
 	(*ShardsResponse)(nil),  // 1: kvd.v1.ShardsResponse
 	(*ShardReplica)(nil),    // 2: kvd.v1.ShardReplica
 	(*ReplicaProgress)(nil), // 3: kvd.v1.ReplicaProgress
-	(*ExplainRequest)(nil),  // 4: kvd.v1.ExplainRequest
-	(*ExplainResponse)(nil), // 5: kvd.v1.ExplainResponse
-	(*Location)(nil),        // 6: kvd.v1.Location
 }
 var file_kvd_v1_operator_proto_depIdxs = []int32{
 	2, // 0: kvd.v1.ShardsResponse.replicas:type_name -> kvd.v1.ShardReplica
 	3, // 1: kvd.v1.ShardReplica.followers:type_name -> kvd.v1.ReplicaProgress
-	2, // 2: kvd.v1.ExplainResponse.replica:type_name -> kvd.v1.ShardReplica
-	6, // 3: kvd.v1.ExplainResponse.location:type_name -> kvd.v1.Location
-	0, // 4: kvd.v1.Operator.Shards:input_type -> kvd.v1.ShardsRequest
-	4, // 5: kvd.v1.Operator.Explain:input_type -> kvd.v1.ExplainRequest
-	1, // 6: kvd.v1.Operator.Shards:output_type -> kvd.v1.ShardsResponse
-	5, // 7: kvd.v1.Operator.Explain:output_type -> kvd.v1.ExplainResponse
-	6, // [6:8] is the sub-list for method output_type
-	4, // [4:6] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	0, // 2: kvd.v1.Operator.Shards:input_type -> kvd.v1.ShardsRequest
+	1, // 3: kvd.v1.Operator.Shards:output_type -> kvd.v1.ShardsResponse
+	3, // [3:4] is the sub-list for method output_type
+	2, // [2:3] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_operator_proto_init() }
@@ -654,14 +457,13 @@ func file_kvd_v1_operator_proto_init() {
 	if File_kvd_v1_operator_proto != nil {
 		return
 	}
-	file_kvd_v1_kv_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_operator_proto_rawDesc), len(file_kvd_v1_operator_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

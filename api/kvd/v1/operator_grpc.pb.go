@@ -19,8 +19,7 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Operator_Shards_FullMethodName  = "/kvd.v1.Operator/Shards"
-	Operator_Explain_FullMethodName = "/kvd.v1.Operator/Explain"
+	Operator_Shards_FullMethodName = "/kvd.v1.Operator/Shards"
 )
 
 // OperatorClient is the client API for Operator service.
@@ -31,8 +30,6 @@ const (
 type OperatorClient interface {
 	// Shards describes this node's replicas, including follower progress for the shards it leads.
 	Shards(ctx context.Context, in *ShardsRequest, opts ...grpc.CallOption) (*ShardsResponse, error)
-	// Explain reports how this node stores a key. It reads local state, which may be stale.
-	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
 }
 
 type operatorClient struct {
@@ -53,16 +50,6 @@ func (c *operatorClient) Shards(ctx context.Context, in *ShardsRequest, opts ...
 	return out, nil
 }
 
-func (c *operatorClient) Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ExplainResponse)
-	err := c.cc.Invoke(ctx, Operator_Explain_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // OperatorServer is the server API for Operator service.
 // All implementations must embed UnimplementedOperatorServer
 // for forward compatibility.
@@ -71,8 +58,6 @@ func (c *operatorClient) Explain(ctx context.Context, in *ExplainRequest, opts .
 type OperatorServer interface {
 	// Shards describes this node's replicas, including follower progress for the shards it leads.
 	Shards(context.Context, *ShardsRequest) (*ShardsResponse, error)
-	// Explain reports how this node stores a key. It reads local state, which may be stale.
-	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
 	mustEmbedUnimplementedOperatorServer()
 }
 
@@ -85,9 +70,6 @@ type UnimplementedOperatorServer struct{}
 
 func (UnimplementedOperatorServer) Shards(context.Context, *ShardsRequest) (*ShardsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Shards not implemented")
-}
-func (UnimplementedOperatorServer) Explain(context.Context, *ExplainRequest) (*ExplainResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Explain not implemented")
 }
 func (UnimplementedOperatorServer) mustEmbedUnimplementedOperatorServer() {}
 func (UnimplementedOperatorServer) testEmbeddedByValue()                  {}
@@ -128,24 +110,6 @@ func _Operator_Shards_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Operator_Explain_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ExplainRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(OperatorServer).Explain(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Operator_Explain_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(OperatorServer).Explain(ctx, req.(*ExplainRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Operator_ServiceDesc is the grpc.ServiceDesc for Operator service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -156,10 +120,6 @@ var Operator_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Shards",
 			Handler:    _Operator_Shards_Handler,
-		},
-		{
-			MethodName: "Explain",
-			Handler:    _Operator_Explain_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

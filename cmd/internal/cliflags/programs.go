@@ -27,7 +27,7 @@ var (
 		Name: "kvctl",
 		Commands: []string{
 			"add", "apply", "backup", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
-			"drain", "dump", "evict", "explain", "flush", "get", "grant", "jobs", "load", "lock", "ls", "members",
+			"drain", "dump", "evict", "flush", "get", "grant", "jobs", "load", "lock", "ls", "members",
 			"mv", "namespace", "ns", "put", "rebalance", "resolve", "restore", "revisions",
 			"shards", "stat", "status", "tag", "token", "transfer", "wait", "warm",
 		},

@@ -44,3 +44,10 @@ func (c *Client) OpenConn(ctx context.Context, nodeID uint64) (*Conn, error) {
 	}
 	return layers.Cluster.OpenDiagConn(ctx, nodeID)
 }
+
+// ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
+func (c *Client) ShardOf(key []byte) uint32 {
+	namespace := c.objects.Info()
+	_, shard := namespace.HashKey(namespace.StoredKey(c.fullKey(key)))
+	return shard.ID
+}

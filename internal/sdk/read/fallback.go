@@ -164,9 +164,3 @@ func (rd *Reader) NoteLocation(
 		s.RefreshTableAsync(sh)
 	}
 }
-
-// HasLocation reports whether the key's location on the session's node is known.
-func (rd *Reader) HasLocation(h layout.KeyHash, s *session.Session) bool {
-	_, ok := rd.locations.Get(h, s.Epoch)
-	return ok
-}

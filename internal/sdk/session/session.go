@@ -105,19 +105,6 @@ func (s *Session) Latency() time.Duration { return time.Duration(s.latency.Load(
 // Replica returns what the session knows about its node's replica of a shard.
 func (s *Session) Replica(shard uint32) *Replica { return &s.replicas[shard] }
 
-// Skipped describes the preferred transports that the session does not use, each with its reason.
-func (s *Session) Skipped() []string {
-	var list []string
-	for _, p := range s.stillSkipped() {
-		why := p.why.String()
-		if p.text != "" {
-			why += " (" + p.text + ")"
-		}
-		list = append(list, s.c.transports.list[p.transport].name+": "+why)
-	}
-	return list
-}
-
 // stillSkipped returns s.skipped with the outcome of each transport's latest attempt. A connection that
 // is lost says little, and only the next attempt finds the cause.
 func (s *Session) stillSkipped() []skippedTransport {

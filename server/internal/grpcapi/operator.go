@@ -6,7 +6,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
 // operatorService implements kvdv1.OperatorServer.
@@ -17,15 +16,6 @@ type operatorService struct {
 
 func (s operatorService) Shards(_ context.Context, req *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
 	return &kvdv1.ShardsResponse{Replicas: s.describeReplicas(req.GetShards())}, nil
-}
-
-func (s operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
-	resp, err := s.backend().KV.Explain(ctx, auth.FromContext(ctx), req)
-	if err != nil {
-		return nil, err
-	}
-	resp.Replica = s.describeReplica(s.backend().KV.ShardOf(req.GetKey()))
-	return resp, nil
 }
 
 // describeReplicas describes the local replicas of the given shards, or all of them if shards is

@@ -162,8 +162,7 @@ var rules = map[string]rule{
 	kvdv1.Backup_ReadExport_FullMethodName:    {audience: operators, selfAdmitting: true},
 	kvdv1.Backup_Import_FullMethodName:        {audience: operators, selfAdmitting: true},
 
-	kvdv1.Operator_Shards_FullMethodName:  {audience: operators},
-	kvdv1.Operator_Explain_FullMethodName: {audience: clients, selfAdmitting: true},
+	kvdv1.Operator_Shards_FullMethodName: {audience: operators},
 
 	kvdv1.Integrity_Scrub_FullMethodName:       {audience: operators},
 	kvdv1.Integrity_PrepareHash_FullMethodName: {audience: operators},

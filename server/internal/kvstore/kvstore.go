@@ -292,7 +292,6 @@ func (s *Store) OpenKV(cfg KVConfig) {
 	s.KV = kv.New(kv.Config{
 		Shards:         s.Shards,
 		MaxInlineBytes: cfg.MaxInlineBytes,
-		ArenaBytes:     s.cfg.Arena.LimitBytes,
 		LockTTL:        cfg.LockTTL,
 		Stores:         cfg.Stores,
 		Namespaces:     s.cluster.Meta,

@@ -150,14 +150,8 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 		serve = serveStored
 	case kvdv1.FetchRequest_MODE_PREFETCH, kvdv1.FetchRequest_MODE_RELEASE:
 		return s.serveHint(stream, st, req)
-	case kvdv1.FetchRequest_MODE_LOCATE:
-		resp, err := s.maintain(ctx, st, backing, req)
-		if err != nil {
-			return err
-		}
-		return stream.Send(resp)
 	default:
-		return rpcerr.Invalid("only a job can warm or evict chunks")
+		return rpcerr.Invalid("only a job can warm, locate or evict chunks")
 	}
 
 	chunks, size, err := parseChunks(req, backing.identify)

@@ -36,7 +36,7 @@ func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*k
 	if err != nil {
 		return nil, err
 	}
-	return s.maintain(ctx, st, st, req)
+	return s.maintain(ctx, st, req)
 }
 
 // serveHint serves a client's request to prefetch or release chunks.
@@ -59,7 +59,7 @@ func (s *Service) applyHint(ctx context.Context, st *store, req *kvdv1.FetchRequ
 	}
 	owned := st.owned()
 	if !slices.ContainsFunc(wanted, func(c *chunk) bool { return !owned(st.placement(c)) }) {
-		return s.maintain(ctx, st, st, req)
+		return s.maintain(ctx, st, req)
 	}
 	release, err := s.admit(ctx, len(wanted), 0)
 	if err != nil {
@@ -85,10 +85,8 @@ func (s *Service) applyHint(ctx context.Context, st *store, req *kvdv1.FetchRequ
 }
 
 // maintain serves a request in one of the modes that return no data.
-func (s *Service) maintain(
-	ctx context.Context, st *store, backing backingStore, req *kvdv1.FetchRequest,
-) (*kvdv1.FetchResponse, error) {
-	wanted, _, err := parseChunks(req, backing.identify)
+func (s *Service) maintain(ctx context.Context, st *store, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	wanted, _, err := parseChunks(req, st.identify)
 	if err != nil {
 		return nil, err
 	}
@@ -99,7 +97,7 @@ func (s *Service) maintain(
 	resp := &kvdv1.FetchResponse{Done: true, Table: st.table()}
 	for _, c := range wanted {
 		resp.Results = append(resp.Results, &c.result)
-		c.result.Tier = backing.locate(c)
+		c.result.Tier = st.locate(c)
 	}
 	release()
 	switch req.GetMode() {

@@ -33,8 +33,6 @@ type backingStore interface {
 	// identify sets a chunk's size and cache key from a request. It returns false if the request is
 	// invalid.
 	identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool
-	// locate returns where this node would get a chunk, such as from its memory or its disk.
-	locate(c *chunk) kvdv1.Tier
 	// readLocal sets the results of the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
 	// loadAsOwner is the [loadFunc] of the chunks' owner. It gets them from the origin or, for

@@ -80,14 +80,6 @@ func (w writeBackChunks) copyOf(c *chunk) Copy {
 	return w.pieces.Copy(w.store.namespace, c.peerRequest())
 }
 
-func (w writeBackChunks) locate(c *chunk) kvdv1.Tier {
-	tier := w.store.locate(c)
-	if tier == kvdv1.Tier_TIER_ORIGIN && w.copyOf(c).Exists() {
-		return kvdv1.Tier_TIER_DISK
-	}
-	return tier
-}
-
 func (w writeBackChunks) readLocal(ctx context.Context, wanted []*chunk, r *reply) {
 	var onDisk []*chunk
 	for _, c := range wanted {

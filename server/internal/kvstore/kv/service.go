@@ -120,7 +120,6 @@ type Config struct {
 	Shards *Shards
 
 	MaxInlineBytes int
-	ArenaBytes     uint64
 	// LockTTL is how long a client's file locks are protected if it does not renew its lease.
 	LockTTL time.Duration
 	// Stores are the configured object stores, which limit the length of names in writable

@@ -142,7 +142,6 @@ func TestDirectCallsAreChecked(t *testing.T) {
 			"Put":        errOf(f.Put(ctx, p, &kvdv1.PutRequest{NamespaceId: 1, Key: key})),
 			"Delete":     errOf(f.Delete(ctx, p, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})),
 			"OpenWriter": errOf(f.OpenWriter(ctx, p, &kvdv1.OpenWriterRequest{Shard: 1})),
-			"Explain":    errOf(f.Explain(ctx, p, &kvdv1.ExplainRequest{NamespaceId: 1, Key: key})),
 			"Import":     errOf(f.Import(ctx, p, &kvdv1.ImportRequest{})),
 		} {
 			require.Equal(t, want, rpcerr.ReasonOf(err), "%s: %v", name, err)
