@@ -36,8 +36,8 @@ var layers = map[string][]string{
 	"server/internal/grpcapi":    {"activity"},
 
 	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
-	"internal/sdk": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
-		"listing", "blob", "revision", "object", "core", "promstats", "clienttest", "sessiontest"},
+	"internal/sdk": {"conn", "leader", "session", "owner", "poll", "lock", "read", "write", "chunk",
+		"blob", "revision", "object", "core", "promstats", "clienttest", "sessiontest"},
 }
 
 // base may be imported by any package, so its packages import only each other.

@@ -8,9 +8,7 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/sdk/listing"
 	"github.com/kvd-io/kvd/internal/sdk/read"
-	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
 // listPageSize is the number of items that one request asks a node for.
@@ -115,12 +113,6 @@ func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item)
 		}
 		req.StartAfter = page.GetLastKey()
 	}
-}
-
-func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
-	ctx, cancel := cluster.WithDeadline(ctx)
-	defer cancel()
-	return listing.ReadPage(ctx, cluster, req)
 }
 
 // filter removes from a page the markers that q does not ask for.

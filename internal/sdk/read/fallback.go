@@ -9,7 +9,6 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/internal/sdk/loccache"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -153,7 +152,7 @@ func (rd *Reader) NoteLocation(
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return
 	}
-	rd.locations.Put(h, s.Epoch, loccache.Location{
+	rd.locations.Put(h, s.Epoch, location{
 		Place:   at,
 		Length:  l.GetLength(),
 		Version: version,

@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/internal/sdk/loccache"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -278,12 +277,12 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 // A server-side lookup takes one round trip, like the READ of a current location, whereas an outdated
 // location takes two. Lookups are therefore better while other clients overwrite the keys. Otherwise
 // READs are, because concurrent gets send them as one request.
-func (r *readCall) prefersKey(s *session.Session, loc loccache.Location) bool {
+func (r *readCall) prefersKey(s *session.Session, loc location) bool {
 	return s.Query != nil && loc.Length <= defaultQueryResponse-layout.AnswerHeaderSize && r.byKey.Load() > 0
 }
 
 // attemptByKey looks the key up, and notes whether its known location would have served.
-func (r *readCall) attemptByKey(rt *session.Route, loc loccache.Location) verdict {
+func (r *readCall) attemptByKey(rt *session.Route, loc location) verdict {
 	v := r.attemptCold(rt)
 	switch {
 	case v == present && r.object.Version == loc.Version:
@@ -430,7 +429,7 @@ func (r *readCall) countGet(s *session.Session) { r.count.gets[r.Consistency][s.
 // seen.
 func (r *readCall) noteObjectLocation(s *session.Session, at layout.Place, gen uint64) {
 	s.PrefetchRegion(at)
-	r.locations.Put(r.g.hash, s.Epoch, loccache.Location{
+	r.locations.Put(r.g.hash, s.Epoch, location{
 		Place: at, Length: uint32(r.object.Size()),
 		Version: r.object.Version, Gen: gen,
 	})

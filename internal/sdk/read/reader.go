@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/sdk/loccache"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -106,7 +105,7 @@ type Config struct {
 type Reader struct {
 	cluster   *session.Cluster
 	hedgeMin  time.Duration
-	locations *loccache.Cache
+	locations *locationCache
 	scheduler batchScheduler
 	getStates sync.Pool // of *getState
 	count     counters
@@ -118,7 +117,7 @@ type Reader struct {
 
 // NewReader returns a Reader that can be used until the cluster is closed.
 func NewReader(cluster *session.Cluster, cfg Config) *Reader {
-	rd := &Reader{cluster: cluster, hedgeMin: cfg.HedgeMin, locations: loccache.New(cfg.MaxLocations)}
+	rd := &Reader{cluster: cluster, hedgeMin: cfg.HedgeMin, locations: newLocationCache(cfg.MaxLocations)}
 	rd.getStates.New = func() any { return newGetState(rd) }
 	return rd
 }

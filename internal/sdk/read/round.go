@@ -9,7 +9,6 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
-	"github.com/kvd-io/kvd/internal/sdk/loccache"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -559,7 +558,7 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	s.NoteBytes(len(o.Value))
 	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
 	if it.version == 0 && !s.Sync {
-		r.locations.Put(it.hash, s.Epoch, loccache.Location{
+		r.locations.Put(it.hash, s.Epoch, location{
 			Place:   it.at,
 			Length:  uint32(o.Size()),
 			Version: o.Version,
@@ -578,7 +577,7 @@ func (r *round) giveUp(it *roundItem) {
 	r.pack.Cancel(&r.results[it.index])
 	r.results[it.index] = Result{}
 	if it.sh.invalid == reasonNone && it.version != 0 {
-		r.locations.Remove(it.hash, it.sh.node.Session.Epoch, loccache.Location{Version: it.version, Gen: it.gen})
+		r.locations.Remove(it.hash, it.sh.node.Session.Epoch, location{Version: it.version, Gen: it.gen})
 	}
 	r.reschedule(it)
 }

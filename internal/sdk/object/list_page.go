@@ -1,9 +1,4 @@
-// Package listing reads pages of a namespace's keys with one request per node.
-//
-// Keys are hashed to shards, so every page involves every shard. Each node merges the shards that it
-// is asked for, and this package merges the nodes' pages. Nothing but the last key carries over from
-// one page to the next, so a change of leaders affects only the page that it interrupts.
-package listing
+package object
 
 import (
 	"bytes"
@@ -18,9 +13,15 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
-// ReadPage returns the next page of req.Shards, or of all shards if that is empty. It may have more than
-// req.Limit items, since each node sends that many. ctx must have a deadline.
-func ReadPage(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+// readShards returns the next page of req.Shards, or of all shards if that is empty, with one request
+// per node. It may have more than req.Limit items, since each node sends that many.
+//
+// Keys are hashed to shards, so every page involves every shard. Each node merges the shards that it
+// is asked for, and mergePages merges the nodes' pages. Nothing but the last key carries over from
+// one page to the next, so a change of leaders affects only the page that it interrupts.
+func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+	ctx, cancel := cluster.WithDeadline(ctx)
+	defer cancel()
 	pending := req.GetShards()
 	if len(pending) == 0 {
 		for i := range cluster.Namespace().Shards {
@@ -45,21 +46,21 @@ func ReadPage(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequ
 		}
 		slices.Sort(pending) // as nodes require
 	}
-	return merge(pages), nil
+	return mergePages(pages), nil
 }
 
-// A group is a set of shards that are routed to one node. Its request follows the leader of the first
+// A shardGroup is a set of shards that are routed to one node. Its request follows the leader of the first
 // shard, and asks every node on the way for all shards that are still unread.
-type group struct {
+type shardGroup struct {
 	call   session.LeaderCall
 	req    *kvdv1.ListRequest
 	unread []uint32
 	pages  []*kvdv1.ListResponse
 }
 
-func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint32) []*group {
-	var groups []*group
-	byNode := map[*session.Node]*group{}
+func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint32) []*shardGroup {
+	var groups []*shardGroup
+	byNode := map[*session.Node]*shardGroup{}
 	for _, shard := range shards {
 		call := session.LeaderCall{
 			Cluster:    cluster,
@@ -70,7 +71,7 @@ func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint
 		node := call.Node(0)
 		g := byNode[node]
 		if g == nil {
-			g = &group{call: call, req: req}
+			g = &shardGroup{call: call, req: req}
 			byNode[node] = g
 			groups = append(groups, g)
 		}
@@ -80,7 +81,7 @@ func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint
 }
 
 // read asks one node for the unread shards, and returns the error of the first.
-func (g *group) read(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+func (g *shardGroup) read(ctx context.Context, _ *session.Node, r *conn.Remote) error {
 	req := proto.CloneOf(g.req)
 	req.Shards = g.unread
 	page, err := r.KV.List(ctx, req)
@@ -106,12 +107,12 @@ func (g *group) read(ctx context.Context, _ *session.Node, r *conn.Remote) error
 	return first
 }
 
-// merge combines pages of disjoint sets of shards that start at the same key.
+// mergePages combines pages of disjoint sets of shards that start at the same key.
 //
 // The result ends where the first unfinished page does, because that page's shards may have further
 // keys before the other pages' remaining items. Those are dropped and read again with the next page.
 // If the nodes lead similar numbers of shards, their pages end close together and little is dropped.
-func merge(pages []*kvdv1.ListResponse) *kvdv1.ListResponse {
+func mergePages(pages []*kvdv1.ListResponse) *kvdv1.ListResponse {
 	merged := &kvdv1.ListResponse{}
 	for _, p := range pages {
 		if p.GetMore() && (!merged.More || bytes.Compare(p.GetLastKey(), merged.LastKey) < 0) {
@@ -127,12 +128,14 @@ func merge(pages []*kvdv1.ListResponse) *kvdv1.ListResponse {
 			merged.Items = append(merged.Items, it)
 		}
 	}
-	slices.SortFunc(merged.Items, compareKeys)
+	slices.SortFunc(merged.Items, compareListedKeys)
 	// Several nodes can report the same common prefix.
 	merged.Items = slices.CompactFunc(merged.Items, func(a, b *kvdv1.ListResponse_Item) bool {
-		return compareKeys(a, b) == 0
+		return compareListedKeys(a, b) == 0
 	})
 	return merged
 }
 
-func compareKeys(a, b *kvdv1.ListResponse_Item) int { return bytes.Compare(a.GetKey(), b.GetKey()) }
+func compareListedKeys(a, b *kvdv1.ListResponse_Item) int {
+	return bytes.Compare(a.GetKey(), b.GetKey())
+}

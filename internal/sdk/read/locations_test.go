@@ -1,4 +1,4 @@
-package loccache
+package read
 
 import (
 	"math/rand/v2"
@@ -10,11 +10,11 @@ import (
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
-func TestCache(t *testing.T) {
-	c := New(1024)
+func TestLocationCache(t *testing.T) {
+	c := newLocationCache(1024)
 	h := layout.KeyHash{Lo: 1, Hi: 2}
-	at := func(version, gen uint64) Location {
-		return Location{Place: layout.Place{Region: 3, Offset: 64}, Length: 100, Version: version, Gen: gen}
+	at := func(version, gen uint64) location {
+		return location{Place: layout.Place{Region: 3, Offset: 64}, Length: 100, Version: version, Gen: gen}
 	}
 	_, ok := c.Get(h, 1)
 	require.False(t, ok)
@@ -41,7 +41,7 @@ func TestCache(t *testing.T) {
 	_, ok = c.Get(h, 1)
 	require.False(t, ok)
 
-	none := New(-1)
+	none := newLocationCache(-1)
 	none.Put(h, 1, at(5, 1))
 	none.Remove(h, 1, at(5, 1))
 	_, ok = none.Get(h, 1)
@@ -49,20 +49,20 @@ func TestCache(t *testing.T) {
 }
 
 // The cache returns only the latest location for a key and retains most of the keys that fit.
-func TestCacheAgainstMap(t *testing.T) {
+func TestLocationCacheAgainstMap(t *testing.T) {
 	seed := testutil.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
-	c := New(4096)
-	model := map[layout.KeyHash]Location{}
+	c := newLocationCache(4096)
+	model := map[layout.KeyHash]location{}
 	for i := range uint64(20000) {
 		h := layout.HashKey(seed, []byte{byte(r.IntN(8)), byte(r.IntN(256))})
-		l := Location{Place: layout.Place{Region: 1, Offset: i * 8}, Length: 64, Version: i + 1, Gen: 1}
+		l := location{Place: layout.Place{Region: 1, Offset: i * 8}, Length: 64, Version: i + 1, Gen: 1}
 		c.Put(h, 1, l)
 		model[h] = l
 	}
 	kept, keys := 0, map[uint64]int{}
 	for h, want := range model {
-		keys[mix(h.Hi, 1)%(cacheShards*c.setsPerShard)]++
+		keys[setHash(h.Hi, 1)%(cacheShards*c.setsPerShard)]++
 		if got, ok := c.Get(h, 1); ok {
 			kept++
 			require.Equal(t, want, got)
@@ -77,12 +77,12 @@ func TestCacheAgainstMap(t *testing.T) {
 	require.Greater(t, kept, len(model)*95/100)
 }
 
-func TestCacheSize(t *testing.T) {
+func TestLocationCacheSize(t *testing.T) {
 	const keys = 300_000
 	for capacity, limit := range map[int]int{1 << 12: 1 << 12, 1 << 26: 4 * keys} {
-		c, size := New(capacity), 0
+		c, size := newLocationCache(capacity), 0
 		for i := range uint64(keys) {
-			c.Put(layout.KeyHash{Hi: i}, 1, Location{})
+			c.Put(layout.KeyHash{Hi: i}, 1, location{})
 		}
 		for i := range c.shards {
 			size += len(c.shards[i].mu.entries)

@@ -1,6 +1,4 @@
-// Package loccache caches the addresses of objects in server memory, so that repeated gets of a key
-// can skip the index lookup.
-package loccache
+package read
 
 import (
 	"sync"
@@ -8,9 +6,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Location is the last known address of an object on a node. It is only a hint: the reader must
+// A location is the last known address of an object on a node. It is only a hint: the reader must
 // validate both the object and the layout generation.
-type Location struct {
+type location struct {
 	Place   layout.Place
 	Length  uint32 // bytes of header, key and value
 	Version uint64
@@ -26,8 +24,8 @@ const (
 	smallShard = 4096
 )
 
-// entry contains no pointers, so the garbage collector does not scan the cache.
-type entry struct {
+// cacheEntry contains no pointers, so the garbage collector does not scan the cache.
+type cacheEntry struct {
 	lo, hi  uint64
 	offset  uint64
 	version uint64
@@ -38,12 +36,13 @@ type entry struct {
 	used    bool // CLOCK reference bit
 }
 
-// Cache is a set-associative cache with CLOCK eviction that grows on demand up to its capacity. It
-// is safe for concurrent use.
+// A locationCache remembers locations, so that repeated gets of a key can skip the index lookup. It is
+// a set-associative cache with CLOCK eviction that grows on demand up to its capacity. It is safe for
+// concurrent use.
 //
 // Entries are keyed by key hash and epoch, a nonzero number that identifies one boot of one node.
 // Epochs are never reused, so a node restart invalidates all of that node's entries at once.
-type Cache struct {
+type locationCache struct {
 	setsPerShard uint64 // upper limit; a power of two, or zero if the cache is disabled
 	shards       [cacheShards]cacheShard
 }
@@ -51,17 +50,17 @@ type Cache struct {
 type cacheShard struct {
 	mu struct {
 		sync.Mutex
-		entries []entry // allocated on first insertion
-		count   int     // number of entries in use
+		entries []cacheEntry // allocated on first insertion
+		count   int          // number of entries in use
 		hand    uint8
 	}
 	_ [64]byte // prevents false sharing
 }
 
-// New returns a Cache with at least the given capacity. If the capacity is not positive, the Cache
-// stores nothing.
-func New(entries int) *Cache {
-	c := &Cache{}
+// newLocationCache returns a locationCache with at least the given capacity. If the capacity is not
+// positive, the cache stores nothing.
+func newLocationCache(entries int) *locationCache {
+	c := &locationCache{}
 	if entries <= 0 {
 		return c
 	}
@@ -72,31 +71,31 @@ func New(entries int) *Cache {
 	return c
 }
 
-// mix returns the number that selects a key's cache shard and set. It includes the epoch, so that
+// setHash returns the number that selects a key's cache shard and set. It includes the epoch, so that
 // the locations of one key on different nodes do not compete for the same set.
-func mix(hi uint64, epoch uint32) uint64 {
+func setHash(hi uint64, epoch uint32) uint64 {
 	x := (hi ^ uint64(epoch)*0x9e3779b97f4a7c15) * 0xff51afd7ed558ccd
 	return x ^ x>>32
 }
 
-func (c *Cache) lock(h layout.KeyHash, epoch uint32) *cacheShard {
-	s := &c.shards[mix(h.Hi, epoch)%cacheShards]
+func (c *locationCache) lock(h layout.KeyHash, epoch uint32) *cacheShard {
+	s := &c.shards[setHash(h.Hi, epoch)%cacheShards]
 	s.mu.Lock()
 	return s
 }
 
-func (s *cacheShard) setLocked(hi uint64, epoch uint32) []entry {
+func (s *cacheShard) setLocked(hi uint64, epoch uint32) []cacheEntry {
 	sets := uint64(len(s.mu.entries) / cacheWays)
 	if sets == 0 {
 		return nil
 	}
-	return s.mu.entries[(mix(hi, epoch)/cacheShards&(sets-1))*cacheWays:][:cacheWays]
+	return s.mu.entries[(setHash(hi, epoch)/cacheShards&(sets-1))*cacheWays:][:cacheWays]
 }
 
-// find returns the entry of set with the given key, or nil. Both find and findEmpty start at a
+// findEntry returns the entry of set with the given key, or nil. Both findEntry and findEmpty start at a
 // position derived from the key, so that a hit usually touches only one of the set's CPU cache
 // lines.
-func find(set []entry, h layout.KeyHash, epoch uint32) *entry {
+func findEntry(set []cacheEntry, h layout.KeyHash, epoch uint32) *cacheEntry {
 	for i := range uint64(len(set)) {
 		if e := &set[(h.Hi+i)%cacheWays]; e.hi == h.Hi && e.lo == h.Lo && e.epoch == epoch {
 			return e
@@ -105,7 +104,7 @@ func find(set []entry, h layout.KeyHash, epoch uint32) *entry {
 	return nil
 }
 
-func findEmpty(set []entry, hi uint64) *entry {
+func findEmpty(set []cacheEntry, hi uint64) *cacheEntry {
 	for i := range uint64(len(set)) {
 		if e := &set[(hi+i)%cacheWays]; e.epoch == 0 {
 			return e
@@ -115,34 +114,34 @@ func findEmpty(set []entry, hi uint64) *entry {
 }
 
 // Get returns the key's known location.
-func (c *Cache) Get(h layout.KeyHash, epoch uint32) (Location, bool) {
+func (c *locationCache) Get(h layout.KeyHash, epoch uint32) (location, bool) {
 	s := c.lock(h, epoch)
 	defer s.mu.Unlock()
-	e := find(s.setLocked(h.Hi, epoch), h, epoch)
+	e := findEntry(s.setLocked(h.Hi, epoch), h, epoch)
 	if e == nil {
-		return Location{}, false
+		return location{}, false
 	}
 	e.used = true
-	return Location{
+	return location{
 		Place: layout.Place{Region: e.region, Offset: e.offset}, Length: e.length,
 		Version: e.version, Gen: e.gen,
 	}, true
 }
 
 // Put stores l unless a newer location is known, which happens when responses arrive out of order.
-func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
+func (c *locationCache) Put(h layout.KeyHash, epoch uint32, l location) {
 	if c.setsPerShard == 0 {
 		return
 	}
 	s := c.lock(h, epoch)
 	defer s.mu.Unlock()
-	e := find(s.setLocked(h.Hi, epoch), h, epoch)
+	e := findEntry(s.setLocked(h.Hi, epoch), h, epoch)
 	if e == nil {
 		e = s.allocLocked(h.Hi, epoch, int(c.setsPerShard)*cacheWays)
 	} else if e.gen > l.Gen || (e.gen == l.Gen && e.version > l.Version) {
 		return
 	}
-	*e = entry{
+	*e = cacheEntry{
 		lo:      h.Lo,
 		hi:      h.Hi,
 		offset:  l.Place.Offset,
@@ -157,7 +156,7 @@ func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 
 // allocLocked returns an entry for a new key. If the key's set is full, it either evicts an entry
 // or grows the cache shard. The limit parameter is the maximum number of entries in that shard.
-func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *entry {
+func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *cacheEntry {
 	set := s.setLocked(hi, epoch)
 	if e := findEmpty(set, hi); e != nil {
 		s.mu.count++
@@ -180,7 +179,7 @@ func (s *cacheShard) allocLocked(hi uint64, epoch uint32, limit int) *entry {
 // growLocked doubles the cache shard by splitting each set in two, so no entry has to be evicted.
 func (s *cacheShard) growLocked() {
 	old := s.mu.entries
-	s.mu.entries = make([]entry, max(2*len(old), cacheWays))
+	s.mu.entries = make([]cacheEntry, max(2*len(old), cacheWays))
 	for _, e := range old {
 		if e.epoch != 0 {
 			*findEmpty(s.setLocked(e.hi, e.epoch), e.hi) = e
@@ -189,11 +188,11 @@ func (s *cacheShard) growLocked() {
 }
 
 // Remove deletes the key's entry if it still has the version and generation of l.
-func (c *Cache) Remove(h layout.KeyHash, epoch uint32, l Location) {
+func (c *locationCache) Remove(h layout.KeyHash, epoch uint32, l location) {
 	s := c.lock(h, epoch)
 	defer s.mu.Unlock()
-	if e := find(s.setLocked(h.Hi, epoch), h, epoch); e != nil && e.version == l.Version && e.gen == l.Gen {
-		*e = entry{}
+	if e := findEntry(s.setLocked(h.Hi, epoch), h, epoch); e != nil && e.version == l.Version && e.gen == l.Gen {
+		*e = cacheEntry{}
 		s.mu.count--
 	}
 }

@@ -1,4 +1,4 @@
-package listing
+package object
 
 import (
 	"context"
@@ -18,12 +18,12 @@ import (
 )
 
 const (
-	testShards = 32
-	testNodes  = 3
+	listedShards = 32
+	listedNodes  = 3
 )
 
-func start(t *testing.T, keys int) (*clienttest.Cluster, *session.Cluster, []string) {
-	fake := clienttest.NewCluster(t, clienttest.Options{Nodes: testNodes, Shards: testShards})
+func startListing(t *testing.T, keys int) (*clienttest.Cluster, *session.Cluster, []string) {
+	fake := clienttest.NewCluster(t, clienttest.Options{Nodes: listedNodes, Shards: listedShards})
 	cluster := sessiontest.Dial(t, sessiontest.Config(fake, &clienttest.Net{Cluster: fake, Transport: "fake"}))
 	sessiontest.AwaitSessions(t, cluster, fake)
 	var names []string
@@ -34,13 +34,13 @@ func start(t *testing.T, keys int) (*clienttest.Cluster, *session.Cluster, []str
 	return fake, cluster, names
 }
 
-func TestReadPageWhileLeadersMove(t *testing.T) {
+func TestReadShardsWhileLeadersMove(t *testing.T) {
 	for _, limit := range []uint32{1, 3} {
 		testutil.Bubble(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			rng := rand.New(rand.NewPCG(1, uint64(limit)))
-			fake, cluster, keys := start(t, 100)
+			fake, cluster, keys := startListing(t, 100)
 			req := &kvdv1.ListRequest{Limit: limit}
 			var got []string
 			for n := 0; ; n++ {
@@ -48,13 +48,13 @@ func TestReadPageWhileLeadersMove(t *testing.T) {
 				fake.Locked(func() {
 					fake.Lists = 0
 					for i := 0; moves && i < 5; i++ {
-						shard := 1 + rng.Uint32N(testShards)
-						fake.Elect(shard, 1+rng.Uint64N(testNodes), fake.Term[shard]+1)
+						shard := 1 + rng.Uint32N(listedShards)
+						fake.Elect(shard, 1+rng.Uint64N(listedNodes), fake.Term[shard]+1)
 					}
 				})
-				page, err := ReadPage(ctx, cluster, req)
+				page, err := readShards(ctx, cluster, req)
 				require.NoError(t, err)
-				maxCalls := testNodes
+				maxCalls := listedNodes
 				if moves {
 					maxCalls *= 3 // only the page that meets the change pays for it
 				}
@@ -73,19 +73,19 @@ func TestReadPageWhileLeadersMove(t *testing.T) {
 	}
 }
 
-func TestReadPageNeedsEveryShard(t *testing.T) {
+func TestReadShardsNeedsEveryShard(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		fake, cluster, _ := start(t, 100)
+		fake, cluster, _ := startListing(t, 100)
 		fake.Locked(func() { fake.Elect(7, 2, 9) })
 		fake.Nodes[1].Kill()
-		_, err := ReadPage(ctx, cluster, &kvdv1.ListRequest{Limit: 10})
+		_, err := readShards(ctx, cluster, &kvdv1.ListRequest{Limit: 10})
 		require.ErrorIs(t, err, kvd.ErrUnavailable)
 	})
 }
 
-func TestMerge(t *testing.T) {
+func TestMergePages(t *testing.T) {
 	page := func(lastKey string, keys ...string) *kvdv1.ListResponse {
 		p := &kvdv1.ListResponse{More: lastKey != "", LastKey: []byte(lastKey)}
 		for _, key := range keys {
@@ -94,6 +94,6 @@ func TestMerge(t *testing.T) {
 		return p
 	}
 	// The second page is empty because its keys have expired, but it still ends the result.
-	merged := merge([]*kvdv1.ListResponse{page("", "a/", "b", "z"), page("c"), page("d", "a/", "d")})
+	merged := mergePages([]*kvdv1.ListResponse{page("", "a/", "b", "z"), page("c"), page("d", "a/", "d")})
 	require.Equal(t, page("c", "a/", "b").String(), merged.String())
 }
