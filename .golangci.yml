@@ -23,6 +23,7 @@ linters:
             - $gostd
             - github.com/cockroachdb/pebble/v2
             - github.com/kvd-io/kvd
+            - github.com/prometheus/procfs
             - github.com/zeebo/xxh3
             - go.etcd.io/raft/v3
             - golang.org/x/sync

@@ -1,11 +1,10 @@
 package origin
 
 import (
-	"fmt"
-	"os"
-	"strings"
+	"slices"
 	"syscall"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 )
 
@@ -34,14 +33,10 @@ func isKvdDir(dirfd int, name string, except uint64) bool {
 	if st.Mode&unix.S_IFMT != unix.S_IFDIR || unix.Mkdev(st.Dev_major, st.Dev_minor) == except {
 		return false
 	}
-	mounts, _ := os.ReadFile("/proc/self/mountinfo") // see proc_pid_mountinfo(5)
-	device := fmt.Sprintf(" %d:%d ", st.Dev_major, st.Dev_minor)
-	for line := range strings.Lines(string(mounts)) {
-		if strings.Contains(line, device) && strings.Contains(line, " - fuse.kvd ") {
-			return true
-		}
-	}
-	return false
+	mounts, _ := mountinfo.GetMounts(mountinfo.FSTypeFilter("fuse.kvd")) // none if the table is unreadable
+	return slices.ContainsFunc(mounts, func(m *mountinfo.Info) bool {
+		return m.Major == int(st.Dev_major) && m.Minor == int(st.Dev_minor)
+	})
 }
 
 func timesOf(st *syscall.Stat_t) (mtime, ctime unix.Timespec) {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/prometheus/procfs"
 	"github.com/stretchr/testify/require"
 )
 
@@ -39,15 +40,15 @@ func TestScanMappers(t *testing.T) {
 }
 
 func TestMapperIn(t *testing.T) {
-	const maps = "55d000000000-55d000001000 r--p 00000000 fe:00 12  /usr/bin/x\n" +
-		"7f0000000000-7f0000002000 r--s 00000000 00:01 1042                       /memfd:kvd-1-a-region (deleted)\n" +
-		"7f0000100000-7f0000101000 r--s 00002000 00:01 1042                       /memfd:kvd-1-a-region (deleted)\n" +
-		"7f0000200000-7f0000300000 r--s 00000000 00:01 1043                       /memfd:kvd-1-b-region (deleted)\n" +
-		"7f0000400000-7f0000500000 r--s 00000000 00:01 1044                       /memfd:kvd-12-a-region (deleted)\n" +
-		"noise /memfd:kvd-1-c"
-	require.Equal(t,
-		Mapper{Bytes: 0x3000, Names: []string{"kvd-1-a-region", "kvd-1-c"}}, mapperIn([]byte(maps), "kvd-1-", "kvd-1-b-"))
-	require.Equal(t, Mapper{}, mapperIn([]byte(maps), "other", ""))
+	maps := []*procfs.ProcMap{
+		{StartAddr: 0x1000, EndAddr: 0x2000, Pathname: "/usr/bin/kvd-1-a"},
+		{StartAddr: 0x2000, EndAddr: 0x4000, Pathname: "/memfd:kvd-1-a-region (deleted)"},
+		{StartAddr: 0x5000, EndAddr: 0x6000, Pathname: "/memfd:kvd-1-a-region (deleted)"},
+		{StartAddr: 0x6000, EndAddr: 0x7000, Pathname: "/memfd:kvd-1-b-region (deleted)"},
+		{StartAddr: 0x7000, EndAddr: 0x8000, Pathname: "/memfd:kvd-12-a-region (deleted)"},
+	}
+	require.Equal(t, Mapper{Bytes: 0x3000, Names: []string{"kvd-1-a-region"}}, mapperIn(maps, "kvd-1-", "kvd-1-b-"))
+	require.Equal(t, Mapper{}, mapperIn(maps, "other", ""))
 	require.Equal(t, Mapper{}, mapperIn(nil, "kvd", ""))
 }
 

@@ -7,14 +7,14 @@
 package ports
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
-	"os"
 	"strconv"
 	"sync"
+
+	"github.com/prometheus/procfs"
 )
 
 const (
@@ -144,22 +144,13 @@ func outside(low, high int) (from, to int) {
 
 // ephemeral returns the port range that the kernel uses for outgoing connections.
 func ephemeral() (low, high int) {
-	b, err := os.ReadFile("/proc/sys/net/ipv4/ip_local_port_range")
+	proc, err := procfs.NewDefaultFS()
 	if err != nil {
 		return ephemeralFrom, ephemeralTo
 	}
-	return parseRange(b)
-}
-
-func parseRange(b []byte) (low, high int) {
-	f := bytes.Fields(b)
-	if len(f) != 2 {
+	bounds, err := proc.SysctlInts("net.ipv4.ip_local_port_range")
+	if err != nil || len(bounds) != 2 {
 		return ephemeralFrom, ephemeralTo
 	}
-	low, errLow := strconv.Atoi(string(f[0]))
-	high, errHigh := strconv.Atoi(string(f[1]))
-	if errLow != nil || errHigh != nil || low < 1 || high > highest || low > high {
-		return ephemeralFrom, ephemeralTo
-	}
-	return low, high
+	return bounds[0], bounds[1]
 }

@@ -138,18 +138,15 @@ func TestTakeAcrossProcesses(t *testing.T) {
 
 func TestRanges(t *testing.T) {
 	for _, tc := range []struct {
-		text     string
-		from, to int
-		what     string
+		low, high int
+		from, to  int
+		what      string
 	}{
-		{text: "32768\t60999\n", from: 10000, to: 32767, what: "Linux default"},
-		{text: "49152 65535", from: 10000, to: 49151, what: "IANA's"},
-		{text: "1024 40000", from: 40001, to: 65535, what: "low ephemeral range"},
-		{text: "", from: 10000, to: 32767, what: "empty"},
-		{text: "a b", from: 10000, to: 32767, what: "not numeric"},
-		{text: "5 4", from: 10000, to: 32767, what: "reversed bounds"},
+		{low: 32768, high: 60999, from: 10000, to: 32767, what: "Linux default"},
+		{low: 49152, high: 65535, from: 10000, to: 49151, what: "IANA's"},
+		{low: 1024, high: 40000, from: 40001, to: 65535, what: "low ephemeral range"},
 	} {
-		from, to := outside(parseRange([]byte(tc.text)))
+		from, to := outside(tc.low, tc.high)
 		require.Equal(t, tc.from, from, tc.what)
 		require.Equal(t, tc.to, to, tc.what)
 	}

@@ -12,6 +12,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
@@ -318,20 +319,13 @@ type Entry struct {
 // List returns the kvd mounts that this process can see, except those that another mount on the same
 // directory hides. An unreadable table is treated as empty.
 func List() []Entry {
-	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`).Replace
-	table, _ := os.ReadFile("/proc/self/mountinfo") // proc_pid_mountinfo(5) describes the format
+	table, _ := mountinfo.GetMounts(nil)
 	var entries []Entry
-	for line := range strings.Lines(string(table)) {
-		fields := strings.Split(line, " ")
-		if len(fields) <= 4 {
-			continue
-		}
-		path := unescape(fields[4])
-		entries = slices.DeleteFunc(entries, func(e Entry) bool { return e.Path == path })
-		if _, rest, isKvd := strings.Cut(line, " - "+fsType+" "); isKvd {
-			source, options, _ := strings.Cut(rest, " ")
-			_, user, _ := strings.Cut(options, "user_id=")
-			e := Entry{Path: path, Source: unescape(source), readOnly: strings.HasPrefix(options, "ro,")}
+	for _, m := range table {
+		entries = slices.DeleteFunc(entries, func(e Entry) bool { return e.Path == m.Mountpoint })
+		if m.FSType == fsType {
+			_, user, _ := strings.Cut(m.VFSOptions, "user_id=")
+			e := Entry{Path: m.Mountpoint, Source: m.Source, readOnly: strings.HasPrefix(m.VFSOptions, "ro,")}
 			_, _ = fmt.Sscanf(user, "%d", &e.User) // every FUSE mount has this option
 			entries = append(entries, e)
 		}
