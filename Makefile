@@ -68,7 +68,8 @@ PKGS        ?= $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
 RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session blob write) \
-	$(addprefix ./server/internal/,access/session cache/readthrough cache/revision grpcapi store/kv store/snapshot) \
+	$(addprefix ./server/internal/,access/clientsession cache/readthrough cache/jobs grpcapi) \
+	$(addprefix ./server/internal/,kvstore/kv kvstore/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
 	./origin ./storage/piece ./storage/vlog \
 	./internal/frontend/... ./internal/frontend/s3gateway ./cmd/kvd-s3
