@@ -31,7 +31,7 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// This file constructs the groups of components (cluster, access, store, cache, state, checkpoint
+// This file constructs the groups of components (cluster, access, kvstore, cache, state, checkpoint
 // and grpcapi), each after the groups that it uses. It only translates the node's Config. Each
 // group's package connects that group's own parts.
 

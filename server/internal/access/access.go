@@ -3,7 +3,7 @@
 //   - Package auth identifies callers by tokens and TLS certificates, and checks their permissions.
 //   - Package audit records who has done what.
 //   - Package admission limits the requests and bytes that are in flight.
-//   - Package session lets a client read the node's memory, and tells it when leaders change.
+//   - Package clientsession lets a client read the node's memory, and tells it when leaders change.
 //   - Package locate finds the namespace that caches a URL.
 package access
 

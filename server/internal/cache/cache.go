@@ -6,7 +6,7 @@
 //   - Package chunks reads chunks from other nodes.
 //   - Package catalog stores each namespace's revisions, which are immutable listings of its
 //     origin.
-//   - Package revision runs the jobs that list and warm.
+//   - Package jobs runs the jobs that list and warm.
 package cache
 
 import (

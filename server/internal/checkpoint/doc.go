@@ -6,7 +6,7 @@
 //   - Package pieces decides which nodes store each large value, and replaces lost copies.
 //   - Package holder stores this node's copies, and reads them for other nodes.
 //   - Package writeback uploads the queued changes to the origin, in order.
-//   - Package fsm, in the store group, is the Raft state machine that holds the records of all
+//   - Package fsm, in the kvstore group, is the Raft state machine that holds the records of all
 //     three.
 //   - Package ownership tells readers where clients write, and keeps overlapping namespaces apart.
 //
@@ -75,9 +75,10 @@
 // holders have received, and continues in a new piece on other nodes. If a holder fails after the
 // piece is sealed, repair has another node pull the piece from the surviving holder. If the leader
 // fails, the next leader finds the pieces and the queue in its replica, and continues. If both
-// holders of a piece are lost before the origin has it, the write is lost. No later change is
-// uploaded then, so the origin keeps its last complete checkpoint. Nodes that are told to stop
-// first hand their pieces to the nodes that stay, or to the origin (writeback/stop.go).
+// holders of a piece are lost before the origin has it, the write is lost. The changes that wait
+// for it stay queued and all others continue, so the origin keeps its last complete checkpoint
+// (writeback/loss.go). Nodes that are told to stop first hand their pieces to the nodes that stay,
+// or to the origin (writeback/stop.go).
 //
 // Every request with which package writeback changes the origin first waits for
 // [writeback.Permits], in origin.Origin.attemptWrite (origin/write.go). If the cluster

@@ -4,7 +4,7 @@
 //   - Package datadir locks the data directory and stores the node's identity.
 //   - Packages membership and gossip form or join a cluster, and tell which nodes are alive.
 //   - Package peer holds the connections to other nodes, package router finds the leader of a
-//     shard, and package health records how nodes have answered.
+//     shard, and package peerhealth records how nodes have answered.
 //   - Package meta holds the state of the meta group, the Raft group that stores namespaces,
 //     tokens, members and the placement of replicas.
 //   - Packages controller and placement decide where replicas belong.

@@ -247,7 +247,7 @@ func (s *Server) CreateNamespace(ctx context.Context, root, url string, writable
 	return err
 }
 
-// AcquirePrefix implements session.Ownership.
+// AcquirePrefix implements clientsession.Ownership.
 func (s *Server) AcquirePrefix(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
 	return s.backend().Ownership.Acquire(ctx, ns, dir)
 }

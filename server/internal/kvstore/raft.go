@@ -92,7 +92,7 @@ func (s *Store) newHost(messages MessageSender) (*raft.Host, error) {
 	return raft.NewHost(cfg)
 }
 
-// ReplicaStates implements session.Replicas.
+// ReplicaStates implements clientsession.Replicas.
 func (s *Store) ReplicaStates() map[uint32]clientsession.ReplicaState {
 	states := map[uint32]clientsession.ReplicaState{}
 	for _, r := range s.Replicas.All() {
@@ -107,7 +107,7 @@ func (s *Store) ReplicaStates() map[uint32]clientsession.ReplicaState {
 	return states
 }
 
-// LocalRoute implements session.Replicas.
+// LocalRoute implements clientsession.Replicas.
 func (s *Store) LocalRoute(shard, namespace uint32) *kvdv1.Route {
 	r := s.Replicas.Get(shard)
 	if r == nil {

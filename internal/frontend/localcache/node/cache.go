@@ -79,8 +79,8 @@ type cache struct {
 	lastUse time.Time
 }
 
-// ServeCache runs the cache that package local has started this process for, until it is idle or ctx is done. The
-// process must then exit.
+// ServeCache runs the cache that package localcache has started this process for, until it is idle
+// or ctx is done. The process must then exit.
 func ServeCache(ctx context.Context, path string) error {
 	dir, listener, err := localcache.Inherit(path)
 	if err != nil {

@@ -1,4 +1,4 @@
-// Package node runs the local cache of a host that has no cluster. Package local describes it.
+// Package node runs the local cache of a host that has no cluster. Package localcache describes it.
 package node
 
 import (

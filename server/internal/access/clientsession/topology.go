@@ -22,7 +22,7 @@ type Membership interface {
 	Members() (members []*kvdv1.Member, version uint64)
 }
 
-// Replicas describes this node's replicas. store.Store implements it.
+// Replicas describes this node's replicas. kvstore.Store implements it.
 type Replicas interface {
 	// ReplicaStates returns the state of each replica, by shard.
 	ReplicaStates() map[uint32]ReplicaState

@@ -28,7 +28,7 @@
 // and the state machine knows nothing about tags or jobs. The same log entry also stores the head
 // under a key of its own, so that clients need not read the whole catalog.
 //
-// A new revision comes about in these steps, which package revision drives:
+// A new revision comes about in these steps, which package jobs drives:
 //
 //  1. An update records a job with a random attempt ID. That is also the ID of the job's index.
 //  2. The job lists the origin into a local file.

@@ -39,7 +39,7 @@ import (
 // A client uses them as follows:
 //
 //  1. It tries a linearizable read of the head. If that gets no answer in time, the client asks a
-//     few nodes for their mirrors (revision.Service.GetCatalog), and uses the newest edition that
+//     few nodes for their mirrors (jobs.Service.GetCatalog), and uses the newest edition that
 //     it has seen. It keeps probing for the quorum in the background.
 //  2. It reads indexes from the nodes' caches, as it always does. A node fills a miss from any one
 //     replica.

@@ -25,7 +25,7 @@ type Members interface {
 	Nodes() ([]*kvdv1.NodeRecord, uint64)
 }
 
-// Sessions knows this node's clients. session.Manager implements it.
+// Sessions knows this node's clients. clientsession.Manager implements it.
 type Sessions interface {
 	Opened() []*kvdv1.OpenedDirectory
 	ForgetClosed(age time.Duration)

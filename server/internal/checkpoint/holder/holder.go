@@ -40,7 +40,7 @@ type Cache interface {
 }
 
 // Sessions knows the node's clients, and reads the shared memory that those on this host have lent
-// to the node, which means that they let the node map it. session.Manager implements it.
+// to the node, which means that they let the node map it. clientsession.Manager implements it.
 type Sessions interface {
 	// ReadLent fills dst from the memory that one of the caller's sessions has lent.
 	ReadLent(ctx context.Context, session, dst []byte, offset uint64) error

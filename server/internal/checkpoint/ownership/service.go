@@ -52,7 +52,7 @@ type Origins interface {
 	PrepareDir(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string, all []*kvdv1.NamespaceInfo) error
 }
 
-// Sessions knows this node's clients. session.Manager implements it.
+// Sessions knows this node's clients. clientsession.Manager implements it.
 type Sessions interface {
 	// HasWriter reports whether a client keeps a prefix from being released.
 	HasWriter(*kvdv1.ReleaseRequest) bool

@@ -41,7 +41,8 @@
 // number that changes when it restarts or finds damage. After such a change, and otherwise every
 // minute, the leader asks the holder about each of its copies (Manager.audit), so holders need no
 // reliable way to report faults. repairShard calls the same ensure for every piece whose holder has
-// lost its copy, is being drained, is about to stop, or has been unreachable for health.DeadAfter.
+// lost its copy, is being drained, is about to stop, or has been unreachable for
+// peerhealth.DeadAfter.
 //
 // What ensure does depends on the piece's fsm.Use. Dirty pieces are repaired first, then those of
 // unfinished writes, then those that a reader holds. Any other piece is only cache. It gives up
@@ -63,9 +64,9 @@
 //
 // A piece is unavailable if no reachable node has a synced copy. That is derived from the records
 // and the polls and never stored, so it ends when a holder returns. The Monitor counts the piece as
-// lost if no member has a copy, or after health.DeadAfter, which a new leader counts again. If the
-// origin has the affected value, the Monitor evicts it, so that readers go to the origin. Otherwise
-// it lists the value in its [Report], and the uploader holds back all later changes.
+// lost if no member has a copy, or after peerhealth.DeadAfter, which a new leader counts again. If
+// the origin has the affected value, the Monitor evicts it, so that readers go to the origin.
+// Otherwise it lists the value in its [Report], and the uploader holds back all later changes.
 //
 // A holder whose drive hangs, or returns an error that is no evidence of damage, cannot say whether
 // it still has a copy. The record then calls the copy stalled instead of synced. Repair replaces it

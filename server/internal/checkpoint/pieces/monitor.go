@@ -98,7 +98,8 @@ type UnavailableValue struct {
 	// Index is the Raft log index of the write that stored the value.
 	Index uint64
 	// Lost means that no member has the piece, or that its holders have been unreachable for
-	// health.DeadAfter. If Lost is false, the holders may only be restarting, or their drives hang.
+	// peerhealth.DeadAfter. If Lost is false, the holders may only be restarting, or their drives
+	// hang.
 	Lost bool
 	// Copyable means that the value can be uploaded anyway, because the origin has the unavailable
 	// bytes: under the key that it was copied from, or in an earlier version of a log.

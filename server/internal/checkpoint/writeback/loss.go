@@ -30,8 +30,9 @@ import (
 //
 //  1. pieces.Monitor reports the queued changes that need a piece which no reachable node has. Their
 //     dependents, the changes that wait for them, stay queued. All others continue.
-//  2. After health.DeadAfter, which outlasts a restart, the change counts as lost (lostIndexes).
-//     Service.CheckLoss then refuses new dependents, and flushes fail with the names of the files.
+//  2. After peerhealth.DeadAfter, which outlasts a restart, the change counts as lost
+//     (lostIndexes). Service.CheckLoss then refuses new dependents, and flushes fail with the names
+//     of the files.
 //  3. If a holder returns, uploads resume by themselves, because the loss is derived and not
 //     stored.
 //  4. Otherwise someone who may write there calls Service.Rollback, first to see the plan and then to

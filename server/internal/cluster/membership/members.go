@@ -36,7 +36,7 @@ func (m *Manager) Members() (ms []*kvdv1.Member, version uint64) {
 // Alive reports whether another member is running, as far as this node knows. Between nodes that
 // exchange streams, that means that it is connected. A cache node takes another for alive until
 // gossip says otherwise or the servers take it off the member list. A request to it may still fail,
-// which package health records.
+// which package peerhealth records.
 func (m *Manager) Alive(id uint64) bool {
 	r := m.Node(id)
 	if r == nil || removed(r) || id == m.NodeID() {

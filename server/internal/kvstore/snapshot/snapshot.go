@@ -87,7 +87,7 @@ type Group interface {
 	ReleaseLog(to raft.NodeID, delivered bool)
 }
 
-// Replicas finds the node's replicas. Package store adapts replica.Manager to it.
+// Replicas finds the node's replicas. Package kvstore adapts replica.Manager to it.
 type Replicas interface {
 	// Group returns the local replica of a Raft group. The state machine is nil if there is none.
 	Group(raft.GroupID) (Group, *fsm.StateMachine)
