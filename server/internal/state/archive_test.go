@@ -42,7 +42,7 @@ func TestArchiveFindsAnIndexThatWasWrittenAgain(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := startCluster(t)
 		file := c.openArchive().OpenIndex(dataset, firstIndex)
-		c.bucket.delete(c.indexKey())
+		c.bucket.Delete(c.indexKey())
 		_, err := readIndex(t.Context(), file)
 		require.ErrorIs(t, err, index.ErrDamaged)
 

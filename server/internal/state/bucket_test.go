@@ -1,14 +1,11 @@
 package state
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"io"
-	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -17,147 +14,73 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
-const (
-	stateURL = "s3://state/main/"
-	// onlyVersion is the version of every object, since a state never overwrites one.
-	onlyVersion = "1"
-)
-
-// A cost is the work that a bucket has done.
-type cost struct{ requests, markersSkipped int }
+const stateURL = "s3://state/main/"
 
 // A versionedBucket is a bucket in which a deleted key leaves a delete marker, which every
 // listing that covers the key must skip.
 type versionedBucket struct {
+	s3test.Memory
 	// reversed makes it list in descending order, and take Query.After for a position in that order.
 	reversed bool
 	// ignoresConditions makes a create replace the object that it finds.
 	ignoresConditions bool
-
-	mu      sync.Mutex
-	objects map[string][]byte
-	markers []string // sorted
-	cost    cost
 }
 
-func newVersionedBucket() *versionedBucket { return &versionedBucket{objects: map[string][]byte{}} }
+func newVersionedBucket() *versionedBucket {
+	b := &versionedBucket{}
+	b.KeepVersions()
+	return b
+}
 
 func (b *versionedBucket) open(t *testing.T) *store {
 	return newBucketClient(b).open(t)
 }
 
 // measure returns the cost of f.
-func (b *versionedBucket) measure(f func()) cost {
-	b.cost = cost{}
+func (b *versionedBucket) measure(f func()) s3test.Usage {
+	before := b.Usage("")
 	f()
-	return b.cost
-}
-
-func (b *versionedBucket) begin() (end func()) {
-	b.mu.Lock()
-	b.cost.requests++
-	return b.mu.Unlock
-}
-
-func (b *versionedBucket) describe(key string) (origin.Object, error) {
-	data, ok := b.objects[key]
-	if !ok {
-		return origin.Object{}, origin.ErrNotFound
+	after := b.Usage("")
+	return s3test.Usage{
+		Requests:      after.Requests - before.Requests,
+		DeleteMarkers: after.DeleteMarkers - before.DeleteMarkers,
 	}
-	return origin.Object{Key: key, Size: int64(len(data)), Version: onlyVersion}, nil
 }
 
-func (b *versionedBucket) stat(key string) (origin.Object, error) {
-	defer b.begin()()
-	return b.describe(key)
-}
-
-func (b *versionedBucket) read(r origin.Range) (origin.Object, io.ReadCloser, error) {
-	defer b.begin()()
-	obj, err := b.describe(r.Key)
-	return obj, io.NopCloser(io.NewSectionReader(bytes.NewReader(b.objects[r.Key]), r.Offset, r.Length)), err
-}
-
-func (b *versionedBucket) create(key string, data []byte) error {
-	defer b.begin()()
-	if _, exists := b.objects[key]; exists && !b.ignoresConditions {
-		return origin.ErrChanged
+func (b *versionedBucket) deleteMarkers(t *testing.T) int {
+	listAll := func() {
+		_, err := b.Driver("", nil).List(t.Context(), origin.Query{})
+		require.NoError(t, err)
 	}
-	b.objects[key] = data
-	return nil
-}
-
-func (b *versionedBucket) delete(key string) {
-	defer b.begin()()
-	delete(b.objects, key)
-	i, _ := slices.BinarySearch(b.markers, key)
-	b.markers = slices.Insert(b.markers, i, key)
-}
-
-func (b *versionedBucket) list(q origin.Query) (page origin.Page) {
-	defer b.begin()()
-	first, _ := slices.BinarySearch(b.markers, max(q.Prefix, q.After+"\x00"))
-	end, _ := slices.BinarySearch(b.markers, q.Prefix+"\xff")
-	b.cost.markersSkipped += max(0, end-first)
-	for key := range b.objects {
-		follows := q.After == "" || (key != q.After && (key > q.After) != b.reversed)
-		if strings.HasPrefix(key, q.Prefix) && follows {
-			obj, _ := b.describe(key)
-			page.Objects = append(page.Objects, obj)
-		}
-	}
-	slices.SortFunc(page.Objects, func(x, y origin.Object) int { return strings.Compare(x.Key, y.Key) })
-	if b.reversed {
-		slices.Reverse(page.Objects)
-	}
-	return page
-}
-
-// keys returns the sorted keys that have a prefix.
-func (b *versionedBucket) keys(prefix string) (keys []string) {
-	for _, obj := range b.list(origin.Query{Prefix: prefix}).Objects {
-		keys = append(keys, obj.Key)
-	}
-	return keys
+	return b.measure(listAll).DeleteMarkers
 }
 
 func (b *versionedBucket) deleteAll(prefix string) {
-	for _, key := range b.keys(prefix) {
-		b.delete(key)
+	for _, key := range b.Keys(prefix) {
+		b.Delete(key)
 	}
 }
 
 func (b *versionedBucket) contents() map[string][]byte {
-	defer b.begin()()
-	return maps.Clone(b.objects)
-}
-
-func (b *versionedBucket) overwrite(key string, data []byte) {
-	defer b.begin()()
-	b.objects[key] = data
+	contents := map[string][]byte{}
+	for obj := range b.List("") {
+		contents[obj.Key] = obj.Bytes()
+	}
+	return contents
 }
 
 func (b *versionedBucket) flipLastBit(key string) {
-	data := bytes.Clone(b.contents()[key])
+	data := b.Contents(key)
 	data[len(data)-1] ^= 1
-	b.overwrite(key, data)
+	b.Put(key, data)
 }
-
-type operation int
-
-const (
-	opRead operation = iota
-	opList
-	opCreate
-	opDelete
-)
 
 // A request is on its way to a bucket.
 type request struct {
-	op      operation
-	key     string // for a listing, the prefix
+	s3test.Request
 	deliver func() error
 }
 
@@ -199,9 +122,9 @@ func precededBy(f func()) fault {
 }
 
 // only limits a fault to one operation on the keys with a prefix.
-func only(op operation, prefix string, f fault) fault {
+func only(op s3test.Op, prefix string, f fault) fault {
 	return func(ctx context.Context, r request) error {
-		if r.op != op || !strings.HasPrefix(r.key, prefix) {
+		if r.Op != op || !strings.HasPrefix(r.Key, prefix) {
 			return r.deliver()
 		}
 		return f(ctx, r)
@@ -249,55 +172,45 @@ func (c *bucketClient) open(t *testing.T) *store {
 	return s
 }
 
-func (c *bucketClient) send(ctx context.Context, op operation, key string, apply func(*versionedBucket) error) error {
-	f := *c.fault.Load()
-	return f(ctx, request{op: op, key: key, deliver: func() error { return apply(c.bucket.Load()) }})
+func (c *bucketClient) driver() origin.Driver {
+	return c.bucket.Load().Driver("", func(ctx context.Context, r s3test.Request, serve func() error) error {
+		f := *c.fault.Load()
+		return f(ctx, request{r, serve})
+	})
 }
 
 func (*bucketClient) Close() error { return nil }
 
 func (*bucketClient) Prepare(context.Context) error { return nil }
 
-func (c *bucketClient) Stat(ctx context.Context, key string) (obj origin.Object, err error) {
-	err = c.send(ctx, opRead, key, func(b *versionedBucket) (err error) {
-		obj, err = b.stat(key)
-		return err
-	})
-	return obj, err
+func (c *bucketClient) Stat(ctx context.Context, key string) (origin.Object, error) {
+	return c.driver().Stat(ctx, key)
 }
 
 func (c *bucketClient) Inspect(ctx context.Context, key string) (origin.Object, string, error) {
-	obj, err := c.Stat(ctx, key)
-	return obj, "", err
+	return c.driver().Inspect(ctx, key)
 }
 
-func (c *bucketClient) Read(ctx context.Context, r origin.Range) (obj origin.Object, body io.ReadCloser, err error) {
-	err = c.send(ctx, opRead, r.Key, func(b *versionedBucket) (err error) {
-		obj, body, err = b.read(r)
-		return err
-	})
-	return obj, body, err
+func (c *bucketClient) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	return c.driver().Read(ctx, r)
 }
 
-func (c *bucketClient) List(ctx context.Context, q origin.Query) (page origin.Page, err error) {
-	err = c.send(ctx, opList, q.Prefix, func(b *versionedBucket) error {
-		page = b.list(q)
-		return nil
-	})
+func (c *bucketClient) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	if !c.bucket.Load().reversed {
+		return c.driver().List(ctx, q)
+	}
+	page, err := c.driver().List(ctx, origin.Query{Prefix: q.Prefix})
+	precedes := func(obj origin.Object) bool { return q.After != "" && obj.Key >= q.After }
+	page.Objects = slices.DeleteFunc(page.Objects, precedes)
+	slices.Reverse(page.Objects)
 	return page, err
 }
 
 func (c *bucketClient) Put(ctx context.Context, w origin.Write, payload *origin.Payload) (string, error) {
-	data, err := io.ReadAll(payload.Open())
-	if err != nil {
-		return "", err
-	}
-	return onlyVersion, c.send(ctx, opCreate, w.Key, func(b *versionedBucket) error { return b.create(w.Key, data) })
+	w.Unconditional = c.bucket.Load().ignoresConditions
+	return c.driver().Put(ctx, w, payload)
 }
 
 func (c *bucketClient) Delete(ctx context.Context, w origin.Write) error {
-	return c.send(ctx, opDelete, w.Key, func(b *versionedBucket) error {
-		b.delete(w.Key)
-		return nil
-	})
+	return c.driver().Delete(ctx, w)
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -74,7 +75,7 @@ func TestWriteAfterAnUncertainRemovalIsListedAgain(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := startCluster(t)
 		require.NoError(t, c.write(c.second))
-		c.inject(only(opCreate, logDir, once(responseLost)))
+		c.inject(only(s3test.OpPut, logDir, once(responseLost)))
 		c.flush()
 		require.Empty(t, c.newestRecord().GetDirty())
 

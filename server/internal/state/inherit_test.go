@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -33,20 +34,20 @@ func TestValidateSettings(t *testing.T) {
 func TestInvalidStateIsRefusedAndLeftAlone(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*cluster){
 		"record damaged":   func(c *cluster) { c.bucket.flipLastBit(c.recordKey()) },
-		"record empty":     func(c *cluster) { c.bucket.overwrite(c.recordKey(), nil) },
+		"record empty":     func(c *cluster) { c.bucket.Put(c.recordKey(), nil) },
 		"records missing":  func(c *cluster) { c.bucket.deleteAll(logDir) },
 		"snapshot damaged": func(c *cluster) { c.bucket.flipLastBit(c.snapshotKey()) },
-		"snapshot missing": func(c *cluster) { c.bucket.delete(c.snapshotKey()) },
+		"snapshot missing": func(c *cluster) { c.bucket.Delete(c.snapshotKey()) },
 		"index damaged":    func(c *cluster) { c.bucket.flipLastBit(c.indexKey()) },
-		"index missing":    func(c *cluster) { c.bucket.delete(c.indexKey()) },
+		"index missing":    func(c *cluster) { c.bucket.Delete(c.indexKey()) },
 		"denied":           func(c *cluster) { c.inject(denied) },
 		"no such bucket":   func(c *cluster) { c.inject(noSuchBucket) },
 		"record under another number": func(c *cluster) {
-			c.bucket.overwrite(recordKey(c.newestRecord().GetNumber()+1), c.bucket.contents()[c.recordKey()])
+			c.bucket.Put(recordKey(c.newestRecord().GetNumber()+1), c.bucket.contents()[c.recordKey()])
 		},
 		"other objects": func(c *cluster) {
 			c.bucket.deleteAll("")
-			c.bucket.overwrite("model.pt", nil)
+			c.bucket.Put("model.pt", nil)
 		},
 		"no atomic create": func(c *cluster) {
 			c.bucket.deleteAll("")
@@ -71,10 +72,10 @@ func TestInvalidStateIsRefusedAndLeftAlone(t *testing.T) {
 func TestOutageDoesNotMakeAStateInvalid(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"hung":          hung,
-		"log listing":   only(opList, logDir, unavailable),
-		"record":        only(opRead, logDir, unavailable),
-		"snapshot":      only(opRead, fileDir, unavailable),
-		"index listing": only(opList, fileDir, unavailable),
+		"log listing":   only(s3test.OpList, logDir, unavailable),
+		"record":        only(s3test.OpRead, logDir, unavailable),
+		"snapshot":      only(s3test.OpRead, fileDir, unavailable),
+		"index listing": only(s3test.OpList, fileDir, unavailable),
 	}, func(t *testing.T, f fault) {
 		next := newCluster(t, startCluster(t).bucket)
 		next.inject(f)
@@ -89,10 +90,10 @@ func TestSnapshotThatIsCollectedWhileReadIsNotDamage(t *testing.T) {
 		old := startCluster(t)
 		next := newCluster(t, old.bucket)
 		superseded := old.snapshotKey()
-		next.inject(only(opRead, superseded, precededBy(func() {
+		next.inject(only(s3test.OpRead, superseded, precededBy(func() {
 			old.createToken("job")
 			old.save()
-			old.bucket.delete(superseded)
+			old.bucket.Delete(superseded)
 		})))
 		next.bootstrap()
 		require.Equal(t, []string{"job"}, next.tokens())
@@ -104,7 +105,7 @@ func TestClustersThatCreateAStateAtOnceAgreeOnItsSeed(t *testing.T) {
 		bucket := newVersionedBucket()
 		winner := newCluster(t, bucket)
 		loser := newCluster(t, bucket)
-		loser.inject(only(opCreate, logDir, precededBy(func() { assert.NoError(t, winner.inherit()) })))
+		loser.inject(only(s3test.OpPut, logDir, precededBy(func() { assert.NoError(t, winner.inherit()) })))
 		require.NoError(t, loser.inherit())
 		require.Equal(t, winner.spec.GetHashSeed(), loser.spec.GetHashSeed())
 	})

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -32,11 +33,11 @@ func TestLeaseSurvivesABadBucket(t *testing.T) {
 	const tolerableLatency = leaseDuration / 16
 	clustertest.RunCases(t, map[string]fault{
 		"slow":              responseDelayed(tolerableLatency),
-		"one listing hung":  only(opList, logDir, once(hung)),
-		"one record hung":   only(opCreate, logDir, once(hung)),
-		"one record lost":   only(opCreate, logDir, once(unavailable)),
-		"one response lost": only(opCreate, logDir, once(responseLost)),
-		"deletes denied":    only(opDelete, "", denied),
+		"one listing hung":  only(s3test.OpList, logDir, once(hung)),
+		"one record hung":   only(s3test.OpPut, logDir, once(hung)),
+		"one record lost":   only(s3test.OpPut, logDir, once(unavailable)),
+		"one response lost": only(s3test.OpPut, logDir, once(responseLost)),
+		"deletes denied":    only(s3test.OpDelete, "", denied),
 	}, func(t *testing.T, f fault) {
 		c := startCluster(t)
 		require.NoError(t, c.write(c.first))
@@ -60,7 +61,7 @@ func TestUploadsStopWellBeforeATakeover(t *testing.T) {
 		old := startCluster(t)
 		require.NoError(t, old.write(old.first))
 		previous := old.recordKey()
-		old.inject(only(opCreate, logDir, firstThen(lastRenewal, hung)))
+		old.inject(only(s3test.OpPut, logDir, firstThen(lastRenewal, hung)))
 		old.await("the last renewal", func() bool { return old.recordKey() != previous })
 
 		next := old.startSuccessor()
@@ -84,7 +85,7 @@ func TestLateRenewalDoesNotRegainTheLease(t *testing.T) {
 		old := startCluster(t)
 		require.NoError(t, old.write(old.first))
 		paused, resume := context.WithCancel(t.Context())
-		old.inject(only(opCreate, logDir, precededBy(func() { <-paused.Done() })))
+		old.inject(only(s3test.OpPut, logDir, precededBy(func() { <-paused.Done() })))
 		next := old.startSuccessor()
 		next.awaitLease(held)
 		elapse(delay)
@@ -121,7 +122,7 @@ func TestDeposedLeaderAppendsNothing(t *testing.T) {
 		c := startCluster(t)
 		previous := c.recordKey()
 		depose := func() { c.Elect(clustertest.NoLeader) }
-		c.inject(only(opRead, logDir, precededBy(depose)))
+		c.inject(only(s3test.OpRead, logDir, precededBy(depose)))
 		elapse(leaseDuration)
 		require.Equal(t, previous, c.recordKey())
 	})

@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -29,7 +30,7 @@ func TestOnlyTheFirstWriteWaitsForTheDirtyList(t *testing.T) {
 func TestPermitCountsFromItsRequest(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := startCluster(t)
-		c.inject(only(opCreate, logDir, responseDelayed(permitDuration/4)))
+		c.inject(only(s3test.OpPut, logDir, responseDelayed(permitDuration/4)))
 		end := time.Now().Add(permitDuration)
 		require.NoError(t, c.write(c.second))
 		require.True(t, c.second.hasPermit())
@@ -50,8 +51,8 @@ func TestWritesWithoutAPermit(t *testing.T) {
 		"unavailable":               {fault: unavailable},
 		"denied":                    {fault: denied},
 		"bucket deleted":            {fault: noSuchBucket},
-		"read-only":                 {fault: only(opCreate, "", denied)},
-		"responses lost":            {fault: only(opCreate, "", responseLost)},
+		"read-only":                 {fault: only(s3test.OpPut, "", denied)},
+		"responses lost":            {fault: only(s3test.OpPut, "", responseLost)},
 		"hung":                      {fault: hung, wantReason: reasonNotReady},
 		"no leader":                 {fault: healthy, noLeader: true, wantReason: reasonNotReady},
 		"no leader and hung":        {fault: hung, noLeader: true, wantReason: reasonNotReady},

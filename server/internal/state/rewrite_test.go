@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -49,7 +50,7 @@ func TestLogIsNotWrittenAgainInDoubt(t *testing.T) {
 			c.second.Unresponsive.Store(true)
 			c.third.client.inject(denied)
 		},
-		"the bucket is missing": func(c *cluster) { c.inject(only(opList, "", noSuchBucket)) },
+		"the bucket is missing": func(c *cluster) { c.inject(only(s3test.OpList, "", noSuchBucket)) },
 		"an unrelated cluster has the prefix": func(c *cluster) {
 			require.NoError(c.t, newCluster(c.t, c.bucket).inherit())
 		},
@@ -69,7 +70,7 @@ func TestLeadershipMovesToAServerThatCanUseTheState(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"hung":      hung,
 		"denied":    denied,
-		"read-only": only(opCreate, "", denied),
+		"read-only": only(s3test.OpPut, "", denied),
 	}, func(t *testing.T, f fault) {
 		c := startCluster(t)
 		c.first.client.inject(f)

@@ -8,6 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -23,7 +24,7 @@ func TestChangesAreSavedUnasked(t *testing.T) {
 		for id := secondIndex; id <= last; id++ {
 			c.addListing(dataset, id)
 		}
-		c.inject(only(opCreate, fileDir, responseDelayed(sampleInterval)))
+		c.inject(only(s3test.OpPut, fileDir, responseDelayed(sampleInterval)))
 		elapse(2 * renewInterval)
 
 		next := c.replace()
@@ -38,9 +39,9 @@ func TestFailedSaveIsReportedAndRetried(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"unavailable":    unavailable,
 		"hung":           hung,
-		"files denied":   only(opCreate, fileDir, denied),
-		"records denied": only(opCreate, logDir, denied),
-		"responses lost": only(opCreate, logDir, responseLost),
+		"files denied":   only(s3test.OpPut, fileDir, denied),
+		"records denied": only(s3test.OpPut, logDir, denied),
+		"responses lost": only(s3test.OpPut, logDir, responseLost),
 	}, func(t *testing.T, f fault) {
 		c := startCluster(t)
 		c.inject(f)
@@ -63,7 +64,7 @@ func TestFailedSaveIsReportedAndRetried(t *testing.T) {
 func TestUnsavedIndexIsReportedWhileItIsRetried(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := startCluster(t)
-		c.inject(only(opCreate, fileDir, denied))
+		c.inject(only(s3test.OpPut, fileDir, denied))
 		c.addListing(dataset, secondIndex)
 		elapse(2 * renewInterval) // one save starts to write the index, and the next sees the result
 		throughout(leaseDuration, func() { require.NotEmpty(t, c.first.Status().GetSaveFault()) })
@@ -74,7 +75,7 @@ func TestChangeThatUndoesAnUncertainSaveIsSaved(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := startCluster(t)
 		c.createToken("job")
-		c.inject(only(opCreate, logDir, once(responseLost)))
+		c.inject(only(s3test.OpPut, logDir, once(responseLost)))
 		requireReason(t, reasonNotSaved, c.first.AwaitSaved(t.Context(), dataset))
 		require.NotEmpty(t, c.savedSnapshot().GetCluster().GetTokens())
 
@@ -117,7 +118,7 @@ func TestUnreadableCatalogKeepsItsSavedVersion(t *testing.T) {
 func TestLostFilesAreWrittenAgain(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*cluster){
 		"all deleted":     func(c *cluster) { c.bucket.deleteAll(fileDir) },
-		"index truncated": func(c *cluster) { c.bucket.overwrite(c.indexKey(), nil) },
+		"index truncated": func(c *cluster) { c.bucket.Put(c.indexKey(), nil) },
 		"snapshot damaged before an election": func(c *cluster) {
 			c.bucket.flipLastBit(c.snapshotKey())
 			c.Elect(c.second.ID)
@@ -138,7 +139,7 @@ func TestSaveIsRepeatedAfterTheBucketWasRolledBack(t *testing.T) {
 		c.save()
 		c.bucket.deleteAll("")
 		for key, data := range backup {
-			c.bucket.overwrite(key, data)
+			c.bucket.Put(key, data)
 		}
 		elapse(2 * renewInterval)
 		require.Equal(t, []string{"job"}, c.replace().tokens())
@@ -148,8 +149,8 @@ func TestSaveIsRepeatedAfterTheBucketWasRolledBack(t *testing.T) {
 func TestGarbageIsCollected(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"at once":                    healthy,
-		"after deletes were denied":  only(opDelete, "", denied),
-		"after listings were denied": only(opList, fileDir, denied),
+		"after deletes were denied":  only(s3test.OpDelete, "", denied),
+		"after listings were denied": only(s3test.OpList, fileDir, denied),
 	}, func(t *testing.T, f fault) {
 		c := startCluster(t)
 		elapse(2 * collectionPeriod) // regular listings now start after the index
@@ -159,9 +160,9 @@ func TestGarbageIsCollected(t *testing.T) {
 		c.inject(healthy)
 		elapse(collectionPeriod)
 
-		require.Equal(t, []string{c.snapshotKey()}, c.bucket.keys(fileDir))
+		require.Equal(t, []string{c.snapshotKey()}, c.bucket.Keys(fileDir))
 		const renewalsSince = int(collectionPeriod / renewInterval)
-		require.LessOrEqual(t, len(c.bucket.keys(logDir)), keptRecords+1+renewalsSince)
+		require.LessOrEqual(t, len(c.bucket.Keys(logDir)), keptRecords+1+renewalsSince)
 	})
 }
 
@@ -170,7 +171,7 @@ func TestCollectionSparesAnIndexThatIsBeingWritten(t *testing.T) {
 		c := startCluster(t)
 		elapse(leaseDuration)
 		untilAfterCollection := collectionPeriod - leaseDuration + renewInterval
-		c.inject(only(opCreate, fileDir, once(responseDelayed(untilAfterCollection))))
+		c.inject(only(s3test.OpPut, fileDir, once(responseDelayed(untilAfterCollection))))
 		c.addListing(dataset, secondIndex)
 		c.save()
 		c.replace().requireListing(secondIndex)

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -89,21 +90,21 @@ func TestCostDoesNotGrowWithAge(t *testing.T) {
 	runPeriod := func() { w.ageTo(w.record.GetNumber() + savePeriod) }
 
 	w.ageTo(young)
-	require.Equal(t, cost{requests: renewalRequests}, bucket.measure(w.renew))
+	require.Equal(t, s3test.Usage{Requests: renewalRequests}, bucket.measure(w.renew))
 	w.ageTo(young + pastHint)
 	youngStart := bucket.measure(findNewest)
 	youngPeriod := bucket.measure(runPeriod)
-	youngObjects := len(bucket.objects)
+	youngObjects := len(bucket.Keys(""))
 
 	w.ageTo(old)
-	require.Equal(t, cost{requests: renewalRequests}, bucket.measure(w.renew))
+	require.Equal(t, s3test.Usage{Requests: renewalRequests}, bucket.measure(w.renew))
 	w.ageTo(old + pastHint)
 	oldStart := bucket.measure(findNewest)
-	require.Equal(t, youngStart.requests, oldStart.requests)
-	require.LessOrEqual(t, oldStart.markersSkipped, len(hintIntervals)*hintInterval)
+	require.Equal(t, youngStart.Requests, oldStart.Requests)
+	require.LessOrEqual(t, oldStart.DeleteMarkers, len(hintIntervals)*hintInterval)
 	require.Equal(t, youngPeriod, bucket.measure(runPeriod))
-	require.Greater(t, len(bucket.markers), old)
-	require.Less(t, len(bucket.objects), youngObjects+len(hintIntervals))
+	require.Greater(t, bucket.deleteMarkers(t), old)
+	require.Less(t, len(bucket.Keys("")), youngObjects+len(hintIntervals))
 }
 
 func TestNewestRecordIsFoundFromAnyGuess(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/test/s3test"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -134,7 +135,7 @@ func TestOnlyOneOfTwoSuccessorsTakesOver(t *testing.T) {
 		old := startCluster(t)
 		old.kill()
 		loser := old.startSuccessor()
-		loser.inject(only(opCreate, logDir, precededBy(func() { time.Sleep(renewInterval / 2) })))
+		loser.inject(only(s3test.OpPut, logDir, precededBy(func() { time.Sleep(renewInterval / 2) })))
 		winner := old.replace()
 		throughout(2*leaseDuration, func() { require.Equal(t, waiting, loser.leaseStatus()) })
 
@@ -146,11 +147,11 @@ func TestOnlyOneOfTwoSuccessorsTakesOver(t *testing.T) {
 
 func TestTakeoverIsRetried(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
-		"record lost":     only(opCreate, logDir, once(unavailable)),
-		"response lost":   only(opCreate, logDir, once(responseLost)),
-		"log denied":      only(opRead, logDir, once(denied)),
-		"snapshot denied": only(opRead, fileDir, once(denied)),
-		"index denied":    only(opRead, fileDir, firstThen(healthy, once(denied))),
+		"record lost":     only(s3test.OpPut, logDir, once(unavailable)),
+		"response lost":   only(s3test.OpPut, logDir, once(responseLost)),
+		"log denied":      only(s3test.OpRead, logDir, once(denied)),
+		"snapshot denied": only(s3test.OpRead, fileDir, once(denied)),
+		"index denied":    only(s3test.OpRead, fileDir, firstThen(healthy, once(denied))),
 	}, func(t *testing.T, f fault) {
 		old := startCluster(t)
 		require.NoError(t, old.write(old.second))
@@ -178,7 +179,7 @@ func TestSuccessorSkipsTheIDsOfUnsavedNamespaces(t *testing.T) {
 func TestPossibleLossOutlivesTheSuccessor(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{
 		"in its snapshot":   healthy,
-		"on the dirty list": only(opCreate, fileDir, denied),
+		"on the dirty list": only(s3test.OpPut, fileDir, denied),
 	}, func(t *testing.T, f fault) {
 		old := startCluster(t)
 		require.NoError(t, old.write(old.second))
