@@ -53,10 +53,21 @@ func useEndpoint(t testing.TB, server *httptest.Server) {
 	t.Setenv("STORAGE_EMULATOR_HOST", server.Listener.Addr().String())
 }
 
-// open returns the origin at a path in the store at url.
-func open(t *testing.T, url, path string) *origin.Origin {
+// fakeStores has the stores whose URLs NewStore does not know, by URL.
+var fakeStores sync.Map
+
+func storeAt(t *testing.T, url string) origin.Store {
+	if store, ok := fakeStores.Load(url); ok {
+		return store.(origin.Store)
+	}
 	store, err := NewStore(url)
 	require.NoError(t, err)
+	return store
+}
+
+// open returns the origin at a path in the store at url.
+func open(t *testing.T, url, path string) *origin.Origin {
+	store := storeAt(t, url)
 	o, err := origin.Open([]origin.Store{store}, store.URL+path, origin.NewMemory(0))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })

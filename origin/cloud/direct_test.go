@@ -26,8 +26,7 @@ import (
 )
 
 func openDirect(t *testing.T, url string, timeout time.Duration) *origin.Direct {
-	store, err := NewStore(url)
-	require.NoError(t, err)
+	store := storeAt(t, url)
 	d, err := origin.OpenDirect(store, origin.DirectConfig{
 		Timeout:  timeout,
 		Window:   origin.PartSize(0) * 3 / 2, // so that some parts are spooled

@@ -25,8 +25,7 @@ func openWritable(t *testing.T, url string) *origin.Origin {
 }
 
 func openWritableAt(t *testing.T, url, path string) *origin.Origin {
-	store, err := NewStore(url)
-	require.NoError(t, err)
+	store := storeAt(t, url)
 	o, err := origin.OpenWritable([]origin.Store{store}, store.URL+path, origin.NewMemory(0))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })
