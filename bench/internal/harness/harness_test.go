@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
@@ -80,16 +81,6 @@ func TestFlagsAreChecked(t *testing.T) {
 	}
 }
 
-func TestProcField(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "io")
-	require.NoError(t, os.WriteFile(path, []byte("cancelled_write_bytes: 1\nwrite_bytes: 8192\n"), 0o600))
-	n, err := ProcField(path, "write_bytes")
-	require.NoError(t, err)
-	require.EqualValues(t, 8192, n)
-	_, err = ProcField(path, "rchar")
-	require.Error(t, err)
-}
-
 func TestPercentile(t *testing.T) {
 	xs := []float64{5, 1, 4, 2, 3}
 	require.Equal(t, 3.0, Percentile(xs, 50))
@@ -121,21 +112,14 @@ func TestProcess(t *testing.T) {
 	p.Stop()
 }
 
-func TestParseProcFiles(t *testing.T) {
-	ticks, err := parseStat("42 (a ) b) S 1 42 42 0 -1 4194304 100 0 0 0 17 5 0 0 20 0 9 0 1000 1 1")
-	require.NoError(t, err)
-	require.EqualValues(t, 22, ticks)
-	_, err = parseStat("42")
-	require.Error(t, err)
-
-	mounts := []byte(`22 1 254:0 / / rw - ext4 /dev/vda rw
-30 22 0:25 / /var/tmp rw shared:3 - tmpfs tmpfs rw
-31 22 0:26 / /var rw - xfs /dev/vdb rw
-`)
+func TestFilesystemOf(t *testing.T) {
+	mounts := []*procfs.MountInfo{
+		{MountPoint: "/", FSType: "ext4"},
+		{MountPoint: "/var/tmp", FSType: "tmpfs"},
+		{MountPoint: "/var", FSType: "xfs"},
+	}
 	require.Equal(t, "tmpfs", filesystemOf(mounts, "/var/tmp/x"))
 	require.Equal(t, "xfs", filesystemOf(mounts, "/var/tmpfoo"))
 	require.Equal(t, "ext4", filesystemOf(mounts, "/home"))
 	require.Equal(t, "unknown", filesystemOf(nil, "/home"))
-	require.Equal(t, "Some CPU @ 3 GHz", cpuModel([]byte("processor\t: 0\nmodel name\t: Some CPU @ 3 GHz\n")))
-	require.Equal(t, "unknown", cpuModel(nil))
 }

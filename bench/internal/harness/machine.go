@@ -1,8 +1,7 @@
 package harness
 
 import (
-	"bufio"
-	"bytes"
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -10,6 +9,8 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+
+	"github.com/prometheus/procfs"
 )
 
 // machine describes the benchmark host. Unavailable fields are "unknown".
@@ -35,8 +36,10 @@ func describeMachine(dataDir string) machine {
 		Filesystem: "unknown",
 		Go:         runtime.Version(),
 	}
-	if text, err := os.ReadFile("/proc/cpuinfo"); err == nil {
-		m.CPU = cpuModel(text)
+	if proc, err := procfs.NewDefaultFS(); err == nil {
+		if cpus, _ := proc.CPUInfo(); len(cpus) > 0 {
+			m.CPU = cmp.Or(cpus[0].ModelName, m.CPU)
+		}
 	}
 	if text, err := os.ReadFile("/proc/sys/kernel/osrelease"); err == nil {
 		m.Kernel = strings.TrimSpace(string(text))
@@ -44,23 +47,12 @@ func describeMachine(dataDir string) machine {
 	if text, err := os.ReadFile("/etc/os-release"); err == nil {
 		m.OS = osName(text) + " " + runtime.GOARCH
 	}
-	if text, err := os.ReadFile("/proc/self/mountinfo"); err == nil {
+	if mounts, err := procfs.GetMounts(); err == nil {
 		if resolved, err := filepath.EvalSymlinks(dataDir); err == nil {
-			m.Filesystem = filesystemOf(text, resolved)
+			m.Filesystem = filesystemOf(mounts, resolved)
 		}
 	}
 	return m
-}
-
-// cpuModel extracts the model name from /proc/cpuinfo.
-func cpuModel(text []byte) string {
-	for line := range strings.Lines(string(text)) {
-		name, value, ok := strings.Cut(line, ":")
-		if ok && strings.TrimSpace(name) == "model name" {
-			return strings.TrimSpace(value)
-		}
-	}
-	return "unknown"
 }
 
 func osName(text []byte) string {
@@ -74,21 +66,12 @@ func osName(text []byte) string {
 
 // filesystemOf returns the file system type of path, which must be absolute and free of symbolic
 // links. The longest matching mount point wins, and later mounts hide earlier ones.
-func filesystemOf(mountinfo []byte, path string) string {
+func filesystemOf(mounts []*procfs.MountInfo, path string) string {
 	best, found := "", "unknown"
-	sc := bufio.NewScanner(bytes.NewReader(mountinfo))
-	for sc.Scan() {
-		// Line format: ID PARENT DEV ROOT MOUNTPOINT OPTIONS [TAGS...] - TYPE SOURCE SUPER
-		before, after, ok := strings.Cut(sc.Text(), " - ")
-		fields := strings.Fields(before)
-		tail := strings.Fields(after)
-		if !ok || len(fields) < 5 || len(tail) < 1 {
-			continue
-		}
-		mount := fields[4]
-		above := mount == "/" || path == mount || strings.HasPrefix(path, mount+"/")
-		if above && len(mount) >= len(best) {
-			best, found = mount, tail[0]
+	for _, m := range mounts {
+		above := m.MountPoint == "/" || path == m.MountPoint || strings.HasPrefix(path, m.MountPoint+"/")
+		if above && len(m.MountPoint) >= len(best) {
+			best, found = m.MountPoint, m.FSType
 		}
 	}
 	return found

@@ -3,27 +3,12 @@ package harness
 import (
 	"context"
 	"errors"
-	"fmt"
-	"os"
-	"strconv"
-	"strings"
 	"time"
+
+	"github.com/prometheus/procfs"
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
-
-// ProcField returns the number in the line "name: number" of a file in /proc. See proc(5).
-func ProcField(path, name string) (n uint64, err error) {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return 0, err
-	}
-	_, rest, _ := strings.Cut("\n"+string(text), "\n"+name+":")
-	if _, err := fmt.Sscan(rest, &n); err != nil {
-		return 0, fmt.Errorf("read %s from %s: %w", name, path, err)
-	}
-	return n, nil
-}
 
 // userHZ is the unit of CPU times in /proc, the same on all Linux systems.
 const userHZ = 100
@@ -31,15 +16,15 @@ const userHZ = 100
 // CPUTime returns the total CPU time of the processes, or false if it is unavailable.
 func CPUTime(pids []int) (total time.Duration, ok bool) {
 	for _, pid := range pids {
-		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		proc, err := procfs.NewProc(pid)
 		if err != nil {
 			return 0, false
 		}
-		ticks, err := parseStat(string(text))
+		stat, err := proc.Stat()
 		if err != nil {
 			return 0, false
 		}
-		total += time.Duration(ticks) * time.Second / userHZ
+		total += time.Duration(stat.UTime+stat.STime) * time.Second / userHZ
 	}
 	return total, len(pids) > 0
 }
@@ -58,45 +43,24 @@ func CPUPerGiB(pids []int, size int64, f func() error) (float64, error) {
 	return (after - before).Seconds() * GiB / float64(size), nil
 }
 
-// parseStat returns the sum of utime and stime in /proc/PID/stat; see proc(5). The second field,
-// the command name, may itself contain spaces and parentheses.
-func parseStat(stat string) (ticks uint64, err error) {
-	i := strings.LastIndexByte(stat, ')')
-	fields := strings.Fields(stat[i+1:])
-	if i < 0 || len(fields) < 13 {
-		return 0, fmt.Errorf("parse /proc stat line %q: too few fields", stat)
-	}
-	for _, f := range fields[11:13] {
-		n, err := strconv.ParseUint(f, 10, 64)
-		if err != nil {
-			return 0, err
-		}
-		ticks += n
-	}
-	return ticks, nil
-}
+// MachineTime holds the seconds of all CPUs since boot.
+type MachineTime struct{ idle, total float64 }
 
-// MachineTicks holds the time of all CPUs since boot.
-type MachineTicks struct{ idle, total uint64 }
-
-func ReadMachineTicks() (MachineTicks, error) {
-	text, err := os.ReadFile("/proc/stat")
+func ReadMachineTime() (MachineTime, error) {
+	proc, err := procfs.NewDefaultFS()
 	if err != nil {
-		return MachineTicks{}, err
+		return MachineTime{}, err
 	}
-	var user, nice, system, idle, iowait, irq, softirq, steal uint64
-	_, err = fmt.Sscanf(string(text), "cpu %d %d %d %d %d %d %d %d",
-		&user, &nice, &system, &idle, &iowait, &irq, &softirq, &steal)
-	if err != nil {
-		return MachineTicks{}, fmt.Errorf("parse /proc/stat: %w", err)
-	}
-	busy := user + nice + system + irq + softirq + steal
-	return MachineTicks{idle: idle + iowait, total: busy + idle + iowait}, nil
+	stat, err := proc.Stat()
+	cpu := stat.CPUTotal
+	busy := cpu.User + cpu.Nice + cpu.System + cpu.IRQ + cpu.SoftIRQ + cpu.Steal
+	idle := cpu.Idle + cpu.Iowait
+	return MachineTime{idle: idle, total: busy + idle}, err
 }
 
 // IdlePercent returns the share of the time since an earlier reading in which the CPUs were idle.
-func (t MachineTicks) IdlePercent(earlier MachineTicks) float64 {
-	return 100 * float64(t.idle-earlier.idle) / float64(max(t.total-earlier.total, 1))
+func (t MachineTime) IdlePercent(earlier MachineTime) float64 {
+	return 100 * (t.idle - earlier.idle) / max(t.total-earlier.total, 1.0/userHZ)
 }
 
 // Settle waits until servers are nearly idle, or gives up. Background work, such as prefaulting memory or

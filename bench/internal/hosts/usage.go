@@ -13,7 +13,7 @@ func busierDirection(t netns.Traffic) float64 { return float64(max(t.Sent, t.Rec
 // counters is a snapshot of everything that a trial counts.
 type counters struct {
 	at       time.Time
-	machine  harness.MachineTicks
+	machine  harness.MachineTime
 	requests int64
 	bucket   netns.Traffic
 	hosts    []netns.Traffic // of the links to the first network
@@ -24,7 +24,7 @@ type counters struct {
 func (t *trial) readCounters() (c counters, err error) {
 	c.at = time.Now()
 	c.requests = t.bucket.Counts().Requests()
-	if c.machine, err = harness.ReadMachineTicks(); err != nil {
+	if c.machine, err = harness.ReadMachineTime(); err != nil {
 		return c, err
 	}
 	if c.bucket, err = t.bucketHost.Traffic(); err != nil {

@@ -6,9 +6,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
 	"strings"
 
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
@@ -46,16 +46,11 @@ func mount(ctx context.Context, r *harness.Run, dir string, command ...string) (
 }
 
 func childrenOf(parent int) ([]int, error) {
-	entries, err := os.ReadDir("/proc")
+	procs, err := procfs.AllProcs()
 	var children []int
-	for _, entry := range entries {
-		pid, err := strconv.Atoi(entry.Name())
-		if err != nil {
-			continue
-		}
-		ppid, err := harness.ProcField(filepath.Join("/proc", entry.Name(), "status"), "PPid")
-		if err == nil && int(ppid) == parent {
-			children = append(children, pid)
+	for _, proc := range procs {
+		if stat, err := proc.Stat(); err == nil && stat.PPID == parent {
+			children = append(children, proc.PID)
 		}
 	}
 	return children, err

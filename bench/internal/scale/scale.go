@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/bench/internal/dataset"
@@ -160,8 +161,12 @@ func (b *benchmark) connect(context.Context) error {
 
 func lowOnMemory() bool {
 	const reserveKiB = 3 << 20
-	kib, err := harness.ProcField("/proc/meminfo", "MemAvailable")
-	return err == nil && kib < reserveKiB
+	proc, err := procfs.NewDefaultFS()
+	if err != nil {
+		return false
+	}
+	memory, err := proc.Meminfo()
+	return err == nil && memory.MemAvailable != nil && *memory.MemAvailable < reserveKiB
 }
 
 // read makes each client read a random sample once per interval.

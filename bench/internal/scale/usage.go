@@ -7,11 +7,11 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"os"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/prometheus/procfs"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
 )
@@ -46,22 +46,16 @@ func (b *benchmark) readUsage(ctx context.Context) (u usage, err error) {
 
 // loopbackUsage returns the open TCP connections and the total IP packets of this network namespace.
 func loopbackUsage() (connections, packets float64, err error) {
-	text, err := os.ReadFile("/proc/net/snmp")
+	self, err := procfs.Self()
 	if err != nil {
 		return 0, 0, err
 	}
-	// For each protocol, a line of names is followed by a line of values.
-	counters := map[string]float64{}
-	for pair := range slices.Chunk(strings.Split(strings.TrimSpace(string(text)), "\n"), 2) {
-		names, values := strings.Fields(pair[0]), strings.Fields(pair[1])
-		for i := 1; i < len(names); i++ {
-			if counters[names[0]+names[i]], err = strconv.ParseFloat(values[i], 64); err != nil {
-				return 0, 0, fmt.Errorf("read /proc/net/snmp: %w", err)
-			}
-		}
+	counters, err := self.Snmp()
+	if err != nil {
+		return 0, 0, err
 	}
 	// Both ends of each connection are on this host.
-	return counters["Tcp:CurrEstab"] / 2, counters["Ip:InReceives"], nil
+	return *counters.CurrEstab / 2, *counters.InReceives, nil
 }
 
 // measurePhase runs f and reports the mean usage of a node and of a client, even if f fails.
@@ -99,8 +93,10 @@ func (b *benchmark) measurePhase(ctx context.Context, phase string, f func(conte
 func meanPrivateMiB(pids []int) (mean float64) {
 	for _, pid := range pids {
 		// an exited process counts as zero; its exit is reported elsewhere
-		kib, _ := harness.ProcField(fmt.Sprintf("/proc/%d/status", pid), "RssAnon")
-		mean += float64(kib) / 1024 / float64(len(pids))
+		if proc, err := procfs.NewProc(pid); err == nil {
+			status, _ := proc.NewStatus()
+			mean += float64(status.RssAnon) / harness.MiB / float64(len(pids))
+		}
 	}
 	return mean
 }
