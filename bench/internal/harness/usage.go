@@ -1,8 +1,14 @@
 package harness
 
 import (
+	"bufio"
 	"context"
 	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/prometheus/procfs"
@@ -77,5 +83,43 @@ func Settle(ctx context.Context, pids []int) {
 		if after, _ := CPUTime(pids); after-before <= idleCPU {
 			return
 		}
+	}
+}
+
+// ReadMetrics scrapes url and returns the values by series.
+func ReadMetrics(ctx context.Context, url string) (map[string]float64, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
+	}
+	req.Close = true // so that the connection is not counted as one of the node's
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s: %s", url, resp.Status)
+	}
+	return parseMetrics(resp.Body)
+}
+
+// parseMetrics parses the subset of the Prometheus text format that kvd emits.
+func parseMetrics(r io.Reader) (map[string]float64, error) {
+	out := map[string]float64{}
+	for sc := bufio.NewScanner(r); ; {
+		if !sc.Scan() {
+			return out, sc.Err()
+		}
+		line := sc.Text()
+		i := strings.LastIndexByte(line, ' ')
+		if i < 0 || strings.HasPrefix(line, "#") {
+			continue
+		}
+		v, err := strconv.ParseFloat(line[i+1:], 64)
+		if err != nil {
+			return nil, fmt.Errorf("parse metrics line %q: %w", line, err)
+		}
+		out[line[:i]] = v
 	}
 }

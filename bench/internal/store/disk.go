@@ -1,11 +1,8 @@
 package store
 
 import (
-	"bufio"
 	"context"
 	"fmt"
-	"net/http"
-	"strconv"
 	"strings"
 	"time"
 
@@ -83,43 +80,18 @@ type getCounts struct{ rpcs, fallbacks float64 }
 
 func countGets(ctx context.Context, cluster *devcluster.Cluster) (total getCounts, err error) {
 	for _, n := range cluster.Nodes() {
-		if err := total.addMetrics(ctx, n.Metrics); err != nil {
+		metrics, err := harness.ReadMetrics(ctx, n.Metrics)
+		if err != nil {
 			return total, fmt.Errorf("read the metrics of node %d: %w", n.ID, err)
+		}
+		for series, value := range metrics {
+			switch {
+			case strings.HasPrefix(series, "kvd_rpc_total{") && strings.Contains(series, "kvd.v1.KV/Get"):
+				total.rpcs += value
+			case strings.HasPrefix(series, "kvd_fallback_gets_total{"):
+				total.fallbacks += value
+			}
 		}
 	}
 	return total, nil
-}
-
-func (c *getCounts) addMetrics(ctx context.Context, url string) error {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err != nil {
-		return err
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusOK {
-		return fmt.Errorf("%s: %s", url, resp.Status)
-	}
-	lines := bufio.NewScanner(resp.Body)
-	for lines.Scan() {
-		series, text, _ := strings.Cut(lines.Text(), "} ")
-		var sum *float64
-		switch {
-		case strings.HasPrefix(series, "kvd_rpc_total{") && strings.Contains(series, "kvd.v1.KV/Get"):
-			sum = &c.rpcs
-		case strings.HasPrefix(series, "kvd_fallback_gets_total{"):
-			sum = &c.fallbacks
-		default:
-			continue
-		}
-		value, err := strconv.ParseFloat(text, 64)
-		if err != nil {
-			return err
-		}
-		*sum += value
-	}
-	return lines.Err()
 }

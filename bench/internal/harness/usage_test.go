@@ -1,4 +1,4 @@
-package scale
+package harness
 
 import (
 	"strings"
