@@ -110,7 +110,7 @@ var allowed = map[string][]string{
 
 	"cmd": {"..."},
 	"bench": {"bench/...", core, admin, "internal/ops/devcluster",
-		"test/netns", "test/s3test", "storage/piece"},
+		"test/daemon", "test/netns", "test/s3test", "storage/piece"},
 	"demo": {"client/...", "internal/ops/devcluster", "test/s3test"},
 	"jepsen": {"api/...", core, admin, "jepsen/...", "internal/ops/health",
 		"test/corrupt", "test/faults", "test/netns", "test/s3test",

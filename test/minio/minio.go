@@ -2,14 +2,12 @@
 package minio
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/xml"
 	"fmt"
 	"io"
 	"net/http"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"time"
@@ -19,7 +17,7 @@ import (
 	"github.com/aws/smithy-go/encoding/httpbinding"
 
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 // The server has one bucket. Anyone may read it, and these credentials may do anything.
@@ -35,9 +33,8 @@ const publicPolicy = `{"Version": "2012-10-17", "Statement": [{"Effect": "Allow"
 
 // Server is a running MinIO process.
 type Server struct {
+	*daemon.Process
 	Endpoint string // http://HOST:PORT
-	// Stop kills the process and waits for it. It is idempotent.
-	Stop func()
 }
 
 // KMSKey is the name of the key with which the server can encrypt objects.
@@ -50,37 +47,21 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 		return nil, err
 	}
 	address := fmt.Sprint("127.0.0.1:", port[0])
-	cmd := exec.Command("minio", "server", "--quiet", "--address", address, filepath.Join(dir, "data"))
-	var log bytes.Buffer
-	cmd.Stderr = &log
-	cmd.Env = []string{
+	command := []string{"minio", "server", "--quiet", "--address", address, filepath.Join(dir, "data")}
+	env := []string{
 		"HOME=" + dir, "MINIO_ROOT_USER=" + AccessKey, "MINIO_ROOT_PASSWORD=" + SecretKey,
 		"MINIO_BROWSER=off", "MINIO_UPDATE=off",
 		"MINIO_KMS_SECRET_KEY=" + KMSKey + ":" + strings.Repeat("A", 43) + "=",
 	}
-	if err := cmd.Start(); err != nil {
-		return nil, fmt.Errorf("start MinIO: %w; make test-stores installs it", err)
-	}
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-	exited := make(chan struct{})
-	go func() {
-		_ = cmd.Wait()
-		cancel()
-		close(exited)
-	}()
-	s := &Server{Endpoint: "http://" + address, Stop: func() {
-		_ = cmd.Process.Kill()
-		<-exited
-	}}
-	for syncutil.Sleep(ctx, 100*time.Millisecond) {
+	s := &Server{Endpoint: "http://" + address}
+	s.Process, err = daemon.Serve(ctx, dir, env, command, func(ctx context.Context) error {
 		_ = s.put(ctx, "/"+Bucket, "") // creates the bucket unless it exists
-		if err = s.put(ctx, "/"+Bucket+"?policy", publicPolicy); err == nil {
-			return s, nil
-		}
+		return s.put(ctx, "/"+Bucket+"?policy", publicPolicy)
+	})
+	if err != nil {
+		return nil, fmt.Errorf("start MinIO, which make test-stores installs: %w", err)
 	}
-	s.Stop()
-	return nil, fmt.Errorf("start MinIO: %v; log:\n%.2000s", err, log.Bytes())
+	return s, nil
 }
 
 // SetQuota limits the bucket to the given size in bytes. Zero removes the limit.

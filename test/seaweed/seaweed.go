@@ -12,12 +12,10 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"time"
 
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 // The server has one bucket. It verifies signed requests against these credentials, and accepts
@@ -41,9 +39,8 @@ const identities = `{"identities": [
 
 // Server is a running SeaweedFS process.
 type Server struct {
+	*daemon.Process
 	Endpoint string // http://HOST:PORT of the S3 API
-	// Stop kills the process and waits for it. It is idempotent.
-	Stop func()
 }
 
 // Start runs the weed program from PATH with its data in dir, and waits until Bucket is writable.
@@ -56,42 +53,26 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	cmd := exec.Command("weed", "-logtostderr", "server", "-dir="+dir,
-		"-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3", "-s3.config="+config,
+	command := []string{
+		"weed", "-logtostderr", "server", "-dir=" + dir,
+		"-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3", "-s3.config=" + config,
 		"-master.peers=none", "-master.telemetry=false", "-master.volumeSizeLimitMB=1024", "-volume.max=64",
 		"-s3.port.iceberg=0",
-		"-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock")
+		"-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock",
+	}
 	for i, service := range []string{"s3", "master", "volume", "filer"} {
-		cmd.Args = append(cmd.Args, fmt.Sprintf("-%s.port=%d", service, port[2*i]),
+		command = append(command, fmt.Sprintf("-%s.port=%d", service, port[2*i]),
 			fmt.Sprintf("-%s.port.grpc=%d", service, port[2*i+1]))
 	}
-	var log bytes.Buffer
-	cmd.Dir = dir
-	cmd.Stderr = &log
-	cmd.Env = []string{"HOME=" + dir}
-	if err := cmd.Start(); err != nil {
-		return nil, fmt.Errorf("start SeaweedFS: %w; make test-stores installs it", err)
-	}
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-	exited := make(chan struct{})
-	go func() {
-		_ = cmd.Wait()
-		cancel()
-		close(exited)
-	}()
-	s := &Server{Endpoint: fmt.Sprint("http://127.0.0.1:", port[0]), Stop: func() {
-		_ = cmd.Process.Kill()
-		<-exited
-	}}
-	for syncutil.Sleep(ctx, 100*time.Millisecond) {
+	s := &Server{Endpoint: fmt.Sprint("http://127.0.0.1:", port[0])}
+	s.Process, err = daemon.Serve(ctx, dir, []string{"HOME=" + dir}, command, func(ctx context.Context) error {
 		_ = s.Put(ctx, "", nil) // creates the bucket unless it exists
-		if err = s.Put(ctx, "ready", make([]byte, 4096)); err == nil {
-			return s, nil
-		}
+		return s.Put(ctx, "ready", make([]byte, 4096))
+	})
+	if err != nil {
+		return nil, fmt.Errorf("start SeaweedFS, which make test-stores installs: %w", err)
 	}
-	s.Stop()
-	return nil, fmt.Errorf("start SeaweedFS: %v; last log lines:\n%s", err, log.Bytes()[max(0, log.Len()-2000):])
+	return s, nil
 }
 
 // URL returns the address of an object.

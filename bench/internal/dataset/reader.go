@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 func init() {
@@ -126,7 +127,7 @@ type AwaitNodes struct{}
 // Run implements harness.Request.
 func (AwaitNodes) Run(ctx context.Context, s *harness.WorkerState) (any, error) {
 	sdk := s.Client.(*reader).source.(kvdSource).sdk
-	return nil, harness.WaitReady(ctx, "the client", nil, func(ctx context.Context) error {
+	return nil, daemon.WaitReady(ctx, "the client", nil, func(ctx context.Context) error {
 		sdk.ConnectAll(ctx)
 		for _, peer := range sdk.Stats().Peers {
 			if !peer.Connected || peer.Transport == kvd.TransportGRPC {

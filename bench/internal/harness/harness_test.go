@@ -16,6 +16,8 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -96,7 +98,7 @@ func TestProcess(t *testing.T) {
 	require.NoError(t, err)
 	dir := t.TempDir()
 
-	p, err := StartProcess((*exec.Cmd).Start, dir, "busy", sh, "-c", "while :; do :; done")
+	p, err := daemon.Start((*exec.Cmd).Start, dir, "busy", sh, "-c", "while :; do :; done")
 	require.NoError(t, err)
 	require.Eventually(t, func() bool {
 		cpu, ok := CPUTime([]int{p.PID()})
@@ -104,9 +106,10 @@ func TestProcess(t *testing.T) {
 	}, 10*time.Second, 10*time.Millisecond)
 	p.Stop()
 
-	p, err = StartProcess((*exec.Cmd).Start, dir, "dying", sh, "-c", "echo the port is taken; exit 3")
+	p, err = daemon.Start((*exec.Cmd).Start, dir, "dying", sh, "-c", "echo the port is taken; exit 3")
 	require.NoError(t, err)
-	err = WaitReady(t.Context(), "dying", []*Process{p}, func(context.Context) error { return errors.New("refused") })
+	refused := func(context.Context) error { return errors.New("refused") }
+	err = daemon.WaitReady(t.Context(), "dying", []*daemon.Process{p}, refused)
 	require.ErrorContains(t, err, "exit status 3")
 	require.ErrorContains(t, err, "the port is taken")
 	p.Stop()

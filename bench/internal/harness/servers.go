@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/test/daemon"
 	"github.com/kvd-io/kvd/test/s3test"
 )
 
@@ -78,7 +79,7 @@ func (r *Run) StartCluster(ctx context.Context, nodes, shards int, args ...strin
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*ReadyTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*daemon.ReadyTimeout)
 	defer cancel()
 	c, err := devcluster.Start(ctx, devcluster.Config{
 		Binary: r.Program("kvd"),
@@ -91,7 +92,7 @@ func (r *Run) StartCluster(ctx context.Context, nodes, shards int, args ...strin
 		return nil, err
 	}
 	r.Cleanup(func() { _ = c.Kill() })
-	return c, WaitReady(ctx, "kvd", nil, func(ctx context.Context) error { return touchShards(ctx, c, shards) })
+	return c, daemon.WaitReady(ctx, "kvd", nil, func(ctx context.Context) error { return touchShards(ctx, c, shards) })
 }
 
 // touchShards writes enough keys to reach nearly every shard.
@@ -141,8 +142,8 @@ func Install(ctx context.Context, script string, args ...string) (string, error)
 }
 
 // Start starts a server that is killed when the run ends.
-func (r *Run) Start(name, path string, args ...string) (*Process, error) {
-	p, err := StartProcess((*exec.Cmd).Start, r.Dir, name, path, args...)
+func (r *Run) Start(name, path string, args ...string) (*daemon.Process, error) {
+	p, err := daemon.Start((*exec.Cmd).Start, r.Dir, name, path, args...)
 	if err != nil {
 		return nil, err
 	}
@@ -164,7 +165,7 @@ func (r *Run) Serve(ctx context.Context, name, path string, args func(host, port
 		return Servers{}, err
 	}
 	address := net.JoinHostPort(host, port)
-	err = WaitReady(ctx, name, []*Process{p}, func(context.Context) error {
+	err = daemon.WaitReady(ctx, name, []*daemon.Process{p}, func(context.Context) error {
 		conn, err := net.Dial("tcp", address)
 		if err != nil {
 			return err

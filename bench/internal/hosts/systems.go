@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/test/daemon"
 	"github.com/kvd-io/kvd/test/s3test"
 )
 
@@ -87,7 +88,7 @@ func (s rcloneHosts) start(ctx context.Context, r *harness.Run, hosts []*host) e
 			return err
 		}
 		listed := func(context.Context) error { return h.Do(func() error { return listMount(dir) }) }
-		if err := harness.WaitReady(ctx, "rclone", []*harness.Process{h.cache}, listed); err != nil {
+		if err := daemon.WaitReady(ctx, "rclone", []*daemon.Process{h.cache}, listed); err != nil {
 			return err
 		}
 	}
@@ -130,7 +131,7 @@ func (s *kvdHosts) start(ctx context.Context, r *harness.Run, hosts []*host) err
 		return err
 	}
 	r.Cleanup(func() { _ = s.admin.Close() })
-	if err := harness.WaitReady(ctx, "the cluster", nodes, s.checkBalanced); err != nil {
+	if err := daemon.WaitReady(ctx, "the cluster", nodes, s.checkBalanced); err != nil {
 		return err
 	}
 	cfg.Namespace = harness.BucketURL
@@ -143,8 +144,8 @@ func (s *kvdHosts) start(ctx context.Context, r *harness.Run, hosts []*host) err
 }
 
 // startNodes starts the nodes and waits until each is serving.
-func (s *kvdHosts) startNodes(ctx context.Context, r *harness.Run, hosts []*host) ([]*harness.Process, error) {
-	var nodes []*harness.Process
+func (s *kvdHosts) startNodes(ctx context.Context, r *harness.Run, hosts []*host) ([]*daemon.Process, error) {
+	var nodes []*daemon.Process
 	for _, h := range hosts {
 		args := []string{
 			"start", "--data-dir", h.dataDir(), "--shm-dir", h.temp,
@@ -162,7 +163,7 @@ func (s *kvdHosts) startNodes(ctx context.Context, r *harness.Run, hosts []*host
 	}
 	for _, h := range hosts {
 		ready := func(ctx context.Context) error { return checkServing(ctx, h) }
-		if err := harness.WaitReady(ctx, "the node of "+h.name, nodes, ready); err != nil {
+		if err := daemon.WaitReady(ctx, "the node of "+h.name, nodes, ready); err != nil {
 			return nil, err
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/test/daemon"
 	"github.com/kvd-io/kvd/test/netns"
 	"github.com/kvd-io/kvd/test/s3test"
 )
@@ -32,10 +33,10 @@ type host struct {
 	peerLink *netns.Link // to the other hosts; with one network, it is also the link to the bucket
 
 	name  string
-	dir   string           // its disk
-	temp  string           // the same path on all hosts, but private to each
-	cache *harness.Process // nil if the system has no server, or while the host is down
-	ranks harness.Workers  // empty while the host is down
+	dir   string          // its disk
+	temp  string          // the same path on all hosts, but private to each
+	cache *daemon.Process // nil if the system has no server, or while the host is down
+	ranks harness.Workers // empty while the host is down
 }
 
 // start starts a process on the host, without the settings and proxies of this one's environment.
@@ -52,7 +53,7 @@ func (h *host) startRank(cmd *exec.Cmd) error {
 }
 
 func (h *host) startCache(name, path string, args ...string) (err error) {
-	h.cache, err = harness.StartProcess(h.start, h.dir, name, path, args...)
+	h.cache, err = daemon.Start(h.start, h.dir, name, path, args...)
 	return err
 }
 

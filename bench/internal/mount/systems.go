@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/test/daemon"
 	"github.com/kvd-io/kvd/test/s3test"
 )
 
@@ -37,7 +38,7 @@ func mount(ctx context.Context, r *harness.Run, dir string, command ...string) (
 		}
 	})
 	mounted := func(context.Context) error { return harness.CheckMounted(dir) }
-	if err := harness.WaitReady(ctx, name, []*harness.Process{p}, mounted); err != nil {
+	if err := daemon.WaitReady(ctx, name, []*daemon.Process{p}, mounted); err != nil {
 		return fileSystem{}, err
 	}
 	// kvd and JuiceFS serve a mount in a child of the command.
@@ -130,7 +131,7 @@ func mountJuiceFS(ctx context.Context, r *harness.Run, program, root string) (fi
 	}
 	dir := filepath.Join(r.Dir, "juicefs")
 	metadata := "sqlite3://" + dir + ".db"
-	err = harness.WaitReady(ctx, "the JuiceFS volume", nil, func(ctx context.Context) error {
+	err = daemon.WaitReady(ctx, "the JuiceFS volume", nil, func(ctx context.Context) error {
 		return harness.RunQuietly(ctx, program, "format", "--storage=minio",
 			"--bucket=http://"+minio.Addresses[0]+"/juicefs",
 			"--access-key="+harness.MinIOKey, "--secret-key="+harness.MinIOKey, metadata, "volume")

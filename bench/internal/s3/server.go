@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 // A server is a bucket and the processes that serve it.
@@ -65,7 +66,7 @@ func startMinIO(ctx context.Context, r *harness.Run) (*server, error) {
 	}
 	s := newServer("MinIO", "http://"+minio.Addresses[0]+"/bench/", harness.MinIOKey, harness.MinIOKey, minio.PIDs...)
 	createBucket := func(ctx context.Context) error { return s.put(ctx, "", nil, 0) }
-	return s, harness.WaitReady(ctx, s.name, nil, createBucket)
+	return s, daemon.WaitReady(ctx, s.name, nil, createBucket)
 }
 
 // do sends a signed request. The caller must close the response's body.

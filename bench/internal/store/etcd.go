@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/internal/base/ports"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 // startEtcd starts as many members as kvd has nodes. It returns only the leader's address, which spares
@@ -35,7 +36,7 @@ func startEtcd(ctx context.Context, r *harness.Run) (servers harness.Servers, er
 		peers = append(peers, "http://"+addresses[2*i+1])
 		cluster = append(cluster, names[i]+"="+peers[i])
 	}
-	var members []*harness.Process
+	var members []*daemon.Process
 	for i, name := range names {
 		p, err := r.Start(name, program, "--name", name, "--data-dir", filepath.Join(r.Dir, name),
 			"--listen-client-urls", endpoints[i], "--advertise-client-urls", endpoints[i],
@@ -48,7 +49,7 @@ func startEtcd(ctx context.Context, r *harness.Run) (servers harness.Servers, er
 		members = append(members, p)
 		servers.PIDs = append(servers.PIDs, p.PID())
 	}
-	err = harness.WaitReady(ctx, etcd, members, func(ctx context.Context) error {
+	err = daemon.WaitReady(ctx, etcd, members, func(ctx context.Context) error {
 		leader, err := etcdLeader(ctx, endpoints)
 		servers.Addresses = []string{leader}
 		return err
@@ -93,7 +94,7 @@ type etcdConn struct {
 }
 
 func dialEtcd(_ context.Context, w workload) (conn, error) {
-	c, err := clientv3.New(clientv3.Config{Endpoints: w.Addresses, DialTimeout: harness.ReadyTimeout})
+	c, err := clientv3.New(clientv3.Config{Endpoints: w.Addresses, DialTimeout: daemon.ReadyTimeout})
 	session := sync.OnceValues(func() (*concurrency.Session, error) { return concurrency.NewSession(c) })
 	return etcdConn{c, session}, err
 }

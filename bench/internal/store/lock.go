@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 const (
@@ -41,7 +42,7 @@ func (b *benchmark) lockWith(ctx context.Context, r *harness.Run, name string, s
 // contend runs one round, and returns the milliseconds that each call has waited for the lock.
 func contend(ctx context.Context, clients []waitConn, k key, duration time.Duration) ([]float64, error) {
 	end := time.Now().Add(duration)
-	ctx, cancel := context.WithDeadline(ctx, end.Add(harness.ReadyTimeout))
+	ctx, cancel := context.WithDeadline(ctx, end.Add(daemon.ReadyTimeout))
 	defer cancel()
 	millis := make([][]float64, len(clients))
 	g, ctx := errgroup.WithContext(ctx)

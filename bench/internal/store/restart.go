@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 // restart measures the latency of puts while a node stops, misses many of them, and returns. It fails
@@ -100,7 +101,7 @@ func rejoin(ctx context.Context, cluster *devcluster.Cluster, node *devcluster.N
 		return err
 	}
 	defer a.Close()
-	return harness.WaitReady(ctx, "the restarted node", nil, func(ctx context.Context) error {
+	return daemon.WaitReady(ctx, "the restarted node", nil, func(ctx context.Context) error {
 		time.Sleep(pause)
 		nodes, err := a.Shards(ctx)
 		led := 0

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/test/daemon"
 )
 
 // waitSpacing is the time between the starts of overlapping waits.
@@ -91,7 +92,7 @@ func (b *benchmark) waitWith(ctx context.Context, r *harness.Run, name string, s
 
 // timeWait puts a key after a delay, and returns the time from the put's call to its waiter's return.
 func timeWait(ctx context.Context, writer, waiter waitConn, k key, delay time.Duration) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, delay+harness.ReadyTimeout)
+	ctx, cancel := context.WithTimeout(ctx, delay+daemon.ReadyTimeout)
 	defer cancel()
 	var called, returned time.Time
 	g, ctx := errgroup.WithContext(ctx)
