@@ -36,7 +36,7 @@ func (r *run) serveBucket() error {
 		}
 		now := worker.Now()
 		op := &history.Op{
-			ID:      r.ids.next(),
+			ID:      r.ids.Add(1),
 			Process: -1,
 			Kind:    history.Arrive,
 			Key:     key,

@@ -86,7 +86,7 @@ func (r *run) killWriter(ctx context.Context, seed uint64, after time.Duration) 
 // unusedProcessID returns the ID of a new process that writes. No other process can advance to it.
 func (r *run) unusedProcessID() int {
 	const maxUnknownOutcomes = 10000
-	return int(r.ids.next()) * maxUnknownOutcomes * r.f.concurrency
+	return int(r.ids.Add(1)) * maxUnknownOutcomes * r.f.concurrency
 }
 
 // countCopies returns the number of files of pieces on the members.

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/jepsen/workload"
@@ -46,18 +47,13 @@ func (p *process) loop(ctx context.Context) {
 			next = time.Now()
 			continue
 		}
-		t := time.NewTimer(wait)
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			t.Stop()
-		}
+		syncutil.Sleep(ctx, wait)
 	}
 }
 
 // do runs one operation, records it, and returns what was recorded.
 func (p *process) do(op *history.Op, learn bool) *history.Op {
-	op.ID = p.r.ids.next()
+	op.ID = p.r.ids.Add(1)
 	op.Process = p.state.ID
 	op.Client = p.client.name
 	op.Transport = p.client.transport

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -192,38 +193,24 @@ func writeFile(path string, write func(io.Writer) error) error {
 	return errors.Join(write(f), f.Close())
 }
 
+// formatCounts returns a line such as "title: get 3, put 5".
+func formatCounts[N int | uint64](title string, counts map[string]N) string {
+	var items []string
+	for _, name := range slices.Sorted(maps.Keys(counts)) {
+		items = append(items, fmt.Sprintf(" %s %d", name, counts[name]))
+	}
+	return title + ":" + strings.Join(items, ",")
+}
+
 // summarize prints the run's statistics and first findings.
 func summarize(w io.Writer, h *history.History, r *check.Report, took time.Duration) {
-	counts := func(title string, m map[string]int) {
-		var names []string
-		for k := range m {
-			names = append(names, k)
-		}
-		sort.Strings(names)
-		fmt.Fprintf(w, "%s:", title)
-		for i, k := range names {
-			if i > 0 {
-				fmt.Fprint(w, ",")
-			}
-			fmt.Fprintf(w, " %s %d", k, m[k])
-		}
-		fmt.Fprintln(w)
-	}
-	counts("operations", r.ByOutcome)
-	counts("reads by consistency", r.ByConsistency)
+	fmt.Fprintln(w, formatCounts("operations", r.ByOutcome))
+	fmt.Fprintln(w, formatCounts("reads by consistency", r.ByConsistency))
 	if h.End != nil {
-		gets := map[string]int{}
-		for transport, n := range h.End.Gets {
-			gets[transport] = int(n)
-		}
-		counts("gets by transport", gets)
-		other := map[string]int{}
-		for what, n := range h.End.Counts {
-			if n > 0 {
-				other[what] = int(n)
-			}
-		}
-		counts("clients", other)
+		fmt.Fprintln(w, formatCounts("gets by transport", h.End.Gets))
+		other := maps.Clone(h.End.Counts)
+		maps.DeleteFunc(other, func(_ string, n uint64) bool { return n == 0 })
+		fmt.Fprintln(w, formatCounts("clients", other))
 	}
 	seen, ordered := map[string]int{}, map[string]int{}
 	for _, f := range h.Faults {
@@ -232,7 +219,7 @@ func summarize(w io.Writer, h *history.History, r *check.Report, took time.Durat
 			seen[f.Kind]++
 		}
 	}
-	counts("faults seen", seen)
+	fmt.Fprintln(w, formatCounts("faults seen", seen))
 	for kind, n := range ordered {
 		if seen[kind] < n {
 			fmt.Fprintf(w, "fault %s: %d of %d had no observed effect\n", kind, n-seen[kind], n)

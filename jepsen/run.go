@@ -19,6 +19,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/nemesis"
@@ -64,7 +65,7 @@ type run struct {
 	ctl      *worker.Worker
 	clients  []clientRef
 	rec      *history.Recorder
-	ids      counter
+	ids      atomic.Uint64
 	deleting atomic.Bool // the history no longer has all changes; see countLeaks
 
 	succeeded successes
@@ -75,18 +76,6 @@ type clientRef struct {
 	w               *worker.Worker
 	index           int
 	name, transport string
-}
-
-type counter struct {
-	sync.Mutex
-	n uint64
-}
-
-func (c *counter) next() uint64 {
-	c.Lock()
-	defer c.Unlock()
-	c.n++
-	return c.n
 }
 
 func (f *flags) newRun(logf func(string, ...any)) (*run, error) {
@@ -525,12 +514,7 @@ func (r *run) awaitNodes(ctx context.Context) error {
 		if err == nil {
 			err = checkCaughtUp(st, goal, len(r.env.InUse()))
 		}
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-time.After(50 * time.Millisecond):
-		case <-ctx.Done():
+		if err == nil || !syncutil.Sleep(ctx, 50*time.Millisecond) {
 			return err
 		}
 	}

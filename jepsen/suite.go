@@ -186,17 +186,5 @@ func summaryTable(rows []*outcome) string {
 		})
 	}
 	t.AppendFooter(table.Row{"all", "", "", ops, unknowns, keys, faults, ""})
-	var names []string
-	for k := range kinds {
-		names = append(names, k)
-	}
-	sort.Strings(names)
-	text := t.Render() + "\nfaults seen:"
-	for i, k := range names {
-		if i > 0 {
-			text += ","
-		}
-		text += fmt.Sprintf(" %s %d", k, kinds[k])
-	}
-	return text
+	return t.Render() + "\n" + formatCounts("faults seen", kinds)
 }

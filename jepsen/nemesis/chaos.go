@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
@@ -28,7 +29,7 @@ func sendCommand(ctx context.Context, n *env.Node, o faults.Config) (faults.Stat
 		if err == nil || n.PID() == 0 || time.Now().After(end) {
 			return st, err
 		}
-		pause(ctx, pollInterval)
+		syncutil.Sleep(ctx, pollInterval)
 	}
 }
 
@@ -43,7 +44,7 @@ func (r *Runner) withFault(
 		_, rerr := clearFaults(ctx, n) // the node may have enabled the fault despite the error
 		return errors.Join(err, rerr)
 	}
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	// Resending the fault command changes nothing and returns the node's current fault counters.
 	r.until(ctx, func() bool {
 		now, err := sendCommand(ctx, n, o)
@@ -140,7 +141,7 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 		err = errors.Join(fmt.Errorf("nemesis: node %d is still running %v after its syncs began to fail",
 			n.ID, effectTimeout), kerr)
 	}
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	return errors.Join(err, n.Start())
 }
 
@@ -172,7 +173,7 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 	for began := time.Now(); ctx.Err() == nil &&
 		r.shouldContinue(began, e.For, time.Since(began) > e.For && n.Logged(readOnlyLog, from)); {
 		_, _ = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 128<<10) // rejected if this node leads the shard
-		pause(ctx, 50*time.Millisecond)
+		syncutil.Sleep(ctx, 50*time.Millisecond)
 		if n.PID() == 0 {
 			break
 		}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/test/corrupt"
@@ -68,9 +69,9 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 		// Give the restarted node n time to connect to the lagging node, which can detect the
 		// rollback only if it has recorded this restart. Waiting for n to catch up is not enough,
 		// because n can catch up without contacting the lagging node.
-		pause(ctx, exposure)
+		syncutil.Sleep(ctx, exposure)
 	}
-	if err := killNodes(lagging); err != nil || !pause(ctx, e.For) {
+	if err := killNodes(lagging); err != nil || !syncutil.Sleep(ctx, e.For) {
 		return err
 	}
 	if e.Kind == AddressReuse {
@@ -87,7 +88,7 @@ func (r *Runner) expose(ctx context.Context, e Event, n, lagging *env.Node, f *h
 		started := n.Logged(servingLog, from) || n.Logged(joiningLog, from) || n.Logged(damagedLog, from)
 		return started && lagging.Logged(servingLog, laggingFrom)
 	})
-	pause(ctx, exposure)
+	syncutil.Sleep(ctx, exposure)
 	if e.Kind == Wipe || n.Logged(damagedLog, from) {
 		f.Seen = true
 		return nil
@@ -131,7 +132,7 @@ func (r *Runner) reuseAddress(ctx context.Context, n, lagging *env.Node, f *hist
 		f.Seen = lagging.Logged(foreignLog, laggingFrom)
 		return f.Seen
 	})
-	pause(ctx, exposure)
+	syncutil.Sleep(ctx, exposure)
 	return errors.Join(err, killNodes(n), os.RemoveAll(spareDir(n)))
 }
 

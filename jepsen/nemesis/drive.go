@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -56,7 +57,7 @@ func (r *Runner) drive(ctx context.Context, e Event, n *env.Node, f *history.Fau
 	}
 	if err == nil {
 		f.Detail += fmt.Sprintf("reported after %.1f s", time.Since(began).Seconds())
-		pause(ctx, e.For)
+		syncutil.Sleep(ctx, e.For)
 	}
 	_, clearErr := clearFaults(ctx, n)
 	if err := errors.Join(err, clearErr); err != nil {

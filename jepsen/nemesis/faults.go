@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -97,7 +98,7 @@ func (r *Runner) Run(ctx context.Context, lanes Lanes) {
 		wg.Go(func() {
 			var held time.Duration
 			for _, e := range lane {
-				if !pause(ctx, time.Until(began.Add(e.At+held))) {
+				if !syncutil.Sleep(ctx, time.Until(began.Add(e.At+held))) || ctx.Err() != nil {
 					return
 				}
 				if !NeedsSpare(e.Kind) {
@@ -143,7 +144,7 @@ func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 // until polls the callback until it reports that the fault had an effect, the wait times out or ctx
 // ends.
 func (r *Runner) until(ctx context.Context, seen func() bool) {
-	for began := time.Now(); !seen() && r.shouldContinue(began, 0, false) && pause(ctx, pollInterval); {
+	for began := time.Now(); !seen() && r.shouldContinue(began, 0, false) && syncutil.Sleep(ctx, pollInterval); {
 	}
 }
 
@@ -157,7 +158,7 @@ func (r *Runner) shouldContinue(began time.Time, least time.Duration, seen bool)
 // waitWhileQuiet blocks while r.quiet is set and returns the time it waited.
 func (r *Runner) waitWhileQuiet(ctx context.Context) time.Duration {
 	began := time.Now()
-	for r.quiet.Load() && pause(ctx, pollInterval) {
+	for r.quiet.Load() && syncutil.Sleep(ctx, pollInterval) {
 	}
 	return time.Since(began)
 }
@@ -171,21 +172,6 @@ func describe(f history.Fault) string {
 		seen = "interrupted by the end of the run"
 	}
 	return fmt.Sprintf("%-14s nodes %v, %.1f s, %s: %s", f.Kind, f.Nodes, float64(f.End-f.Start)/1e9, seen, f.Detail)
-}
-
-// pause sleeps for d and returns false if ctx ends first.
-func pause(ctx context.Context, d time.Duration) bool {
-	if d <= 0 {
-		return ctx.Err() == nil
-	}
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }
 
 func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
@@ -304,7 +290,7 @@ const leaderTimeout = 5 * time.Second
 func (r *Runner) awaitLeader(ctx context.Context) (uint64, error) {
 	for end := time.Now().Add(leaderTimeout); ; {
 		id, err := r.leader()
-		if err == nil || time.Now().After(end) || !pause(ctx, 50*time.Millisecond) {
+		if err == nil || time.Now().After(end) || !syncutil.Sleep(ctx, 50*time.Millisecond) {
 			return id, err
 		}
 	}
@@ -349,7 +335,7 @@ func (r *Runner) leader() (uint64, error) {
 func (r *Runner) kill(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	ran, err := n.Kill()
 	f.Seen = ran
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	return errors.Join(err, n.Start())
 }
 
@@ -378,7 +364,7 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 	}
 	f.Seen = len(dying) == len(all)
 	f.Detail = fmt.Sprintf("%d of %d target nodes were running before the kill", len(dying), len(all))
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	for _, n := range all {
 		errs = append(errs, n.Start())
 	}
@@ -399,7 +385,7 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	// On a busy host the signal can take a while to stop every thread.
 	stopped := false
 	for end := time.Now().Add(effectTimeout); !stopped && n.PID() != 0 && time.Now().Before(end) &&
-		pause(ctx, 2*time.Millisecond); {
+		syncutil.Sleep(ctx, 2*time.Millisecond); {
 		stopped = n.Stopped()
 	}
 	if stopped {
@@ -414,11 +400,11 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 					f.Gets[via] += count
 				}
 			}
-			if !pause(ctx, 10*time.Millisecond) || time.Since(began) > min(e.For, uncontested) {
+			if !syncutil.Sleep(ctx, 10*time.Millisecond) || time.Since(began) > min(e.For, uncontested) {
 				break
 			}
 		}
-		pause(ctx, e.For-time.Since(began))
+		syncutil.Sleep(ctx, e.For-time.Since(began))
 		clients := map[string]uint64{}
 		for via, count := range r.gets() {
 			clients[via] = increase(before[via], count)
@@ -457,7 +443,8 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 		}
 	}
 	slices.Sort(led)
-	for end := time.Now().Add(time.Second); len(led) > 0 && time.Now().Before(end) && pause(ctx, 10*time.Millisecond); {
+	end := time.Now().Add(time.Second)
+	for len(led) > 0 && time.Now().Before(end) && syncutil.Sleep(ctx, 10*time.Millisecond) {
 		got, err := r.Ctl.Read(led)
 		readable = oneSided(got) > 0
 		if readable || (err == nil && got["tcp"] > 0) {
@@ -522,7 +509,7 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 			}
 		}
 		calls += len(requests)
-		pause(ctx, time.Duration(rng.IntN(60*concurrentTransfers))*time.Millisecond)
+		syncutil.Sleep(ctx, time.Duration(rng.IntN(60*concurrentTransfers))*time.Millisecond)
 	}
 	counted()
 	f.Seen = done > 0
@@ -587,13 +574,13 @@ func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.
 		return err
 	}
 	for end := time.Now().Add(20 * time.Second); !n.Logged(snapshotInstallLog, from); {
-		if time.Now().After(end) || !pause(ctx, 2*time.Millisecond) {
+		if time.Now().After(end) || !syncutil.Sleep(ctx, 2*time.Millisecond) {
 			f.Detail += "no snapshot was received"
 			return nil
 		}
 	}
 	delay := time.Duration(rng.IntN(30)) * time.Millisecond
-	pause(ctx, delay)
+	syncutil.Sleep(ctx, delay)
 	ran, err := n.Kill()
 	f.Seen = ran
 	f.Detail += fmt.Sprintf("killed %v into the installation", delay)
@@ -615,7 +602,7 @@ const (
 func (r *Runner) awaitStatus(ctx context.Context) (*worker.Status, error) {
 	for end := time.Now().Add(effectTimeout); ; {
 		st, err := r.Ctl.Status()
-		if err == nil || time.Now().After(end) || !pause(ctx, 50*time.Millisecond) {
+		if err == nil || time.Now().After(end) || !syncutil.Sleep(ctx, 50*time.Millisecond) {
 			return st, err
 		}
 	}
@@ -638,7 +625,7 @@ func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, a
 				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with node ID %d down (limit %v); "+
 					"restarting the node: %w", errNoQuorum, shard, idle.Seconds(), away, r.quorumTimeout(), err)
 			}
-			pause(ctx, pollInterval)
+			syncutil.Sleep(ctx, pollInterval)
 			continue // retry, because a temporary partition may have failed the write
 		}
 		st, err := r.awaitStatus(ctx)
@@ -665,7 +652,7 @@ func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *histor
 	defer wg.Wait()
 	defer cancel()
 	wg.Go(func() {
-		for i := 0; pause(ctx, 50*time.Millisecond); i++ {
+		for i := 0; syncutil.Sleep(ctx, 50*time.Millisecond); i++ {
 			// Overwrite the same keys to create garbage in the value log. Errors are ignored
 			// because concurrent faults can cause them.
 			_, _ = r.Ctl.Fill(worker.Fill{
@@ -679,13 +666,13 @@ func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *histor
 		}
 	})
 	for !n.Logged(compactionLog, from) {
-		if !pause(ctx, 2*time.Millisecond) {
+		if !syncutil.Sleep(ctx, 2*time.Millisecond) {
 			f.Detail += "no compaction started"
 			return nil
 		}
 	}
 	delay := time.Duration(e.Seed%15) * time.Millisecond
-	pause(ctx, delay)
+	syncutil.Sleep(ctx, delay)
 	ran, err := n.Kill()
 	f.Seen = ran
 	f.Detail += fmt.Sprintf("killed %v into the compaction", delay)
@@ -713,7 +700,7 @@ func (r *Runner) tiny(ctx context.Context, e Event, n *env.Node, f *history.Faul
 		if st, err := r.Ctl.Status(); err == nil {
 			evicted = max(evicted, st.Evictions[n.Member()])
 		}
-		pause(ctx, 100*time.Millisecond)
+		syncutil.Sleep(ctx, 100*time.Millisecond)
 	}
 	f.Seen = evicted > 0
 	f.Detail += fmt.Sprintf("%d evictions", evicted)
@@ -730,7 +717,7 @@ func (r *Runner) oom(ctx context.Context, e Event, n *env.Node, f *history.Fault
 	kills, err := r.Env.OOM(ctx, n)
 	f.Seen = kills > 0
 	f.Detail += fmt.Sprintf("%d OOM kills", kills)
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	if n.PID() == 0 {
 		err = errors.Join(err, n.Start())
 	}
@@ -749,7 +736,7 @@ func (r *Runner) cut(ctx context.Context, e Event, f *history.Fault, cuts []env.
 		return errors.Join(err, r.network().Cut(laneCause, nil)) // remove the partition before returning
 	}
 	after, derr := before, error(nil)
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	r.until(ctx, func() bool {
 		after, derr = r.network().Dropped()
 		return verr != nil || derr != nil || after > before
@@ -770,11 +757,11 @@ func (r *Runner) flap(ctx context.Context, e Event, id uint64, f *history.Fault)
 		if !r.network().Reachable(env.Control, host) {
 			seen++
 		}
-		pause(ctx, time.Duration(50+rng.IntN(450))*time.Millisecond)
+		syncutil.Sleep(ctx, time.Duration(50+rng.IntN(450))*time.Millisecond)
 		if err := r.network().Link(host, true); err != nil {
 			return err
 		}
-		pause(ctx, time.Duration(100+rng.IntN(500))*time.Millisecond)
+		syncutil.Sleep(ctx, time.Duration(100+rng.IntN(500))*time.Millisecond)
 	}
 	f.Seen = seen > 0
 	f.Detail += fmt.Sprintf("link set down %d times, confirmed %d times", downs, seen)

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -30,7 +31,7 @@ func checkHealth(ctx context.Context, n *env.Node, f *history.Fault, inject func
 
 // awaitHealth polls the cluster's health, and reports whether want accepted its reasons in time.
 func (r *Runner) awaitHealth(ctx context.Context, timeout time.Duration, want func([]health.Reason) bool) bool {
-	for end := time.Now().Add(timeout); time.Now().Before(end) && pause(ctx, healthInterval); {
+	for end := time.Now().Add(timeout); time.Now().Before(end) && syncutil.Sleep(ctx, healthInterval); {
 		if reasons, err := r.Ctl.Health(); err == nil && want(reasons) {
 			return true
 		}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
@@ -43,7 +44,7 @@ func (r *Runner) loseMost(ctx context.Context, e Event, f *history.Fault) error 
 
 	killed := worker.Now()
 	read := func() bool { return r.Succeeded(history.Epoch, killed) }
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	r.until(ctx, read)
 	f.Seen = read()
 	f.Detail = fmt.Sprintf("%d servers were down; an epoch succeeded meanwhile: %t", len(servers), f.Seen)
@@ -59,13 +60,13 @@ func (r *Runner) loseAll(ctx context.Context, e Event, f *history.Fault) error {
 		victims = r.Env.InitialNodes()
 	}
 	err := errors.Join(killEach(victims, f), wipeEach(victims))
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	began := time.Now()
 	restarted := worker.Now()
 	if err := errors.Join(err, startEach(victims), r.Reconnect()); err != nil {
 		return err
 	}
-	for !f.Seen && time.Since(began) < successorTimeout && pause(ctx, pollInterval) {
+	for !f.Seen && time.Since(began) < successorTimeout && syncutil.Sleep(ctx, pollInterval) {
 		if r.Succeeded(history.Snapshot, restarted) {
 			members, _ := r.Ctl.Members()
 			f.Seen = len(members) == len(r.Env.Nodes)
@@ -76,13 +77,11 @@ func (r *Runner) loseAll(ctx context.Context, e Event, f *history.Fault) error {
 	return nil
 }
 
-func killEach(nodes []*env.Node, f *history.Fault) (errs error) {
+func killEach(nodes []*env.Node, f *history.Fault) error {
 	for _, n := range nodes {
-		_, err := n.Kill()
-		errs = errors.Join(errs, err)
 		f.Nodes = append(f.Nodes, n.ID)
 	}
-	return errs
+	return killNodes(nodes...)
 }
 
 func wipeEach(nodes []*env.Node) (errs error) {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
@@ -51,7 +52,7 @@ func (r *Runner) await(
 		if err == nil {
 			return took, nil
 		}
-		if took > timeout || !pause(ctx, pollInterval) {
+		if took > timeout || !syncutil.Sleep(ctx, pollInterval) {
 			return took, fmt.Errorf("nemesis: waiting until %s: gave up after %.0f s: %w", what, took.Seconds(), err)
 		}
 	}
@@ -267,7 +268,7 @@ func (r *Runner) churn(ctx context.Context, e Event, f *history.Fault) error {
 	}
 	f.Detail += fmt.Sprintf("node %d (ID %d) was drained in %.1f s; ", n.ID, n.Member(), took.Seconds())
 	f.Seen = true
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	if e.Mode == 0 || ctx.Err() != nil {
 		f.Detail += "reactivated"
 		return r.undo(ctx, n)
@@ -318,7 +319,7 @@ func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 		if r.setState(ctx, n, worker.Drain{}, draining) == nil {
 			drained++
 		}
-		pause(ctx, hold)
+		syncutil.Sleep(ctx, hold)
 		errs = append(errs, r.undo(ctx, n))
 		moved += r.countNewVoters(voters)
 	}

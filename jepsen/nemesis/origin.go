@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -64,7 +65,7 @@ func (r *Runner) origin(ctx context.Context, e Event, n *env.Node, f *history.Fa
 	}
 	if reported {
 		f.Detail += fmt.Sprintf("reported after %.1f s", time.Since(began).Seconds())
-		pause(ctx, e.For)
+		syncutil.Sleep(ctx, e.For)
 	}
 	set(s3test.Faults{})
 	if !reported {

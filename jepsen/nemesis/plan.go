@@ -131,6 +131,14 @@ func NeedsReplicas(kind string) bool {
 	return slices.Contains([]string{Transfer, Snapshot, Replace}, kind) || Damages(kind)
 }
 
+// groups holds the fault kinds for which each name stands.
+var groups = map[string][]string{
+	"all": Kinds(), "none": nil, "process": processKinds,
+	"disk": chaosKinds, "drive": driveKinds, "origin": originKinds,
+	"upload": uploadKinds, "network": networkKinds, "membership": memberKinds,
+	"damage": damageKinds, "loss": lossKinds,
+}
+
 // ParseKinds parses a comma-separated list of fault kinds and groups. The groups are all, none,
 // process, disk (which includes clock faults), drive, origin, upload, network, membership, damage
 // and loss.
@@ -138,28 +146,11 @@ func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
 		name = strings.TrimSpace(name)
+		kinds, isGroup := groups[name]
 		switch {
-		case name == "all":
-			out = append(out, Kinds()...)
-		case name == "process":
-			out = append(out, processKinds...)
-		case name == "disk":
-			out = append(out, chaosKinds...)
-		case name == "drive":
-			out = append(out, driveKinds...)
-		case name == "origin":
-			out = append(out, originKinds...)
-		case name == "upload":
-			out = append(out, uploadKinds...)
-		case name == "network":
-			out = append(out, networkKinds...)
-		case name == "membership":
-			out = append(out, memberKinds...)
-		case name == "damage":
-			out = append(out, damageKinds...)
-		case name == "loss":
-			out = append(out, lossKinds...)
-		case name == "none" || name == "":
+		case isGroup:
+			out = append(out, kinds...)
+		case name == "":
 		case slices.Contains(Kinds(), name) || IsLoss(name):
 			out = append(out, name)
 		default:

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
@@ -28,7 +29,7 @@ func restart(ctx context.Context, n *env.Node, away time.Duration) error {
 	if err == nil && !slices.ContainsFunc(cleanShutdownLogs, func(word string) bool { return n.Logged(word, from) }) {
 		err = fmt.Errorf("nemesis: node %d did not shut down cleanly", n.ID)
 	}
-	pause(ctx, away)
+	syncutil.Sleep(ctx, away)
 	return errors.Join(err, n.Start())
 }
 
@@ -121,7 +122,7 @@ func (r *Runner) awaitCatchUp(ctx context.Context, n *env.Node) (time.Duration, 
 		if err == nil || n.Leaving() || n.Member() != member {
 			return took, nil
 		}
-		if took > moveTimeout || !pause(ctx, pollInterval) {
+		if took > moveTimeout || !syncutil.Sleep(ctx, pollInterval) {
 			return took, fmt.Errorf("nemesis: node %d did not catch up within %.0f s: %w", n.ID, took.Seconds(), err)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/test/s3test"
 )
@@ -37,7 +38,7 @@ func (r *Runner) upload(ctx context.Context, e Event, f *history.Fault) error {
 	}
 	before := failed()
 	set(faults)
-	pause(ctx, e.For)
+	syncutil.Sleep(ctx, e.For)
 	r.until(ctx, func() bool { return failed() > before }) // the uploads may be waiting for a lost request to expire
 	set(s3test.Faults{})
 	struck := failed() - before

@@ -182,8 +182,6 @@ func (s *server) dialOne(
 ) (*core.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
 	cfg := core.Config{Config: kvd.Config{
 		Endpoints:      s.cfg.Endpoints,
 		Transport:      c.Transport,
@@ -200,13 +198,8 @@ func (s *server) dialOne(
 	for {
 		cl, err := core.Dial(ctx, cfg)
 		early := errors.Is(err, kvd.ErrUnavailable) || errors.Is(err, kvd.ErrDenied)
-		if !early || ctx.Err() != nil {
+		if !early || !syncutil.Sleep(ctx, 50*time.Millisecond) {
 			return cl, err
-		}
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return nil, err
 		}
 	}
 }
