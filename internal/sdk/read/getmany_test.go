@@ -4,12 +4,16 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -253,5 +257,64 @@ func TestGetManyOverGRPCFailsPerShard(t *testing.T) {
 			require.NoError(t, results[i].Err)
 			require.Equal(t, keys[i], results[i].Data)
 		}
+	})
+}
+
+// A node stops at a corrupt value, but the keys after it are still read.
+func TestGetManyOverGRPCFailsOnlyCorruptKeys(t *testing.T) {
+	const onlyShard = 1
+	isCorrupt := func(key string) bool { return strings.HasPrefix(key, "corrupt") }
+	serve := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		response, err := next(ctx, request)
+		req, ok := request.(*kvdv1.GetManyRequest)
+		if !ok || err != nil {
+			return response, err
+		}
+		answer := response.(*kvdv1.GetManyResponse).Shards[onlyShard]
+		first := slices.IndexFunc(req.Keys, func(k *kvdv1.GetManyRequest_Key) bool { return isCorrupt(string(k.Key)) })
+		if first >= 0 && answer.Error == nil {
+			answer.Values = answer.Values[:first]
+			answer.Error = &kvdv1.ItemError{Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_CORRUPT}}
+		}
+		return response, nil
+	}
+	testutil.Bubble(t, func(t *testing.T) {
+		server := []grpc.ServerOption{grpc.UnaryInterceptor(serve)}
+		f := start(t, clienttest.Options{Shards: 1, TwoSided: true, Server: server}, netOptions{}, nil)
+		var keys [][]byte
+		for _, key := range []string{"corrupt 1", "a", "corrupt 2", "corrupt 3", "b", "c", "corrupt 4"} {
+			f.Put(key, key)
+			keys = append(keys, []byte(key))
+		}
+		for i, r := range f.readMany(t.Context(), keys) {
+			if isCorrupt(string(keys[i])) {
+				require.ErrorIs(t, r.Err, kvd.ErrCorrupt)
+				continue
+			}
+			require.NoError(t, r.Err, "%s", keys[i])
+			require.Equal(t, keys[i], r.Data)
+		}
+	})
+}
+
+// Unless keys are overwritten, a get over TCP uses the location that a batch has found. It costs one READ
+// of the object and two of control records, and no lookup on the node.
+func TestGetUsesLocationsOfGetMany(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{Shards: 8}, netOptions{query: true}, nil)
+		keys := make([][]byte, 100)
+		for i := range keys {
+			keys[i] = fmt.Append(nil, "key ", i)
+			f.Put(string(keys[i]), "value")
+		}
+		f.readMany(t.Context(), keys)
+		s := f.during(func() {
+			for _, key := range keys {
+				f.want(t, string(key), "value")
+			}
+		})
+		require.Zero(t, s.Queries)
+		require.EqualValues(t, len(keys), s.ObjectReads)
+		require.EqualValues(t, 2*len(keys), s.RecordReads)
 	})
 }

@@ -91,7 +91,8 @@ func (m *multiGet) failUnread(sh *shardState, err error) {
 }
 
 // getManyRPC returns an RPC that asks a node for the unread keys of the shards, and accepts those
-// that it answers. The RPC fails unless there is at least one.
+// that it answers. The RPC fails unless there is at least one. The node stops at a shard's first key
+// that it cannot read. If no retry could help, as with a corrupt value, the error is that key's answer.
 func (m *multiGet) getManyRPC(shards ...*shardState) session.RPC {
 	return func(ctx context.Context, n *session.Node, rem *conn.Remote) error {
 		resp, err := rem.KV.GetMany(ctx, m.newRequest(shards))
@@ -103,9 +104,16 @@ func (m *multiGet) getManyRPC(shards ...*shardState) session.RPC {
 		for _, sh := range shards {
 			answer := resp.GetShards()[sh.ID]
 			answered += m.acceptValues(sh, n, answer.GetValues())
-			if e := answer.GetError(); e != nil {
-				failure = conn.FromDetail(rem.Addr, e.GetDetail(), e.GetMessage())
-				sh.SetHint(conn.LeaderHint(failure))
+			e := answer.GetError()
+			if e == nil || len(sh.unread) == 0 {
+				continue
+			}
+			failure = conn.FromDetail(rem.Addr, e.GetDetail(), e.GetMessage())
+			sh.SetHint(conn.LeaderHint(failure))
+			if conn.Permanent(failure) {
+				m.results[sh.unread[0].index].Err = fmt.Errorf("get: %w", failure)
+				sh.unread = sh.unread[1:]
+				answered++
 			}
 		}
 		switch {
