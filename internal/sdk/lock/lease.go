@@ -259,16 +259,18 @@ func (l *lease) send(ctx context.Context, lease uint64, c *change) (*kvdv1.LockR
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
-	case err != nil:
-		for _, claims := range l.claims {
-			claims.unsettleLocked(keys)
-		}
+	case err != nil, resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_SUPERSEDED:
+		l.unsettleLocked(keys)
 	case resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_NO_LEASE:
 		l.id = 0
 		for _, claims := range l.claims {
 			claims.expireLocked()
 		}
-	case resp.GetOutcome() != kvdv1.LockResponse_OUTCOME_SUPERSEDED:
+	default:
+		// The cluster stops at the first lock that it does not grant. That can be one that is being settled:
+		// its release was applied without an answer, and it is restated before its caller has given it up.
+		made := min(int(resp.GetLocksSet()), settled)
+		l.unsettleLocked(&kvdv1.LockRequest{Locks: locks[made:settled]})
 		l.deadline = sent.Add(l.ttl)
 		l.confirmed = resp.GetApplied()
 		l.handovers = resp.GetHandovers()
@@ -287,6 +289,13 @@ func (l *lease) send(ctx context.Context, lease uint64, c *change) (*kvdv1.LockR
 		return nil, nil
 	}
 	return resp, err
+}
+
+// unsettleLocked makes a later update restate the keys of req.
+func (l *lease) unsettleLocked(req *kvdv1.LockRequest) {
+	for _, claims := range l.claims {
+		claims.unsettleLocked(req)
+	}
 }
 
 // batchLocked returns the changes of locks that an update for c carries. The cluster stops at the first
