@@ -312,6 +312,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 	n.checkpoint = n.openCheckpoint()
 	n.store.OpenKV(kvstore.KVConfig{
 		MaxInlineBytes: n.cfg.MaxInlineBytes,
+		PollBytes:      int64(n.cfg.Memory.Polls()),
 		LockTTL:        n.cfg.LockTTL,
 		Stores:         n.cfg.Stores,
 		Limiter:        n.access.Limiter,

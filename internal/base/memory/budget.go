@@ -75,6 +75,9 @@ func (b Budget) bulkBuffers() uint64 { return max(b.buffers(), min(b.Heap, 8*b.M
 // copies of each payload.
 func (b Budget) Requests() uint64 { return b.bulkBuffers() / 8 }
 
+// Polls limits the total bytes that the long polls of waiting clients hold.
+func (b Budget) Polls() uint64 { return b.buffers() / 4 }
+
 // ReadRequests returns how many reads of machine.RequestBytes a warm-up keeps in flight on the node.
 func (b Budget) ReadRequests() int {
 	return min(b.Machine.Requests(), int(b.OriginReads/2/machine.RequestBytes))

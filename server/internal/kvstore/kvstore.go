@@ -275,6 +275,7 @@ func (s *Store) Queues() kv.Queues {
 type KVConfig struct {
 	// MaxInlineBytes, LockTTL and Stores are passed to [kv.Config], which documents them.
 	MaxInlineBytes int
+	PollBytes      int64
 	LockTTL        time.Duration
 	Stores         []origin.Store
 
@@ -292,6 +293,7 @@ func (s *Store) OpenKV(cfg KVConfig) {
 	s.KV = kv.New(kv.Config{
 		Shards:         s.Shards,
 		MaxInlineBytes: cfg.MaxInlineBytes,
+		PollBytes:      cfg.PollBytes,
 		LockTTL:        cfg.LockTTL,
 		Stores:         cfg.Stores,
 		Namespaces:     s.cluster.Meta,

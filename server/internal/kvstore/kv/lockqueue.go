@@ -42,7 +42,7 @@ func (s *Service) WaitLock(ctx context.Context, p auth.Principal, req *kvdv1.Wai
 	if _, err := s.checkKey(ctx, p, meta.RightWrite, req); err != nil {
 		return err
 	}
-	release, err := s.polls.acquire(p.Account(), req.GetClient())
+	release, err := s.polls.acquire(p.Account(), req)
 	if err != nil {
 		return err
 	}

@@ -115,11 +115,12 @@ type Pieces interface {
 	CheckQuorum(shard uint32) error
 }
 
-// Config configures a Service. All fields except Metrics are required.
+// Config configures a Service. All fields except PollBytes and Metrics are required.
 type Config struct {
 	Shards *Shards
 
 	MaxInlineBytes int
+	PollBytes      int64 // limits the memory of long polls
 	// LockTTL is how long a client's file locks are protected if it does not renew its lease.
 	LockTTL time.Duration
 	// Stores are the configured object stores, which limit the length of names in writable
@@ -159,7 +160,7 @@ func New(cfg Config) *Service {
 	return &Service{
 		Shards:    cfg.Shards,
 		cfg:       cfg,
-		polls:     newPollLimiter(),
+		polls:     newPollLimiter(cfg.PollBytes),
 		fallbacks: newFallbackCounts(cfg.Metrics),
 		getBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_get_bytes_total", Help: "Bytes of replicated values read over gRPC.",

@@ -1,9 +1,12 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -36,9 +39,10 @@ const (
 	// pollTimeout frees the polls of a client that is stopped. It is long, because each idle waiter
 	// costs a request and two reads in that time.
 	pollTimeout = 5 * time.Minute
-	// maxPolls limits the polls on a node, of which one token may have half. They do not count toward
-	// the node's other limits, so waiters cannot keep out the renewals and writes that they wait for.
-	maxPolls = 1 << 15
+	// pollOverhead estimates the bytes that a poll holds besides its request: a stream and a goroutine.
+	pollOverhead = 16 << 10
+	// defaultPollBytes is Config.PollBytes for a node without a memory budget.
+	defaultPollBytes = 512 << 20
 	// maxClientPolls limits the polls of one client, which may share its token with a whole job.
 	maxClientPolls = 1 << 13
 	// pollRetryDelay is how long a client that has reached its limit should pause.
@@ -53,7 +57,7 @@ func (s *Service) WaitKey(ctx context.Context, p auth.Principal, req *kvdv1.Wait
 	if _, err := s.checkKey(ctx, p, meta.RightRead, req); err != nil {
 		return err
 	}
-	release, err := s.polls.acquire(p.Account(), req.GetClient())
+	release, err := s.polls.acquire(p.Account(), req)
 	if err != nil {
 		return err
 	}
@@ -106,34 +110,39 @@ func (s *Service) awaitSignal(ctx context.Context, signal syncutil.Signal, timeo
 	return false
 }
 
-// A pollLimiter bounds the long polls of a node, of each token and of each client.
+// A pollLimiter bounds the memory of a node's long polls, of which one token may have half, and the
+// number of each client's. Polls do not count toward the node's other limits, so waiters cannot keep out
+// the renewals and writes that they wait for.
 type pollLimiter struct {
-	streams *admission.Limiter
+	memory *admission.Limiter
 
 	mu       sync.Mutex
 	byClient map[uint64]int
 }
 
-func newPollLimiter() *pollLimiter {
-	return &pollLimiter{streams: admission.NewLimiter(admission.Cost{Streams: maxPolls}), byClient: map[uint64]int{}}
+func newPollLimiter(bytes int64) *pollLimiter {
+	limits := admission.Cost{Bytes: cmp.Or(bytes, defaultPollBytes)}
+	return &pollLimiter{memory: admission.NewLimiter(limits), byClient: map[uint64]int{}}
 }
 
 // acquire admits a poll, or returns a status error. On success, the caller must call release.
-func (l *pollLimiter) acquire(account admission.Account, client uint64) (release func(), err error) {
+func (l *pollLimiter) acquire(account admission.Account, req *kvdv1.WaitRequest) (release func(), err error) {
+	client := req.GetClient()
+	cost := admission.Cost{Bytes: pollOverhead + int64(proto.Size(req))}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.byClient[client] >= maxClientPolls {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, pollRetryDelay,
 			"client has reached its limit of %d waits on this node; retry later", maxClientPolls)
 	}
-	releaseStream, err := l.streams.Acquire(account, admission.Cost{Streams: 1})
+	releaseMemory, err := l.memory.Acquire(account, cost)
 	if err != nil {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, pollRetryDelay,
-			"node has reached its limit of %d waits, or the token its half of them; retry later", maxPolls)
+			"node has no memory for more waits, or the token has used its half; retry later, or raise --memory")
 	}
 	l.byClient[client]++
 	return func() {
-		releaseStream()
+		releaseMemory()
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.byClient[client]--

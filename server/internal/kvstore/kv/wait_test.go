@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
@@ -177,21 +179,45 @@ func TestLockQueue(t *testing.T) {
 }
 
 func TestPollsAreLimited(t *testing.T) {
-	l := newPollLimiter()
+	const nodePolls = 3 * maxClientPolls
+	request := func(client uint64) *kvdv1.WaitRequest { return &kvdv1.WaitRequest{Key: []byte("key"), Client: client} }
+	pollBytes := pollOverhead + proto.Size(request(1))
+	l := newPollLimiter(int64(nodePolls * pollBytes))
 	admitted := func(token string, client uint64) (n int) {
 		for {
-			if _, err := l.acquire(admission.Account{TokenID: token}, client); err != nil {
+			if _, err := l.acquire(admission.Account{TokenID: token}, request(client)); err != nil {
 				require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, rpcerr.ReasonOf(err))
 				return n
 			}
 			n++
 		}
 	}
-	release, err := l.acquire(admission.Account{TokenID: "a"}, 1)
+	release, err := l.acquire(admission.Account{TokenID: "a"}, request(1))
 	require.NoError(t, err)
 	release()
 	require.Equal(t, maxClientPolls, admitted("a", 1))
-	require.Equal(t, maxPolls/2-maxClientPolls, admitted("a", 2))
+	require.Equal(t, nodePolls/2-maxClientPolls, admitted("a", 2))
 	require.Zero(t, admitted("a", 3))
 	require.Equal(t, maxClientPolls, admitted("b", 4))
+	require.Equal(t, nodePolls/2-maxClientPolls, admitted("c", 5), "the rest of the node's memory")
+}
+
+// A poll is charged for all of its request, which unknown fields can make far larger than a key.
+func TestPollsAreChargedForTheirRequests(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		const padding, unknownField = 1 << 20, 1000
+		f := newFixture(t)
+		unknown := protowire.AppendTag(nil, unknownField, protowire.BytesType)
+		unknown = protowire.AppendBytes(unknown, make([]byte, padding))
+		for _, serve := range []pollHandler{f.WaitKey, f.WaitLock} {
+			req := &kvdv1.WaitRequest{Key: []byte("key")}
+			req.ProtoReflect().SetUnknown(unknown)
+			p := f.startPoll(serve, req)
+			require.Greater(t, f.polls.memory.InUse().Bytes, int64(padding+pollOverhead))
+			require.Zero(t, f.cfg.Limiter.InUse(), "waiters must not keep out other requests")
+			p.cancel()
+			require.True(t, p.ended())
+			require.Zero(t, f.polls.memory.InUse())
+		}
+	})
 }
