@@ -38,10 +38,13 @@ func TestReadOptionsDoNotAllocate(t *testing.T) {
 
 func TestGetIntoAllocatesNoMoreThanCore(t *testing.T) {
 	c := StartForTest(t, "fake")
-	ctx, key, dst := t.Context(), []byte("k"), make([]byte, 16)
+	ctx := t.Context()
+	key := []byte("k")
+	dst := make([]byte, 16)
 	_, err := c.Put(ctx, key, []byte("v"))
 	require.NoError(t, err)
 	inCore := testing.AllocsPerRun(100, func() { _, err = c.core.GetInto(ctx, key, dst) })
+	require.NoError(t, err)
 	require.LessOrEqual(t, testing.AllocsPerRun(100, func() { _, err = c.GetInto(ctx, key, dst) }), inCore)
 	require.NoError(t, err)
 }

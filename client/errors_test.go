@@ -18,7 +18,9 @@ import (
 
 func TestErrorsMatchThoseOfFS(t *testing.T) {
 	t.Parallel()
-	ctx, c, key := t.Context(), newCluster(t).Client(), []byte("k")
+	ctx := t.Context()
+	c := newCluster(t).Client()
+	key := []byte("k")
 	_, err := c.Get(ctx, key)
 	require.ErrorIs(t, err, fs.ErrNotExist)
 	_, err = c.Get(ctx, nil)

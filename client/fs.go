@@ -10,6 +10,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -31,7 +32,11 @@ type fileSystem struct {
 	client *Client
 }
 
-var errIsDirectory = fmt.Errorf("%w: is a directory", ErrInvalid)
+// These match the errors of package os too.
+var (
+	errIsDirectory  = fmt.Errorf("%w: %w", ErrInvalid, syscall.EISDIR)
+	errNotDirectory = fmt.Errorf("%w: %w", ErrInvalid, syscall.ENOTDIR)
+)
 
 func (f *fileSystem) Open(name string) (fs.File, error) {
 	if mayBeFile(name) {
@@ -39,7 +44,7 @@ func (f *fileSystem) Open(name string) (fs.File, error) {
 		if err == nil {
 			return file{r, name}, nil
 		}
-		if !errors.Is(err, ErrNotFound) {
+		if !mayBeDirectory(err) {
 			return nil, pathError("open", name, err)
 		}
 	}
@@ -55,7 +60,7 @@ func (f *fileSystem) Stat(name string) (fs.FileInfo, error) {
 		if err == nil {
 			return fileInfo{name: path.Base(name), info: info}, nil
 		}
-		if !errors.Is(err, ErrNotFound) {
+		if !mayBeDirectory(err) {
 			return nil, pathError("stat", name, err)
 		}
 	}
@@ -66,6 +71,12 @@ func (f *fileSystem) Stat(name string) (fs.FileInfo, error) {
 }
 
 func mayBeFile(name string) bool { return fs.ValidPath(name) && name != "." }
+
+// mayBeDirectory reports whether a name can be a directory, given the error of reading it as a key. A revision of
+// the prefix "a/" lists that directory, but not the key "a".
+func mayBeDirectory(err error) bool {
+	return errors.Is(err, ErrNotFound) || errors.Is(err, ErrNotListed)
+}
 
 // keyPrefix returns the prefix of the keys in a directory.
 func keyPrefix(dir string) []byte {
@@ -119,7 +130,8 @@ func (f *fileSystem) ReadDir(name string) ([]fs.DirEntry, error) {
 	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return cmp.Compare(a.Name(), b.Name()) })
 	switch {
 	case !exists:
-		return nil, pathError("readdir", name, ErrNotFound)
+		_, err := f.client.Stat(f.ctx, []byte(name))
+		return nil, pathError("readdir", name, cmp.Or(err, errNotDirectory))
 	case omitted != nil:
 		cause := fmt.Errorf("%w: %q is not a valid path, or is also a file; rename it, or use List", ErrInvalid, omitted)
 		return entries, pathError("readdir", name, cause)

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"testing/fstest"
 
@@ -94,7 +95,8 @@ func checkScans(t *testing.T, c *client.Client, keys, letters []string) {
 		return s
 	}
 	for range 150 {
-		start, end, limit := word(), word(), random.IntN(4)
+		start, end := word(), word()
+		limit := random.IntN(4)
 		prefix := []string{"", "", "a", "a/"}[random.IntN(4)]
 		delimiter := []string{"", "/"}[random.IntN(2)]
 		var want []string
@@ -171,6 +173,10 @@ func TestFS(t *testing.T) {
 		data, err := fs.ReadFile(fsys, "a/c/d")
 		require.NoError(t, err)
 		require.Equal(t, "a/c/d", string(data))
+		_, err = fs.ReadDir(fsys, "a/b")
+		require.ErrorIs(t, err, syscall.ENOTDIR)
+		_, err = fs.ReadFile(fsys, "a/c")
+		require.ErrorIs(t, err, syscall.EISDIR)
 		for _, name := range []string{"x", "a/x", "e/f/g/h"} {
 			_, openErr := fsys.Open(name)
 			_, statErr := fs.Stat(fsys, name)
@@ -180,6 +186,25 @@ func TestFS(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestFSOfARevisionOfAPrefix(t *testing.T) {
+	t.Parallel()
+	root := t.TempDir()
+	files := fstest.MapFS{"train/a": {}, "train/b/c": {}, "test/a": {}}
+	require.NoError(t, os.CopyFS(root, files))
+	live := dialURL(t, newCluster(t, root), root, false)
+	view, err := live.At(t.Context(), "", client.ForPrefix([]byte("train/")))
+	require.NoError(t, err)
+	fsys := view.FS(t.Context())
+
+	train, err := fs.Sub(fsys, "train")
+	require.NoError(t, err)
+	require.NoError(t, fstest.TestFS(train, "a", "b/c"))
+	for _, name := range []string{"test", "test/a"} {
+		_, err = fsys.Open(name)
+		require.ErrorIs(t, err, client.ErrNotListed, name)
+	}
 }
 
 func TestFSReportsKeysThatCannotBeFiles(t *testing.T) {
