@@ -69,6 +69,3 @@ require (
 replace github.com/kvd-io/kvd => ../
 
 replace github.com/kvd-io/kvd/jepsen => ../jepsen
-
-// These packages now have modules of their own. The workspace would otherwise find them twice.
-exclude google.golang.org/genproto v0.0.0-20230410155749-daa745c078e1
