@@ -115,7 +115,8 @@ func (s *sim) queueForLock(n *node) {
 	const hold = 30 * tickInterval
 	s.scripted = true
 	defer func() { s.scripted, s.held = false, nil }()
-	holder, first, second := s.clients[0], s.clients[1], s.clients[2]
+	holder := s.clients[0]
+	first, second := s.clients[1], s.clients[2]
 	s.fresh++ // an earlier round may have left a poll whose cancellation was lost
 	key := fmt.Sprint("leased/fresh-", s.fresh)
 	var ops []*history.Op
