@@ -149,12 +149,16 @@ func TestWhatWakesTheFirstWaiterForALock(t *testing.T) {
 
 func TestLockQueue(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f, key := newFixture(t), []byte("key")
+		f := newFixture(t)
+		key := []byte("key")
 		join := func(client uint64, waitedMs uint32) *testPoll {
 			return f.startPoll(f.WaitLock, &kvdv1.WaitRequest{Key: key, Client: client, WaitedMs: waitedMs})
 		}
 		held := f.lock(key)
-		stopped, stoppedToo, live, last := join(1, 0), join(1, 0), join(2, 0), join(3, 0)
+		stopped := join(1, 0)
+		stoppedToo := join(1, 0)
+		live := join(2, 0)
+		last := join(3, 0)
 		returning := join(4, 1000)
 		f.unlock(held)
 		require.True(t, returning.woken())
