@@ -164,13 +164,17 @@ func (j *job) record(name string, size int64, err error) {
 	}
 }
 
-// listInWriteOrder is like core.Client.ListInWriteOrder, but warns of the names that the listing omits.
-func (j *job) listInWriteOrder(prefix string) ([]kvd.Item, error) {
-	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
+// recordDone counts a key that was processed outside of a task.
+func (j *job) recordDone(it kvd.Item) {
+	j.record(string(it.Key), it.Size, nil)
+	j.progress.add(uint64(it.Size))
+}
+
+// warnSkipped warns of the names that a listing has omitted, if any.
+func (j *job) warnSkipped(skipped kvd.Skipped) {
 	if skipped.Count > 0 {
 		j.progress.warn(skippedError(skipped))
 	}
-	return items, err
 }
 
 // forEachKey calls f for every key with the prefix. It lists the keys twice: once to compute the
@@ -186,9 +190,7 @@ func (j *job) forEachKey(prefix string, f func(kvd.Item) error) error {
 		total += uint64(it.Size)
 		j.progress.note("listing keys")
 	}
-	if skipped.Count > 0 {
-		j.progress.warn(skippedError(skipped))
-	}
+	j.warnSkipped(skipped)
 	j.progress.setTotal(total)
 	for it, err := range items {
 		if err == nil {

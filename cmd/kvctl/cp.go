@@ -47,7 +47,8 @@ DESTINATION is written atomically, and SOURCE is deleted afterwards unless it ha
 in the meantime. If kvctl is interrupted, the value may be under both keys, but never under neither.
 
 With --prefix, rename every key that starts with SOURCE, replacing that part with DESTINATION.
-Readers can see some keys renamed and others not. A second run resumes the first.` + transferHelp + uploadHelp,
+Readers can see some keys renamed and others not. A second run resumes the first. In a bucket, the
+command stops with exit code 4 at a source that was rewritten meanwhile, and keeps the older ones.` + transferHelp + uploadHelp,
 		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
   kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final`,
 	})
@@ -185,15 +186,13 @@ func (c copier) renameUnordered(ctx context.Context, sdk *core.Client, src, dst 
 // listSources lists the keys with a prefix in the order of their writes. A rename fails if that
 // omits any names, because it would split the directory in two.
 func (c copier) listSources(j *job, prefix string) ([]kvd.Item, error) {
-	if !c.rename {
-		return j.listInWriteOrder(prefix)
-	}
 	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
-	if err == nil && skipped.Count > 0 {
+	if err == nil && c.rename && skipped.Count > 0 {
 		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
 			"fix that in the bucket, or rename the directory there",
 			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
 	}
+	j.warnSkipped(skipped)
 	return items, err
 }
 
@@ -226,7 +225,7 @@ func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
 	if err := c.flush(j.ctx, j.client); err != nil {
 		return err
 	}
-	return deleteNewestFirst(j, items)
+	return j.client.DeleteNewestFirst(j.ctx, items, j.recordDone)
 }
 
 // resume is like copy, but recognizes a destination that an interrupted run has written. With

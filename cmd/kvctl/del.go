@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -26,7 +25,8 @@ func newDel(s *settings) *cobra.Command {
 
 With --prefix or --all, delete the matching keys in parallel and print their number. This is not
 atomic, and keys written meanwhile may remain. In a writable cache namespace, they are deleted one
-at a time from the newest, so that a marker leaves the bucket before its shards.` + uploadHelp,
+at a time from the newest, so that a marker leaves the bucket before its shards. The command stops
+with exit code 4 at a key that was rewritten meanwhile, because that may be a marker.` + uploadHelp,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41
   kvctl del --prefix s3://bucket/runs/step-100`,
@@ -76,54 +76,9 @@ at a time from the newest, so that a marker leaves the bucket before its shards.
 	return cmd
 }
 
-// deleteNewestFirst deletes the items of core.Client.ListInWriteOrder, except those that have changed since.
-func deleteNewestFirst(j *job, items []kvd.Item) error {
-	for _, it := range slices.Backward(items) {
-		_, err := j.client.Delete(j.ctx, it.Key, core.IfUnchanged(it.Version))
-		switch {
-		case errors.Is(err, kvd.ErrNotFound), errors.Is(err, kvd.ErrConflict):
-			err = skipError("changed since it was listed")
-		case err != nil:
-			return fmt.Errorf("%q: %w", it.Key, err)
-		}
-		j.record(string(it.Key), it.Size, err)
-		j.progress.add(uint64(it.Size))
-	}
-	return nil
-}
-
 func deletePrefix(j *job, prefix string) error {
-	if j.client.WritesBack() {
-		items, err := j.listInWriteOrder(prefix)
-		if err != nil {
-			return err
-		}
-		return deleteNewestFirst(j, items)
-	}
-	const batchSize = 4096
-	var keys [][]byte
-	var sizes []int64
-	flush := func() error {
-		for i, r := range j.client.DeleteMany(j.ctx, keys) {
-			if errors.Is(r.Err, kvd.ErrNotFound) {
-				r.Err = errUnchanged
-			}
-			j.record(string(keys[i]), sizes[i], r.Err)
-			j.progress.add(uint64(sizes[i]))
-		}
-		keys, sizes = keys[:0], sizes[:0]
-		return j.ctx.Err()
-	}
-	err := j.forEachKey(prefix, func(it kvd.Item) error {
-		keys = append(keys, it.Key)
-		sizes = append(sizes, it.Size)
-		if len(keys) < batchSize {
-			return nil
-		}
-		return flush()
-	})
-	if err != nil {
-		return err
-	}
-	return flush()
+	j.progress.setTotal(0)
+	skipped, err := j.client.DeleteAll(j.ctx, []byte(prefix), j.recordDone)
+	j.warnSkipped(skipped)
+	return err
 }

@@ -1,7 +1,6 @@
 package core
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,20 +9,15 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 )
 
-// deleteBatchKeys is the number of keys that DeletePrefix removes at a time if their order does not matter.
+// deleteBatchKeys is the number of keys that DeleteAll removes at a time if their order does not matter.
 const deleteBatchKeys = 4096
 
 // DeletePrefix removes the keys with the given prefix, and returns how many it has removed.
 func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
-	switch {
-	case len(prefix) == 0:
+	if len(prefix) == 0 {
 		err = fmt.Errorf("%w: the prefix is empty; to delete every key, list them and use DeleteMany", kvd.ErrInvalid)
-	case !c.Writable():
-		err = c.CheckKey(prefix) // says why
-	case c.WritesBack():
-		deleted, err = c.deleteNewestFirst(ctx, prefix)
-	default:
-		deleted, err = c.deleteInBatches(ctx, prefix)
+	} else {
+		_, err = c.DeleteAll(ctx, prefix, func(kvd.Item) { deleted++ })
 	}
 	if err != nil {
 		return deleted, fmt.Errorf("delete prefix %q: %w", prefix, err)
@@ -31,52 +25,72 @@ func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64
 	return deleted, nil
 }
 
-// deleteNewestFirst never leaves the origin with a completion marker that lacks the files written before it.
-// It therefore stops at a key that has changed since the listing, which may be such a marker.
-func (c *Client) deleteNewestFirst(ctx context.Context, prefix []byte) (deleted int64, err error) {
-	items, _, err := c.ListInWriteOrder(ctx, prefix, nil)
-	if err != nil {
-		return 0, err
+// DeleteAll is like [Client.DeletePrefix], but accepts an empty prefix, and calls deleted with each item that
+// it has removed. It describes the names that remain because the listing omits them.
+func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(kvd.Item)) (kvd.Skipped, error) {
+	if !c.Writable() {
+		return kvd.Skipped{}, c.CheckKey(prefix) // says why
 	}
+	if !c.WritesBack() {
+		return kvd.Skipped{}, c.deleteInBatches(ctx, prefix, deleted)
+	}
+	items, skipped, err := c.ListInWriteOrder(ctx, prefix, nil)
+	if err != nil {
+		return skipped, err
+	}
+	return skipped, c.DeleteNewestFirst(ctx, items, deleted)
+}
+
+// DeleteNewestFirst removes the items of [Client.ListInWriteOrder], and calls deleted with each that still existed.
+//
+// It never leaves the origin with a completion marker that lacks the files written before it. It therefore
+// stops with [kvd.ErrConflict] at a key that has changed since the listing, which may be such a marker.
+func (c *Client) DeleteNewestFirst(ctx context.Context, items []kvd.Item, deleted func(kvd.Item)) error {
 	for _, it := range slices.Backward(items) {
 		switch _, err := c.Delete(ctx, it.Key, IfUnchanged(it.Version)); {
 		case err == nil:
-			deleted++
-		case errors.Is(err, kvd.ErrNotFound):
+			deleted(it)
+		case isAbsent(err):
 		case errors.Is(err, kvd.ErrConflict):
-			return deleted, fmt.Errorf("%q was written meanwhile; stop its writer, and delete again: %w", it.Key, err)
+			return fmt.Errorf("%q was written meanwhile; stop its writer, and try again: %w", it.Key, err)
 		default:
-			return deleted, err
+			return fmt.Errorf("%q: %w", it.Key, err)
 		}
 	}
-	return deleted, nil
+	return nil
 }
 
-func (c *Client) deleteInBatches(ctx context.Context, prefix []byte) (deleted int64, err error) {
-	var keys [][]byte
+// isAbsent reports whether a delete, with or without a condition, has failed because its key does not exist.
+func isAbsent(err error) bool {
+	conflict, ok := errors.AsType[*kvd.ConflictError](err)
+	return errors.Is(err, kvd.ErrNotFound) || (ok && conflict.Current == 0)
+}
+
+func (c *Client) deleteInBatches(ctx context.Context, prefix []byte, deleted func(kvd.Item)) error {
+	var batch []kvd.Item
 	flush := func() (failure error) {
-		for _, r := range c.DeleteMany(ctx, keys) {
+		keys := convert(batch, func(it kvd.Item) []byte { return it.Key })
+		for i, r := range c.DeleteMany(ctx, keys) {
 			if r.Err == nil {
-				deleted++
-			} else if !errors.Is(r.Err, kvd.ErrNotFound) {
-				failure = cmp.Or(failure, r.Err)
+				deleted(batch[i])
+			} else if !isAbsent(r.Err) && failure == nil {
+				failure = fmt.Errorf("%q: %w", keys[i], r.Err)
 			}
 		}
-		keys = keys[:0]
+		batch = batch[:0]
 		return failure
 	}
 	for it, err := range c.List(ctx, prefix, KeysOnly(), ListConsistency(kvd.Linearizable)) {
 		if err != nil {
-			return deleted, err
+			return err
 		}
-		keys = append(keys, it.Key)
-		if len(keys) < deleteBatchKeys {
+		batch = append(batch, it)
+		if len(batch) < deleteBatchKeys {
 			continue
 		}
 		if err := flush(); err != nil {
-			return deleted, err
+			return err
 		}
 	}
-	err = flush()
-	return deleted, err
+	return flush()
 }
