@@ -26,12 +26,12 @@ type Info struct {
 	Digest            [16]byte
 	ContentType       string
 	Metadata          map[string]string
-	Headers           map[string]string // as set by core.Headers
+	Headers           map[string]string // what S3 calls system-defined metadata
 	AttributesUnknown bool
 	Dirty             bool
 }
 
-// The names that core.Headers accepts. They and their values are those of S3, whatever the origin is.
+// The names in Info.Headers. They and their values are those of S3, whatever the origin is.
 const (
 	HeaderCacheControl       = layout.CacheControl       // Cache-Control
 	HeaderContentDisposition = layout.ContentDisposition // Content-Disposition

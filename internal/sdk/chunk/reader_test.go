@@ -126,7 +126,7 @@ func TestReadFetchesOnlyOverlappedBlocks(t *testing.T) {
 		}
 		for i, off := range edges {
 			for _, end := range edges[i:] {
-				before := f.reader.Stats().Bytes
+				before := f.stats().ChunkBytes
 				rg := f.read(off, end-off)
 				require.NoError(t, rg.Err)
 				require.Equal(t, end > off, rg.source.resident())
@@ -137,7 +137,7 @@ func TestReadFetchesOnlyOverlappedBlocks(t *testing.T) {
 				}
 				moved := f.transferred()
 				require.InDelta(t, blocks, moved, 1000)
-				require.EqualValues(t, moved, f.reader.Stats().Bytes-before)
+				require.EqualValues(t, moved, f.stats().ChunkBytes-before)
 			}
 		}
 	})
@@ -255,7 +255,7 @@ func TestReadFailures(t *testing.T) {
 	withFixture(t, "leader is down", func(t *testing.T, f *fixture) {
 		f.Nodes[0].Kill()
 		require.NoError(t, f.read(5, 2*chunkSize).Err)
-		require.EqualValues(t, 3, f.reader.Stats().Disk)
+		require.EqualValues(t, 3, f.stats().Chunks.Disk)
 	})
 	withFixture(t, "READs hang", func(t *testing.T, f *fixture) {
 		f.net.Run = func(*clienttest.Node, *rdma.Batch, func() error, func(error)) {}
@@ -319,6 +319,11 @@ func TestSlowTransferIsNotRepeated(t *testing.T) {
 		require.NoError(t, rg.Err)
 		require.True(t, rg.source.resident())
 		require.InEpsilon(t, size, f.transferred(), 0.01)
-		require.Zero(t, f.reader.Stats().RPCBytes)
+		require.Zero(t, f.stats().ChunkRPCBytes)
 	})
+}
+
+func (f *fixture) stats() (s kvd.Stats) {
+	f.reader.AddStats(&s)
+	return s
 }

@@ -3,24 +3,9 @@ package chunk
 import (
 	"sync/atomic"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
-
-// Stats holds a Reader's cumulative counters.
-type Stats struct {
-	// Successful reads of a chunk or of part of one, by source. OneSided and Memory are both
-	// memory hits, of which the latter used gRPC.
-	OneSided, Memory, Disk, Peer, Origin uint64
-	// Bytes counts what the nodes sent: data, checksums, headers, index buckets and control
-	// records, but not the framing of the transport.
-	Bytes uint64
-	// RPCBytes is the part of Bytes that gRPC carried.
-	RPCBytes uint64
-	// StagingFailures counts the chunks that could not be read at the address that a node returned.
-	StagingFailures uint64
-	// READs posted. Those that fetch the pieces of one object count as one.
-	ObjectReads, BucketReads, RecordReads uint64
-}
 
 type counters struct {
 	oneSided, memory, disk, peer, origin  atomic.Uint64
@@ -48,20 +33,20 @@ func (c *counters) addTier(tier kvdv1.Tier) {
 	}
 }
 
-// Stats returns a snapshot of the counters.
-func (r *Reader) Stats() Stats {
+// AddStats adds the Reader's counters to s. The READs that fetch the pieces of one object count as one.
+func (r *Reader) AddStats(s *kvd.Stats) {
 	c := r.count
-	return Stats{
-		OneSided:        c.oneSided.Load(),
-		Memory:          c.memory.Load(),
-		Disk:            c.disk.Load(),
-		Peer:            c.peer.Load(),
-		Origin:          c.origin.Load(),
-		Bytes:           c.bytes.Load(),
-		RPCBytes:        c.rpcBytes.Load(),
-		StagingFailures: c.stagingFailures.Load(),
-		ObjectReads:     c.objectReads.Load(),
-		BucketReads:     c.bucketReads.Load(),
-		RecordReads:     c.recordReads.Load(),
+	s.Chunks = kvd.ChunkStats{
+		OneSided: c.oneSided.Load(),
+		Memory:   c.memory.Load(),
+		Disk:     c.disk.Load(),
+		Peer:     c.peer.Load(),
+		Origin:   c.origin.Load(),
 	}
+	s.ChunkBytes = c.bytes.Load()
+	s.ChunkRPCBytes = c.rpcBytes.Load()
+	s.StagingFailures = c.stagingFailures.Load()
+	s.ObjectReads += c.objectReads.Load()
+	s.BucketReads += c.bucketReads.Load()
+	s.RecordReads += c.recordReads.Load()
 }

@@ -1,6 +1,7 @@
 package core
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -42,35 +43,24 @@ const LocalEndpoint = conn.LocalEndpoint
 
 // WithDefaults returns a copy of c with defaults for its unset fields. Dial calls it automatically.
 func (c Config) WithDefaults() Config {
-	if c.Namespace == "" {
-		c.Namespace = "default"
-	}
+	c.Namespace = cmp.Or(c.Namespace, "default")
 	if c.ClientName == "" {
 		c.ClientName = defaultClientName()
 	}
-	if c.Transport == "" {
-		c.Transport = kvd.TransportAuto
-	}
+	c.Transport = cmp.Or(c.Transport, kvd.TransportAuto)
 	if c.HostID == "" {
 		c.HostID = shm.HostID()
 	}
-	setDefault(&c.DialTimeout, 30*time.Second)
-	setDefault(&c.ConnectTimeout, 2*time.Second)
-	setDefault(&c.CallTimeout, 5*time.Second)
-	setDefault(&c.MaxAge, time.Minute)
+	c.DialTimeout = cmp.Or(c.DialTimeout, 30*time.Second)
+	c.ConnectTimeout = cmp.Or(c.ConnectTimeout, 2*time.Second)
+	c.CallTimeout = cmp.Or(c.CallTimeout, 5*time.Second)
+	c.MaxAge = cmp.Or(c.MaxAge, time.Minute)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	c.Params.setDefaults()
-	setDefault(&c.ReadAheadBytes, c.Machine.ClientBytes())
+	c.ReadAheadBytes = cmp.Or(c.ReadAheadBytes, c.Machine.ClientBytes())
 	return c
-}
-
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 // Validate checks the configuration. Any error that it returns matches [kvd.ErrInvalid].

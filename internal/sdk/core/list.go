@@ -53,7 +53,7 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 	}
 	c.narrow(&query, o)
 	query.Consistency = c.readOptions([]ReadOption{WithConsistency(o.consistency)}).Consistency
-	query.Skipped = (*object.Skipped)(o.skipped)
+	query.Skipped = o.skipped
 	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {
 			return err

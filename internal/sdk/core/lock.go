@@ -65,15 +65,8 @@ func (c *Client) locksFor(key []byte, mode LockMode) (*lock.Table, error) {
 	return layers.Locks, nil
 }
 
-// LockState is for a caller of [Client.SetLock] that caches reads or buffers writes. Both fields only grow.
-type LockState struct {
-	// Handovers has changed after a call to SetLock if another Client has held an exclusive lock since the
-	// previous one. What was read before may then be out of date.
-	Handovers uint64
-	// Losses changes when the Client unlocks the last of the keys that it has lost. What was buffered
-	// before must then not be written. Check it after creating the Writer.
-	Losses uint64
-}
+// LockState is for a caller of [Client.SetLock] that caches reads or buffers writes.
+type LockState = lock.State
 
 // LockState returns the Client's current LockState.
 func (c *Client) LockState() LockState {
@@ -81,5 +74,5 @@ func (c *Client) LockState() LockState {
 	if err != nil {
 		return LockState{}
 	}
-	return LockState(layers.Locks.State())
+	return layers.Locks.State()
 }

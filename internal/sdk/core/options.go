@@ -146,9 +146,6 @@ func ContentType(mediaType string) WriteOption { return WriteOption{contentType:
 // Metadata stores user-defined names and values with the value.
 func Metadata(m map[string]string) WriteOption { return WriteOption{metadata: m} }
 
-// Headers stores what S3 calls system-defined metadata with the value.
-func Headers(h map[string]string) WriteOption { return WriteOption{headers: h} }
-
 // AttributesOf stores the content type, metadata and headers of another value.
 func AttributesOf(info kvd.Info) WriteOption {
 	return WriteOption{contentType: info.ContentType, metadata: info.Metadata, headers: info.Headers}

@@ -8,7 +8,6 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/object"
-	"github.com/kvd-io/kvd/internal/sdk/write"
 )
 
 // Put stores a value and returns its version.
@@ -31,26 +30,26 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 
 // PutMany stores the entries concurrently and returns their results in the same order.
 func (c *Client) PutMany(ctx context.Context, entries []kvd.Entry, opts ...WriteOption) []kvd.WriteResult {
-	batch := convert(entries, func(e kvd.Entry) write.Entry { return write.Entry{Key: c.fullKey(e.Key), Value: e.Value} })
+	batch := convert(entries, func(e kvd.Entry) kvd.Entry { return kvd.Entry{Key: c.fullKey(e.Key), Value: e.Value} })
 	return writeMany(ctx, "put", c.objects.PutMany, batch, opts)
 }
 
 // DeleteMany is like [Client.PutMany], but each key is removed as by [Client.Delete].
 func (c *Client) DeleteMany(ctx context.Context, keys [][]byte, opts ...WriteOption) []kvd.WriteResult {
-	batch := convert(keys, func(key []byte) write.Entry { return write.Entry{Key: c.fullKey(key)} })
+	batch := convert(keys, func(key []byte) kvd.Entry { return kvd.Entry{Key: c.fullKey(key)} })
 	return writeMany(ctx, "delete", c.objects.DeleteMany, batch, opts)
 }
 
-type batchFunc func(context.Context, []write.Entry, object.WriteOptions) []write.Result
+type batchFunc func(context.Context, []kvd.Entry, object.WriteOptions) []kvd.WriteResult
 
 func writeMany(
-	ctx context.Context, op string, run batchFunc, batch []write.Entry, opts []WriteOption,
+	ctx context.Context, op string, run batchFunc, batch []kvd.Entry, opts []WriteOption,
 ) []kvd.WriteResult {
 	o, err := writeOptions(op, opts)
 	if err != nil {
 		return slices.Repeat([]kvd.WriteResult{{Err: err}}, len(batch))
 	}
-	return convert(run(ctx, batch, o), func(r write.Result) kvd.WriteResult { return kvd.WriteResult(r) })
+	return run(ctx, batch, o)
 }
 
 // Writer streams a value of any size in bounded memory.

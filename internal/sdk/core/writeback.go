@@ -50,7 +50,7 @@ func (c *Client) Timeline() kvd.Timeline {
 func (c *Client) ListInWriteOrder(
 	ctx context.Context, prefix []byte, include func(key []byte) bool,
 ) ([]kvd.Item, kvd.Skipped, error) {
-	var skipped object.Skipped
+	var skipped kvd.Skipped
 	query := object.Query{
 		Prefix:      slices.Concat(c.prefix, prefix),
 		Consistency: c.objects.DefaultConsistency(),
@@ -59,7 +59,7 @@ func (c *Client) ListInWriteOrder(
 	items, err := c.objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
 		return include == nil || include(key[len(c.prefix):])
 	})
-	return c.itemsOf(items), kvd.Skipped(skipped), err
+	return c.itemsOf(items), skipped, err
 }
 
 // OrderedByCommit makes a large new value reach the origin after all changes that precede its commit, and not

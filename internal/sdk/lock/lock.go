@@ -27,9 +27,14 @@ import (
 
 const unlocked = kvdv1.LockMode_LOCK_MODE_UNSPECIFIED
 
-// State counts the events that a holder of locks must react to. Package core documents the fields.
+// State counts the events that a holder of locks must react to. Both fields only grow.
 type State struct {
-	Handovers, Losses uint64
+	// Handovers has changed after a call to [Table.Set] if another client has held an exclusive lock since the
+	// previous one. What was read before may then be out of date.
+	Handovers uint64
+	// Losses changes when the client unlocks the last of the keys that it has lost. What was buffered
+	// before must then not be written. Check it after creating the Writer.
+	Losses uint64
 }
 
 // A Table holds the locks of one client. It is safe for concurrent use.

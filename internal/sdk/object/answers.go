@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/base/gencache"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -33,7 +34,7 @@ type directory struct {
 type firstPage struct {
 	stamp
 	items    []Item
-	skipped  Skipped
+	skipped  kvd.Skipped
 	complete bool
 }
 

@@ -190,7 +190,7 @@ func (d clusterDestination) delete(ctx context.Context, key []byte, opts WriteOp
 	return ns.outcome("delete", resp, &opts)
 }
 
-func (d clusterDestination) writeMany(ctx context.Context, b *write.Batch) []write.Result {
+func (d clusterDestination) writeMany(ctx context.Context, b *write.Batch) []kvd.WriteResult {
 	return d.ns.layers.Writes.WriteMany(ctx, b)
 }
 

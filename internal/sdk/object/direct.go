@@ -165,7 +165,7 @@ func (f *directFinder) list(ctx context.Context, q Query, yield func([]Item) boo
 		}
 		switch common, isPrefix := index.CommonPrefix(obj.Key, prefix, delimiter); {
 		case obj.Err != nil:
-			q.Skipped.add(Skipped{1, obj.ExplainSkipped()})
+			q.skip(1, obj.ExplainSkipped())
 		case !isPrefix:
 			page = append(page, f.item(obj))
 		case common > last:

@@ -242,8 +242,8 @@ func (d directDestination) delete(ctx context.Context, key []byte, opts WriteOpt
 }
 
 // writeMany is like write.Sender.WriteMany for a direct namespace.
-func (directDestination) writeMany(_ context.Context, b *write.Batch) []write.Result {
-	results := make([]write.Result, len(b.Entries))
+func (directDestination) writeMany(_ context.Context, b *write.Batch) []kvd.WriteResult {
+	results := make([]kvd.WriteResult, len(b.Entries))
 	// After one write has timed out, the others fail at once instead of waiting for a timeout each.
 	writes, stopped := errgroup.WithContext(context.Background())
 	writes.SetLimit(maxDirectRequests)

@@ -95,7 +95,7 @@ func (f *revisionFinder) list(ctx context.Context, q Query, yield func([]Item) b
 			common, isPrefix := index.CommonPrefix(e.Name(), prefix, string(q.Delimiter))
 			switch {
 			case !isPrefix && e.IsSkipped():
-				q.Skipped.add(Skipped{1, e.Version})
+				q.skip(1, e.Version)
 				last = e.Key
 			case !isPrefix:
 				page = append(page, entryItem(f.chunks.Scope(), e))

@@ -7,6 +7,7 @@ import (
 	"iter"
 	"slices"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
@@ -23,22 +24,16 @@ type Query struct {
 	// Consistency is read.Linearizable if it is zero.
 	Consistency read.Consistency
 	// Skipped, if not nil, collects the names of an origin that the listing passes over.
-	Skipped *Skipped
+	Skipped *kvd.Skipped
 
 	markers bool // include an origin's directory markers
 }
 
-// Skipped describes the names of an origin that a listing omits.
-type Skipped struct {
-	Count   int64
-	Example string // names one of them, and says why it is omitted
-}
-
-// add adds other names. It does nothing if s is nil.
-func (s *Skipped) add(other Skipped) {
-	if s != nil {
-		s.Count += other.Count
-		s.Example = cmp.Or(s.Example, other.Example)
+// skip records names that the listing omits. The example names one of them, and says why.
+func (q Query) skip(count int64, example string) {
+	if s := q.Skipped; s != nil {
+		s.Count += count
+		s.Example = cmp.Or(s.Example, example)
 	}
 }
 

@@ -141,7 +141,7 @@ func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func(
 		}
 	}
 	if len(q.StartAfter) == 0 {
-		q.Skipped.add(first.skipped)
+		q.skip(first.skipped.Count, first.skipped.Example)
 	}
 	var page []Item
 	for _, it := range first.items {
@@ -243,7 +243,7 @@ func (o *liveOrigin) browseWithMarkers(
 			age := time.Duration(resp.GetAgeNs())
 			listed := asked.backdate(age, cutoff)
 			oldest.sent = min(oldest.sent, listed.sent)
-			q.Skipped.add(Skipped{resp.GetSkipped(), resp.GetSkippedExample()})
+			q.skip(resp.GetSkipped(), resp.GetSkippedExample())
 			page := make([]Item, len(resp.GetItems()))
 			for i, it := range resp.GetItems() {
 				req.StartAfter = bytes.Clone(it.GetKey())

@@ -27,7 +27,7 @@ type destination interface {
 	// put stores a value that is in memory. It and delete return the new version.
 	put(ctx context.Context, p put, value []byte) (uint64, error)
 	delete(ctx context.Context, key []byte, opts WriteOptions) (uint64, error)
-	writeMany(ctx context.Context, b *write.Batch) []write.Result
+	writeMany(ctx context.Context, b *write.Batch) []kvd.WriteResult
 
 	// openSource opens the source of a copy, and copy makes one attempt to store that.
 	openSource(ctx context.Context, c *copyCall) (*Reader, error)
@@ -206,22 +206,22 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 func (ns *Namespace) immutable() bool { return ns.Info().Immutable }
 
 // PutMany stores the entries as write.Sender.WriteMany does.
-func (ns *Namespace) PutMany(ctx context.Context, entries []write.Entry, opts WriteOptions) []write.Result {
+func (ns *Namespace) PutMany(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
 	batch := &write.Batch{Entries: entries}
-	batch.Write = func(e write.Entry) (uint64, error) {
+	batch.Write = func(e kvd.Entry) (uint64, error) {
 		return ns.putValue(ctx, put{key: e.Key, WriteOptions: opts, bulk: true}, e.Value)
 	}
 	// Only putValue reports invalid options, and writes under a lock or to a namespace with an origin.
 	if opts.check() == nil && ns.Info().Origin == "" && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil {
-		batch.Request = func(e write.Entry) *kvdv1.PutRequest { return ns.putRequest(e.Key, e.Value, &opts) }
+		batch.Request = func(e kvd.Entry) *kvdv1.PutRequest { return ns.putRequest(e.Key, e.Value, &opts) }
 		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, &opts) }
 	}
 	return ns.destination.writeMany(ctx, batch)
 }
 
 // DeleteMany is like PutMany, but deletes the entries' keys.
-func (ns *Namespace) DeleteMany(ctx context.Context, entries []write.Entry, opts WriteOptions) []write.Result {
+func (ns *Namespace) DeleteMany(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
 	batch := &write.Batch{Entries: entries}
-	batch.Write = func(e write.Entry) (uint64, error) { return ns.Delete(ctx, e.Key, opts) }
+	batch.Write = func(e kvd.Entry) (uint64, error) { return ns.Delete(ctx, e.Key, opts) }
 	return ns.destination.writeMany(ctx, batch)
 }

@@ -67,7 +67,7 @@ func TestGetMany(t *testing.T) {
 			}
 			check()
 			s := f.during(check)
-			require.EqualValues(t, 300, s.totalGets())
+			require.EqualValues(t, 300, s.TotalGets())
 			require.Empty(t, s.Fallbacks)
 			// The bound allows for two batches on each of three nodes, plus keys in overflow
 			// buckets.
@@ -232,7 +232,7 @@ func TestGetManyBatchesRPCs(t *testing.T) {
 					c.change(f)
 				}
 				f.Locked(func() { f.Gets, f.Batches = 0, 0 })
-				require.EqualValues(t, keyCount, f.during(check).totalGets())
+				require.EqualValues(t, keyCount, f.during(check).TotalGets())
 				require.LessOrEqual(t, f.Gets, c.maxGets)
 				require.LessOrEqual(t, f.Batches, c.maxBatches)
 			})

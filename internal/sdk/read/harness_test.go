@@ -3,7 +3,6 @@ package read
 import (
 	"context"
 	"errors"
-	"maps"
 	"testing"
 	"time"
 
@@ -107,9 +106,17 @@ func (f *fixture) wantAbsent(t testing.TB, key string, opts ...Consistency) {
 	require.ErrorIs(t, err, kvd.ErrNotFound)
 }
 
-func (s Stats) gets(consistency Consistency, via string) uint64 {
+// counts adds a query to a Reader's statistics.
+type counts struct{ kvd.Stats }
+
+func (rd *Reader) Stats() (s counts) {
+	rd.AddStats(&s.Stats)
+	return s
+}
+
+func (s counts) gets(consistency Consistency, via string) uint64 {
 	for _, g := range s.Gets {
-		if g.Consistency == consistency && g.Transport == via {
+		if g.Consistency == kvd.Consistency(consistency) && g.Transport == via {
 			return g.Count
 		}
 	}
@@ -143,42 +150,11 @@ func (f *fixture) prefer(nodes ...uint64) {
 }
 
 // during returns the Reader's counts for the time that the given function runs.
-func (f *fixture) during(do func()) Stats {
+func (f *fixture) during(do func()) counts {
 	before := f.c.Stats()
 	do()
-	s := f.c.Stats()
-	s.ObjectReads -= before.ObjectReads
-	s.BucketReads -= before.BucketReads
-	s.RecordReads -= before.RecordReads
-	s.Queries -= before.Queries
-	s.Confirmations -= before.Confirmations
-	s.Confirmed -= before.Confirmed
-	s.LocationHits -= before.LocationHits
-	s.LocationMisses -= before.LocationMisses
-	s.Hedges -= before.Hedges
-	for i, g := range s.Gets {
-		s.Gets[i].Count -= before.gets(g.Consistency, g.Transport)
-	}
-	subtract(s.Retries, before.Retries)
-	subtract(s.Fallbacks, before.Fallbacks)
-	return s
+	return counts{f.c.Stats().Sub(before.Stats)}
 }
-
-func subtract(counts, earlier map[string]uint64) {
-	for name, n := range earlier {
-		counts[name] -= n
-	}
-	maps.DeleteFunc(counts, func(_ string, n uint64) bool { return n == 0 })
-}
-
-func (s Stats) totalGets() (n uint64) {
-	for _, g := range s.Gets {
-		n += g.Count
-	}
-	return n
-}
-
-func (s Stats) totalReads() uint64 { return s.ObjectReads + s.BucketReads + s.RecordReads }
 
 func (l Consistency) String() string {
 	return [...]string{Linearizable: "linearizable", Stale: "stale"}[l]

@@ -22,7 +22,7 @@ func TestStale(t *testing.T) {
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old", Stale)
 		s := f.during(func() { f.want(t, theKey, "old", Stale) })
-		require.EqualValues(t, 1, s.totalReads())
+		require.EqualValues(t, 1, s.TotalReads())
 		require.EqualValues(t, 1, s.gets(Stale, "fake"))
 
 		f.Partition(3)
@@ -62,7 +62,7 @@ func TestImmutable(t *testing.T) {
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 1, s.totalReads())
+		require.EqualValues(t, 1, s.TotalReads())
 		require.EqualValues(t, 0, s.Confirmed)
 		s = f.during(func() { f.wantAbsent(t, "missing") })
 		require.EqualValues(t, 1, s.Confirmed)
@@ -70,9 +70,9 @@ func TestImmutable(t *testing.T) {
 		// The location is cached, but the layout generation must be rechecked.
 		clk.Advance(session.AddressTTL)
 		s = f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 2, s.totalReads(), "object and record")
+		require.EqualValues(t, 2, s.TotalReads(), "object and record")
 		s = f.during(func() { f.want(t, theKey, "1") })
-		require.EqualValues(t, 1, s.totalReads())
+		require.EqualValues(t, 1, s.TotalReads())
 
 		// The layout generation changes while the client is idle.
 		clk.Advance(session.AddressTTL)
@@ -102,7 +102,7 @@ func TestTwoSidedNamespaceAndConfiguredGRPC(t *testing.T) {
 		f.Put(theKey, "1")
 		s := f.during(func() { f.want(t, theKey, "1") })
 		require.EqualValues(t, 1, s.Fallbacks["two_sided_namespace"])
-		require.Zero(t, s.totalReads())
+		require.Zero(t, s.TotalReads())
 		require.Equal(t, "grpc", f.c.cluster.Stats().Peers[0].Transport)
 
 		g := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.Transport = session.TransportGRPC })
@@ -208,7 +208,7 @@ func TestStaleOverGRPC(t *testing.T) {
 			require.True(t, isTimeout(err), "%v", err)
 			s := f.c.Stats()
 			require.EqualValues(t, 2, s.gets(Stale, "grpc"))
-			require.Zero(t, s.totalReads())
+			require.Zero(t, s.TotalReads())
 		})
 	}
 }

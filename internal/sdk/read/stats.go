@@ -3,6 +3,7 @@ package read
 import (
 	"sync/atomic"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
@@ -77,44 +78,27 @@ type counters struct {
 	hedges                                         atomic.Uint64
 }
 
-// Stats holds a Reader's counters. Package kvd documents the fields.
-type Stats struct {
-	Gets []GetCount
-
-	ObjectReads, BucketReads, RecordReads, Queries uint64
-	Confirmations, Confirmed                       uint64
-	LocationHits, LocationMisses                   uint64
-	Hedges                                         uint64
-
-	Retries, Fallbacks map[string]uint64
-}
-
-// GetCount is the number of gets served at a consistency level over a transport.
-type GetCount struct {
-	Consistency Consistency
-	Transport   string
-	Count       uint64
-}
-
-// Stats returns a snapshot of the counters.
-func (rd *Reader) Stats() Stats {
+// AddStats adds the Reader's counters to s.
+func (rd *Reader) AddStats(s *kvd.Stats) {
 	k := &rd.count
-	s := Stats{
-		ObjectReads: k.objectReads.Load(), BucketReads: k.bucketReads.Load(),
-		RecordReads: k.recordReads.Load(), Queries: k.queries.Load(),
-		Confirmations: k.confirmations.Load(), Confirmed: k.confirmed.Load(),
-		LocationHits: k.locationHits.Load(), LocationMisses: k.locationMisses.Load(),
-		Hedges:  k.hedges.Load(),
-		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
-	}
+	s.ObjectReads += k.objectReads.Load()
+	s.BucketReads += k.bucketReads.Load()
+	s.RecordReads += k.recordReads.Load()
+	s.Queries = k.queries.Load()
+	s.Confirmations = k.confirmations.Load()
+	s.Confirmed = k.confirmed.Load()
+	s.LocationHits = k.locationHits.Load()
+	s.LocationMisses = k.locationMisses.Load()
+	s.Hedges = k.hedges.Load()
+	s.Retries = byReason(&k.retries)
+	s.Fallbacks = byReason(&k.fallbacks)
 	for l := Linearizable; l <= Stale; l++ {
 		for i, name := range rd.cluster.Transports.Names() {
 			if n := k.gets[l][i].Load(); n > 0 {
-				s.Gets = append(s.Gets, GetCount{Consistency: l, Transport: name, Count: n})
+				s.Gets = append(s.Gets, kvd.GetCount{Consistency: kvd.Consistency(l), Transport: name, Count: n})
 			}
 		}
 	}
-	return s
 }
 
 func byReason(counts *[reasonCount]atomic.Uint64) map[string]uint64 {

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/rdma"
@@ -58,7 +59,7 @@ func (f *twoPaths) via(t *testing.T, transport string, nodes ...uint64) {
 	}
 }
 
-func (s Stats) fallbacks(transport string, why pathReason) uint64 {
+func fallbacks(s kvd.Stats, transport string, why pathReason) uint64 {
 	for _, f := range s.TransportFallbacks {
 		if f.Transport == transport && f.Reason == why.String() {
 			return f.Count
@@ -72,10 +73,10 @@ func TestDeviceAddedAfterDial(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := startTwoPaths(t, func(f *twoPaths) { f.fast.Down = fmt.Errorf("%w: no device", rdma.ErrUnsupported) }, nil)
 		f.via(t, "other", 1, 2, 3)
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
+		require.EqualValues(t, 3, fallbacks(f.c.Stats(), "fake", pathUnsupported))
 		f.fast.Unplug(nil)
 		f.via(t, "fake", 1, 2, 3)
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathUnsupported))
+		require.EqualValues(t, 3, fallbacks(f.c.Stats(), "fake", pathUnsupported))
 	})
 }
 
@@ -89,7 +90,7 @@ func TestRevokedConnection(t *testing.T) {
 			lost = time.Now()
 			f.fast.Lose(1, fmt.Errorf("%w: queue pair limit reached", rdma.ErrRevoked))
 			f.via(t, "other", 1)
-			require.EqualValues(t, i+1, f.c.Stats().fallbacks("fake", pathRevoked))
+			require.EqualValues(t, i+1, fallbacks(f.c.Stats(), "fake", pathRevoked))
 		}
 		b := f.c.Members.Session(1).boot
 		b.mu.Lock()
@@ -185,7 +186,7 @@ func TestRequireRDMAWaitsForSlowHandshake(t *testing.T) {
 		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, Server: slowAtFirst})}
 		c := f.dial(t, &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}, func(c *Config) { c.RequireRDMA = true })
 		require.NotNil(t, c.Members.Session(1).Conn)
-		require.EqualValues(t, 1, c.Stats().fallbacks("fake", pathTimeout))
+		require.EqualValues(t, 1, fallbacks(c.Stats(), "fake", pathTimeout))
 	})
 }
 
@@ -215,7 +216,7 @@ func TestNamedTransport(t *testing.T) {
 			c.Transport = "fake"
 		})
 		f.via(t, TransportGRPC, 1, 2, 3)
-		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathNotServed))
+		require.EqualValues(t, 3, fallbacks(f.c.Stats(), "fake", pathNotServed))
 		require.Contains(t, f.c.Stats().Peers[0].Reason, "which serves other")
 	})
 }

@@ -1,5 +1,7 @@
 package session
 
+import "github.com/kvd-io/kvd/api/kvd"
+
 const (
 	// MaxTransports limits the number of transports, including gRPC.
 	MaxTransports = 8
@@ -7,43 +9,16 @@ const (
 	ViaGRPC = 0
 )
 
-// Stats holds a Cluster's counters. Package kvd documents the fields of these types.
-type Stats struct {
-	Bytes              map[string]uint64
-	TransportFallbacks []TransportFallback
-	TopologyUpdates    uint64
-	Peers              []PeerStats
-}
-
-// TransportFallback counts how often a transport could not be used for a given reason.
-type TransportFallback struct {
-	Transport string
-	Reason    string
-	Count     uint64
-}
-
-// PeerStats describes the connection to one node.
-type PeerStats struct {
-	NodeID      uint64
-	Address     string
-	Transport   string
-	Reason      string
-	Idle        bool
-	Connected   bool
-	Sessions    uint64
-	Connections uint64
-}
-
-// Stats returns a snapshot of the counters.
-func (c *Cluster) Stats() Stats {
-	s := Stats{Bytes: map[string]uint64{}, TopologyUpdates: c.connector.topologyUpdates.Load()}
+// Stats returns the counters of the connections. The other layers add theirs.
+func (c *Cluster) Stats() kvd.Stats {
+	s := kvd.Stats{Bytes: map[string]uint64{}, TopologyUpdates: c.connector.topologyUpdates.Load()}
 	for i, name := range c.Transports.names {
 		if n := c.Transports.bytes[i].Load(); n > 0 {
 			s.Bytes[name] = n
 		}
 		for r := range pathReasonCount {
 			if n := c.Transports.fallbacks[i][r].Load(); n > 0 {
-				fallback := TransportFallback{Transport: name, Reason: r.String(), Count: n}
+				fallback := kvd.TransportFallback{Transport: name, Reason: r.String(), Count: n}
 				s.TransportFallbacks = append(s.TransportFallbacks, fallback)
 			}
 		}
@@ -55,10 +30,10 @@ func (c *Cluster) Stats() Stats {
 }
 
 // Stats describes the connection to the node.
-func (n *Node) Stats() PeerStats {
+func (n *Node) Stats() kvd.PeerStats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	p := PeerStats{
+	p := kvd.PeerStats{
 		NodeID: n.ID, Address: n.mu.addr,
 		Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil,
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -158,7 +159,7 @@ func TestPlaintextTokenNotSentToMembers(t *testing.T) {
 
 // awaitUpdates waits until the client has applied the given number of topology updates since the
 // given Stats were taken.
-func (f *fixture) awaitUpdates(t testing.TB, before Stats, times uint64) {
+func (f *fixture) awaitUpdates(t testing.TB, before kvd.Stats, times uint64) {
 	t.Helper()
 	testutil.Eventually(t, "topology updates", func() bool {
 		return f.c.Stats().TopologyUpdates-before.TopologyUpdates == times

@@ -36,37 +36,26 @@ const (
 	maxRunValueBytes = 256 << 10
 )
 
-// An Entry is one write of a Batch. Value is nil for a delete.
-type Entry struct {
-	Key, Value []byte
-}
-
-// A Result is the outcome of one Entry.
-type Result struct {
-	Version uint64
-	Err     error
-}
-
 // A Batch is a list of writes, and the functions that define what each of them does.
 type Batch struct {
-	Entries []Entry
+	Entries []kvd.Entry // a delete has no Value
 	// Write performs one entry on its own.
-	Write func(Entry) (version uint64, err error)
+	Write func(kvd.Entry) (version uint64, err error)
 
 	// Request, if set, returns the put for an entry that is small enough to be sent together with
 	// others. Outcome interprets the response to such a put.
-	Request func(Entry) *kvdv1.PutRequest
+	Request func(kvd.Entry) *kvdv1.PutRequest
 	Outcome func(*kvdv1.WriteResponse) (version uint64, err error)
 }
 
 // small reports whether an entry can join a writeRun with others.
-func (s *Sender) small(b *Batch, e Entry) bool {
+func (s *Sender) small(b *Batch, e kvd.Entry) bool {
 	limit := min(maxRunValueBytes, cmp.Or(s.cluster.Namespace().MaxValue, layout.ChunkSize))
 	return b.Request != nil && len(e.Value) <= limit && s.cluster.Namespace().CheckKey(e.Key) == nil
 }
 
 // writeRun writes the entries of r and sets their results.
-func (s *Sender) writeRun(ctx context.Context, b *Batch, r *writeRun, results []Result) {
+func (s *Sender) writeRun(ctx context.Context, b *Batch, r *writeRun, results []kvd.WriteResult) {
 	if len(r.indexes) == 1 {
 		i := r.indexes[0]
 		results[i].Version, results[i].Err = b.Write(b.Entries[i])
@@ -110,9 +99,9 @@ func (s *Sender) planRuns(b *Batch) (runs []*writeRun) {
 
 // WriteMany performs the writes of a batch concurrently and returns their results in order. Entries
 // with the same key are written in order.
-func (s *Sender) WriteMany(ctx context.Context, b *Batch) []Result {
+func (s *Sender) WriteMany(ctx context.Context, b *Batch) []kvd.WriteResult {
 	var (
-		results = make([]Result, len(b.Entries))
+		results = make([]kvd.WriteResult, len(b.Entries))
 		window  = semaphore.NewWeighted(maxBatchBytes)
 		shards  = map[*session.Shard]*semaphore.Weighted{}
 		// down holds, for each shard that timed out or is read-only, the error with which its
@@ -160,7 +149,7 @@ func (s *Sender) WriteMany(ctx context.Context, b *Batch) []Result {
 	return results
 }
 
-func failWrites(results []Result, indexes []int, err error) {
+func failWrites(results []kvd.WriteResult, indexes []int, err error) {
 	for _, i := range indexes {
 		results[i].Err = err
 	}
@@ -168,7 +157,7 @@ func failWrites(results []Result, indexes []int, err error) {
 
 // putRun sends all puts of a writeRun together and returns the first error of that attempt. It
 // retries each put that got no result individually, with the same writer ID and sequence number.
-func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Result) (err error) {
+func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []kvd.WriteResult) (err error) {
 	registration, cancel := s.cluster.WithDeadline(ctx)
 	defer cancel()
 	calls := make([]*writeCall, 0, len(r.indexes))

@@ -72,19 +72,12 @@ func (s *Sender) sequencer(sh *session.Shard) *Sequencer {
 	}
 }
 
-// Stats holds a Sender's counters. Package kvd documents the fields.
-type Stats struct {
-	Writes, WriteRetries, AmbiguousAttempts, UnknownOutcomes uint64
-}
-
-// Stats returns a snapshot of the counters.
-func (s *Sender) Stats() Stats {
-	return Stats{
-		Writes:            s.count.applied.Load(),
-		WriteRetries:      s.count.retries.Load(),
-		AmbiguousAttempts: s.count.ambiguousAttempts.Load(),
-		UnknownOutcomes:   s.count.unknownOutcomes.Load(),
-	}
+// AddStats adds the Sender's counters to stats.
+func (s *Sender) AddStats(stats *kvd.Stats) {
+	stats.Writes = s.count.applied.Load()
+	stats.WriteRetries = s.count.retries.Load()
+	stats.AmbiguousAttempts = s.count.ambiguousAttempts.Load()
+	stats.UnknownOutcomes = s.count.unknownOutcomes.Load()
 }
 
 // Put sends a put and returns the leader's response, whose outcome may be a rejection. It sets

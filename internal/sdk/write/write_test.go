@@ -106,7 +106,9 @@ func TestWriteResponseLost(t *testing.T) {
 		require.Len(t, stamps, 2)
 		require.Equal(t, stamps[0], stamps[1])
 		f.Locked(func() { require.Equal(t, v, f.Data["a"].Version, "applied once") })
-		require.EqualValues(t, 1, f.c.Stats().WriteRetries)
+		var stats kvd.Stats
+		f.c.AddStats(&stats)
+		require.EqualValues(t, 1, stats.WriteRetries)
 	})
 }
 
@@ -283,8 +285,8 @@ func TestBatchSkipsFullShard(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
 		writes := 0
 		results := f.c.WriteMany(t.Context(), &Batch{
-			Entries: []Entry{{Key: []byte("a")}, {Key: []byte("a")}},
-			Write: func(Entry) (uint64, error) {
+			Entries: []kvd.Entry{{Key: []byte("a")}, {Key: []byte("a")}},
+			Write: func(kvd.Entry) (uint64, error) {
 				writes++
 				return 0, kvd.ErrReadOnly
 			},
