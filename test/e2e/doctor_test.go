@@ -33,7 +33,7 @@ func TestDoctor(t *testing.T) {
 		shm, tcp, grpc := pathBy(t, n, "shm"), pathBy(t, n, "tcp"), pathBy(t, n, "grpc")
 		for _, p := range []doctor.Path{shm, tcp, grpc} {
 			require.True(t, p.Usable, "%+v", p)
-			require.Positive(t, p.P50NS)
+			require.Positive(t, p.P50)
 		}
 		require.Equal(t, 200, shm.Reads)
 		require.Equal(t, 200, tcp.Reads)
@@ -149,7 +149,7 @@ func TestDoctorSecured(t *testing.T) {
 			p := pathBy(t, n, name)
 			require.True(t, p.Usable, "%+v", p)
 			require.True(t, p.Confidential, "%+v", p)
-			require.Positive(t, p.P50NS)
+			require.Positive(t, p.P50)
 		}
 		require.Equal(t, 100, pathBy(t, n, "tcp").Reads)
 	}

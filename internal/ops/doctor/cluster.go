@@ -46,41 +46,5 @@ func (r *Report) AddCluster(ctx context.Context, cfg core.Config, reads int, req
 		return
 	}
 	defer func() { _ = cl.Close() }()
-	for _, e := range cl.ProbeTransports(ctx, reads) {
-		c.Nodes = append(c.Nodes, nodeOf(e))
-	}
-}
-
-func nodeOf(e core.NodeProbe) Node {
-	n := Node{
-		ID:        e.NodeID,
-		Address:   e.Address,
-		SameHost:  e.SameHost,
-		Transport: e.Transport,
-		Reason:    e.Reason,
-		Paths:     []Path{},
-	}
-	if e.Err != nil {
-		n.Error = e.Err.Error()
-	}
-	for _, t := range e.Results {
-		path := Path{
-			Transport:    t.Transport,
-			Usable:       t.Usable,
-			Reason:       t.Reason,
-			Detail:       t.Detail,
-			Confidential: t.Confidential,
-			ConnectNS:    t.Connect.Nanoseconds(),
-			Reads:        t.Reads,
-			ReadBytes:    t.Bytes,
-			P50NS:        t.P50.Nanoseconds(),
-			P99NS:        t.P99.Nanoseconds(),
-			Rails:        t.Rails,
-		}
-		if t.RailErr != nil {
-			path.RailError = t.RailErr.Error()
-		}
-		n.Paths = append(n.Paths, path)
-	}
-	return n
+	c.Nodes = orEmpty(cl.ProbeTransports(ctx, reads))
 }

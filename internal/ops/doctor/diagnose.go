@@ -5,7 +5,6 @@ import (
 	"net"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/dustin/go-humanize"
 
@@ -408,11 +407,11 @@ func (out *findings) speed(area string, n Node, chosen int) {
 	}
 	selected := n.Paths[chosen]
 	for _, p := range n.Paths[chosen+1:] {
-		if p.Usable && p.Transport != "grpc" && p.P50NS*3 < selected.P50NS*2 {
+		if p.Usable && p.Transport != "grpc" && p.P50*3 < selected.P50*2 {
 			out.add(Notice, area,
 				"measure again on an idle host, or use --transport "+p.Transport+" (software RDMA is no faster than tcp)",
 				"median READ latency over %s is %s, but %s is faster at %s",
-				selected.Transport, time.Duration(selected.P50NS), p.Transport, time.Duration(p.P50NS))
+				selected.Transport, selected.P50, p.Transport, p.P50)
 			return
 		}
 	}

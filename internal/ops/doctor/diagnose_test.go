@@ -390,9 +390,9 @@ func TestDiagnoseCluster(t *testing.T) {
 			Reason:    "shm: another host",
 			Paths: []Path{
 				{Transport: "shm", Reason: "another_host"},
-				{Transport: "verbs", Usable: true, Reason: "none", P50NS: 3000},
-				{Transport: "tcp", Usable: true, Reason: "none", P50NS: 40_000},
-				{Transport: "grpc", Usable: true, Reason: "none", P50NS: 300_000},
+				{Transport: "verbs", Usable: true, Reason: "none", P50: 3000},
+				{Transport: "tcp", Usable: true, Reason: "none", P50: 40_000},
+				{Transport: "grpc", Usable: true, Reason: "none", P50: 300_000},
 			},
 		}
 	}
@@ -494,12 +494,12 @@ func TestDiagnoseCluster(t *testing.T) {
 			},
 		},
 		"slower than the fallback": {
-			change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 90_000 },
+			change: func(_ *Cluster, n *Node) { n.Paths[1].P50 = 90_000 },
 			want: []want{
 				{level: Notice, area: "node 2", message: "verbs is 90µs, but tcp is faster at 40µs", advice: "--transport tcp"},
 			},
 		},
-		"slightly slower than the fallback": {change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 50_000 }},
+		"slightly slower than the fallback": {change: func(_ *Cluster, n *Node) { n.Paths[1].P50 = 50_000 }},
 		"token in the clear": {change: func(c *Cluster, _ *Node) {
 			c.Token = true
 		}, want: []want{

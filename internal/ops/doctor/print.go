@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/jedib0t/go-pretty/v6/text"
 
@@ -66,16 +68,9 @@ func (r *Report) Summary() string {
 	case problems == 0 && notices == 0:
 		return "no problems"
 	case problems == 0:
-		return "no problems, " + count(notices, "notice")
+		return "no problems, " + english.Plural(notices, "notice", "")
 	}
-	return count(problems, "problem") + ", " + count(notices, "notice")
-}
-
-func count(n int, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return strconv.Itoa(n) + " " + noun + "s"
+	return english.Plural(problems, "problem", "") + ", " + english.Plural(notices, "notice", "")
 }
 
 type printer struct{ w io.Writer }
@@ -164,12 +159,7 @@ func (p printer) host(h Host) {
 	t.Render()
 }
 
-func orNone(s string) string {
-	if s == "" {
-		return "none"
-	}
-	return s
-}
+func orNone(s string) string { return cmp.Or(s, "none") }
 
 func yesNo(b bool) string {
 	if b {
@@ -264,8 +254,10 @@ func (p printer) cluster(c *Cluster) {
 			for _, r := range path.Rails {
 				why = strings.TrimSpace(fmt.Sprintf("%s\nrail %s:%d to %s:%d", why, r.Device, r.Port, r.RemoteDevice, r.RemotePort))
 			}
-			t.AppendRow(table.Row{n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable), formatLatency(
-				path.P50NS), formatLatency(path.P99NS), formatLatency(path.ConnectNS), yesNo(path.Confidential), why})
+			t.AppendRow(table.Row{
+				n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable),
+				formatLatency(path.P50), formatLatency(path.P99), formatLatency(path.Connect), yesNo(path.Confidential), why,
+			})
 		}
 	}
 	t.Render()
@@ -307,7 +299,7 @@ func (r *Measurement) row() table.Row {
 		congestion = fmt.Sprint(r.Counters.sum(congestionCounters))
 	}
 	return table.Row{
-		r.NodeID, r.path(), formatLatency(int64(r.P50)), formatLatency(int64(r.P99)),
+		r.NodeID, r.path(), formatLatency(r.P50), formatLatency(r.P99),
 		bandwidth, ofLink, retransmits, congestion,
 	}
 }
@@ -331,8 +323,8 @@ func formatRate(bitsPerSecond uint64) string {
 	return strings.TrimSpace(humanize.SIWithDigits(float64(bitsPerSecond), 1, "b/s"))
 }
 
-func formatLatency(ns int64) string {
-	switch d := time.Duration(ns); {
+func formatLatency(d time.Duration) string {
+	switch {
 	case d == 0:
 		return ""
 	case d < 10*time.Microsecond:

@@ -31,7 +31,7 @@ func fullReport() Report {
 					Reason:    "preferred",
 					Paths: []Path{
 						{Transport: "shm", Reason: "another_host", Detail: "another host"},
-						{Transport: "verbs", Usable: true, Reason: "none", P50NS: 3210, P99NS: 5000, ConnectNS: 1_500_000},
+						{Transport: "verbs", Usable: true, Reason: "none", P50: 3210, P99: 5000, Connect: 1_500_000},
 						{Transport: "tcp", Reason: "timeout", Detail: "dial timeout"},
 					},
 				},

@@ -3,7 +3,7 @@ package doctor
 import (
 	"time"
 
-	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -143,33 +143,10 @@ type Cluster struct {
 }
 
 // Node holds the probe results for one node.
-type Node struct {
-	ID       uint64 `json:"node_id"`
-	Address  string `json:"address"`
-	SameHost bool   `json:"same_host"`
-	// Transport is the transport selected for gets, and Reason explains the choice.
-	Transport string `json:"transport,omitempty"`
-	Reason    string `json:"reason,omitempty"`
-	Error     string `json:"error,omitempty"`
-	Paths     []Path `json:"paths"`
-}
+type Node = core.NodeProbe
 
 // Path is the result of probing one transport to a node.
-type Path struct {
-	Transport    string `json:"transport"`
-	Usable       bool   `json:"usable"`
-	Reason       string `json:"reason"` // a code such as none, not_served or denied
-	Detail       string `json:"detail,omitempty"`
-	Confidential bool   `json:"confidential"`
-	ConnectNS    int64  `json:"connect_ns,omitempty"`
-	Reads        int    `json:"reads,omitempty"` // number of timed READs, or RPCs for grpc
-	ReadBytes    int    `json:"read_bytes,omitempty"`
-	P50NS        int64  `json:"p50_ns,omitempty"`
-	P99NS        int64  `json:"p99_ns,omitempty"`
-	// Rails lists the working rails of an RDMA connection, and RailError says why others failed.
-	Rails     []rdma.Rail `json:"rails,omitempty"`
-	RailError string      `json:"rail_error,omitempty"`
-}
+type Path = core.ProbeResult
 
 // evaluate recomputes Findings and Healthy from the collected facts.
 func (r *Report) evaluate(req Requirements) {

@@ -1,6 +1,7 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -11,41 +12,42 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// NodeProbe holds the results of [Cluster.ProbeTransports] for one node.
+// NodeProbe holds the results of [Cluster.ProbeTransports] for one node. Its JSON encoding is part of the
+// report of kvctl doctor.
 type NodeProbe struct {
-	NodeID   uint64
-	Address  string
-	SameHost bool // whether the node could be read through shared memory
+	ID       uint64 `json:"node_id"`
+	Address  string `json:"address"`
+	SameHost bool   `json:"same_host"` // whether the node could be read through shared memory
 	// Transport is the transport currently used for reads, and Reason explains the choice. If there
-	// is no session with the node, both are empty and Err is set.
-	Transport string
-	Reason    string
-	Err       error
-	// Results has one entry per transport in order of preference, ending with gRPC.
-	Results []ProbeResult
+	// is no session with the node, both are empty and Error is set.
+	Transport string `json:"transport,omitempty"`
+	Reason    string `json:"reason,omitempty"`
+	Error     string `json:"error,omitempty"`
+	// Paths has one entry per transport in order of preference, ending with gRPC.
+	Paths []ProbeResult `json:"paths"`
 }
 
 // ProbeResult is the result of testing one transport to one node.
 type ProbeResult struct {
-	Transport string
+	Transport string `json:"transport"`
 	// Usable reports whether the connection and all test reads succeeded.
-	Usable bool
+	Usable bool `json:"usable"`
 	// Reason is "none" for a usable transport. Otherwise it is "another_host", "two_sided" or one
 	// of the TransportFallback reasons, and Detail is a human-readable explanation.
-	Reason string
-	Detail string
+	Reason string `json:"reason"`
+	Detail string `json:"detail,omitempty"`
 	// Confidential reports whether values are encrypted or never leave the host.
-	Confidential bool
+	Confidential bool `json:"confidential"`
 
-	Connect time.Duration // time taken to connect
-	Reads   int           // number of READs or RPCs measured
-	Bytes   int           // size of each READ
-	P50     time.Duration
-	P99     time.Duration
+	Connect time.Duration `json:"connect_ns,omitempty"` // time taken to connect
+	Reads   int           `json:"reads,omitempty"`      // number of READs or RPCs measured
+	Bytes   int           `json:"read_bytes,omitempty"` // size of each READ
+	P50     time.Duration `json:"p50_ns,omitempty"`
+	P99     time.Duration `json:"p99_ns,omitempty"`
 
-	// Rails lists the working rails of an RDMA connection, and RailErr says why others failed.
-	Rails   []rdma.Rail
-	RailErr error
+	// Rails lists the working rails of an RDMA connection, and RailError says why others failed.
+	Rails     []rdma.Rail `json:"rails,omitempty"`
+	RailError string      `json:"rail_error,omitempty"`
 }
 
 // probeTwoSided is the ProbeResult.Reason for a namespace that disables one-sided reads.
@@ -65,15 +67,13 @@ func (c *Cluster) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
 }
 
 func (c *connector) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
-	e := NodeProbe{NodeID: n.ID, Address: n.Addr()}
+	e := NodeProbe{ID: n.ID, Address: n.Addr(), Paths: []ProbeResult{}}
 	s := n.sess.Load()
 	if s == nil || s.ended.Load() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		e.Err = n.mu.err
-		if e.Err == nil {
-			e.Err = fmt.Errorf("%w: node at %s did not respond in time", kvd.ErrUnavailable, n.mu.addr)
-		}
+		silent := fmt.Errorf("%w: node at %s did not respond in time", kvd.ErrUnavailable, n.mu.addr)
+		e.Error = cmp.Or(n.mu.err, silent).Error()
 		return e
 	}
 	e.Address = s.remote.Addr
@@ -81,9 +81,9 @@ func (c *connector) probeNode(ctx context.Context, n *Node, reads int) NodeProbe
 	e.Reason = s.note
 	e.SameHost = sameHost(c.cfg.HostID, s.stream.opened.GetHostId())
 	for i, t := range c.transports.list {
-		e.Results = append(e.Results, c.probeTransport(ctx, s, i, t, reads))
+		e.Paths = append(e.Paths, c.probeTransport(ctx, s, i, t, reads))
 	}
-	e.Results = append(e.Results, c.probeGRPC(ctx, s, max(reads/10, 1)))
+	e.Paths = append(e.Paths, c.probeGRPC(ctx, s, max(reads/10, 1)))
 	return e
 }
 
@@ -132,7 +132,9 @@ func (c *connector) probeTransport(ctx context.Context, current *Session, i int,
 		return nil
 	}()
 	if rails, ok := s.Conn.(rdma.Multirail); ok && err == nil {
-		result.RailErr = rails.AwaitRails(callCtx)
+		if err := rails.AwaitRails(callCtx); err != nil {
+			result.RailError = err.Error()
+		}
 		result.Rails = rails.Rails()
 	}
 	s.close()

@@ -48,12 +48,12 @@ func TestProbeTransports(t *testing.T) {
 	list := f.c.ProbeTransports(t.Context(), 100)
 	require.Len(t, list, 3)
 	for i, e := range list {
-		require.NoError(t, e.Err)
-		require.Equal(t, uint64(i+1), e.NodeID)
+		require.Empty(t, e.Error)
+		require.Equal(t, uint64(i+1), e.ID)
 		require.Equal(t, f.Nodes[i].Addr, e.Address)
 		require.True(t, e.SameHost)
 		require.Equal(t, "shm", e.Transport)
-		require.Len(t, e.Results, 3)
+		require.Len(t, e.Paths, 3)
 		for j, want := range []struct {
 			transport    string
 			confidential bool
@@ -63,7 +63,7 @@ func TestProbeTransports(t *testing.T) {
 			{transport: "tcp", confidential: false, reads: 100},
 			{transport: "grpc", confidential: false, reads: 10},
 		} {
-			result := e.Results[j]
+			result := e.Paths[j]
 			require.Equal(t, want.transport, result.Transport)
 			require.True(t, result.Usable, result.Detail)
 			require.Equal(t, "none", result.Reason)
@@ -83,7 +83,7 @@ func TestProbeTransports(t *testing.T) {
 // ProbeTransports explains why each unusable transport cannot be used.
 func TestProbeTransportsUnusable(t *testing.T) {
 	result := func(e NodeProbe, transport string) ProbeResult {
-		for _, tr := range e.Results {
+		for _, tr := range e.Paths {
 			if tr.Transport == transport {
 				return tr
 			}
@@ -115,8 +115,8 @@ func TestProbeTransportsUnusable(t *testing.T) {
 		require.False(t, refused.Usable)
 		require.NotEmpty(t, refused.Detail)
 		require.True(t, result(list[1], "grpc").Usable)
-		require.Error(t, list[2].Err)
-		require.Empty(t, list[2].Results)
+		require.NotEmpty(t, list[2].Error)
+		require.Empty(t, list[2].Paths)
 	})
 	t.Run("TLS required", func(t *testing.T) {
 		f := startTwoTransports(t, nil)
