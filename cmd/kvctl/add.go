@@ -31,11 +31,7 @@ The addition is atomic, and is applied at most once, even if kvctl retries it.`,
 				if err != nil {
 					return fmt.Errorf("key %q: %w", args[0], err)
 				}
-				if s.output == "json" {
-					return printJSON(cmd.OutOrStdout(), map[string]any{"key": keyJSON(args[0]), "sum": sum})
-				}
-				_, err = fmt.Fprintln(cmd.OutOrStdout(), sum)
-				return err
+				return s.printResult(cmd, map[string]any{"key": keyJSON(args[0]), "sum": sum}, "%v", sum)
 			})
 		},
 	}

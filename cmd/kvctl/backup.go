@@ -114,16 +114,14 @@ func (t *waitReporter) report(w admin.WaitInfo) {
 	if w.Shard == 0 {
 		group = "the meta group"
 	}
+	awaited := "the leader of " + group
+	if errors.Is(w.Err, kvd.ErrReadOnly) {
+		awaited = "disk space on " + awaited
+	}
 	// The message below can be printed without synchronizing with the progress display, because
 	// that display either prints whole lines or redraws itself.
-	if errors.Is(w.Err, kvd.ErrReadOnly) {
-		_, _ = fmt.Fprintf(t.out,
-			"%s: waiting for disk space on the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n",
-			t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
-		return
-	}
-	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n",
-		t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
+	_, _ = fmt.Fprintf(t.out, "%s: waiting for %s (operation: %s; %v of the %v timeout elapsed): %v\n",
+		t.command, awaited, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 }
 
 func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error {

@@ -47,16 +47,6 @@ func optionalArg(args []string, i int) string {
 	return ""
 }
 
-// printResult prints v as JSON if -o json is set. Otherwise it prints a line built from format and
-// args.
-func (s *settings) printResult(cmd *cobra.Command, v any, format string, args ...any) error {
-	if s.output == "json" {
-		return printJSON(cmd.OutOrStdout(), v)
-	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), format+"\n", args...)
-	return err
-}
-
 func sizeText(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 
 // explainJob adds to the error of a command whose job is still running. In the local cache, a job ends

@@ -247,15 +247,12 @@ func writeCredential(path string, data []byte) error {
 }
 
 func (c *certSettings) report(cmd *cobra.Command, dir string, expires time.Time, node bool) error {
-	if c.output == "json" {
-		return printJSON(cmd.OutOrStdout(), map[string]string{"directory": dir, "expires": expires.Format(time.RFC3339)})
-	}
 	usage := fmt.Sprintf("  client:    export KVD_CA=%s KVD_CERT=%s KVD_KEY=%s",
 		filepath.Join(dir, pki.CAFile), filepath.Join(dir, pki.CertFile), filepath.Join(dir, pki.KeyFile))
 	if node {
 		usage = fmt.Sprintf("  nodes:     kvd start --credentials %s ...\n  operator:  export KVD_CA=%s KVD_TOKEN_FILE=%s",
 			dir, filepath.Join(c.dir, pki.CAFile), filepath.Join(c.dir, pki.RootTokenFile))
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "created %s, valid until %s\n%s\n", dir, expires.Format(time.DateOnly), usage)
-	return err
+	result := map[string]string{"directory": dir, "expires": expires.Format(time.RFC3339)}
+	return c.printResult(cmd, result, "created %s, valid until %s\n%s", dir, expires.Format(time.DateOnly), usage)
 }

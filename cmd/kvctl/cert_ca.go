@@ -2,7 +2,6 @@ package main
 
 import (
 	"encoding/pem"
-	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -37,11 +36,8 @@ signs. Last, --prune removes the earlier CAs.`,
 			if err := change(); err != nil {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), map[string]string{"file": c.caFile()})
-			}
-			_, err := fmt.Fprintf(cmd.OutOrStdout(), "updated %s; copy it to all nodes and clients\n", c.caFile())
-			return err
+			result := map[string]string{"file": c.caFile()}
+			return c.printResult(cmd, result, "updated %s; copy it to all nodes and clients", c.caFile())
 		},
 	}
 	cmd.Flags().StringVar(&c.dir, "dir", "certs", "directory that holds the CA")

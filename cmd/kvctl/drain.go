@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/schollz/progressbar/v3"
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/api/kvd"
@@ -29,11 +28,8 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 		Example: `  kvctl drain 3
   kvctl drain 3 --leaders-only --yes && ssh node3 systemctl restart kvd && kvctl drain 3 --undo`,
 		Args: exactArgs("NODE"),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if d.node, err = parseNode(args[0]); err != nil {
-				return err
-			}
-			if err := d.check(cmd); err != nil {
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := d.parse(cmd, args[0]); err != nil {
 				return err
 			}
 			question := fmt.Sprintf("move all leaders and replicas off node %d", d.node)
@@ -50,7 +46,7 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 				}
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				n, err := d.find(ctx, a)
+				n, err := findNode(ctx, a, d.node)
 				if err != nil {
 					return err
 				}
@@ -88,18 +84,15 @@ rebuilt from other copies. The command is idempotent and cannot be undone. The n
 under a new ID with an empty data directory.` + waitHelp,
 		Example: `  kvctl decommission 3 --yes`,
 		Args:    exactArgs("NODE"),
-		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if d.node, err = parseNode(args[0]); err != nil {
-				return err
-			}
-			if err := d.check(cmd); err != nil {
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := d.parse(cmd, args[0]); err != nil {
 				return err
 			}
 			if err := confirm(cmd, d.yes, fmt.Sprintf("permanently remove node %d from the cluster", d.node)); err != nil {
 				return err
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				n, err := d.find(ctx, a)
+				n, err := findNode(ctx, a, d.node)
 				if err != nil {
 					return err
 				}
@@ -146,8 +139,11 @@ func (d *drainRun) define(cmd *cobra.Command) {
 	cmd.Flags().BoolVarP(&d.yes, "yes", "y", false, "skip the confirmation prompt")
 }
 
-// check validates --wait, treats 0 as --no-wait, and applies --timeout.
-func (d *drainRun) check(cmd *cobra.Command) error {
+// parse sets the node, validates --wait, treats 0 as --no-wait, and applies --timeout.
+func (d *drainRun) parse(cmd *cobra.Command, node string) (err error) {
+	if d.node, err = parseNode(node); err != nil {
+		return err
+	}
 	if timeoutLimitsWait(cmd) {
 		d.wait = d.s.timeout
 	}
@@ -158,36 +154,27 @@ func (d *drainRun) check(cmd *cobra.Command) error {
 	return nil
 }
 
-// find returns the membership record of the node being drained. As a side effect, the client
-// discovers the other members, which it needs if its only endpoint is the node being removed.
-func (d *drainRun) find(ctx context.Context, a *admin.Client) (*kvdv1.NodeRecord, error) {
-	return findNode(ctx, a, d.node)
-}
-
 // awaitEmpty reports progress until the node is drained or the wait expires.
 func (d *drainRun) awaitEmpty(cmd *cobra.Command, a *admin.Client) error {
-	progress := &drainProgress{out: cmd.ErrOrStderr(), node: d.node, goal: d.goal}
 	err := drain.Wait(cmd.Context(), a, drain.Options{
 		Node:        d.node,
 		Goal:        d.goal,
 		Timeout:     d.wait,
 		PollTimeout: d.s.timeout,
-		Observer:    progress,
+		Observer:    &drainProgress{out: cmd.ErrOrStderr(), node: d.node, goal: d.goal},
 	})
-	progress.clear()
 	if err != nil && cmd.Context().Err() != nil {
 		return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, d.node)
 	}
 	return err
 }
 
-// drainProgress is a [drain.Observer] that shows a bar on a terminal, and periodic lines otherwise.
+// drainProgress is a [drain.Observer] that prints a line at most once per progressInterval.
 type drainProgress struct {
 	out  io.Writer
 	node uint64
 	goal drain.Goal
 
-	bar         *progressbar.ProgressBar
 	total       int // the most replicas or leaders that the node has had
 	lastPrint   time.Time
 	lastFailure time.Time
@@ -199,15 +186,6 @@ func (p *drainProgress) Waiting(left drain.Remaining) {
 		count, noun = left.Leaders, "leader"
 	}
 	p.total = max(p.total, count)
-	if isTerminal(p.out) {
-		if p.bar == nil {
-			// The extra step stands for the node's roles in the meta group, which it gives up last.
-			p.bar = progressbar.NewOptions(p.total+1, progressbar.OptionSetWriter(p.out))
-		}
-		p.bar.Describe(fmt.Sprintf("node %d still has %s%s", p.node, left, left.Why()))
-		_ = p.bar.Set(p.total - count) // rendering errors are not fatal
-		return
-	}
 	if time.Since(p.lastPrint) < progressInterval {
 		return
 	}
@@ -224,14 +202,7 @@ func (p *drainProgress) PollFailed(err error) {
 		return
 	}
 	p.lastFailure = time.Now()
-	p.clear()
 	fmt.Fprintf(p.out, "node %d: failed to check the progress of the drain: %v\n", p.node, err)
-}
-
-func (p *drainProgress) clear() {
-	if p.bar != nil {
-		_ = p.bar.Clear()
-	}
 }
 
 // confirm prompts for confirmation unless the yes parameter (the --yes flag) is true. It fails if
@@ -256,14 +227,11 @@ func confirm(cmd *cobra.Command, yes bool, question string) error {
 }
 
 func (s *settings) printNodeState(cmd *cobra.Command, node uint64, state string) error {
-	if s.output == "json" {
-		return printJSON(cmd.OutOrStdout(), map[string]any{"node": node, "state": strings.TrimSuffix(state, " already")})
-	}
+	result := map[string]any{"node": node, "state": strings.TrimSuffix(state, " already")}
 	messages := map[string]string{
 		"drained": "is drained and safe to stop", "removed": "has been removed",
 		"removed already": "has already been removed",
 		"draining":        "is draining", "decommissioning": "is decommissioning", "active": "is active again",
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "node %d %s\n", node, messages[state])
-	return err
+	return s.printResult(cmd, result, "node %d %s", node, messages[state])
 }

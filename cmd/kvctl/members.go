@@ -252,6 +252,8 @@ func parseNode(s string) (uint64, error) {
 	return node, nil
 }
 
+// findNode returns a node's membership record. As a side effect, the client discovers the other members,
+// which it needs if its only endpoint is a node that is being removed.
 func findNode(ctx context.Context, a *admin.Client, node uint64) (*kvdv1.NodeRecord, error) {
 	list, err := a.Members(ctx)
 	if err != nil {

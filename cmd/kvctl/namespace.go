@@ -200,11 +200,8 @@ The exit code is 4 if the origin lacks some of the namespace's writes. Run kvctl
 				if err := drop(ctx, args[0]); err != nil {
 					return err
 				}
-				if s.output == "json" {
-					return printJSON(cmd.OutOrStdout(), map[string]any{"name": args[0], "dropped": true})
-				}
-				_, err := fmt.Fprintf(cmd.OutOrStdout(), "dropped namespace %s\n", args[0])
-				return err
+				result := map[string]any{"name": args[0], "dropped": true}
+				return s.printResult(cmd, result, "dropped namespace %s", args[0])
 			})
 		},
 	}

@@ -3,6 +3,7 @@ package main
 import (
 	"encoding/base64"
 	"encoding/json"
+	"fmt"
 	"io"
 	"os"
 	"strconv"
@@ -11,8 +12,9 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
 	"github.com/jedib0t/go-pretty/v6/table"
+	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
 	"github.com/kvd-io/kvd/api/kvd"
@@ -45,6 +47,16 @@ func printJSON(w io.Writer, v any) error {
 	e := json.NewEncoder(w)
 	e.SetIndent("", "  ")
 	return e.Encode(v)
+}
+
+// printResult prints v as JSON if -o json is set. Otherwise it prints a line built from format and
+// args.
+func (s *settings) printResult(cmd *cobra.Command, v any, format string, args ...any) error {
+	if s.output == "json" {
+		return printJSON(cmd.OutOrStdout(), v)
+	}
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), format+"\n", args...)
+	return err
 }
 
 func newTable(w io.Writer, header ...any) table.Writer {
@@ -90,14 +102,8 @@ func valueJSON(key string, v kvd.Value) any {
 	return j
 }
 
-func plural[N int | uint32 | uint64](n N, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	if stem, y := strings.CutSuffix(noun, "ry"); y {
-		noun = stem + "rie"
-	}
-	return humanize.Comma(int64(n)) + " " + noun + "s"
+func plural[N int | int64 | uint32 | uint64](n N, noun string) string {
+	return english.Plural(int(n), noun, "")
 }
 
 func shortList(names []string) string {

@@ -179,10 +179,6 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 	t := newTable(cmd.OutOrStdout(), "shard", "leader", "term", "config", "voters", "learners", "keys",
 		"size", "replica lag")
 	for _, r := range rows {
-		leader := "-"
-		if r.Leader != 0 {
-			leader = strconv.FormatUint(r.Leader, 10)
-		}
 		voters := ids(r.Voters)
 		if len(r.Outgoing) > 0 {
 			voters += " (joint consensus with outgoing voters " + ids(r.Outgoing) + ")"
@@ -198,8 +194,10 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 			}
 			lags = append(lags, lag)
 		}
-		t.AppendRow([]any{r.Shard, leader, r.Term, r.ConfigID, voters, ids(r.Learners), r.Keys, humanize.IBytes(
-			r.Bytes), strings.Join(lags, ", ")})
+		t.AppendRow([]any{
+			r.Shard, nodeOrNone(r.Leader), r.Term, r.ConfigID, voters, ids(r.Learners),
+			r.Keys, humanize.IBytes(r.Bytes), strings.Join(lags, ", "),
+		})
 	}
 	t.Render()
 	return nil

@@ -253,11 +253,7 @@ it applies the change. A partitioned node does so after it reconnects.`,
 				if err := a.RevokeToken(ctx, args[0]); err != nil {
 					return err
 				}
-				if s.output == "json" {
-					return printJSON(cmd.OutOrStdout(), map[string]string{"revoked": args[0]})
-				}
-				_, err := fmt.Fprintf(cmd.OutOrStdout(), "revoked token %s\n", args[0])
-				return err
+				return s.printResult(cmd, map[string]string{"revoked": args[0]}, "revoked token %s", args[0])
 			})
 		},
 	}

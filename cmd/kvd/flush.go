@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
@@ -118,9 +119,5 @@ func flushNamespace(
 }
 
 func backlogText(b kvd.Backlog) string {
-	noun := "changes"
-	if b.Changes == 1 {
-		noun = "change"
-	}
-	return fmt.Sprintf("%d %s (%s)", b.Changes, noun, humanize.IBytes(uint64(b.Bytes)))
+	return fmt.Sprintf("%s (%s)", english.Plural(int(b.Changes), "change", ""), humanize.IBytes(uint64(b.Bytes)))
 }

@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/dustin/go-humanize/english"
 )
 
 // FormatShards formats shard IDs, such as "the meta group and shards 1-3, 5".
@@ -39,12 +41,7 @@ func formatIDs(noun string, ids []uint64) string {
 }
 
 // count formats n with a singular or plural noun.
-func count(n uint64, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	return fmt.Sprintf("%d %ss", n, noun)
-}
+func count(n uint64, noun string) string { return english.Plural(int(n), noun, "") }
 
 func ranges(ids []uint64) string {
 	ids = slices.Compact(slices.Sorted(slices.Values(ids)))
