@@ -3,7 +3,6 @@ package drain
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -83,9 +82,6 @@ func (p *poller) checkMembers(ctx context.Context) (Remaining, error) {
 // changes of metadata until the next election.
 func (p *poller) checkMetaLeader(ctx context.Context) (Remaining, error) {
 	leader, err := p.metaLeader(ctx)
-	if errors.Is(err, kvd.ErrIncompatible) {
-		return Remaining{}, nil // the nodes do not implement the Shards RPC
-	}
 	if err != nil {
 		return Remaining{}, fmt.Errorf("failed to check whether node %d leads the meta group: %w", p.node, err)
 	}
