@@ -12,8 +12,6 @@ import (
 // Members returns all nodes, including removed ones, sorted by ID. The Client records their
 // addresses for later calls.
 func (a *Client) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	var list []*kvdv1.MemberStatus
 	err := a.callMeta(ctx, "list members", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.Members(ctx, &kvdv1.MembersRequest{})
@@ -55,8 +53,6 @@ type DrainOptions struct {
 // It returns [client.ErrConflict] if the node's state does not allow draining or the other nodes
 // could not hold its replicas.
 func (a *Client) Drain(ctx context.Context, node uint64, o DrainOptions) error {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	return asConflict(a.callMeta(ctx, "drain", func(ctx context.Context, r *conn.Remote) error {
 		_, err := r.Cluster.Drain(ctx, &kvdv1.DrainRequest{NodeId: node, LeadersOnly: o.LeadersOnly, Undo: o.Undo})
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
@@ -66,8 +62,6 @@ func (a *Client) Drain(ctx context.Context, node uint64, o DrainOptions) error {
 // Decommission starts draining a node and removes it permanently once it is empty. It returns the
 // same errors as Drain.
 func (a *Client) Decommission(ctx context.Context, node uint64) error {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	return asConflict(a.callMeta(ctx, "decommission", func(ctx context.Context, r *conn.Remote) error {
 		_, err := r.Cluster.Decommission(ctx, &kvdv1.DecommissionRequest{NodeId: node})
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
@@ -77,8 +71,6 @@ func (a *Client) Decommission(ctx context.Context, node uint64) error {
 // Rebalance returns the next planned replica and leader moves and, unless dryRun is set, starts
 // them.
 func (a *Client) Rebalance(ctx context.Context, dryRun bool) (*kvdv1.RebalanceResponse, error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	var resp *kvdv1.RebalanceResponse
 	err := a.callMeta(ctx, "rebalance", func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = r.Cluster.Rebalance(ctx, &kvdv1.RebalanceRequest{DryRun: dryRun})

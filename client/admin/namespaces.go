@@ -149,8 +149,6 @@ func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec,
 
 // Namespaces returns all namespaces, sorted by name.
 func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	var list []Namespace
 	err := a.callMeta(ctx, "list namespaces", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
@@ -215,15 +213,8 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 		if *u.DefaultTTL < 0 {
 			return Namespace{}, fmt.Errorf("update namespace: %w: the TTL must not be negative", client.ErrInvalid)
 		}
-		ms := uint64(u.DefaultTTL.Milliseconds())
-		req.DefaultTtlMs = &ms
+		req.DefaultTtlMs = new(uint64(u.DefaultTTL.Milliseconds()))
 	}
-	return a.updateNamespace(ctx, name, req)
-}
-
-func (a *Client) updateNamespace(
-	ctx context.Context, name string, req *kvdv1.UpdateNamespaceRequest,
-) (Namespace, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	ns, err := a.Namespace(ctx, name)

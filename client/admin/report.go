@@ -64,14 +64,11 @@ type NodeReport struct {
 func (a *Client) Report(ctx context.Context) (ClusterReport, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	byAddr := a.collectReports(ctx)
+	byAddr := a.collectReports(ctx, a.fillReport)
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return ClusterReport{}, context.Canceled
 	}
-	statuses := make(map[string]NodeStatus, len(byAddr))
-	for addr, n := range byAddr {
-		statuses[addr] = NodeStatus{NodeID: n.NodeID, Address: addr, Status: n.Status, Err: n.Err}
-	}
+	statuses := statusesOf(byAddr)
 	if err := a.checkEndpoints(statuses); err != nil {
 		return ClusterReport{}, err
 	}
@@ -129,8 +126,9 @@ func (s *ClusterReport) check() error {
 	return nil
 }
 
-// collectReports queries all known addresses concurrently, adding members as they are discovered.
-func (a *Client) collectReports(ctx context.Context) map[string]NodeReport {
+// collectReports queries all known addresses concurrently, adding members as they are discovered. It
+// calls fill for each node that returns its status.
+func (a *Client) collectReports(ctx context.Context, fill func(context.Context, *NodeReport)) map[string]NodeReport {
 	type update struct {
 		n    NodeReport
 		done bool
@@ -152,7 +150,7 @@ func (a *Client) collectReports(ctx context.Context) map[string]NodeReport {
 				if n.Status, n.Err = a.fetchStatus(ctx, addr); n.Err == nil {
 					n.NodeID = n.Status.GetNodeId()
 					updates <- update{n: n} // lets the loop below query newly discovered members
-					a.fillReport(ctx, &n)
+					fill(ctx, &n)
 				}
 				updates <- update{n, true}
 			}()
@@ -165,6 +163,14 @@ func (a *Client) collectReports(ctx context.Context) map[string]NodeReport {
 		}
 	}
 	return byAddr
+}
+
+func statusesOf(byAddr map[string]NodeReport) map[string]NodeStatus {
+	statuses := make(map[string]NodeStatus, len(byAddr))
+	for addr, n := range byAddr {
+		statuses[addr] = NodeStatus{NodeID: n.NodeID, Address: addr, Status: n.Status, Err: n.Err}
+	}
+	return statuses
 }
 
 // fillReport fetches a responsive node's replicas and gossip view.

@@ -59,8 +59,6 @@ func (a *Client) Shards(ctx context.Context, shards ...uint32) ([]NodeShards, er
 // the meta group. It returns [client.ErrConflict] if the node is not a voter of the shard and
 // [client.ErrUnavailable] if the node did not take over in time.
 func (a *Client) TransferLeader(ctx context.Context, shard uint32, toNode uint64) error {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	var notReady error // the leader's latest reason for not transferring
 	err := a.callOnce(ctx, "transfer leader", shard, a.cfg.ConnectTimeout, func(
 		ctx context.Context, r *conn.Remote,

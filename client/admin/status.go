@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
@@ -28,21 +27,7 @@ type NodeStatus struct {
 func (a *Client) Status(ctx context.Context) ([]NodeStatus, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	byAddr := make(map[string]NodeStatus)
-	for {
-		var pending []string
-		for _, addr := range a.addresses() {
-			if _, done := byAddr[addr]; !done {
-				pending = append(pending, addr)
-			}
-		}
-		if len(pending) == 0 {
-			break
-		}
-		for _, s := range a.fetchStatuses(ctx, pending) {
-			byAddr[s.Address] = s
-		}
-	}
+	byAddr := statusesOf(a.collectReports(ctx, func(context.Context, *NodeReport) {}))
 	if err := a.checkEndpoints(byAddr); err != nil {
 		return nil, err
 	}
@@ -74,21 +59,6 @@ func (a *Client) checkEndpoints(byAddr map[string]NodeStatus) error {
 		return conn.Join(wrong)
 	}
 	return a.pool.BindUnanimous(clusters)
-}
-
-// fetchStatuses fetches the status of each address concurrently.
-func (a *Client) fetchStatuses(ctx context.Context, addrs []string) []NodeStatus {
-	responses := make([]NodeStatus, len(addrs))
-	var wg sync.WaitGroup
-	for i, addr := range addrs {
-		wg.Go(func() {
-			responses[i] = NodeStatus{Address: addr}
-			responses[i].Status, responses[i].Err = a.fetchStatus(ctx, addr)
-			responses[i].NodeID = responses[i].Status.GetNodeId()
-		})
-	}
-	wg.Wait()
-	return responses
 }
 
 // fetchStatus fetches a node's status and caches the member addresses from the response.

@@ -14,8 +14,6 @@ import (
 // changes fail with client.ErrPossibleLoss under the URL of any writer whose loss is still reported. The
 // timeline of such a client is also fenced by a drop of its namespace, so pass that on to the namespace's next client.
 func (a *Client) GatewayTimeline(ctx context.Context) (string, error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	var timeline *kvdv1.Timeline
 	err := a.callMeta(ctx, "get the timeline", func(ctx context.Context, r *conn.Remote) error {
 		status, err := r.Cluster.Status(ctx, &kvdv1.StatusRequest{})

@@ -58,8 +58,6 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 			"create token: %w: a name and at least one grant are required, and the TTL must not be negative",
 			client.ErrInvalid)
 	}
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	secret, id := newSecret(), [8]byte{}
 	_, _ = rand.Read(id[:]) // never fails
 	sum := sha256.Sum256(secret[:])
@@ -87,8 +85,6 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 // namespaces of the grants. A grant without permissions removes the one on its namespace. GrantAccount
 // returns all grants of the account, as a token that [Client.Tokens] lists and [Client.RevokeToken] revokes.
 func (a *Client) GrantAccount(ctx context.Context, account string, grants ...Grant) (token Token, err error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	req := &kvdv1.GrantAccountRequest{Account: account, Grants: encodeGrants(grants)}
 	err = a.callMeta(ctx, "grant access", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.GrantAccount(ctx, req)
@@ -126,8 +122,6 @@ func decodeToken(t *kvdv1.TokenInfo) Token {
 
 // Tokens returns all tokens except the root token, sorted by name.
 func (a *Client) Tokens(ctx context.Context) ([]Token, error) {
-	ctx, cancel := a.withDeadline(ctx)
-	defer cancel()
 	var list []Token
 	err := a.callMeta(ctx, "list tokens", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.ListTokens(ctx, &kvdv1.ListTokensRequest{})
