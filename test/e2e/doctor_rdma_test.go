@@ -46,8 +46,8 @@ func TestRDMADoctor(t *testing.T) {
 		require.True(t, verbs.Usable, verbs.Detail)
 		require.Equal(t, 100, verbs.Reads)
 		require.False(t, verbs.Confidential)
-		t.Logf("node %d: p50 of a %d-byte READ is %v over verbs, %v over tcp", n.ID, verbs.ReadBytes,
-			verbs.P50, time.Duration(pathBy(t, n, "tcp").P50))
+		t.Logf("node %d: p50 of a %d-byte READ is %v over verbs, %v over tcp", n.ID, verbs.Bytes,
+			verbs.P50, pathBy(t, n, "tcp").P50)
 	}
 	for _, f := range findingsIn(r, "node") {
 		require.Equal(t, doctor.Notice, f.Level, "%+v", f)
