@@ -102,7 +102,7 @@ func valueJSON(key string, v kvd.Value) any {
 	return j
 }
 
-func plural[N int | int64 | uint32 | uint64](n N, noun string) string {
+func plural[N int | uint32 | uint64](n N, noun string) string {
 	return english.Plural(int(n), noun, "")
 }
 
