@@ -48,7 +48,8 @@ in the meantime. If kvctl is interrupted, the value may be under both keys, but 
 
 With --prefix, rename every key that starts with SOURCE, replacing that part with DESTINATION.
 Readers can see some keys renamed and others not. A second run resumes the first. In a bucket, the
-command stops with exit code 4 at a source that was rewritten meanwhile, and keeps the older ones.` + transferHelp + uploadHelp,
+command stops with exit code 4 at a source that was rewritten meanwhile, and keeps the ones that
+were written before it.` + transferHelp + uploadHelp,
 		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
   kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final`,
 	})

@@ -256,7 +256,8 @@ func (p printer) cluster(c *Cluster) {
 			}
 			t.AppendRow(table.Row{
 				n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable),
-				formatLatency(path.P50), formatLatency(path.P99), formatLatency(path.Connect), yesNo(path.Confidential), why,
+				formatLatency(path.P50), formatLatency(path.P99), formatLatency(path.Connect),
+				yesNo(path.Confidential), why,
 			})
 		}
 	}
