@@ -63,8 +63,10 @@ endif
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS and JEPSEN_ARGS.
 # PKGS names the slowest packages first, so that the others run beside them.
-SLOWEST_PKGS = ./server ./origin/cloud ./storage/engine ./storage/arena
-PKGS        ?= $(SLOWEST_PKGS) work
+SLOWEST_PKGS = ./origin/cloud ./internal/sdk/object ./server/internal/checkpoint/writeback ./storage/engine ./storage/arena
+# The tests of CLUSTER_PKGS start clusters, and take minutes together. test leaves them to test-cluster.
+CLUSTER_PKGS = $(addprefix ./server/internal/,checkpoint cache access kvstore cluster state/integration) ./test/jobsim
+PKGS        ?= $(CLUSTER_PKGS) $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
 RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session blob write) \
@@ -74,7 +76,8 @@ RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/
 	./origin ./storage/piece ./storage/vlog \
 	./internal/frontend/... ./internal/frontend/s3gateway ./cmd/kvd-s3
 RACE_SKIP   ?= ^(TestSim|Example)
-RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
+RACE_LARGE  ?= $(addprefix ./server/internal/,cache cluster access checkpoint checkpoint/writeback state/integration) \
+	./server ./internal/sdk/revision ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
 NOCGO_PKGS  ?= ./client ./internal/sdk/core ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/ops/doctor
 E2E_PKGS    ?= ./test/e2e ./jepsen/...
@@ -89,7 +92,7 @@ SMOKE_FAULTS ?= kill,stop,transfer,halves,one-way,isolate-leader
 PIECES_FAULTS ?= wipe,rollback,bit-flip,drain,kill-all,kill-writer
 SMOKE_SEED ?= 134
 
-MAIN_TARGETS = build demo test python-smoke cover check check-full lint generate tidy bench clean
+MAIN_TARGETS = build demo test test-cluster python-smoke cover check check-full lint generate tidy bench clean
 
 # describe prints the targets that match the regular expression $1.
 describe = grep -hE '^($1):.*\#\# ' $(MAKEFILE_LIST) | awk -F':.*\#\# ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -120,7 +123,7 @@ demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ ./cmd/kvd ./demo
 	bin/demo $(DEMO_ARGS)
 
-.PHONY: test check check-full
+.PHONY: test test-cluster check check-full
 # Many packages mostly wait for timers, so two more run at once than there are cores. Further ones would
 # take CPU time from the slowest package, which decides when the run ends. Linking over a hundred test
 # binaries takes as long as running them, and Go's own linker is much faster than the C compiler's,
@@ -132,8 +135,13 @@ SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 # The tests of these tools build or start programs, or depend on real time. They run only in test-full,
 # or if PKGS names them.
 TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools|test/tools/(fuzzsmoke|rdmaguest))
-test: PKGS = $(SLOWEST_PKGS) $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
+ALL_BUT_TOOLS = $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
+test: PKGS = $(SLOWEST_PKGS) $(filter-out $(CLUSTER_PKGS:./%=github.com/kvd-io/kvd/%),$(ALL_BUT_TOOLS))
 test: ## tier 1: fast tests with fixed seeds
+	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
+
+test-cluster: PKGS = $(CLUSTER_PKGS)
+test-cluster: ## test the server's groups and simulate jobs, on clusters in virtual time
 	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
 
 check: ## tier 2: what CI runs; installs missing Debian packages
@@ -147,7 +155,7 @@ NOT_PRODUCT = ^github.com/kvd-io/kvd/(api|bench|demo|jepsen|test|internal/(base/
 
 cover: ## report coverage by package, and the error paths that the fast tests do not reach
 	rm -rf artifacts/cover
-	@$(MAKE) --no-print-directory test COVER=artifacts/cover
+	@$(MAKE) --no-print-directory test test-cluster COVER=artifacts/cover
 	@$(MAKE) --no-print-directory cover-report COVER=artifacts/cover
 
 cover-report: ## report on all targets that have run with COVER=DIR
@@ -263,10 +271,10 @@ test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real progr
 		./test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
-	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./test/... ./jepsen/... ./server
+	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./test/... ./jepsen/... ./server ./server/internal/kvstore
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/faults ./jepsen/...
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
-		./server ./test/sim ./cmd/kvd
+		./server/internal/kvstore ./test/sim ./cmd/kvd
 
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control rollback-unbounded,rollback-intransitive,fenced-by-key,resolved-loss-forgotten,append-resolves-loss
@@ -277,11 +285,11 @@ jepsen-controls: ## check the broken variants that chaos leaves out
 
 JOBSIM_TIME ?= 30m
 jobsim: ## simulate training jobs on a failing fleet, with new seeds for JOBSIM_TIME
-	cd server && $(GO) test -tags $(TAGS) -timeout 0 -run '^TestJobSimulation$$' $(TEST_FLAGS) -jobsim.time $(JOBSIM_TIME)
+	cd test/jobsim && $(GO) test -tags $(TAGS) -timeout 0 -run '^TestJobSimulation$$' $(TEST_FLAGS) -jobsim.time $(JOBSIM_TIME)
 
 .PHONY: test-scale
 test-scale: ## count the work of a job on 32, 64 and 128 hosts; needs 12 GiB of memory
-	cd server && $(GO) test -tags $(TAGS) -timeout 45m -v -run '^TestLargeJobs$$' $(TEST_FLAGS) -jobsim.hosts 128
+	cd test/jobsim && $(GO) test -tags $(TAGS) -timeout 45m -v -run '^TestLargeJobs$$' $(TEST_FLAGS) -jobsim.hosts 128
 
 .PHONY: test-limits test-arm64
 test-limits: ## restart a shard of 30 million keys, and age an arena through a million regions; needs 5 GiB of memory

@@ -223,7 +223,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 		Clock:             n.cfg.Clock,
 		Logger:            n.log,
 		Metrics:           n.metrics.registry,
-		Stats:             n.cfg.rpcStats,
+		Stats:             n.cfg.RPCStats,
 	})
 }
 

@@ -250,7 +250,8 @@ type Config struct {
 	Clock       clock.Clock
 	Logger      *slog.Logger
 
-	rpcStats stats.Handler // lets tests count the messages of the RPCs that the node serves
+	// RPCStats, if set, observes the RPCs that the node serves. Tests count messages with it.
+	RPCStats stats.Handler
 }
 
 func (c Config) withDefaults() Config {

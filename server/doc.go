@@ -15,7 +15,7 @@
 // large write, and a copy is one node's file of a piece.
 //
 // components.go connects the groups, and node.go has the order of startup and shutdown. See
-// DESIGN.md for how they work together.
+// DESIGN.md for how they work together. Package servertest runs clusters for tests.
 //
 // This package is not public: it may change in any release.
 package server

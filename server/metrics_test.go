@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"fmt"
@@ -15,17 +15,18 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/sdk/promstats"
+	"github.com/kvd-io/kvd/server/servertest"
 )
 
 // Metrics can be gathered from a running node and from a stopped one.
 func TestMetrics(t *testing.T) {
 	t.Parallel()
-	c := startCluster(t, 1, 2)
-	_, err := c.put("key", "value", nil)
+	c := servertest.Start(t, 1, 2)
+	_, err := c.Put("key", "value", nil)
 	require.NoError(t, err)
-	n := c.nodes[0]
+	n := c.Nodes[0]
 	names := func() (all []string) {
-		families, err := n.metrics.registry.Gather()
+		families, err := n.Metrics.Gather()
 		require.NoError(t, err)
 		for _, f := range families {
 			all = append(all, f.GetName())
@@ -36,8 +37,8 @@ func TestMetrics(t *testing.T) {
 		"kvd_shard_is_leader", "kvd_arena_used_bytes", "kvd_rpc_total",
 		"kvd_log_sync_seconds", "kvd_sessions", "kvd_read_only",
 	})
-	require.Positive(t, counted(t, n, "kvd_rpc_total", ""))
-	c.stop()
+	require.Positive(t, servertest.Metric(t, n, "kvd_rpc_total", ""))
+	c.Stop()
 	require.NotContains(t, names(), "kvd_shard_is_leader")
 	require.NotContains(t, names(), "kvd_namespace_stored_bytes")
 }
@@ -65,18 +66,18 @@ register the collector from the [clientprom](../../client/clientprom) package.
 func TestReferenceMetrics(t *testing.T) {
 	t.Parallel()
 	const path = "../docs/reference/metrics.md"
-	c := startCluster(t, 1, 1, withGossip)
-	n := c.nodes[0]
-	cl, err := core.Dial(testContext(t), core.Config{Config: kvd.Config{
+	c := servertest.Start(t, 1, 1, servertest.EnableGossip)
+	n := c.Nodes[0]
+	cl, err := core.Dial(servertest.Context(t), core.Config{Config: kvd.Config{
 		Endpoints: []string{n.Address()},
-		Logger:    testLogger(t),
+		Logger:    servertest.Logger(t),
 	}})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, cl.Close()) }()
 	clientRegistry := prometheus.NewRegistry()
 	clientRegistry.MustRegister(promstats.Collector(cl.Stats))
 
-	want := fmt.Sprintf(metricsReference, metricsTable(t, n.metrics.registry.Registry), metricsTable(t, clientRegistry))
+	want := fmt.Sprintf(metricsReference, metricsTable(t, n.Metrics), metricsTable(t, clientRegistry))
 	if os.Getenv("KVD_UPDATE_DOCS") == "1" {
 		require.NoError(t, os.WriteFile(path, []byte(want), 0o644))
 	}

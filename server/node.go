@@ -32,12 +32,12 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// fenceDelay is how long Start waits after an unclean shutdown, because the RDMA queue pairs of a
+// FenceDelay is how long Start waits after an unclean shutdown, because the RDMA queue pairs of a
 // killed process can briefly keep serving reads.
-const fenceDelay = 250 * time.Millisecond
+const FenceDelay = 250 * time.Millisecond
 
-// tickInterval is how often Node.tick runs.
-const tickInterval = time.Second
+// MaintenanceInterval is how often a node performs its periodic tasks, such as measuring its disk.
+const MaintenanceInterval = time.Second
 
 // Node is a running kvd node. It only holds the groups of components, and starts and stops them in
 // order.
@@ -119,7 +119,7 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.drives.Lock(); err != nil {
 		return configError(err)
 	}
-	if err := n.dir.Fence(ctx, fenceDelay, n.log); err != nil {
+	if err := n.dir.Fence(ctx, FenceDelay, n.log); err != nil {
 		return err
 	}
 	if err := n.dir.MoveToQuarantine(); err != nil {
@@ -250,7 +250,7 @@ func (n *Node) serve(ctx context.Context) error {
 		return err
 	}
 	n.life.Set(lifecycle.Serving)
-	n.life.Go(func(ctx context.Context) { clock.Every(ctx, n.cfg.Clock, tickInterval, n.tick) })
+	n.life.Go(func(ctx context.Context) { clock.Every(ctx, n.cfg.Clock, MaintenanceInterval, n.tick) })
 	n.life.Go(n.runQuotas)
 	n.life.Go(n.runCleaner)
 	n.access.Start()
@@ -319,6 +319,16 @@ func (n *Node) Stop(ctx context.Context) (err error) {
 			n.life.StopStreams()
 		}
 		err = errors.Join(err, n.release())
+	})
+	return err
+}
+
+// Kill is like Stop, but skips the steps of a graceful shutdown, so that other nodes and clients see
+// a crash.
+func (n *Node) Kill() (err error) {
+	n.stopOnce.Do(func() {
+		n.life.StopStreams()
+		err = n.release()
 	})
 	return err
 }

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -23,8 +23,10 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/shared/proposal"
+	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
@@ -43,23 +45,23 @@ func TestStartFencesBeforeOpeningDevices(t *testing.T) {
 	fabric, err := simnic.New(simnic.Config{})
 	require.NoError(t, err)
 	t.Cleanup(fabric.Close)
-	c := newTestCluster(t, testConfigs(t, 1, 1))
-	cfg := &c.cfgs[0]
+	c := servertest.New(t, servertest.FounderConfigs(t, 1, 1))
+	cfg := &c.Configs[0]
 	ownerFile := filepath.Join(cfg.DataDir, "RUNNING")
 	require.NoError(t, os.WriteFile(ownerFile, []byte("{}"), 0o600))
 	start, opened := time.Now(), false
 	cfg.Providers = []rdma.Provider{hookedProvider{fabric.Host("node"), func() {
 		opened = true
 		_, err := datadir.Open(cfg.DataDir)
-		require.ErrorIs(t, err, ErrLocked)
-		require.GreaterOrEqual(t, time.Since(start), fenceDelay)
+		require.ErrorIs(t, err, server.ErrLocked)
+		require.GreaterOrEqual(t, time.Since(start), server.FenceDelay)
 		owner, err := os.ReadFile(ownerFile)
 		require.NoError(t, err)
 		require.Contains(t, string(owner), strconv.Itoa(os.Getpid()))
 	}}}
-	require.NoError(t, c.start(0))
+	require.NoError(t, c.StartNode(0))
 	require.True(t, opened)
-	c.stop()
+	c.Stop()
 	require.NoFileExists(t, ownerFile)
 	dir, err := datadir.Open(cfg.DataDir)
 	require.NoError(t, err)
@@ -69,45 +71,49 @@ func TestStartFencesBeforeOpeningDevices(t *testing.T) {
 // A node that cannot start must not become a member.
 func TestStartFailsBeforeJoining(t *testing.T) {
 	t.Parallel()
-	c := startAlone(t, 1)
-	used := c.nodes[0].Address()
+	c := servertest.StartAlone(t, 1)
+	used := c.Nodes[0].Address()
 	for _, tc := range []struct {
-		change   func(*Config)
+		change   func(*server.Config)
 		want     error
 		mentions string
 	}{
-		{change: func(cfg *Config) { cfg.DataDir = c.cfgs[0].DataDir }, want: ErrLocked, mentions: c.cfgs[0].DataDir},
-		{change: func(cfg *Config) { cfg.DataDir = os.DevNull }, want: ErrDataDir, mentions: os.DevNull},
-		{change: func(cfg *Config) { cfg.ListenAddr = used }, want: ErrConfig, mentions: used},
-		{change: func(cfg *Config) { cfg.Gossip.Listen = used }, want: ErrConfig, mentions: "--gossip-listen"},
 		{
-			change:   func(cfg *Config) { cfg.Providers = []rdma.Provider{tcp.Provider{ListenAddr: used}} },
-			want:     ErrConfig,
+			change:   func(cfg *server.Config) { cfg.DataDir = c.Configs[0].DataDir },
+			want:     server.ErrLocked,
+			mentions: c.Configs[0].DataDir,
+		},
+		{change: func(cfg *server.Config) { cfg.DataDir = os.DevNull }, want: server.ErrDataDir, mentions: os.DevNull},
+		{change: func(cfg *server.Config) { cfg.ListenAddr = used }, want: server.ErrConfig, mentions: used},
+		{change: func(cfg *server.Config) { cfg.Gossip.Listen = used }, want: server.ErrConfig, mentions: "--gossip-listen"},
+		{
+			change:   func(cfg *server.Config) { cfg.Providers = []rdma.Provider{tcp.Provider{ListenAddr: used}} },
+			want:     server.ErrConfig,
 			mentions: "tcp",
 		},
 	} {
-		i := c.grow(used)
-		dir := c.cfgs[i].DataDir
-		tc.change(&c.cfgs[i])
-		err := c.start(i)
+		i := c.AddNode(used)
+		dir := c.Configs[i].DataDir
+		tc.change(&c.Configs[i])
+		err := c.StartNode(i)
 		require.ErrorIs(t, err, tc.want)
 		require.ErrorContains(t, err, tc.mentions)
 		require.NoFileExists(t, filepath.Join(dir, datadir.IdentityFile))
-		require.Nil(t, c.nodes[0].cluster.Members.Node(2))
+		require.Nil(t, c.Nodes[0].Cluster.Members.Node(2))
 	}
 }
 
 func TestStartRejectsLostFiles(t *testing.T) {
-	virtual(t, func(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
 		for _, lost := range [][]string{{"state"}, {"log"}, {"log", "state"}, {datadir.IdentityFile}} {
-			c := startAlone(t, 2)
-			c.requireWritable()
-			require.True(t, c.nodes[0].cluster.Members.Identity().Opened)
-			c.stop()
+			c := servertest.StartAlone(t, 2)
+			c.RequireWritable()
+			require.True(t, c.Nodes[0].Cluster.Members.Identity().Opened)
+			c.Stop()
 			for _, name := range lost {
-				require.NoError(t, os.RemoveAll(filepath.Join(c.cfgs[0].DataDir, name)))
+				require.NoError(t, os.RemoveAll(filepath.Join(c.Configs[0].DataDir, name)))
 			}
-			require.ErrorIs(t, c.start(0), ErrDataDir, "%v", lost)
+			require.ErrorIs(t, c.StartNode(0), server.ErrDataDir, "%v", lost)
 		}
 	})
 }
@@ -115,36 +121,36 @@ func TestStartRejectsLostFiles(t *testing.T) {
 // By default gRPC waits two minutes for a handshake, longer than systemd waits for a service to
 // stop.
 func TestStopWithStalledHandshake(t *testing.T) {
-	virtual(t, func(t *testing.T) {
-		c := startAlone(t, 1)
-		conn, err := testDial(t.Context(), c.nodes[0].Address())
+	servertest.Virtual(t, func(t *testing.T) {
+		c := servertest.StartAlone(t, 1)
+		conn, err := servertest.Dial(t.Context(), c.Nodes[0].Address())
 		require.NoError(t, err)
 		defer func() { require.NoError(t, conn.Close()) }()
 		synctest.Wait()
 		start := time.Now()
-		c.stop()
+		c.Stop()
 		require.Less(t, time.Since(start), 30*time.Second)
 	})
 }
 
 // Stop finishes writes in flight before it transfers leadership: none is lost or left ambiguous.
 func TestStopDuringWrites(t *testing.T) {
-	virtual(t, func(t *testing.T) {
-		c := startCluster(t, 3, 4)
+	servertest.Virtual(t, func(t *testing.T) {
+		c := servertest.Start(t, 3, 4)
 		key := []byte("key")
-		_, err := c.put("key", "", nil)
+		_, err := c.Put("key", "", nil)
 		require.NoError(t, err)
-		leader := c.leaderOf(c.shardOf(key))
-		n := c.nodes[leader]
+		leader := c.LeaderOf(c.ShardOf(key))
+		n := c.Nodes[leader]
 		// An open health watch must not block Stop.
-		watch, err := healthpb.NewHealthClient(c.conns[leader]).Watch(testContext(t), &healthpb.HealthCheckRequest{})
+		watch, err := healthpb.NewHealthClient(c.Conns[leader]).Watch(servertest.Context(t), &healthpb.HealthCheckRequest{})
 		require.NoError(t, err)
 		_, err = watch.Recv()
 		require.NoError(t, err)
 		var written atomic.Int64
 		var writers errgroup.Group
 		warmedUp := make(chan struct{})
-		kv := c.kv(leader)
+		kv := c.KVClient(leader)
 		for w := range 4 {
 			writers.Go(func() error {
 				for i := 0; ; i++ {
@@ -168,12 +174,12 @@ func TestStopDuringWrites(t *testing.T) {
 		}
 		<-warmedUp
 		began := time.Now()
-		require.NoError(t, n.Stop(testContext(t)))
+		require.NoError(t, n.Stop(servertest.Context(t)))
 		require.Less(t, time.Since(began), 2*time.Second)
 		require.NoError(t, writers.Wait())
 		// This closes the writers' connection, and checks that Stop is idempotent.
-		c.stopNode(leader)
-		g, err := c.get("key")
+		c.StopNode(leader)
+		g, err := c.Get("key")
 		require.NoError(t, err)
 
 		require.GreaterOrEqual(t, g.GetVersion(), uint64(written.Load()))
@@ -184,25 +190,25 @@ func TestStopDuringWrites(t *testing.T) {
 func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	c := startCluster(t, 2, 4) // with one replica per shard, node 2 has shards 2 and 4
-	n := c.nodes[1]
-	eventually(t, "node 2 leads its shards", func() bool {
-		return n.shard(2).ServedTerm() != 0 && n.shard(4).ServedTerm() != 0
+	c := servertest.Start(t, 2, 4) // with one replica per shard, node 2 has shards 2 and 4
+	n := c.Nodes[1]
+	testutil.Eventually(t, "node 2 leads its shards", func() bool {
+		return n.Replica(2).ServedTerm() != 0 && n.Replica(4).ServedTerm() != 0
 	})
 	// A command from a newer version fails the Raft host, as a log write error would.
 	ctx, cancel := context.WithTimeout(context.Background(), testutil.WaitTimeout)
 	defer cancel()
-	_, _, err := proposal.Submit(ctx, n.life, 2, n.shard(2).Raft, &kvdv1.Command{Format: 1000})
+	_, _, err := proposal.Submit(ctx, n.Life, 2, n.Replica(2).Raft, &kvdv1.Command{Format: 1000})
 	require.Error(t, err)
 	require.Error(t, <-n.Fatal())
 
-	conn, err := c.nodes[0].cluster.Peers.ConnTo(2)
+	conn, err := c.Nodes[0].Cluster.Peers.ConnTo(2)
 	require.NoError(t, err)
 	rpcErr := make(chan error, 1)
 	go func() {
 		_, err := kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
-			From:          c.nodes[0].cluster.Members.Self(),
-			ToIncarnation: c.nodes[0].cluster.Members.Node(2).GetIncarnation(),
+			From:          c.Nodes[0].Cluster.Members.Self(),
+			ToIncarnation: c.Nodes[0].Cluster.Members.Node(2).GetIncarnation(),
 			Shard:         4,
 			Term:          1000,
 			ConfigId:      1000,
@@ -210,9 +216,9 @@ func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 		})
 		rpcErr <- err
 	}()
-	eventually(t, "the removal begins", func() bool { return n.shard(4) == nil })
+	testutil.Eventually(t, "the removal begins", func() bool { return n.Replica(4) == nil })
 
-	c.nodes[1] = nil
+	c.Nodes[1] = nil
 	ended := make(chan error, 1)
 	go func() {
 		stop, cancel := context.WithTimeout(context.Background(), 2*time.Second)
@@ -222,7 +228,7 @@ func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 	select {
 	case <-ended:
 		require.Error(t, <-rpcErr)
-		require.NoError(t, c.conns[1].Close())
+		require.NoError(t, c.Conns[1].Close())
 	case <-time.After(testutil.WaitTimeout / 2):
 		require.Fail(t, "Stop did not return")
 	}

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"io/fs"
@@ -11,24 +11,26 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/servertest"
 )
 
 // The umask belongs to the process, so this test must not be parallel.
 func TestNodeFilesArePrivate(t *testing.T) {
 	defer syscall.Umask(syscall.Umask(0))
-	virtual(t, func(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
 		data, writes, state := t.TempDir(), t.TempDir(), t.TempDir()
-		w := startWritable(t, 1, 0, func(cfg *Config) {
+		w := servertest.StartWritableWithConfig(t, 1, 0, func(cfg *server.Config) {
 			cfg.FS = nil
 			cfg.DataDir = data
 			cfg.WriteDirs = []string{writes}
 			cfg.Stores = append(cfg.Stores, origin.DirStore(state))
 			cfg.State = "file://" + state + "/state/"
 		})
-		_, err := w.runs.Put(w.ctx, []byte("model"), make([]byte, 2<<20))
+		_, err := w.Runs.Put(w.Ctx, []byte("model"), make([]byte, 2<<20))
 		require.NoError(t, err)
-		require.NoError(t, w.runs.Flush(w.ctx, nil, nil))
-		w.stop()
+		require.NoError(t, w.Runs.Flush(w.Ctx, nil, nil))
+		w.Stop()
 
 		for _, dir := range []string{data, writes, state} {
 			entries := 0

@@ -17,6 +17,9 @@ func TestNodesDialInOnePlace(t *testing.T) {
 	root := os.DirFS("../..")
 	var dialers []string
 	require.NoError(t, fs.WalkDir(root, "server", func(file string, _ fs.DirEntry, err error) error {
+		if file == servertest {
+			return fs.SkipDir
+		}
 		if err != nil || !strings.HasSuffix(file, ".go") || strings.HasSuffix(file, "_test.go") {
 			return err
 		}

@@ -50,6 +50,9 @@ const (
 	values = "api/kvd"
 )
 
+// servertest starts whole nodes for tests.
+const servertest = "server/servertest"
+
 // allowed maps a directory to the packages of this module that non-test code in it may import. The
 // entry of the closest parent directory applies. A pattern "x/..." matches x and its subpackages.
 var allowed = map[string][]string{
@@ -77,6 +80,9 @@ var allowed = map[string][]string{
 	"client/clientprom": {"client", core, "internal/sdk/promstats"},
 	"client/kvdtest":    {"client", "server", "origin"},
 	"client/local":      {core, "internal/frontend/localcache"},
+
+	servertest: {"api/...", "server", "server/internal/...", "test/...", core, admin,
+		"raft", "rdma/...", "storage/...", "origin/..."},
 
 	"server/internal/clustertest": {"api/...", "server/internal/...", "test/...", "raft", "storage/...", "origin/..."},
 	"internal/sdk/sessiontest":    {"internal/sdk/...", "test/...", "rdma"},
@@ -162,18 +168,36 @@ func checkLayers(from, to string) error {
 	return nil
 }
 
+// clusterTested are the packages of the SDK and the server whose tests start clusters. Each links a whole
+// node into its test binary, which adds two seconds to every run, so keep them few.
+var clusterTested = []string{
+	"internal/sdk/blob", "internal/sdk/lock", "internal/sdk/object", "internal/sdk/revision",
+	"server/internal/access", "server/internal/cache", "server/internal/checkpoint", "server/internal/cluster",
+	"server/internal/kvstore", "server/internal/state/integration",
+}
+
+// checkTestImport is checkImport for a test file.
+func checkTestImport(file, to string) error {
+	from := path.Dir(file)
+	if matches(from, clusterTested...) && matches(to, servertest, "server", admin) {
+		return nil
+	}
+	parent, _, isComponent := strings.Cut(from, "/internal/")
+	needsParent := isComponent && matches(to, parent, servertest)
+	lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...", "origin/...", "internal/sdk/...")
+	if needsParent || (lowLevel && matches(to, "server/...", "client/...", "jepsen/...")) {
+		return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
+	}
+	return nil
+}
+
 // checkImport returns an error if the given file must not import the given package. Both paths are
 // relative to the module root.
 func checkImport(file, to string) error {
-	from := path.Dir(file)
-	parent, _, isComponent := strings.Cut(from, "/internal/")
 	if strings.HasSuffix(file, "_test.go") {
-		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...", "origin/...", "internal/sdk/...")
-		if (isComponent && to == parent) || (lowLevel && matches(to, "server/...", "client/...", "jepsen/...")) {
-			return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
-		}
-		return nil
+		return checkTestImport(file, to)
 	}
+	from := path.Dir(file)
 	if to == "origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/localcache/...") {
 		return fmt.Errorf("%s: only kvd and the programs that work without a cluster may link the cloud SDKs", file)
 	}
@@ -238,7 +262,12 @@ func TestCheckImportRejects(t *testing.T) {
 		{"internal/sdk/chunk/a.go", "internal/sdk/object"},
 		{"internal/frontend/agent/a.go", "internal/sdk/object"},
 		{"internal/frontend/agent/a.go", "client"},
+		{"internal/sdk/read/a_test.go", servertest},
+		{"internal/sdk/object/a.go", servertest},
+		{"internal/sdk/object/a_test.go", "client"},
 		{"server/a.go", "test/testutil"},
+		{"server/a.go", servertest},
+		{"server/internal/kvstore/fsm/a_test.go", servertest},
 		{"server/internal/kvstore/fsm/a.go", "server"},
 		{"server/internal/kvstore/fsm/a_test.go", "server"},
 		{"server/internal/kvstore/fsm/a.go", "server/internal/kvstore"},

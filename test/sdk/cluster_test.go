@@ -1,28 +1,22 @@
 package sdk
 
 import (
-	"context"
 	"crypto/rand"
 	"log/slog"
-	"os"
-	"path/filepath"
-	"sync"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/servertest"
 )
 
 // inStore stands for the URL of a namespace's own directory in the cluster's store.
@@ -36,60 +30,32 @@ type cluster struct {
 }
 
 func startCluster(t *testing.T) *cluster {
-	addrs, err := ports.TakeAddrs("127.0.0.1", 3)
-	require.NoError(t, err)
 	c := &cluster{store: t.TempDir()}
+	auth := server.AuthConfig{
+		Mode:           server.AuthTokens,
+		RootTokenFile:  servertest.SecretFile(t, servertest.RootToken),
+		PeerSecretFile: servertest.SecretFile(t, servertest.PeerSecret),
+		AllowPlaintext: true,
+	}
+	nodes := servertest.Start(t, 3, 4, func(cfg *server.Config) {
+		cfg.TickInterval = 0 // the default, which tolerates longer stalls
+		cfg.DisableBalancing = false
+		cfg.ArenaBytes = 128 * mib
+		cfg.Auth = auth
+		cfg.Providers = []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
+		cfg.Stores = []origin.Store{origin.DirStore(c.store)}
+	})
 	c.config = core.Config{Config: kvd.Config{
-		Endpoints:   addrs,
-		Token:       admin.NewRootToken(),
+		Endpoints:   nodes.Configs[0].Join,
+		Token:       servertest.RootToken,
 		CallTimeout: time.Minute,
 		Logger:      slog.New(slog.DiscardHandler),
 	}}
-	auth := server.AuthConfig{
-		Mode:           server.AuthTokens,
-		RootTokenFile:  secretFile(t, c.config.Token),
-		PeerSecretFile: secretFile(t, rand.Text()+rand.Text()),
-		AllowPlaintext: true,
-	}
-	nodes := make([]*server.Node, len(addrs))
-	var starts errgroup.Group
-	for i, addr := range addrs {
-		cfg := server.Config{
-			DataDir:         t.TempDir(),
-			ListenAddr:      addr,
-			Join:            addrs,
-			BootstrapExpect: len(addrs),
-			Shards:          4,
-			ArenaBytes:      128 * mib,
-			MinFreeDisk:     1,
-			Auth:            auth,
-			Providers:       []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}},
-			Stores:          []origin.Store{origin.DirStore(c.store)},
-			Logger:          slog.New(slog.DiscardHandler),
-		}
-		starts.Go(func() (err error) {
-			nodes[i], err = server.Start(t.Context(), cfg)
-			return err
-		})
-	}
-	require.NoError(t, starts.Wait())
-	t.Cleanup(func() {
-		var stops sync.WaitGroup
-		for _, n := range nodes {
-			stops.Go(func() { assert.NoError(t, n.Stop(context.Background())) })
-		}
-		stops.Wait()
-	})
+	var err error
 	c.admin, err = admin.Dial(c.config.Config)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.admin.Close() })
 	return c
-}
-
-func secretFile(t *testing.T, secret string) string {
-	path := filepath.Join(t.TempDir(), "secret")
-	require.NoError(t, os.WriteFile(path, []byte(secret), 0o600))
-	return path
 }
 
 // dial returns a client whose token has only the given grant.

@@ -1,0 +1,62 @@
+package servertest
+
+import (
+	"context"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+)
+
+// A Node is a running node and its components.
+type Node struct {
+	*server.Node
+	server.Components
+}
+
+// StartNode starts a node that belongs to no [Cluster]. The caller must stop it.
+func StartNode(ctx context.Context, cfg server.Config) (*Node, error) {
+	n, err := server.Start(ctx, cfg)
+	if err != nil {
+		return nil, err
+	}
+	return &Node{Node: n, Components: n.Components()}, nil
+}
+
+// Replica returns the node's replica of a shard, or nil if it has none.
+func (n *Node) Replica(number uint32) *replica.Replica { return n.Store.Replicas.Get(number) }
+
+// Replicas returns all of the node's replicas of shards.
+func (n *Node) Replicas() []*replica.Replica { return n.Store.Replicas.All() }
+
+// KeysRead returns how many keys of its replicated state a server has read from its engine.
+func (n *Node) KeysRead() int { return int(n.Store.Engine.Metrics().KeysRead) }
+
+// LogEntries returns how many entries of all Raft logs a server has applied.
+func (n *Node) LogEntries() int {
+	entries := n.Cluster.Meta.Group.Status().Applied
+	for _, r := range n.Store.Replicas.All() {
+		entries += r.AppliedIndex()
+	}
+	return int(entries)
+}
+
+// Metric returns the sum of all series of the named counter or gauge. If the label argument is not
+// empty, only the series whose first label has that value are included.
+func Metric(t testing.TB, n *Node, name, label string) (sum float64) {
+	families, err := n.Metrics.Gather()
+	require.NoError(t, err)
+	for _, f := range families {
+		if f.GetName() != name {
+			continue
+		}
+		for _, m := range f.GetMetric() {
+			if l := m.GetLabel(); label == "" || (len(l) > 0 && l[0].GetValue() == label) {
+				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
+			}
+		}
+	}
+	return sum
+}
