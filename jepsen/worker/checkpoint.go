@@ -33,7 +33,7 @@ func runWriteBack(ctx context.Context, c *core.Client, op *history.Op) {
 	case history.Flush:
 		err = c.Flush(ctx, key, nil)
 	case history.Load:
-		err = get(ctx, sdkStore{c}, op)
+		err = get(ctx, c, op)
 	case history.Survey:
 		err = survey(ctx, c, op)
 	}

@@ -1,14 +1,11 @@
 package worker
 
 import (
-	"bufio"
 	"context"
-	"encoding/gob"
 	"errors"
 	"fmt"
-	"io"
+	"net/rpc"
 	"os/exec"
-	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/ops/health"
@@ -20,20 +17,9 @@ var ErrExited = errors.New("worker: process exited")
 
 // Worker is the parent's handle on a worker process. It is safe for concurrent use.
 type Worker struct {
-	Name string
-	cmd  *exec.Cmd
-
-	wmu sync.Mutex // guards enc
-	enc *gob.Encoder
-	in  io.WriteCloser
-
-	done chan struct{} // closed after the last response
-	mu   struct {
-		sync.Mutex
-		next    uint64
-		waiting map[uint64]chan response
-		err     error
-	}
+	Name   string
+	cmd    *exec.Cmd
+	client *rpc.Client
 }
 
 // Start launches cmd through the start callback, which lets the caller choose the network
@@ -50,20 +36,12 @@ func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd)
 	if err := start(cmd); err != nil {
 		return nil, fmt.Errorf("start worker %s: %w", cfg.Name, err)
 	}
-	w := &Worker{Name: cfg.Name, cmd: cmd, in: in, enc: gob.NewEncoder(in), done: make(chan struct{})}
-	w.mu.waiting = map[uint64]chan response{}
-	ready := make(chan response, 1)
-	w.mu.waiting[0] = ready
-	go w.read(gob.NewDecoder(bufio.NewReader(out)))
-	if err := w.enc.Encode(cfg); err != nil {
-		return nil, errors.Join(fmt.Errorf("send the configuration to worker %s: %w", cfg.Name, err), w.Close())
-	}
+	w := &Worker{Name: cfg.Name, cmd: cmd, client: rpc.NewClient(pipes{out, in})}
 	select {
-	case r := <-ready:
-		if r.Ready {
+	case call := <-w.client.Go(serviceName+".Connect", cfg, new(bool), nil).Done:
+		if err = call.Error; err == nil {
 			return w, nil
 		}
-		err = errors.New(r.Err)
 	case <-ctx.Done():
 		err = ctx.Err()
 		_ = cmd.Process.Kill() // the worker would otherwise keep dialing
@@ -71,51 +49,13 @@ func Start(ctx context.Context, cfg Config, cmd *exec.Cmd, start func(*exec.Cmd)
 	return nil, errors.Join(fmt.Errorf("worker %s is not ready: %w", cfg.Name, err), w.Close())
 }
 
-func (w *Worker) read(dec *gob.Decoder) {
-	var err error
-	for err == nil {
-		var r response
-		if err = dec.Decode(&r); err != nil {
-			break
-		}
-		w.mu.Lock()
-		c := w.mu.waiting[r.ID]
-		delete(w.mu.waiting, r.ID)
-		w.mu.Unlock()
-		if c != nil {
-			c <- r
-		}
-	}
-	w.mu.Lock()
-	w.mu.err = fmt.Errorf("%w: %s: %v", ErrExited, w.Name, err)
-	for id, c := range w.mu.waiting {
-		c <- response{ID: id, Err: w.mu.err.Error()}
-	}
-	w.mu.waiting = nil
-	w.mu.Unlock()
-	close(w.done)
-}
-
 // call sends a request and waits for the response. It needs no timeout: the worker limits each
 // operation, and its exit fails all pending calls.
-func (w *Worker) call(req request) (response, error) {
-	c := make(chan response, 1)
-	w.mu.Lock()
-	if w.mu.err != nil {
-		defer w.mu.Unlock()
-		return response{}, w.mu.err
+func (w *Worker) call(req Request) (Response, error) {
+	var r Response
+	if err := w.client.Call(serviceName+".Handle", req, &r); err != nil {
+		return Response{}, fmt.Errorf("%w: %s: %v", ErrExited, w.Name, err)
 	}
-	w.mu.next++
-	req.ID = w.mu.next
-	w.mu.waiting[req.ID] = c
-	w.mu.Unlock()
-	w.wmu.Lock()
-	err := w.enc.Encode(req)
-	w.wmu.Unlock()
-	if err != nil {
-		return response{}, fmt.Errorf("%w: %s: %v", ErrExited, w.Name, err)
-	}
-	r := <-c
 	if r.Err != "" {
 		return r, errors.New(r.Err)
 	}
@@ -124,75 +64,75 @@ func (w *Worker) call(req request) (response, error) {
 
 // Run executes op on the given client. On error, the operation's outcome is unknown.
 func (w *Worker) Run(client int, op *history.Op) (*history.Op, error) {
-	r, err := w.call(request{Op: op, Client: client})
+	r, err := w.call(Request{Op: op, Client: client})
 	return r.Op, err
 }
 
 // Status returns the status of the nodes that the worker can reach.
 func (w *Worker) Status() (*Status, error) {
-	r, err := w.call(request{Status: true})
+	r, err := w.call(Request{Status: true})
 	return r.Status, err
 }
 
 // Stats returns the combined counters of the worker's clients.
 func (w *Worker) Stats() (*Stats, error) {
-	r, err := w.call(request{Stats: true})
+	r, err := w.call(Request{Stats: true})
 	return r.Stats, err
 }
 
 // Transfer moves a shard's leadership.
 func (w *Worker) Transfer(t Transfer) error {
-	_, err := w.call(request{Transfer: &t})
+	_, err := w.call(Request{Transfer: &t})
 	return err
 }
 
 // Fill writes filler data and returns the number of acknowledged values.
 func (w *Worker) Fill(f Fill) (int, error) {
-	r, err := w.call(request{Fill: &f})
+	r, err := w.call(Request{Fill: &f})
 	return r.Count, err
 }
 
 // DeleteAll deletes every key. The deletions are not recorded in the history.
 func (w *Worker) DeleteAll() error {
-	_, err := w.call(request{DeleteAll: true})
+	_, err := w.call(Request{DeleteAll: true})
 	return err
 }
 
 // Reconnect replaces the worker's clients, except those of the cache namespace, which follow a
 // successor by themselves.
 func (w *Worker) Reconnect() error {
-	_, err := w.call(request{Reconnect: true})
+	_, err := w.call(Request{Reconnect: true})
 	return err
 }
 
 // Members returns the cluster's members, including removed ones.
 func (w *Worker) Members() ([]Member, error) {
-	r, err := w.call(request{Members: true})
+	r, err := w.call(Request{Members: true})
 	return r.Members, err
 }
 
 // Drain drains, decommissions or reactivates a node. It does not wait for replicas to move.
 func (w *Worker) Drain(d Drain) error {
-	_, err := w.call(request{Drain: &d})
+	_, err := w.call(Request{Drain: &d})
 	return err
 }
 
 // Moving returns the number of replica moves that are planned or in flight.
 func (w *Worker) Moving() (int, error) {
-	r, err := w.call(request{Moving: true})
+	r, err := w.call(Request{Moving: true})
 	return r.Count, err
 }
 
 // Health returns the reasons that kvctl cluster health would print.
 func (w *Worker) Health() ([]health.Reason, error) {
-	r, err := w.call(request{Health: true})
+	r, err := w.call(Request{Health: true})
 	return r.Reasons, err
 }
 
 // Read gets one key from each shard with a dedicated client and a short timeout. It returns the
 // number of completed gets by transport. They are not recorded in the history.
 func (w *Worker) Read(shards []uint32) (map[string]uint64, error) {
-	r, err := w.call(request{Read: shards})
+	r, err := w.call(Request{Read: shards})
 	return r.Gets, err
 }
 
@@ -207,10 +147,9 @@ const closeTimeout = 10 * time.Second
 
 // Close closes the worker's pipe and waits for it to exit, killing it after closeTimeout.
 func (w *Worker) Close() error {
-	_ = w.in.Close()
+	_ = w.client.Close()
 	timer := time.AfterFunc(closeTimeout, func() { _ = w.cmd.Process.Kill() })
 	defer timer.Stop()
-	<-w.done
 	if err := w.cmd.Wait(); err != nil {
 		return fmt.Errorf("stop worker %s: %w", w.Name, err)
 	}

@@ -1,6 +1,7 @@
 package worker
 
 import (
+	"io"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -35,9 +36,17 @@ type ClientConfig struct {
 	Transport string
 }
 
-// request is a message to a worker. It selects exactly one action.
-type request struct {
-	ID        uint64
+// serviceName is the name under which a worker serves its methods with package rpc.
+const serviceName = "Worker"
+
+// pipes is a connection over a worker's standard input and output. Close ends the sending side.
+type pipes struct {
+	io.Reader
+	io.WriteCloser
+}
+
+// Request is a message to a worker. It selects exactly one action.
+type Request struct {
 	Op        *history.Op
 	Client    int
 	Status    bool
@@ -115,10 +124,8 @@ type Stats struct {
 	Counts    map[string]uint64
 }
 
-// response is a message from a worker.
-type response struct {
-	ID      uint64
-	Ready   bool // set in the first response
+// Response is a message from a worker.
+type Response struct {
 	Op      *history.Op
 	Status  *Status
 	Stats   *Stats

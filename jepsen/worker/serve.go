@@ -1,18 +1,17 @@
 package worker
 
 import (
-	"bufio"
 	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/tls"
-	"encoding/gob"
 	"errors"
 	"fmt"
 	"io"
 	"iter"
 	"log/slog"
 	"math"
+	"net/rpc"
 	"slices"
 	"strings"
 	"sync"
@@ -29,44 +28,19 @@ import (
 
 // Serve runs a worker until its parent closes the pipe. The worker and its clients write to the
 // given logger.
-func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) error {
-	dec := gob.NewDecoder(bufio.NewReader(in))
-	var cfg Config
-	if err := dec.Decode(&cfg); err != nil {
-		return fmt.Errorf("worker: failed to read the configuration: %w", err)
-	}
-	s := &server{cfg: cfg, enc: gob.NewEncoder(out), log: log}
+func Serve(ctx context.Context, in io.Reader, out io.WriteCloser, log *slog.Logger) error {
+	s := &server{ctx: ctx, log: log}
 	defer s.close()
-	if err := s.dial(ctx, log); err != nil {
-		return errors.Join(err, s.respond(response{Err: err.Error()}))
-	}
-	if err := s.respond(response{Ready: true}); err != nil {
+	methods := rpc.NewServer()
+	if err := methods.RegisterName(serviceName, s); err != nil {
 		return err
 	}
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	for {
-		var req request
-		err := dec.Decode(&req)
-		switch {
-		case errors.Is(err, io.EOF):
-			return nil
-		case err != nil:
-			return fmt.Errorf("worker: read a request: %w", err)
-		}
-		wg.Go(func() {
-			resp := s.handle(ctx, &req)
-			resp.ID = req.ID
-			if err := s.respond(resp); err != nil {
-				log.Error("failed to send a response to the parent", "err", err)
-			}
-		})
-	}
+	methods.ServeConn(pipes{in, out})
+	return nil
 }
 
 type server struct {
+	ctx context.Context // of all requests
 	cfg Config
 
 	// connections is held for reading by each request, and for writing to replace clients and admin.
@@ -80,15 +54,18 @@ type server struct {
 
 	rmu    sync.Mutex   // guards reader
 	reader *core.Client // created by the first call to server.read
-
-	mu  sync.Mutex // guards enc
-	enc *gob.Encoder
 }
 
-func (s *server) respond(r response) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.enc.Encode(r)
+// Connect serves the parent's first call.
+func (s *server) Connect(cfg Config, _ *bool) error {
+	s.cfg = cfg
+	return s.dial(s.ctx, s.log)
+}
+
+// Handle serves all other calls. Their errors are in r, so a call fails only if the worker has exited.
+func (s *server) Handle(req *Request, r *Response) error {
+	*r = s.handle(s.ctx, req)
+	return nil
 }
 
 func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
@@ -222,23 +199,23 @@ const (
 	deleteAllTimeout = time.Minute
 )
 
-func (s *server) handle(ctx context.Context, req *request) response {
+func (s *server) handle(ctx context.Context, req *Request) Response {
 	if req.Reconnect {
 		if err := s.reconnect(ctx); err != nil {
-			return response{Err: err.Error()}
+			return Response{Err: err.Error()}
 		}
-		return response{}
+		return Response{}
 	}
 	s.connections.RLock()
 	defer s.connections.RUnlock()
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.CallTimeout)
 	defer cancel()
 	var err error
-	r := response{}
+	r := Response{}
 	switch {
 	case req.Op != nil:
 		if req.Client >= len(s.clients) {
-			return response{Err: fmt.Sprintf("worker: there is no client %d", req.Client)}
+			return Response{Err: fmt.Sprintf("worker: there is no client %d", req.Client)}
 		}
 		switch {
 		case req.Op.Kind.WritesBack():
@@ -254,7 +231,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 			RunComposed(ctx, s.clientFor(req), req.Op)
 			req.Op.Return = Now()
 		default:
-			run(ctx, sdkStore{s.clientFor(req)}, req.Op)
+			run(ctx, s.clientFor(req), req.Op)
 		}
 		r.Op = req.Op
 	case req.Status:
@@ -267,7 +244,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		err = s.admin.TransferLeader(short, req.Transfer.Shard, req.Transfer.To)
 		cancel()
 	case req.Fill != nil:
-		r.Count, err = fillShard(context.WithoutCancel(ctx), sdkStore{s.clients[0]}, *req.Fill)
+		r.Count, err = fillShard(context.WithoutCancel(ctx), s.clients[0], *req.Fill)
 	case req.DeleteAll:
 		err = deleteAll(context.WithoutCancel(ctx), s.clientFor(req))
 	case req.Members:
@@ -293,7 +270,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 
 // clientFor returns the client that reaches the keys of a request. Probes test the default namespace,
 // because it has keys in every shard.
-func (s *server) clientFor(req *request) *core.Client {
+func (s *server) clientFor(req *Request) *core.Client {
 	isProbe := req.Op != nil && strings.HasPrefix(req.Op.Key, ProbePrefix)
 	if s.cfg.Pieces && !isProbe {
 		return s.caches[req.Client]
@@ -492,11 +469,6 @@ type store interface {
 	Delete(ctx context.Context, key []byte, opts ...core.WriteOption) (version uint64, err error)
 	ShardOf(key []byte) uint32
 }
-
-// sdkStore is the store of a real client.
-type sdkStore struct{ *core.Client }
-
-func (s sdkStore) ShardOf(key []byte) uint32 { return s.Client.ShardOf(key) }
 
 // run executes op and fills in its result and timestamps.
 func run(ctx context.Context, c store, op *history.Op) {
