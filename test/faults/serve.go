@@ -3,6 +3,7 @@
 package faults
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -41,13 +42,9 @@ type Listener struct {
 	Drive *Drive
 	Clock *Clock
 
-	l  net.Listener
-	wg sync.WaitGroup
-	mu struct {
-		sync.Mutex
-		conns  map[net.Conn]struct{}
-		closed bool
-	}
+	l          net.Listener
+	closeConns context.CancelFunc
+	wg         sync.WaitGroup
 }
 
 // Listen accepts fault requests on a Unix socket, replacing any stale socket at path.
@@ -59,41 +56,32 @@ func Listen(path string) (*Listener, error) {
 	if err != nil {
 		return nil, fmt.Errorf("faults: open control socket: %w", err)
 	}
+	ctx, cancel := context.WithCancel(context.Background())
 	s := &Listener{
-		Disk:  NewDisk(fsutil.Private),
-		Drive: NewDrive(fsutil.Private),
-		Clock: &Clock{Clock: clock.System},
-		l:     l,
+		Disk:       NewDisk(fsutil.Private),
+		Drive:      NewDrive(fsutil.Private),
+		Clock:      &Clock{Clock: clock.System},
+		l:          l,
+		closeConns: cancel,
 	}
-	s.mu.conns = map[net.Conn]struct{}{}
-	s.wg.Go(s.accept)
+	s.wg.Go(func() { s.accept(ctx) })
 	return s, nil
 }
 
-func (s *Listener) accept() {
+func (s *Listener) accept(ctx context.Context) {
 	for {
 		conn, err := s.l.Accept()
 		if err != nil {
 			return // the listener was closed
 		}
-		s.mu.Lock()
-		if s.mu.closed {
-			_ = conn.Close()
-		} else {
-			s.mu.conns[conn] = struct{}{}
-			s.wg.Go(func() { s.serve(conn) })
-		}
-		s.mu.Unlock()
+		s.wg.Go(func() { s.serve(ctx, conn) })
 	}
 }
 
-func (s *Listener) serve(conn net.Conn) {
-	defer func() {
-		_ = conn.Close()
-		s.mu.Lock()
-		delete(s.mu.conns, conn)
-		s.mu.Unlock()
-	}()
+func (s *Listener) serve(ctx context.Context, conn net.Conn) {
+	defer func() { _ = conn.Close() }() // closing twice is harmless
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	defer stop()
 	in := json.NewDecoder(conn)
 	out := json.NewEncoder(conn)
 	in.DisallowUnknownFields()
@@ -135,12 +123,7 @@ func (s *Listener) configure(cfg Config) State {
 // Close stops the listener and disables all faults.
 func (s *Listener) Close() error {
 	err := s.l.Close()
-	s.mu.Lock()
-	s.mu.closed = true
-	for conn := range s.mu.conns {
-		_ = conn.Close()
-	}
-	s.mu.Unlock()
+	s.closeConns()
 	s.wg.Wait()
 	s.configure(Config{})
 	return err

@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"runtime"
 	"sync"
+
+	"golang.org/x/sync/errgroup"
 )
 
 func main() {
@@ -47,31 +49,25 @@ func main() {
 // runAll runs the checks concurrently and returns the first error or unexpected result. Calls to
 // the report callback are serialized.
 func runAll(ctx context.Context, parallel int, chosen []check, report func(check, result)) error {
-	var first error
-	var mu sync.Mutex
-	var wg sync.WaitGroup
 	if parallel < 1 {
 		return fmt.Errorf("model: -parallel %d: want at least 1", parallel)
 	}
-	slots := make(chan struct{}, parallel)
+	var mu sync.Mutex
+	var searches errgroup.Group
+	searches.SetLimit(parallel)
 	for _, c := range chosen {
-		slots <- struct{}{}
-		wg.Go(func() {
-			defer func() { <-slots }()
+		searches.Go(func() error {
 			r, err := run(ctx, "", c)
+			if err != nil {
+				return err
+			}
 			mu.Lock()
 			defer mu.Unlock()
-			if err == nil {
-				report(c, r)
-				err = r.verify(c)
-			}
-			if err != nil && first == nil {
-				first = err
-			}
+			report(c, r)
+			return r.verify(c)
 		})
 	}
-	wg.Wait()
-	return first
+	return searches.Wait()
 }
 
 // sourceDir locates a model from either the package directory or the module root.

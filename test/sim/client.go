@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
@@ -96,7 +97,7 @@ func (a *actor) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		c, err := core.Dial(ctx, cfg)
 		if err != nil {
-			wait(ctx, 5*time.Millisecond)
+			syncutil.Sleep(ctx, 5*time.Millisecond)
 			continue
 		}
 		a.c = c
@@ -120,15 +121,6 @@ func (a *actor) serve(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-	}
-}
-
-func wait(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
 	}
 }
 
