@@ -28,7 +28,7 @@ func main() {
 		}
 	}
 	if len(chosen) == 0 {
-		fmt.Fprintf(os.Stderr, "model: unknown check %q; see model/checks.go\n", *only)
+		fmt.Fprintf(os.Stderr, "model: unknown check %q; see test/model/checks.go\n", *only)
 		os.Exit(2)
 	}
 	err := checkTools()
@@ -75,5 +75,5 @@ func sourceDir(file string) string {
 	if _, err := os.Stat(file); err == nil {
 		return "."
 	}
-	return filepath.FromSlash("model")
+	return filepath.FromSlash("test/model")
 }
