@@ -46,7 +46,7 @@ func TestCacheReadThrough(t *testing.T) {
 	_, err = r.ReadAt(part, layout.ChunkSize-10)
 	require.NoError(t, err)
 	require.Equal(t, servertest.RandomValue(big)[layout.ChunkSize-10:][:20], part)
-	require.Equal(t, kvd.ChunkStats{Origin: 2}, c.Client.Stats().Chunks, "a range fetches only its chunks")
+	require.EqualValues(t, 2*layout.ChunkSize, c.Driver.BytesRead.Load(), "a range fetches only its chunks")
 	all, err := io.ReadAll(r)
 	require.NoError(t, err)
 	require.Equal(t, servertest.RandomValue(big), all)
