@@ -47,7 +47,7 @@ func (s *state) improveSpread() {
 		found := false
 		for _, a := range sh.active {
 			for _, b := range s.actives {
-				if slices.Contains(sh.active, b) || slices.Contains(sh.learners, b) || !s.fits(b, sh) {
+				if slices.Contains(sh.active, b) || !s.fits(b, sh) {
 					continue
 				}
 				after := s.spreadOf(sh.active, a, b)
@@ -99,10 +99,10 @@ func count(n int, thing string) string {
 	return fmt.Sprintf("%d %ss", n, thing)
 }
 
-// byteImbalance returns how many more bytes node a holds than node b, per unit of weight. It also
-// reports whether the difference exceeds both ToleranceBytes and the given fraction of their mean.
+// byteImbalance returns how many more bytes node a holds than node b. It also reports whether the
+// difference exceeds both ToleranceBytes and the given fraction of their mean.
 func byteImbalance(a, b *node, fraction float64) (more float64, far bool) {
-	n, m := a.bytes/a.weight, b.bytes/b.weight
+	n, m := a.bytes, b.bytes
 	return n - m, n-m > max(fraction*(n+m)/2, ToleranceBytes)
 }
 
@@ -170,7 +170,7 @@ func (s *state) exchange() bool {
 					}
 					d := x.size - y.size
 					cost := s.cost(na, 0, -d) - s.cost(na, 0, 0) + s.cost(nb, 0, d) - s.cost(nb, 0, 0)
-					left := math.Abs(more - d/na.weight - d/nb.weight)
+					left := math.Abs(more - 2*d)
 					if cost < min(there.cost, 0)-epsilon && left <= more/2 && nb.hasSpace(x.size) && na.hasSpace(y.size) {
 						there, back = swap{x, a, b, cost}, swap{y, b, a, 0}
 					}
@@ -218,23 +218,19 @@ func (s *state) allowed(c swap) bool {
 		s.keepsSpread(c.shard, c.from, c.to)
 }
 
-// tooMany reports whether node a has more replicas per unit of weight than node b, by more than
-// Tolerance, and moving one replica from a to b would make the counts more even. Without the second
-// condition, a node with 3 replicas could give one to an equal node with 2, merely to even out a
-// negligible difference in bytes.
+// tooMany reports whether node a has more replicas than node b, by more than Tolerance, and moving
+// one replica from a to b would make the counts more even. Without the second condition, a node
+// with 3 replicas could give one to a node with 2, merely to even out a negligible difference in
+// bytes.
 func tooMany(a, b *node) bool {
-	n := float64(a.replicas) / a.weight
-	m := float64(b.replicas) / b.weight
-	return n-m > Tolerance*(n+m)/2 && float64(2*b.replicas+1)/b.weight < float64(2*a.replicas-1)/a.weight-epsilon
+	more := a.replicas - b.replicas
+	mean := float64(a.replicas+b.replicas) / 2
+	return float64(more) > Tolerance*mean && more > 1
 }
 
 // describeLoad formats a node's load for Move.Reason.
 func (s *state) describeLoad(n int) string {
 	nd := &s.nodes[n]
-	weight := ""
-	if nd.weight > 1 {
-		weight = fmt.Sprintf(", weight %d", nd.Weight)
-	}
-	return fmt.Sprintf("node %d (%s, %s%s)",
-		nd.ID, count(nd.replicas, "replica"), humanize.IBytes(uint64(max(nd.bytes, 0))), weight)
+	size := humanize.IBytes(uint64(max(nd.bytes, 0)))
+	return fmt.Sprintf("node %d (%s, %s)", nd.ID, count(nd.replicas, "replica"), size)
 }

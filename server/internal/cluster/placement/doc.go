@@ -8,7 +8,6 @@
 //
 // A plan has at most one move per shard. Moves are chosen in this order:
 //
-//   - Finish: promote or remove existing learners.
 //   - Repair: replace missing and dead replicas, first in the shards closest to losing quorum.
 //   - Drain: move replicas off draining nodes.
 //   - Surplus: remove voters beyond the replication factor.
@@ -26,11 +25,11 @@
 //
 // # Balance
 //
-// A node has two loads, replica count and bytes, each normalized by its weight and the cluster
-// mean. Its cost is its weight times the sum of the squared loads. A move is planned only if the
-// two nodes differ by more than Tolerance (and, for bytes, ToleranceBytes) and the total cost
-// falls. The cost is convex, so greedy moves end near the optimum. Planning terminates because
-// every move fixes a misplaced replica, improves spread, or lowers the cost without undoing either.
+// A node has two loads, replica count and bytes, each normalized by the cluster mean. Its cost is
+// the sum of the squared loads. A move is planned only if the two nodes differ by more than
+// Tolerance (and, for bytes, ToleranceBytes) and the total cost falls. The cost is convex, so
+// greedy moves end near the optimum. Planning terminates because every move fixes a misplaced
+// replica, improves spread, or lowers the cost without undoing either.
 //
 // Leader balancing is a convex-cost flow problem. There is an edge from node a to node b if a leads
 // a shard in which b votes. Leadership shifts along shortest augmenting paths until none lowers the

@@ -28,13 +28,11 @@ func applyMove(t testing.TB, c *Cluster, m Move) {
 	require.False(t, m.Add == 0 && m.Remove == 0, "move neither adds nor removes a replica")
 	if m.Add != 0 {
 		require.NotContains(t, sh.Voters, m.Add, "%+v: two replicas on one node", m)
-		sh.Learners = without(sh.Learners, m.Add)
 		sh.Voters = append(sh.Voters, m.Add)
 	}
 	if m.Remove != 0 {
-		require.True(t, slices.Contains(sh.Voters, m.Remove) || slices.Contains(sh.Learners, m.Remove),
-			"%+v removes a nonexistent replica", m)
-		sh.Voters, sh.Learners = without(sh.Voters, m.Remove), without(sh.Learners, m.Remove)
+		require.Contains(t, sh.Voters, m.Remove, "%+v removes a nonexistent replica", m)
+		sh.Voters = without(sh.Voters, m.Remove)
 	}
 	if !slices.Contains(sh.Voters, sh.Leader) {
 		sh.Leader = 0
@@ -75,7 +73,6 @@ func (c *Cluster) clone() Cluster {
 	out.Shards = slices.Clone(c.Shards)
 	for i := range out.Shards {
 		out.Shards[i].Voters = slices.Clone(out.Shards[i].Voters)
-		out.Shards[i].Learners = slices.Clone(out.Shards[i].Learners)
 	}
 	return out
 }
@@ -85,11 +82,11 @@ func (c *Cluster) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "replication %d\n", c.Replication)
 	for _, n := range c.Nodes {
-		fmt.Fprintf(&b, "node %d %s (leaders only: %v) zone %q rack %q host %q weight %d limit %d full %v\n",
-			n.ID, n.State, n.LeadersOnly, n.Zone, n.Rack, n.Host, n.Weight, n.LimitBytes, n.Full)
+		fmt.Fprintf(&b, "node %d %s (leaders only: %v) zone %q rack %q host %q limit %d full %v\n",
+			n.ID, n.State, n.LeadersOnly, n.Zone, n.Rack, n.Host, n.LimitBytes, n.Full)
 	}
 	for _, s := range c.Shards {
-		fmt.Fprintf(&b, "shard %d voters %v learners %v leader %d, %d bytes\n", s.ID, s.Voters, s.Learners, s.Leader, s.Bytes)
+		fmt.Fprintf(&b, "shard %d voters %v leader %d, %d bytes\n", s.ID, s.Voters, s.Leader, s.Bytes)
 	}
 	return b.String()
 }
@@ -161,7 +158,7 @@ func random(r *rand.Rand) Cluster {
 	nodes := 1 + r.IntN(9)
 	zones, racks := r.IntN(4), r.IntN(3)
 	for i := range nodes {
-		n := Node{ID: uint64(i + 1), Weight: uint32(r.IntN(3))}
+		n := Node{ID: uint64(i + 1)}
 		if zones > 0 {
 			n.Zone = fmt.Sprintf("z%d", r.IntN(zones))
 		}
@@ -183,19 +180,15 @@ func random(r *rand.Rand) Cluster {
 		for _, n := range r.Perm(nodes)[:min(nodes, c.Replication)] {
 			sh.Voters = append(sh.Voters, uint64(n+1))
 		}
-		if r.IntN(4) == 0 { // drop a voter, or add an unknown node, a voter or a learner
-			switch k := r.IntN(4); {
+		if r.IntN(4) == 0 { // drop a voter, or add an unknown node or a voter
+			switch k := r.IntN(3); {
 			case k == 0 && len(sh.Voters) > 1:
 				sh.Voters = sh.Voters[1:]
 			case k == 1:
 				sh.Voters = append(sh.Voters, 1000+r.Uint64N(3))
 			default:
 				if id := uint64(1 + r.IntN(nodes)); !slices.Contains(sh.Voters, id) {
-					if k == 2 {
-						sh.Voters = append(sh.Voters, id)
-					} else {
-						sh.Learners = append(sh.Learners, id)
-					}
+					sh.Voters = append(sh.Voters, id)
 				}
 			}
 		}

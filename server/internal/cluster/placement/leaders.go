@@ -9,10 +9,10 @@ import (
 // leaderCounts holds the number of shards that each node leads after the planned transfers.
 type leaderCounts []int
 
-func (l leaderCounts) addCost(s *state, n int) float64 { return float64(2*l[n]+1) / s.nodes[n].weight }
-func (l leaderCounts) removeSaving(s *state, n int) float64 {
-	return float64(2*l[n]-1) / s.nodes[n].weight
-}
+// addCost and removeSaving return by how much the sum of the squared counts changes if node n gains
+// or loses a leader.
+func (l leaderCounts) addCost(n int) float64      { return float64(2*l[n] + 1) }
+func (l leaderCounts) removeSaving(n int) float64 { return float64(2*l[n] - 1) }
 
 func (s *state) leaders() {
 	leads := make(leaderCounts, len(s.nodes))
@@ -62,7 +62,7 @@ func (s *state) evacuateLeaders(leads leaderCounts) {
 		to := -1
 		for _, n := range sh.active {
 			eligible := s.mayLead(sh, n) && s.nodes[n].ID != leaves[sh.ID]
-			if eligible && (to < 0 || leads.addCost(s, n) < leads.addCost(s, to)) {
+			if eligible && (to < 0 || leads.addCost(n) < leads.addCost(to)) {
 				to = n
 			}
 		}
@@ -90,7 +90,7 @@ func (s *state) shiftLeader(leads leaderCounts) bool {
 		if p == nil {
 			continue
 		}
-		saves := leads.removeSaving(s, from) - leads.addCost(s, p[len(p)-1].to)
+		saves := leads.removeSaving(from) - leads.addCost(p[len(p)-1].to)
 		if saves > saved+epsilon || (saves > saved-epsilon && (path == nil || len(p) < len(path))) {
 			path = p
 			first = from
@@ -158,8 +158,8 @@ func (s *state) path(leads leaderCounts, graph [][]step, from int) []step {
 			}
 			prev[st.to], came[st.to] = n, st
 			queue = append(queue, st.to)
-			if leads.addCost(s, st.to) < leads.removeSaving(s, from)-epsilon &&
-				(best < 0 || leads.addCost(s, st.to) < leads.addCost(s, best)-epsilon) {
+			if leads.addCost(st.to) < leads.removeSaving(from)-epsilon &&
+				(best < 0 || leads.addCost(st.to) < leads.addCost(best)-epsilon) {
 				best = st.to
 			}
 		}

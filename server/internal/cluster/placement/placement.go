@@ -41,8 +41,6 @@ type Node struct {
 	LeadersOnly bool
 	// CatchingUp prevents the node from receiving leaders. It keeps those that it has.
 	CatchingUp bool
-	// Weight is the node's share of the load relative to the other nodes'; 0 means 1.
-	Weight uint32
 	// Full prevents the node from receiving new replicas, even empty ones.
 	Full bool
 	// LimitBytes is the node's capacity for replicas, or 0 for no limit.
@@ -52,10 +50,10 @@ type Node struct {
 // Shard describes the current replicas of a Raft group.
 type Shard struct {
 	ID uint32
-	// Voters and Learners are node IDs. A learner is catching up to become a voter.
-	Voters, Learners []uint64
-	Leader           uint64 // 0 if unknown
-	Bytes            uint64 // size of one replica
+	// Voters are node IDs. While a move is in progress, they are the voters that it leads to.
+	Voters []uint64
+	Leader uint64 // 0 if unknown
+	Bytes  uint64 // size of one replica
 }
 
 // Cluster is the input to Plan. Replicas on nodes missing from Nodes are treated as dead.
@@ -87,8 +85,7 @@ type Kind uint8
 
 // Move kinds, in priority order.
 const (
-	Finish  Kind = iota // promote or remove a learner
-	Repair              // replace a missing or dead replica
+	Repair  Kind = iota // replace a missing or dead replica
 	Drain               // move a replica off a draining node
 	Surplus             // remove an excess voter
 	Spread              // improve spread over failure domains
@@ -96,7 +93,7 @@ const (
 )
 
 func (k Kind) String() string {
-	names := [...]string{"finish", "repair", "drain", "surplus", "spread", "balance"}
+	names := [...]string{"repair", "drain", "surplus", "spread", "balance"}
 	if int(k) < len(names) {
 		return names[k]
 	}
@@ -128,7 +125,7 @@ func (r Result) Empty() bool { return len(r.Transfers) == 0 && len(r.Moves) == 0
 const Tolerance = 0.05
 
 // ToleranceBytes is the threshold for balancing by size. No replica is moved to even out two nodes
-// whose stored bytes, divided by node weight, differ by less than this.
+// whose stored bytes differ by less than this.
 const ToleranceBytes = 64 << 20
 
 // Plan returns the next steps for c within limits l. It does not modify or retain c. Transfers must
@@ -138,7 +135,6 @@ func Plan(c Cluster, l Limits) Result {
 	if err != nil {
 		return Result{Problems: []string{err.Error()}}
 	}
-	s.finish()
 	s.repair()
 	s.surplus()
 	s.improveSpread()

@@ -195,7 +195,7 @@ func TestDrain(t *testing.T) {
 	r := settle(t, &c, Limits{Moves: 3, MovesPerNode: 3})
 	require.Empty(t, r.Problems)
 	for _, sh := range c.Shards {
-		require.NotContains(t, slices.Concat(sh.Voters, sh.Learners, []uint64{sh.Leader}), uint64(2))
+		require.NotContains(t, slices.Concat(sh.Voters, []uint64{sh.Leader}), uint64(2))
 	}
 	require.LessOrEqual(t, len(r.Moves), 45, "only the drained node's replicas may move, once each")
 	require.Equal(t, 45, minMoves(start, c))
@@ -351,101 +351,6 @@ func TestDrainWithoutDestination(t *testing.T) {
 		"no eligible node has enough free space; add a node or disk space"}, r.Problems)
 }
 
-// An existing learner either replaces the least useful voter or is removed.
-func TestFinishLearner(t *testing.T) {
-	base := func() Cluster { return evenly(12, 3, 3, mib).with(Node{ID: 4}) }
-	for _, test := range []struct {
-		name   string
-		edit   func(*Cluster)
-		add    uint64
-		remove uint64
-		reason string
-	}{
-		{name: "improves balance", edit: func(c *Cluster) {}, add: 4, remove: 1, reason: "replace the voter on node"},
-		{
-			name:   "missing voter",
-			edit:   func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 2} },
-			add:    4,
-			remove: 0,
-			reason: "missing voter",
-		},
-		{name: "dead voter", edit: func(c *Cluster) { *c = c.state(2, Dead) }, add: 4, remove: 2, reason: "missing voter"},
-		{
-			name:   "draining voter",
-			edit:   func(c *Cluster) { *c = c.state(3, Draining) },
-			add:    4,
-			remove: 3,
-			reason: "missing voter",
-		},
-		{
-			name:   "dead learner",
-			edit:   func(c *Cluster) { *c = c.state(4, Dead) },
-			add:    0,
-			remove: 4,
-			reason: "the node is dead",
-		},
-		{
-			name:   "draining learner",
-			edit:   func(c *Cluster) { *c = c.state(4, Draining) },
-			add:    0,
-			remove: 4,
-			reason: "the node is draining",
-		},
-		{
-			name:   "learner on unknown node",
-			edit:   func(c *Cluster) { c.Nodes = c.Nodes[:3] },
-			add:    0,
-			remove: 4,
-			reason: "the node is dead",
-		},
-		{
-			name: "no improvement",
-			edit: func(c *Cluster) {
-				for i := 1; i < 12; i++ { // make node 4 the most loaded
-					c.Shards[i].Voters = []uint64{4, 1 + uint64(i)%3, 1 + uint64(i+1)%3}
-				}
-			},
-			add:    0,
-			remove: 4,
-			reason: "would not improve",
-		},
-		{
-			name: "enough voters",
-			edit: func(c *Cluster) {
-				*c = c.with(Node{ID: 5})
-				c.Shards[0].Voters = []uint64{1, 2, 3, 5}
-			},
-			add:    0,
-			remove: 4,
-			reason: "would not improve",
-		},
-	} {
-		t.Run(test.name, func(t *testing.T) {
-			c := base()
-			c.Shards[0].Learners = []uint64{4}
-			test.edit(&c)
-			r := Plan(c, Limits{Moves: 1})
-			require.Len(t, r.Moves, 1)
-			m := r.Moves[0]
-			require.Equal(t, Finish, m.Kind)
-			require.Equal(t, [2]uint64{test.add, test.remove}, [2]uint64{m.Add, m.Remove}, m.Reason)
-			require.Contains(t, m.Reason, test.reason)
-			settle(t, &c, Limits{})
-		})
-	}
-}
-
-// A learner counts toward its node's load exactly once.
-func TestLearnersCountOnce(t *testing.T) {
-	for _, learners := range []int{0, 10, 40} {
-		c := evenly(128, 3, 3, mib).with(Node{ID: 4})
-		for i := range learners {
-			c.Shards[i].Learners = []uint64{4}
-		}
-		require.Len(t, Plan(c, Limits{}).Moves, 93)
-	}
-}
-
 // Of two draining replicas, the follower moves first, and leadership goes to an active node.
 func TestLeaderGoesLast(t *testing.T) {
 	for _, leader := range []uint64{1, 2} {
@@ -459,17 +364,6 @@ func TestLeaderGoesLast(t *testing.T) {
 		require.Equal(t,
 			[]Transfer{{Shard: 1, From: leader, To: 3, Reason: fmt.Sprintf("node %d is draining", leader)}}, r.Transfers)
 	}
-	// Leadership is not transferred to a replica that is being removed.
-	c := Cluster{Replication: 1, Nodes: []Node{{ID: 1, State: Draining}, {ID: 2}, {ID: 3}},
-		Shards: []Shard{
-			{ID: 1, Voters: []uint64{1, 2}, Learners: []uint64{3}, Leader: 1}, {ID: 2, Voters: []uint64{2}, Leader: 2},
-		}}
-	r := Plan(c, Limits{})
-	require.Len(t, r.Moves, 1)
-	require.EqualValues(t, 2, r.Moves[0].Remove, r.Moves[0].Reason)
-	require.Empty(t, r.Transfers)
-	settle(t, &c, Limits{})
-	require.Equal(t, []uint64{3}, c.Shards[0].Voters)
 }
 
 // If no single leadership transfer improves the balance, Plan uses a chain of transfers through
@@ -530,23 +424,6 @@ func TestExchange(t *testing.T) {
 	c = evenly(4, 2, 1, 0)
 	c.Shards[0].Bytes, c.Shards[1].Bytes, c.Shards[2].Bytes, c.Shards[3].Bytes = 100*mib, 99*mib, 100*mib, 60*mib
 	require.Empty(t, Plan(c, Limits{}).Moves)
-}
-
-func TestWeights(t *testing.T) {
-	const shards, lightNodes, replication = 120, 4, 3
-	const tolerance = 0.1
-	heavy := Node{ID: lightNodes + 1, Weight: 2}
-	c := evenly(shards, lightNodes, replication, mib).with(heavy)
-	settle(t, &c, Limits{})
-	h := c.held()
-	for id := uint64(1); id <= heavy.ID; id++ {
-		leaders := shards / (lightNodes + heavy.Weight)
-		if id == heavy.ID {
-			leaders *= heavy.Weight
-		}
-		require.InEpsilon(t, leaders, h[id].leaders, tolerance, "node %d of %v", id, h)
-		require.InEpsilon(t, leaders*replication, h[id].replicas, tolerance, "node %d of %v", id, h)
-	}
 }
 
 // Small fluctuations in shard size cause no moves.
@@ -646,11 +523,6 @@ func TestBadInput(t *testing.T) {
 				c.Shards[0].Voters = []uint64{1, 1, 2}
 			},
 			want: "shard 1 has two replicas on node 1",
-		},
-		{
-			name: "learner and voter",
-			edit: func(c *Cluster) { c.Shards[0].Learners = []uint64{2} },
-			want: "shard 1 has two replicas on node 2",
 		},
 		{
 			name: "no replica",

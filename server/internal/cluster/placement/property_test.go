@@ -45,7 +45,6 @@ func (n Node) limited() bool { return n.LimitBytes > 0 || n.Full }
 
 // checkPlan checks the invariants that every plan must satisfy.
 func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
-	fresh, learners := 0, 0
 	at, coming := map[uint64]int{}, map[uint64]uint64{}
 	shards := map[uint32]bool{}
 	for _, m := range r.Moves {
@@ -64,14 +63,14 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 			after = append(after, m.Add)
 		}
 		if m.Remove != 0 {
-			require.True(t, slices.Contains(sh.Voters, m.Remove) || slices.Contains(sh.Learners, m.Remove), "%+v", m)
+			require.Contains(t, sh.Voters, m.Remove, "%+v", m)
 		}
 		aliveAfter := c.inState(after, Active, Draining)
 		require.Greater(t, 2*len(aliveAfter), len(after), "%+v leaves no quorum of live voters", m)
 		healthy := c.inState(sh.Voters, Active)
 		require.GreaterOrEqual(t, len(c.inState(after, Active)), min(len(healthy), c.Replication),
 			"%+v leaves fewer active voters", m)
-		if m.Kind == Spread || m.Kind == Balance || (m.Kind == Finish && len(healthy) == c.Replication) {
+		if m.Kind == Spread || m.Kind == Balance {
 			z0, r0, h0 := c.domainsOf(healthy)
 			z1, r1, h1 := c.domainsOf(c.inState(after, Active))
 			require.GreaterOrEqual(t, z1, z0, "%+v: fewer zones", m)
@@ -82,7 +81,7 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 			rest := append(c.inState(without(sh.Voters, m.Remove), Active), c.staying(without(sh.Voters, m.Remove))...)
 			z1, r1, h1 := c.domainsOf(append(slices.Clone(rest), m.Add))
 			for _, n := range c.Nodes {
-				if n.State != Active || slices.Contains(rest, n.ID) || slices.Contains(sh.Learners, n.ID) || n.limited() {
+				if n.State != Active || slices.Contains(rest, n.ID) || n.limited() {
 					continue
 				}
 				z2, r2, h2 := c.domainsOf(append(slices.Clone(rest), n.ID))
@@ -90,29 +89,24 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 			}
 		}
 		if slices.Contains(c.staying(sh.Voters), m.Remove) {
-			require.True(t, m.Kind == Finish || (m.Kind == Surplus && len(healthy)+len(c.staying(sh.Voters)) > c.Replication),
+			require.True(t, m.Kind == Surplus && len(healthy)+len(c.staying(sh.Voters)) > c.Replication,
 				"%+v removes a replica during a leaders-only drain", m)
 		}
-		if m.Kind == Finish {
-			learners++
-		} else {
-			fresh++
-			for _, id := range []uint64{m.Add, m.Remove} {
-				if n := c.node(id); n != nil && n.State != Dead {
-					at[id]++
-				}
+		for _, id := range []uint64{m.Add, m.Remove} {
+			if n := c.node(id); n != nil && n.State != Dead {
+				at[id]++
 			}
-			if m.Add != 0 {
-				coming[m.Add] += sh.Bytes
-				require.False(t, c.node(m.Add).Full, "%+v: destination is full", m)
-				if limit := c.node(m.Add).LimitBytes; limit > 0 {
-					require.LessOrEqual(t, c.held()[m.Add].bytes+coming[m.Add], limit, "%+v: destination exceeds its byte limit", m)
-				}
+		}
+		if m.Add != 0 {
+			coming[m.Add] += sh.Bytes
+			require.False(t, c.node(m.Add).Full, "%+v: destination is full", m)
+			if limit := c.node(m.Add).LimitBytes; limit > 0 {
+				require.LessOrEqual(t, c.held()[m.Add].bytes+coming[m.Add], limit, "%+v: destination exceeds its byte limit", m)
 			}
 		}
 	}
-	if l.Moves > 0 && fresh > 0 {
-		require.LessOrEqual(t, fresh+learners, l.Moves)
+	if l.Moves > 0 {
+		require.LessOrEqual(t, len(r.Moves), l.Moves)
 	}
 	if l.MovesPerNode > 0 {
 		for id, n := range at {
@@ -152,7 +146,6 @@ func checkSettled(t *testing.T, c Cluster, problems []string) {
 			require.NotEmpty(t, problems, "lost quorum was not reported\n%s", &c)
 			continue
 		}
-		require.Empty(t, sh.Learners, "shard %d\n%s", sh.ID, &c)
 		healthy := c.inState(sh.Voters, Active)
 		if kept := c.staying(sh.Voters); len(active) >= c.Replication && !limited && len(kept) > 0 {
 			require.Len(t, append(kept, healthy...), c.Replication, "shard %d\n%s", sh.ID, &c)
@@ -188,15 +181,13 @@ func checkLeaders(t *testing.T, c Cluster) {
 		return 2*len(c.inState(sh.Voters, Active, Draining)) <= len(sh.Voters)
 	})
 	held := c.held()
-	weight := func(n *Node) int { return int(max(n.Weight, 1)) }
 	for _, sh := range c.Shards {
 		from := c.node(sh.Leader)
 		if from == nil || from.State != Active {
 			continue
 		}
 		for _, id := range c.inState(sh.Voters, Active) {
-			to := c.node(id)
-			more, less := (2*held[id].leaders+1)*weight(from), (2*held[from.ID].leaders-1)*weight(to)
+			more, less := 2*held[id].leaders+1, 2*held[from.ID].leaders-1
 			require.GreaterOrEqual(t, more, less, "shard %d should be led by node %d and not %d\n%s", sh.ID, id, from.ID, &c)
 		}
 	}
@@ -251,12 +242,7 @@ func walk(t *testing.T, seed uint64) {
 			}
 		}
 		for _, m := range plan.Moves {
-			sh := c.shard(m.Shard)
-			switch {
-			case r.IntN(4) == 0: // the move fails
-			case m.Add != 0 && !slices.Contains(sh.Learners, m.Add) && r.IntN(2) == 0: // the move stops after adding the learner
-				sh.Learners = append(sh.Learners, m.Add)
-			default:
+			if r.IntN(4) > 0 {
 				applyMove(t, &c, m)
 			}
 		}
@@ -290,9 +276,6 @@ func TestLowChurn(t *testing.T) {
 	for seed := range uint64(clusters(3000)) {
 		r := rand.New(rand.NewPCG(seed, 3))
 		c := random(r)
-		for i := range c.Shards {
-			c.Shards[i].Learners = nil
-		}
 		type place struct {
 			shard uint32
 			node  uint64

@@ -10,56 +10,6 @@ import (
 // errors and smaller than the cost of a replica.
 const epsilon = 1e-9
 
-// finish completes the moves whose new replica is still a Raft learner, by promoting or removing
-// it. Limits do not apply, as these moves are already in progress.
-func (s *state) finish() {
-	for i := range s.shards {
-		sh := &s.shards[i]
-		for j, n := range sh.learners {
-			id := sh.Learners[j]
-			switch {
-			case sh.taken:
-			case len(sh.Voters) == 0 || !sh.quorum(): // configuration changes need a quorum
-			case n < 0 || s.nodes[n].State == Dead:
-				s.move(Finish, sh, -1, -1, id, "removing the learner on node %d: the node is dead", id)
-			case s.nodes[n].State == Draining:
-				s.move(Finish, sh, -1, n, 0, "removing the learner on node %d: the node is draining", id)
-			default:
-				s.finishLearner(sh, n)
-			}
-		}
-	}
-}
-
-// finishLearner promotes the learner on active node n in place of the least useful voter, or
-// removes the learner if that would not improve the placement.
-func (s *state) finishLearner(sh *shard, n int) {
-	id := s.nodes[n].ID
-	if len(sh.active) < s.replication {
-		remove, deadID := s.outgoing(sh, true)
-		s.move(Finish, sh, n, remove, deadID, "promoting the learner on node %d to replace a missing voter", id)
-		return
-	}
-	drop := n
-	best := s.spreadOf(sh.active, -1, -1)
-	bestCost := s.costOf(n, sh, -1)
-	for _, a := range sh.active {
-		after := s.spreadOf(sh.active, a, n)
-		c := s.costOf(a, sh, -1)
-		if d := after.compare(best); len(sh.active) == s.replication && (d > 0 || (d == 0 && c < bestCost-epsilon)) {
-			drop = a
-			best = after
-			bestCost = c
-		}
-	}
-	if drop == n {
-		s.move(Finish, sh, -1, n, 0, "removing the learner on node %d: it would not improve the placement", id)
-		return
-	}
-	s.move(Finish, sh, n, drop, 0, "promoting the learner on node %d to replace the voter on node %d",
-		id, s.nodes[drop].ID)
-}
-
 // outgoing picks the replica of sh to remove. If a voter is on a dead node, it returns that node's
 // ID as deadID. Otherwise it returns the index of a draining node as remove, preferring followers,
 // or -1 if there is none. A node that is giving up only its leadership (LeadersOnly) is picked as a
@@ -157,7 +107,7 @@ func (s *state) destination(sh *shard) (add, candidates, noSpace int) {
 	var bestCost float64
 	kept := sh.kept()
 	for _, n := range s.actives {
-		if slices.Contains(sh.active, n) || slices.Contains(sh.learners, n) {
+		if slices.Contains(sh.active, n) {
 			continue
 		}
 		if !s.fits(n, sh) {

@@ -10,7 +10,6 @@ import (
 // node is a Node with its projected load after the planned moves.
 type node struct {
 	Node
-	weight           float64
 	zone, rack, host int // failure domain IDs, unique across the cluster
 	replicas         int
 	bytes            float64
@@ -21,7 +20,7 @@ type node struct {
 // shard is a Shard with its replicas grouped by node state, as indexes into state.nodes.
 type shard struct {
 	Shard
-	active, draining, learners []int
+	active, draining []int
 	// leadersOnly lists the voters on nodes that are draining only their leadership, not their
 	// replicas.
 	leadersOnly []int
@@ -42,7 +41,7 @@ type state struct {
 	limits      Limits
 	index       map[uint64]int // maps a node ID to its index in nodes
 	actives     []int          // indexes of active nodes
-	// Mean load per unit of weight, assuming that all replicas are on active nodes.
+	// Mean load of a node, assuming that all replicas are on active nodes.
 	meanReplicas, meanBytes float64
 
 	moves     []Move
@@ -88,7 +87,7 @@ func (s *state) addNodes(nodes []Node) error {
 		}
 		s.index[n.ID] = i
 		s.nodes = append(s.nodes, node{
-			Node: n, weight: float64(max(n.Weight, 1)),
+			Node: n,
 			zone: number(fmt.Sprintf("%q", n.Zone)),
 			rack: number(fmt.Sprintf("%q/%q", n.Zone, n.Rack)),
 			host: number(fmt.Sprintf("%q/%q/%q", n.Zone, n.Rack, host)),
@@ -109,19 +108,13 @@ func (s *state) addShards(shards []Shard) error {
 		}
 		sh := shard{Shard: in, size: float64(in.Bytes), leader: -1}
 		seen := map[uint64]bool{}
-		for j, id := range slices.Concat(in.Voters, in.Learners) {
+		for _, id := range in.Voters {
 			if seen[id] {
 				return fmt.Errorf("shard %d has two replicas on node %d", in.ID, id)
 			}
 			seen[id] = true
 			n, known := s.index[id]
 			switch {
-			case j >= len(in.Voters):
-				if known {
-					sh.learners = append(sh.learners, n)
-				} else {
-					sh.learners = append(sh.learners, -1)
-				}
 			case !known || s.nodes[n].State == Dead:
 				sh.dead = append(sh.dead, id)
 			case s.nodes[n].State == Draining && s.nodes[n].LeadersOnly:
@@ -133,7 +126,7 @@ func (s *state) addShards(shards []Shard) error {
 			}
 			if known {
 				s.load(n, &sh, +1)
-				if id == in.Leader && j < len(in.Voters) && s.nodes[n].State != Dead {
+				if id == in.Leader && s.nodes[n].State != Dead {
 					sh.leader = n
 				}
 			}
@@ -148,19 +141,16 @@ func (s *state) addShards(shards []Shard) error {
 }
 
 func (s *state) measure() {
-	var weight, bytes float64
-	for _, i := range s.actives {
-		weight += s.nodes[i].weight
-	}
+	var bytes float64
 	for i := range s.shards {
 		bytes += s.shards[i].size
 	}
-	if weight > 0 {
-		s.meanReplicas = float64(len(s.shards)*s.replication) / weight
+	if nodes := float64(len(s.actives)); nodes > 0 {
+		s.meanReplicas = float64(len(s.shards)*s.replication) / nodes
 		// The balancing cost divides each node's bytes by meanBytes. In a nearly empty cluster, a
 		// tiny mean would make a difference of a few bytes count for more than a difference in the
 		// number of replicas, so meanBytes has a lower bound.
-		s.meanBytes = max(bytes*float64(s.replication)/weight, ToleranceBytes/Tolerance)
+		s.meanBytes = max(bytes*float64(s.replication)/nodes, ToleranceBytes/Tolerance)
 	}
 }
 
@@ -176,14 +166,14 @@ func (s *state) load(n int, sh *shard, by int) {
 // additional replicas and bytes. The cost grows with the squares of the node's replica count and
 // bytes, each relative to the mean, so the total is lowest when the load is even.
 func (s *state) cost(n *node, replicas int, bytes float64) float64 {
-	r := float64(n.replicas+replicas) / (n.weight * s.meanReplicas)
+	r := float64(n.replicas+replicas) / s.meanReplicas
 	b := 0.0
 	if s.meanBytes > 0 {
-		b = (n.bytes + bytes) / (n.weight * s.meanBytes)
+		b = (n.bytes + bytes) / s.meanBytes
 	}
 	// The float64 conversions keep the compiler from fusing the multiplication and addition. Fusing
 	// changes the rounding, so plans could differ between architectures.
-	return n.weight * (float64(r*r) + float64(b*b))
+	return float64(r*r) + float64(b*b)
 }
 
 // costOf returns the change in balancing cost from adding (by = 1) or removing (by = -1) a replica
@@ -229,11 +219,7 @@ func (s *state) move(kind Kind, sh *shard, add, remove int, deadID uint64, forma
 	if add >= 0 {
 		m.Add = s.nodes[add].ID
 		s.nodes[add].moves++
-		// Add the new replica to the destination node's replica count and bytes, unless the node is
-		// already a Raft learner of the shard, in which case they include it.
-		if !slices.Contains(sh.learners, add) {
-			s.load(add, sh, +1)
-		}
+		s.load(add, sh, +1)
 	}
 	if n, known := s.index[deadID]; known {
 		s.load(n, sh, -1)
