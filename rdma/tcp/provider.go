@@ -23,12 +23,11 @@ type Provider struct {
 	// ServerTLS, if set, makes a target require TLS 1.3. It is cloned; use GetCertificate or
 	// GetConfigForClient to rotate certificates. Set ClientAuth and ClientCAs for mutual TLS. A
 	// client needs a token even if it has a certificate.
+	//
+	// Clients verify the dialed host if the certificate covers all advertised addresses, and the
+	// first name in the certificate otherwise. To inspect the certificate, the target calls the
+	// callbacks with a synthetic ClientHelloInfo that has no Conn.
 	ServerTLS *tls.Config
-	// ServerName is the name that clients should verify in the certificate. By default they verify
-	// the dialed host if the certificate covers all advertised addresses, and the first name in the
-	// certificate otherwise. To inspect the certificate, the target calls the ServerTLS callbacks
-	// with a synthetic ClientHelloInfo that has no Conn.
-	ServerName string
 	// ClientTLS must be set if and only if the target uses TLS. The provider clones it, so use
 	// GetClientCertificate to rotate certificates. ClientTLS.ServerName overrides the name that the
 	// target advertises.
@@ -102,9 +101,6 @@ func (p Provider) Validate() error {
 	}
 	if p.HandshakeTimeout < 0 {
 		bad("HandshakeTimeout", p.HandshakeTimeout, "more than 0")
-	}
-	if len(p.ServerName) > maxNameLen {
-		bad("ServerName", p.ServerName, fmt.Sprintf("at most %d bytes", maxNameLen))
 	}
 	if t := p.ServerTLS; t != nil && t.GetConfigForClient == nil {
 		if len(t.Certificates) == 0 && t.GetCertificate == nil {

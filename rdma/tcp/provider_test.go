@@ -3,7 +3,6 @@ package tcp
 import (
 	"crypto/tls"
 	"net"
-	"strings"
 	"testing"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 func TestValidate(t *testing.T) {
 	require.NoError(t, Provider{}.Validate())
 	for want, p := range map[string]Provider{
-		"ServerName": {ServerName: strings.Repeat("n", 256)},
 		"ClientCAs": {
 			ServerTLS: &tls.Config{Certificates: make([]tls.Certificate, 1), ClientAuth: tls.RequireAndVerifyClientCert},
 		},

@@ -56,8 +56,8 @@ func hardened(cfg *tls.Config) *tls.Config {
 // certificateName returns the name that clients should verify. It is not cached because
 // certificates can be rotated.
 func (t *target) certificateName() string {
-	if t.p.ServerTLS == nil || t.p.ServerName != "" {
-		return t.p.ServerName
+	if t.p.ServerTLS == nil {
+		return ""
 	}
 	leaf := currentLeaf(t.p.ServerTLS)
 	if leaf == nil {

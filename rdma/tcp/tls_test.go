@@ -127,28 +127,18 @@ func TestTLSVerification(t *testing.T) {
 		return errors.As(err, &e) && e.Reason == x509.Expired
 	}
 	for name, c := range map[string]struct {
-		server     *tls.Config
-		serverName string // Provider.ServerName
-		client     *tls.Config
-		wantErr    string // expected text of an error that wantType does not identify
-		wantType   func(error) bool
+		server   *tls.Config
+		client   *tls.Config
+		wantErr  string // expected text of an error that wantType does not identify
+		wantType func(error) bool
 	}{
 		"address in certificate": {server: serving(ours.certificate()), client: ours.trusting()},
-		"name in answer": {
-			server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test", client: ours.trusting(),
-		},
-		"name from certificate": {server: serving(ours.certificate("*.test", "kvd-1.test")), client: ours.trusting()},
+		"name from certificate":  {server: serving(ours.certificate("*.test", "kvd-1.test")), client: ours.trusting()},
 		"wildcard only": {
 			server: serving(ours.certificate("*.test")), client: ours.trusting(), wantType: noIPAddress,
 		},
-		"other name in answer": {
-			server:     serving(ours.certificate("kvd-1.test")),
-			serverName: "kvd-2.test",
-			client:     ours.trusting(),
-			wantErr:    "kvd-1.test, not kvd-2.test",
-		},
 		"client overrides server name": {
-			server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test",
+			server:  serving(ours.certificate("kvd-1.test")),
 			client:  with(ours.trusting(), func(c *tls.Config) { c.ServerName = "kvd-9.test" }),
 			wantErr: "not kvd-9.test",
 		},
@@ -200,7 +190,7 @@ func TestTLSVerification(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newUnconnected(t, Provider{ServerTLS: c.server, ServerName: c.serverName}, 4096)
+			r := newUnconnected(t, Provider{ServerTLS: c.server}, 4096)
 			conn, err := r.tryConnect(Provider{ClientTLS: c.client})
 			if c.wantErr != "" || c.wantType != nil {
 				require.ErrorIs(t, err, rdma.ErrHandshake)
