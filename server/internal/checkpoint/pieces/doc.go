@@ -66,7 +66,7 @@
 // and the polls and never stored, so it ends when a holder returns. The Monitor counts the piece as
 // lost if no member has a copy, or after peerhealth.DeadAfter, which a new leader counts again. If
 // the origin has the affected value, the Monitor evicts it, so that readers go to the origin.
-// Otherwise it lists the value in its [Report], and the uploader holds back all later changes.
+// Otherwise it lists the value in its [Report], and the uploader holds back its dependents.
 //
 // A holder whose drive hangs, or returns an error that is no evidence of damage, cannot say whether
 // it still has a copy. The record then calls the copy stalled instead of synced. Repair replaces it

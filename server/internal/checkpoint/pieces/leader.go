@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/proposal"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -172,7 +171,6 @@ func (l *leader) propose(ctx context.Context, batch []*queuedStep) ([]kvdv1.Writ
 	}
 	cmd := &kvdv1.Command{
 		LeaderUnixMs: l.cfg.Clock.Now().UnixMilli(),
-		Format:       fsm.PieceFormat,
 		Op:           &kvdv1.Command_Piece{Piece: op},
 	}
 	ctx, cancel := context.WithTimeout(ctx, commitTimeout)

@@ -110,15 +110,6 @@ const (
 	stateRetired  = kvdv1.BlobRecord_STATE_RETIRED
 )
 
-// BlobFormat is the Command.Format of Raft log entries that involve large values. A node that
-// knows only older formats stops at such an entry instead of misapplying it.
-const BlobFormat = 2
-
-// WriteBackFormat is the Command.Format of Raft log entries for keys that are uploaded to an
-// origin. A node that knows only older formats stops at such an entry instead of storing the key
-// without queuing its upload.
-const WriteBackFormat = 3
-
 var (
 	blobApplied  = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}
 	blobClosed   = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED}

@@ -10,9 +10,6 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// IncrementFormat is the Command.Format of a put with an increment.
-const IncrementFormat = 7
-
 // increment adds to the decimal integer that op's key holds, and puts the sum. The expiry and the
 // attributes in op apply only if it creates the key.
 func (s *Shard) increment(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {

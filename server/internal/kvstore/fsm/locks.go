@@ -96,10 +96,6 @@ const (
 	auxLockState = 'S' // namespace ID -> LockStateRecord
 )
 
-// LockFormat is the Command.Format of Raft log entries that involve file locks. A node that knows
-// only older formats stops at such an entry instead of misapplying it.
-const LockFormat = 4
-
 const (
 	unlocked  = kvdv1.LockMode_LOCK_MODE_UNSPECIFIED
 	exclusive = kvdv1.LockMode_LOCK_MODE_EXCLUSIVE

@@ -80,10 +80,6 @@ const (
 	pieceKeyLen = idLen + 8
 )
 
-// PieceFormat is the Command.Format of Raft log entries that involve pieces. A node that knows only
-// older formats stops at such an entry instead of misapplying it.
-const PieceFormat = 5
-
 const (
 	outcomeApplied  = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
 	outcomeConflict = kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT

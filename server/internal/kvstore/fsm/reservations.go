@@ -33,10 +33,6 @@ import (
 // auxReservation is the kind of auxiliary record that maps namespace ID | key to a lease ID.
 const auxReservation = 'R'
 
-// ReservationFormat is the Command.Format of Raft log entries that involve a reservation or a
-// lease's secret.
-const ReservationFormat = 6
-
 func reservationKey(namespace uint32, key []byte) []byte {
 	return append(lockStateKey(namespace), key...)
 }

@@ -63,8 +63,10 @@ type Applier interface {
 	ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (result any, err error)
 }
 
-// entryFormat is the newest command format that this version can apply.
-const entryFormat = IncrementFormat
+// entryFormat is the newest command format that this version can apply. Every supported
+// version can apply it too, so today's entries leave Command.Format unset. A new kind of entry must
+// carry a higher number, at which an older node stops instead of misapplying the entry.
+const entryFormat = 7
 
 // New returns the state machine of the Raft group with the given ID. Its state is loaded from the
 // engine later, when Raft calls Open.

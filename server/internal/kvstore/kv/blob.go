@@ -11,7 +11,6 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -152,7 +151,7 @@ func (s *Service) ShareBlobs(
 func (s *Service) proposeBlob(
 	ctx context.Context, shard uint32, op *kvdv1.BlobOp, ttl time.Duration,
 ) (*kvdv1.BlobResponse, error) {
-	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.BlobFormat, Op: &kvdv1.Command_Blob{Blob: op}}
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Blob{Blob: op}}
 	op.DeadlineUnixMs = s.deadlineMs(ttl.Milliseconds())
 	w, err := s.writeShard(ctx, shard, cmd)
 	if err != nil {

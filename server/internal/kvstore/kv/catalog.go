@@ -7,7 +7,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -40,10 +39,10 @@ func (s *Shards) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.
 	return &kvdv1.GetResponse{Found: ok, Version: v.Version, Value: v.Data}, nil
 }
 
-// WriteRecord commits a command in a shard that this node leads. It sets the command's time and
-// format, and the deadline of a blob.
+// WriteRecord commits a command in a shard that this node leads. It sets the command's time, and
+// the deadline of a blob.
 func (s *Shards) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
-	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.BlobFormat, Op: req.GetCommand().GetOp()}
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: req.GetCommand().GetOp()}
 	if cmd.GetCatalog() == nil && cmd.GetBlob() == nil && cmd.GetPut() == nil && cmd.GetDelete() == nil {
 		return nil, rpcerr.Invalid("command %T does not write a catalog or an index", cmd.GetOp())
 	}

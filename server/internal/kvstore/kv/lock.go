@@ -15,7 +15,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
-	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/proposal"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
@@ -77,10 +76,7 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	}
 	defer done()
 	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != "", TtlMs: uint64(s.cfg.LockTTL.Milliseconds())}
-	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
-	if req.GetSecret() != 0 || req.GetReserve() != nil || len(req.GetUnreserve()) > 0 {
-		cmd.Format = fsm.ReservationFormat
-	}
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Lock{Lock: op}}
 	// Skip the check for disk space that other writes undergo. A client's lease on its file locks
 	// expires even when the disk is full, so the client must still be able to renew it.
 	result, _, err := proposal.Submit(ctx, s.life, shard, r.Raft, cmd)
@@ -152,7 +148,7 @@ func (s *Shards) RevokeLocks(ctx context.Context, namespace uint32, prefix strin
 				op.Leases = append(op.Leases, &kvdv1.ExpireLeasesOp_Lease{Id: id, Changed: leases[id].GetChanged()})
 			}
 		}
-		cmd := &kvdv1.Command{Format: fsm.LockFormat, Op: &kvdv1.Command_ExpireLeases{ExpireLeases: op}}
+		cmd := &kvdv1.Command{Op: &kvdv1.Command_ExpireLeases{ExpireLeases: op}}
 		if _, _, err := proposal.Submit(ctx, s.life, r.Number, r.Raft, cmd); err != nil {
 			return false, err
 		}
@@ -340,7 +336,7 @@ func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous
 		return nil, err
 	}
 	if len(op.Leases) > 0 {
-		cmd := &kvdv1.Command{Format: fsm.LockFormat, Op: &kvdv1.Command_ExpireLeases{ExpireLeases: op}}
+		cmd := &kvdv1.Command{Op: &kvdv1.Command_ExpireLeases{ExpireLeases: op}}
 		_, _, err = proposal.Submit(ctx, s.life, r.Number, r.Raft, cmd)
 	}
 	return seen, err

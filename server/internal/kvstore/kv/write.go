@@ -159,20 +159,7 @@ func (s *Service) checkPut(
 }
 
 func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
-	cmd := &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}}
-	if op.GetManifest() || layout.IsChunkKey(op.GetKey()) {
-		cmd.Format = fsm.BlobFormat
-	}
-	if layout.IsWriteBackKey(op.GetKey()) {
-		cmd.Format = fsm.WriteBackFormat
-	}
-	if op.GetReservedBy() != 0 {
-		cmd.Format = fsm.ReservationFormat
-	}
-	if op.GetIncrement() != nil {
-		cmd.Format = fsm.IncrementFormat
-	}
-	return cmd
+	return &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}}
 }
 
 func (s *Service) put(
@@ -272,7 +259,6 @@ func (s *Service) checkDelete(
 		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
 		op.Directory = req.GetDirectory()
-		cmd.Format = fsm.WriteBackFormat
 	}
 	return ns, cmd, nil
 }

@@ -92,7 +92,6 @@ func (r *Replica) CommitWriteBack(
 ) error {
 	cmd := &kvdv1.Command{
 		LeaderUnixMs: now.UnixMilli(),
-		Format:       fsm.WriteBackFormat,
 		Op:           &kvdv1.Command_WriteBack{WriteBack: op},
 	}
 	result, _, err := proposal.Submit(ctx, life, r.Number, r.Raft, cmd)

@@ -191,7 +191,7 @@ func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica,
 	p.files = append(p.files, files...)
 	for batch := range slices.Chunk(steps, stepsPerEntry) {
 		op := &kvdv1.PieceOp{Term: r.lastTerm, Steps: batch}
-		cmd := &kvdv1.Command{Format: fsm.PieceFormat, Op: &kvdv1.Command_Piece{Piece: op}}
+		cmd := &kvdv1.Command{Op: &kvdv1.Command_Piece{Piece: op}}
 		p.commands[shard.Number] = append(p.commands[shard.Number], cmd)
 	}
 	return nil

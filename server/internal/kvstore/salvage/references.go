@@ -35,7 +35,7 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 					Action: kvdv1.BlobOp_ACTION_RESTORE_REFERENCES, NamespaceId: namespace, Id: bytes.Clone(referrer),
 				}
 				ops[shard] = op
-				cmd := &kvdv1.Command{Format: fsm.BlobFormat, Op: &kvdv1.Command_Blob{Blob: op}}
+				cmd := &kvdv1.Command{Op: &kvdv1.Command_Blob{Blob: op}}
 				commands[shard] = append(commands[shard], cmd)
 			}
 			op.Shared = append(op.Shared, e.ID[:])

@@ -7,7 +7,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
-	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/proposal"
@@ -46,7 +45,7 @@ func (c RaftCluster) Propose(ctx context.Context, shard uint32, op *kvdv1.SweepO
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	_, _, err := proposal.Submit(ctx, c.Life, shard, r.Raft, &kvdv1.Command{
-		LeaderUnixMs: c.Clock.Now().UnixMilli(), Format: fsm.BlobFormat, Op: &kvdv1.Command_Sweep{Sweep: op},
+		LeaderUnixMs: c.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Sweep{Sweep: op},
 	})
 	return err
 }
