@@ -999,23 +999,22 @@ func (*StatusRequest) Descriptor() ([]byte, []int) {
 }
 
 type StatusResponse struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId        string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	NodeId           uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Incarnation      uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	BootId           uint64                 `protobuf:"varint,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
-	Version          string                 `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
-	Address          string                 `protobuf:"bytes,6,opt,name=address,proto3" json:"address,omitempty"`
-	StartedUnixMs    int64                  `protobuf:"varint,7,opt,name=started_unix_ms,json=startedUnixMs,proto3" json:"started_unix_ms,omitempty"`
-	Members          []*Member              `protobuf:"bytes,8,rep,name=members,proto3" json:"members,omitempty"`
-	Shards           []*ShardReplica        `protobuf:"bytes,9,rep,name=shards,proto3" json:"shards,omitempty"`
-	Arena            *ArenaStatus           `protobuf:"bytes,10,opt,name=arena,proto3" json:"arena,omitempty"`
-	Transports       []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
-	ReadOnly         bool                   `protobuf:"varint,12,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
-	Damage           string                 `protobuf:"bytes,30,opt,name=damage,proto3" json:"damage,omitempty"`                                                 // Describes damage to the data directory; empty if none is known.
-	ServerCpuSeconds float64                `protobuf:"fixed64,13,opt,name=server_cpu_seconds,json=serverCpuSeconds,proto3" json:"server_cpu_seconds,omitempty"` // User and system CPU time of the process.
-	ReadOnlyReason   string                 `protobuf:"bytes,14,opt,name=read_only_reason,json=readOnlyReason,proto3" json:"read_only_reason,omitempty"`         // Human-readable; empty if the node accepts writes.
-	ShardCount       uint32                 `protobuf:"varint,15,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`                      // Number of data shards in the whole cluster.
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId      string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	NodeId         uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Incarnation    uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	BootId         uint64                 `protobuf:"varint,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
+	Version        string                 `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
+	Address        string                 `protobuf:"bytes,6,opt,name=address,proto3" json:"address,omitempty"`
+	StartedUnixMs  int64                  `protobuf:"varint,7,opt,name=started_unix_ms,json=startedUnixMs,proto3" json:"started_unix_ms,omitempty"`
+	Members        []*Member              `protobuf:"bytes,8,rep,name=members,proto3" json:"members,omitempty"`
+	Shards         []*ShardReplica        `protobuf:"bytes,9,rep,name=shards,proto3" json:"shards,omitempty"`
+	Arena          *ArenaStatus           `protobuf:"bytes,10,opt,name=arena,proto3" json:"arena,omitempty"`
+	Transports     []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
+	ReadOnly       bool                   `protobuf:"varint,12,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	Damage         string                 `protobuf:"bytes,30,opt,name=damage,proto3" json:"damage,omitempty"`                                         // Describes damage to the data directory; empty if none is known.
+	ReadOnlyReason string                 `protobuf:"bytes,14,opt,name=read_only_reason,json=readOnlyReason,proto3" json:"read_only_reason,omitempty"` // Human-readable; empty if the node accepts writes.
+	ShardCount     uint32                 `protobuf:"varint,15,opt,name=shard_count,json=shardCount,proto3" json:"shard_count,omitempty"`              // Number of data shards in the whole cluster.
 	// The number of voters per shard that the current nodes allow. It grows to target_replication as
 	// nodes join.
 	Replication       uint32 `protobuf:"varint,16,opt,name=replication,proto3" json:"replication,omitempty"`
@@ -1177,13 +1176,6 @@ func (x *StatusResponse) GetDamage() string {
 		return x.Damage
 	}
 	return ""
-}
-
-func (x *StatusResponse) GetServerCpuSeconds() float64 {
-	if x != nil {
-		return x.ServerCpuSeconds
-	}
-	return 0
 }
 
 func (x *StatusResponse) GetReadOnlyReason() string {
@@ -3608,7 +3600,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\x9e\r\n" +
+	"\rStatusRequest\"\xf0\f\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3626,8 +3618,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"transports\x18\v \x03(\tR\n" +
 	"transports\x12\x1b\n" +
 	"\tread_only\x18\f \x01(\bR\breadOnly\x12\x16\n" +
-	"\x06damage\x18\x1e \x01(\tR\x06damage\x12,\n" +
-	"\x12server_cpu_seconds\x18\r \x01(\x01R\x10serverCpuSeconds\x12(\n" +
+	"\x06damage\x18\x1e \x01(\tR\x06damage\x12(\n" +
 	"\x10read_only_reason\x18\x0e \x01(\tR\x0ereadOnlyReason\x12\x1f\n" +
 	"\vshard_count\x18\x0f \x01(\rR\n" +
 	"shardCount\x12 \n" +

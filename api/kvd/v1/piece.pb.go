@@ -37,7 +37,6 @@ type Piece struct {
 	// is one, from the first.
 	Copies         []*PieceCopy `protobuf:"bytes,9,rep,name=copies,proto3" json:"copies,omitempty"`
 	RequiredCopies uint32       `protobuf:"varint,10,opt,name=required_copies,json=requiredCopies,proto3" json:"required_copies,omitempty"` // How many must be synced for the blob to commit.
-	OpenedUnixMs   int64        `protobuf:"varint,11,opt,name=opened_unix_ms,json=openedUnixMs,proto3" json:"opened_unix_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -138,13 +137,6 @@ func (x *Piece) GetCopies() []*PieceCopy {
 func (x *Piece) GetRequiredCopies() uint32 {
 	if x != nil {
 		return x.RequiredCopies
-	}
-	return 0
-}
-
-func (x *Piece) GetOpenedUnixMs() int64 {
-	if x != nil {
-		return x.OpenedUnixMs
 	}
 	return 0
 }
@@ -1385,7 +1377,7 @@ var File_kvd_v1_piece_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvd/v1/piece.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xe6\x02\n" +
+	"\x12kvd/v1/piece.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xc0\x02\n" +
 	"\x05Piece\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
 	"\ablob_id\x18\x02 \x01(\fR\x06blobId\x12\x1f\n" +
@@ -1400,8 +1392,7 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\bchecksum\x18\b \x01(\x06R\bchecksum\x12)\n" +
 	"\x06copies\x18\t \x03(\v2\x11.kvd.v1.PieceCopyR\x06copies\x12'\n" +
 	"\x0frequired_copies\x18\n" +
-	" \x01(\rR\x0erequiredCopies\x12$\n" +
-	"\x0eopened_unix_ms\x18\v \x01(\x03R\fopenedUnixMs\"f\n" +
+	" \x01(\rR\x0erequiredCopies\"f\n" +
 	"\tPieceCopy\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x16\n" +

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sys/unix"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
@@ -48,7 +47,6 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	if t := s.cfg.Auth.Credentials.TLS; t != nil {
 		resp.CertificateExpiresUnixMs = t.Expiry().UnixMilli()
 	}
-	resp.ServerCpuSeconds = cpuSeconds()
 	if err := s.cfg.Life.Damage(); err != nil {
 		resp.Damage = err.Error()
 	}
@@ -103,14 +101,6 @@ func (b *Backend) limits(nodes int) []*kvdv1.FixedLimit {
 	limits := slices.Concat(b.Meta.Limits(), b.Sessions.Limits(), b.Catalogs.Limits(b.Meta.Namespaces.List()))
 	members := &kvdv1.FixedLimit{Kind: kvdv1.FixedLimit_KIND_NODES, Used: int64(nodes), Limit: gossip.MaxMembers}
 	return append(limits, members)
-}
-
-func cpuSeconds() float64 {
-	var usage unix.Rusage
-	if err := unix.Getrusage(unix.RUSAGE_SELF, &usage); err != nil {
-		return 0
-	}
-	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano()).Seconds()
 }
 
 // ListNamespaces returns the namespaces in which the caller has any permission.

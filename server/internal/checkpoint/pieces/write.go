@@ -164,7 +164,6 @@ func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusal
 		MaxChunks:      min(cmp.Or(req.GetMaxChunks(), toBoundary), toBoundary, uint32(m.cfg.PieceChunks)),
 		Attempt:        req.GetAttempt(),
 		RequiredCopies: uint32(v.required),
-		OpenedUnixMs:   m.cfg.Clock.Now().UnixMilli(),
 	}
 	eligible := func(m *member) bool {
 		penalized := v.health[m.GetNodeId()] == peerhealth.Penalized
