@@ -1,7 +1,7 @@
 """Renders the benchmark results in docs/performance/*.json.
 
-It replaces the marked regions of docs/performance.md and README.md, and draws a chart. The output
-depends only on the results, whose format is Report in bench/internal/harness.
+It replaces the marked regions of docs/performance.md and README.md, and draws their charts. The
+output depends only on the results, whose format is Report in bench/internal/harness.
 """
 
 import argparse
@@ -43,54 +43,51 @@ class Comparison(NamedTuple):
     baseline: str
 
 
-def on_hosts(task):
-    return {
-        "a slow bucket": Comparison("hosts", f"{task}, slow bucket", "direct S3"),
-        "a fast one": Comparison("hosts", f"{task}, fast bucket", "direct S3"),
-        "with two networks": Comparison("hosts", f"{task}, two networks", "direct S3"),
-    }
-
-
-def against(section, task, *baselines):
-    return {baseline: Comparison(section, task, baseline) for baseline in baselines}
-
-
-HEADLINE = {  # the rows of the README's table, and the label of each comparison in them
-    "First epoch": on_hosts("First epoch"),
-    "Later epoch": on_hosts("Later epoch"),
-    "First epoch with `local=True`": on_hosts("First epoch with local=True"),
-    "Later epoch with `local=True`": on_hosts("Later epoch with local=True"),
-    "Save a checkpoint": on_hosts("Save"),
-    "Save it and wait for the bucket": on_hosts("Save and flush"),
-    "Shuffled epoch of cached tar files": against(
-        "loader",
-        "Cached epoch, many samples per file",
-        "LitData",
-        "MosaicML Streaming",
-        "WebDataset",
+HEADLINE = {  # what the README shows, by its label
+    "Get 1 KiB through shared memory": Comparison(
+        "store", "Get, shared memory, 1 caller", "memcached"
     ),
-    "A new job's first epoch of tar files": {
-        "s3torchconnector if cold": Comparison(
-            "loader", "New job, cold, many samples per file", "s3torchconnector"
-        ),
-        "if cached": Comparison(
-            "loader", "New job, cached, many samples per file", "s3torchconnector"
-        ),
-    },
-    "Cached small files through a mount": against(
-        "mount", "Cached small files, shuffled", "rclone", "JuiceFS"
-    ),
-    "Get 1 KiB": {
-        "memcached if kvd uses shared memory": Comparison(
-            "store", "Get, shared memory, 1 caller", "memcached"
-        ),
-        "if it uses TCP": Comparison("store", "Get, TCP, 16 processes", "memcached"),
-    },
-    "Put 1 KiB durably": {
-        "etcd with one caller": Comparison("store", "Put, 1 caller", "etcd"),
-        "with 256": Comparison("store", "Put, 256 callers", "etcd"),
-    },
+    "Get 1 KiB over TCP": Comparison("store", "Get, TCP, 16 processes", "memcached"),
+    "Put 1 KiB durably, many callers": Comparison("store", "Put, 256 callers", "etcd"),
+    "Later epoch, slow bucket": Comparison("hosts", "Later epoch, slow bucket", "direct S3"),
+    "First epoch, fast bucket": Comparison("hosts", "First epoch, fast bucket", "direct S3"),
 }
+SUMMARY = [  # the bars of the chart in docs/performance.md
+    *(
+        Comparison("hosts", f"{task}, {topology}", "direct S3")
+        for task in (
+            "First epoch",
+            "Later epoch",
+            "First epoch with local=True",
+            "Later epoch with local=True",
+            "Save",
+            "Save and flush",
+        )
+        for topology in ("slow bucket", "fast bucket", "two networks")
+    ),
+    *(
+        Comparison("loader", "Cached epoch, many samples per file", baseline)
+        for baseline in ("LitData", "MosaicML Streaming", "WebDataset")
+    ),
+    Comparison("loader", "New job, cold, many samples per file", "s3torchconnector"),
+    Comparison("loader", "New job, cached, many samples per file", "s3torchconnector"),
+    Comparison("mount", "Cached small files, shuffled", "rclone"),
+    Comparison("mount", "Cached small files, shuffled", "JuiceFS"),
+    Comparison("store", "Get, shared memory, 1 caller", "memcached"),
+    Comparison("store", "Get, TCP, 16 processes", "memcached"),
+    Comparison("store", "Put, 1 caller", "etcd"),
+    Comparison("store", "Put, 256 callers", "etcd"),
+]
+
+
+class Bar(NamedTuple):
+    label: str
+    speedup: float
+    baseline: str
+
+    @property
+    def ratio(self):
+        return f"{number(self.speedup)}{TIMES} {self.baseline}"
 
 
 def tasks_of(report):
@@ -186,31 +183,38 @@ def render_losses(speeds):
     return table(["Benchmark", "Task", "kvd's speed"], rows)
 
 
-def render_headline(speeds):
-    def cell(label, comparison):
-        if comparison not in speeds:
-            return f"{label} not measured"
-        return f"{number(speeds[comparison])}{TIMES} {label}"
+def render_headline(bars, hosts):
+    """Return the README's chart, and the conditions under which the report `hosts` was measured."""
+    description = "; ".join(f"{bar.label}: {bar.ratio}" for bar in bars)
+    cores, settings = hosts["machine"]["cores"], hosts["settings"]
+    return (
+        f"![{description}](docs/performance/headline.svg)\n\n"
+        f"**None of this used RDMA.** All systems and clients shared one machine with {cores} "
+        f"cores.\nThe epochs ran on {settings['hosts']} simulated hosts, "
+        f"with links of {settings['rate']} Mbit/s and an emulated bucket."
+    )
 
-    rows = [(task, ", ".join(map(cell, row, row.values()))) for task, row in HEADLINE.items()]
-    return table(["Task", "kvd's speed"], rows)
 
+def draw_chart(bars, path, *, font_size):
+    """Draw bars that start at 1, on a logarithmic scale.
 
-def draw_chart(speeds, path):
-    """Draw a bar for each comparison. The bars start at 1, on a logarithmic scale."""
-    matplotlib.rcParams.update({"font.size": 9, "svg.hashsalt": "kvd"})  # keeps SVG IDs stable
-    figure = Figure(figsize=(10, 0.8 + 0.29 * len(speeds)), layout="constrained")
+    The background is opaque, so that the chart is also readable on a dark page.
+    """
+    matplotlib.rcParams["font.size"] = font_size
+    matplotlib.rcParams["svg.hashsalt"] = "kvd"  # keeps SVG IDs stable
+    row_inches = font_size / 31
+    figure = Figure(figsize=(10, row_inches * (len(bars) + 3)), layout="constrained")
+    figure.get_layout_engine().set(w_pad=0.15, h_pad=0.15)
     axes = figure.subplots()
     axes.set_xscale("log")
-    values, positions = list(speeds.values()), range(len(speeds))
+    values, positions = [bar.speedup for bar in bars], range(len(bars))
     colors = [SLOWER_COLOR if is_loss(value) else FASTER_COLOR for value in values]
     axes.barh(positions, [value - 1 for value in values], left=1, height=0.6, color=colors)
     axes.axvline(1, color="black", linewidth=0.8)
-    axes.set(xlim=(min(1, *values) / 1.2, max(1, *values) * 1.2), ylim=(len(speeds) - 0.5, -0.5))
-    axes.set(xlabel="kvd's speed relative to the alternative", axisbelow=True)
-    axes.set_yticks(positions, [comparison.task for comparison in speeds])
-    labels = [f"{number(value)}{TIMES} {c.baseline}" for c, value in speeds.items()]
-    axes.secondary_yaxis("right").set_ticks(positions, labels)
+    axes.set(xlim=(min(1, *values) / 1.2, max(1, *values) * 1.2), ylim=(len(bars) - 0.5, -0.5))
+    axes.set(xlabel="kvd's speed relative to the alternative (below 1, kvd loses)", axisbelow=True)
+    axes.set_yticks(positions, [bar.label for bar in bars])
+    axes.secondary_yaxis("right").set_ticks(positions, [bar.ratio for bar in bars])
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.xaxis.set_minor_locator(NullLocator())
     axes.xaxis.set_major_formatter("{x:g}")
@@ -236,18 +240,20 @@ def main():
         paths[new.stem] = new
     reports = {section: json.loads(path.read_text()) for section, path in paths.items()}
     speeds = compare_all(reports)
-    headline = [comparison for row in HEADLINE.values() for comparison in row.values()]
-    for c in headline:
+    for c in *HEADLINE.values(), *SUMMARY:
         if c not in speeds and c.baseline not in OPTIONAL:
             sys.exit(f'{paths[c.section]} lacks "{c.task}" against {c.baseline}; run all scenarios')
 
+    headline = [Bar(label, speeds[c], c.baseline) for label, c in HEADLINE.items()]
+    summary = [Bar(c.task, speeds[c], c.baseline) for c in SUMMARY if c in speeds]
     regions = {section: render_section(section, report) for section, report in reports.items()}
     regions["losses"] = render_losses(speeds)
     if new:
         shutil.copyfile(new, RESULTS / f"{new.stem}.json")
     replace_regions(ROOT / "docs/performance.md", regions)
-    replace_regions(ROOT / "README.md", {"headline": render_headline(speeds)})
-    draw_chart({c: speeds[c] for c in headline if c in speeds}, RESULTS / "summary.svg")
+    replace_regions(ROOT / "README.md", {"headline": render_headline(headline, reports["hosts"])})
+    draw_chart(headline, RESULTS / "headline.svg", font_size=12)
+    draw_chart(summary, RESULTS / "summary.svg", font_size=9)
 
 
 if __name__ == "__main__":

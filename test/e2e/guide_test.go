@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,6 +13,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 )
+
+// readme is the README's path relative to the guides.
+const readme = "../README.md"
 
 // guideBlock returns the code block of a guide that follows the marker <!-- test: NAME -->.
 func guideBlock(t testing.TB, guide, name string) string {
@@ -33,7 +37,8 @@ func (c *cluster) runExample(t testing.TB, dir, name string, args ...string) res
 	return command{bin: "/usr/bin/env", args: args, limit: 2 * waitTimeout, env: env}.run(t)
 }
 
-// TestGuideKvctl runs the guide's kvctl commands, and compares their output with what it shows.
+// TestGuideKvctl runs the kvctl commands of the README and the guide, and compares their output with
+// what those show.
 func TestGuideKvctl(t *testing.T) {
 	c := sharedNodes(t)
 	// Versions depend on the cluster's earlier writes.
@@ -41,7 +46,8 @@ func TestGuideKvctl(t *testing.T) {
 	normalize := func(output string) string {
 		return version.ReplaceAllString(strings.TrimSpace(output), "VERSION")
 	}
-	steps := strings.Split("\n"+guideBlock(t, "using/store.md", "kvctl"), "\n$ ")[1:]
+	session := guideBlock(t, readme, "kvctl") + guideBlock(t, "using/store.md", "kvctl")
+	steps := strings.Split("\n"+session, "\n$ ")[1:]
 	require.NotEmpty(t, steps)
 	for _, step := range steps {
 		line, shown, _ := strings.Cut(step, "\n")
@@ -78,4 +84,41 @@ func TestGuideSDK(t *testing.T) {
 		"go", "run", saveGuideGo(t, dir, "local.go", "sdk-local"), "file://"+data)
 	require.Zero(t, r.code, r.text())
 	require.Equal(t, "a.json: {}\n", r.stdout)
+}
+
+// readmeProgram is the program around the README's lines of Go.
+const readmeProgram = `package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func main() {
+	ctx := context.Background()
+	cfg, err := client.FromEnv(client.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	c, err := client.Dial(ctx, cfg)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+%s}
+`
+
+func TestReadmeSDK(t *testing.T) {
+	c := sharedNodes(t)
+	root, err := filepath.Abs(moduleRoot)
+	require.NoError(t, err)
+	program := filepath.Join(tempDir(t), "main.go")
+	source := fmt.Appendf(nil, readmeProgram, guideBlock(t, readme, "sdk"))
+	require.NoError(t, os.WriteFile(program, source, 0o600))
+	r := c.runExample(t, root, "go", "run", program)
+	require.Zero(t, r.code, r.text())
+	require.Equal(t, "hello\n", r.stdout)
 }
