@@ -161,7 +161,8 @@ func diagnoseReads(ns *namespaceView) (found []finding) {
 		return []finding{newFinding(health.Unavailable, "origin_failing",
 			name+" is getting errors from "+ns.describeOrigin(),
 			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")}
-	case ns.originBlocked >= blockedOrigin:
+	case ns.originBlocked >= blockedOrigin && ns.Rates[flowOrigin] == 0:
+		// A request's age includes its wait behind others, so an origin that delivers is only slow.
 		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on "+ns.describeOrigin(),
 			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.",
 				ns.originBlocked))}

@@ -173,6 +173,18 @@ func TestDiagnose(t *testing.T) {
 	}
 }
 
+func TestDiagnoseTellsSlowOriginFromBlockedOne(t *testing.T) {
+	waiting := &rankView{LoopMeasured: true, LoopWait: 0.8, Wait: 0.8}
+	ns := &namespaceView{
+		Rates:         map[flow]float64{flowOneSided: 1, flowOrigin: 1},
+		originBlocked: 2 * blockedOrigin,
+		jobs:          []*jobView{{ranks: []*rankView{waiting}}},
+	}
+	require.Equal(t, "origin_bound", diagnoseReads(ns)[0].Code)
+	ns.Rates[flowOrigin] = 0
+	require.Equal(t, "origin_blocked", diagnoseReads(ns)[0].Code)
+}
+
 func TestDiagnoseRoundsRatesUp(t *testing.T) {
 	for _, f := range []flow{flowOneSided, flowWritten} {
 		require.Contains(t, describeTraffic(&namespaceView{Rates: map[flow]float64{f: 0.4}})[0].Title, "at 1 B/s")

@@ -110,7 +110,7 @@ def test_page_agrees_with_the_loop(watched, bucket):
     job.train_until("Job resnet is waiting for origin s3://bucket")
 
     def is_blocked():
-        # Two seconds later, the cluster's finding about the origin takes the first place.
+        # Once the rate of reads is zero, the finding about the origin takes the first place.
         return any("is blocked on origin" in found["title"] for found in job.page()["findings"])
 
     bucket.set_faults(Failure="stall")
