@@ -1,6 +1,7 @@
 package shm
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -49,15 +50,9 @@ var _ rdma.Provider = (*Provider)(nil)
 func (p *Provider) Name() string { return "shm" }
 
 func (p Provider) withDefaults() Provider {
-	if p.AcceptTimeout == 0 {
-		p.AcceptTimeout = 10 * time.Second
-	}
-	if p.HandshakeTimeout == 0 {
-		p.HandshakeTimeout = 5 * time.Second
-	}
-	if p.MaxConnections == 0 {
-		p.MaxConnections = 4096
-	}
+	p.AcceptTimeout = cmp.Or(p.AcceptTimeout, 10*time.Second)
+	p.HandshakeTimeout = cmp.Or(p.HandshakeTimeout, 5*time.Second)
+	p.MaxConnections = cmp.Or(p.MaxConnections, 4096)
 	return p
 }
 

@@ -1,6 +1,7 @@
 package tcp
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -36,7 +37,8 @@ func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error)
 	if p.ClientTLS != nil {
 		p.ClientTLS = hardened(p.ClientTLS)
 	}
-	in := &initiator{p: p.withDefaults(), timeout: cfg.ConnectTimeout, log: orDiscard(cfg.Logger).With("transport", "tcp")}
+	log := cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	in := &initiator{p: p.withDefaults(), timeout: cfg.ConnectTimeout, log: log.With("transport", "tcp")}
 	if in.timeout <= 0 {
 		in.timeout = defaultConnectTimeout
 	}

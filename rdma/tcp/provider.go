@@ -1,11 +1,11 @@
 package tcp
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math"
 	"net"
 	"time"
@@ -58,20 +58,13 @@ var _ rdma.Provider = Provider{}
 func (p Provider) Name() string { return "tcp" }
 
 func (p Provider) withDefaults() Provider {
-	setDefault(&p.ListenAddr, "127.0.0.1:0")
-	setDefault(&p.MaxConnections, 16384)
-	setDefault(&p.MaxReadBytes, 16<<20)
-	setDefault(&p.MaxInFlight, 16384)
-	setDefault(&p.AcceptTimeout, 10*time.Second)
-	setDefault(&p.HandshakeTimeout, 5*time.Second)
+	p.ListenAddr = cmp.Or(p.ListenAddr, "127.0.0.1:0")
+	p.MaxConnections = cmp.Or(p.MaxConnections, 16384)
+	p.MaxReadBytes = cmp.Or(p.MaxReadBytes, 16<<20)
+	p.MaxInFlight = cmp.Or(p.MaxInFlight, 16384)
+	p.AcceptTimeout = cmp.Or(p.AcceptTimeout, 10*time.Second)
+	p.HandshakeTimeout = cmp.Or(p.HandshakeTimeout, 5*time.Second)
 	return p
-}
-
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 // Validate returns an error if the settings are invalid.
@@ -122,10 +115,3 @@ const deadPeerTimeout = 30 * time.Second
 // keepAlive probes rarely, because a node has thousands of idle connections. Those of a dead host end
 // sooner, with the sessions that they belong to.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 2 * time.Minute, Interval: 10 * time.Second, Count: 3}
-
-func orDiscard(l *slog.Logger) *slog.Logger {
-	if l == nil {
-		return slog.New(slog.DiscardHandler)
-	}
-	return l
-}

@@ -1,6 +1,7 @@
 package tcp
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -69,7 +70,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	t := &target{
 		p:          p,
 		node:       cfg,
-		log:        orDiscard(cfg.Logger),
+		log:        cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler)),
 		ln:         ln,
 		addrs:      addrs,
 		handshakes: connlimit.NewSet(maxHandshakes),

@@ -1,6 +1,7 @@
 package verbs
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -59,7 +60,8 @@ var (
 // NewInitiator implements rdma.Provider. It returns ErrUnsupported if no device opens, and
 // ErrSettings if no port could ever be used.
 func (p Provider) NewInitiator(cfg rdma.InitiatorConfig) (rdma.Initiator, error) {
-	in := &initiator{p: p.withDefaults(), log: orDiscard(cfg.Logger), timeout: cfg.ConnectTimeout}
+	log := cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	in := &initiator{p: p.withDefaults(), log: log, timeout: cfg.ConnectTimeout}
 	if in.timeout <= 0 {
 		in.timeout = defaultConnectTimeout
 	}

@@ -1,9 +1,9 @@
 package verbs
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net/netip"
 	"path"
 	"strings"
@@ -100,20 +100,13 @@ var _ rdma.Provider = Provider{}
 func (p Provider) Name() string { return "verbs" }
 
 func (p Provider) withDefaults() Provider {
-	setDefault(&p.Retry, 6)
-	setDefault(&p.MaxQueuePairs, 16384)
-	setDefault(&p.SpinTime, 200*time.Microsecond)
-	setDefault(&p.ReadTimeout, 2*time.Second)
-	setDefault(&p.AcceptTimeout, 10*time.Second)
-	setDefault(&p.RescanInterval, time.Second)
+	p.Retry = cmp.Or(p.Retry, 6)
+	p.MaxQueuePairs = cmp.Or(p.MaxQueuePairs, 16384)
+	p.SpinTime = cmp.Or(p.SpinTime, 200*time.Microsecond)
+	p.ReadTimeout = cmp.Or(p.ReadTimeout, 2*time.Second)
+	p.AcceptTimeout = cmp.Or(p.AcceptTimeout, 10*time.Second)
+	p.RescanInterval = cmp.Or(p.RescanInterval, time.Second)
 	return p
-}
-
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 // fabric returns the settings that a target passes to its clients. p must be valid.
@@ -128,9 +121,9 @@ func (p Provider) fabric() fabric {
 func (f fabric) forLink(link ibv.LinkLayer) fabric {
 	if link == ibv.LinkInfiniBand {
 		f.trafficClass = 0
-		setDefault(&f.timeout, infiniBandTimeout)
+		f.timeout = cmp.Or(f.timeout, infiniBandTimeout)
 	}
-	setDefault(&f.timeout, ethernetTimeout)
+	f.timeout = cmp.Or(f.timeout, ethernetTimeout)
 	return f
 }
 
@@ -248,13 +241,6 @@ func (p Provider) listsByName(device string) bool {
 		}
 	}
 	return false
-}
-
-func orDiscard(l *slog.Logger) *slog.Logger {
-	if l == nil {
-		return slog.New(slog.DiscardHandler)
-	}
-	return l
 }
 
 func unsupported(err error) error { return fmt.Errorf("%w: verbs: %w", rdma.ErrUnsupported, err) }

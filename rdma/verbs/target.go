@@ -53,7 +53,7 @@ var (
 // NewTarget implements rdma.Provider. It returns ErrUnsupported if no device opens, and ErrSettings
 // if no port could ever be used.
 func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
-	t := &target{p: p.withDefaults(), cfg: cfg, log: orDiscard(cfg.Logger)}
+	t := &target{p: p.withDefaults(), cfg: cfg, log: cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))}
 	t.topo.nics = make(map[*nic]*targetNIC)
 	t.mu.domains = make(map[*domain]struct{})
 	var err error

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
