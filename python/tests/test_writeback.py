@@ -149,6 +149,26 @@ def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, ori
     runs.flush()
 
 
+def test_new_clients_find_a_namespace_that_open_ones_have_missed(cluster, write, origin, key):
+    write({"data": b"sample", "runs/latest": b"100", "runs/taken/file": b"theirs"})
+    url = f"file://{origin}/{key}"
+    earlier = fsspec.filesystem("kvd", skip_instance_cache=True)
+    assert earlier.cat_file(f"{url}/data") == b"sample"
+    with kvd.Client(url), kvd.Client(f"{url}/runs"):
+        cluster.kvctl("namespace", "create", f"n{key}", f"--origin={url}/runs", "--writable")
+        with kvd.Client(f"n{key}") as runs:
+            runs.put("taken", b"blocks the uploads")
+            runs.put("latest", b"200")
+        with kvd.Client(f"{url}/runs") as client:
+            assert client.get("latest") == b"200"
+        earlier.invalidate_cache()
+        for fs in fsspec.filesystem("kvd", skip_instance_cache=True), earlier:
+            assert fs.cat_file(f"{url}/data") == b"sample"
+            assert fs.cat_file(f"{url}/runs/latest") == b"200"
+    cluster.kvctl("-n", f"n{key}", "resolve", "taken", "--discard")
+    cluster.kvctl("-n", f"n{key}", "flush")
+
+
 def test_fsspec_transaction_uploads_in_order(cluster, runs, write, origin, key):
     write({"data/file": b"blocks the upload of data"})
     fs = fsspec.filesystem("kvd", skip_instance_cache=True)

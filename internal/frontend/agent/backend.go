@@ -84,7 +84,7 @@ func (s settings) config(name string, log *slog.Logger) (_ core.Config, err erro
 	return cfg, err
 }
 
-// backend is an SDK client shared by all connections with the same settings.
+// backend is an SDK client shared by connections with the same settings.
 type backend struct {
 	id       string // random; reveals when a Python client reconnects to a different backend
 	settings settings
@@ -95,17 +95,14 @@ type backend struct {
 	meters   *meterSet
 	files    revisionFiles
 
-	cancel context.CancelFunc // cancels the dial and ends the reports
+	cancel context.CancelFunc // ends the reports
 	done   chan struct{}      // closed once the reports have ended
-	ready  chan struct{}      // closed once client or err is set
+	key    settings           // the settings, with the timeline that the client has got
 	client *core.Client
 	node   localcache.Backend // nil if the client has a cluster
-	ended  context.Context    // set with client; see lost
-	err    error
+	ended  context.Context    // see lost
 
-	// Guarded by backendSet.mu.
-	refs int      // number of connections using this backend
-	key  settings // those of the connections that may share it
+	refs int // number of connections using this backend; guarded by backendSet.mu
 }
 
 // backendSet holds the backends in use. The zero value is an empty set.
@@ -114,79 +111,45 @@ type backendSet struct {
 	backends []*backend
 }
 
-// acquire returns a connected backend, which the caller must release. Callers with equal settings
-// share a backend. A new backend identifies itself to the nodes by the given name.
-func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*backend, error) {
-	set.mu.Lock()
-	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.key == s && !b.lost() })
-	if i < 0 {
-		i = len(set.backends)
-		set.backends = append(set.backends, startBackend(s, name))
-	}
-	b := set.backends[i]
-	b.refs++
-	set.mu.Unlock()
-
-	var err error
-	select {
-	case <-b.ready:
-		err = b.err
-	case <-ctx.Done():
-		err = ctx.Err()
-	}
-	if err != nil {
-		set.release(b)
-		return nil, err
-	}
-	if s.Timeline == b.client.Timeline() {
+// acquire returns a backend, which the caller must release. The id is that of the backend that the caller's
+// Python client has used so far, if any. A new backend identifies itself to the nodes by the given name.
+//
+// A new Python client must not inherit what the cluster has told an earlier one. That one's timeline may be
+// fenced, and other namespaces may since have begun to serve its name, its URL or directories under that. So
+// acquire dials, and shares an older backend only if that has got the same answers.
+func (set *backendSet) acquire(ctx context.Context, s settings, name, id string) (*backend, error) {
+	isOwn := func(b *backend) bool { return b.id == id && b.key == s }
+	if b := set.share(isOwn, nil); b != nil {
 		return b, nil
 	}
-	// A new Python client of a writable namespace must not inherit the timeline of an earlier one, which
-	// may be fenced. Its backend is therefore filed under the timeline that it got, where no new client
-	// finds it, and yields to an older backend with the same one.
-	s.Timeline = b.client.Timeline()
-	set.mu.Lock()
-	b.key = s
-	set.mu.Unlock()
-	defer set.release(b)
-	return set.acquire(ctx, s, name)
+	dialed, err := dialBackend(ctx, s, name)
+	if err != nil {
+		return nil, err
+	}
+	isEqual := func(b *backend) bool { return b.key == dialed.key && b.client.SameLocation(dialed.client) }
+	b := set.share(isEqual, dialed)
+	if b != dialed {
+		dialed.close()
+	}
+	return b, nil
 }
 
-// startBackend connects to the cluster in the background, so that the attempt can continue if the
-// Python client that requested it disconnects.
-func startBackend(s settings, name string) *backend {
-	ctx, cancel := context.WithCancel(context.Background())
-	b := &backend{
-		id:       rand.Text(),
-		settings: s,
-		key:      s,
-		logs:     make(logQueue, maxQueuedLogs),
-		meters:   newMeterSet(monotonic),
-		cancel:   cancel,
-		ready:    make(chan struct{}),
-		done:     make(chan struct{}),
+// share adds a reference to a backend that matches and is not lost. If there is none, it adds fallback to the
+// set and returns that, which may be nil.
+func (set *backendSet) share(matches func(*backend) bool, fallback *backend) *backend {
+	set.mu.Lock()
+	defer set.mu.Unlock()
+	for _, b := range set.backends {
+		if !b.lost() && matches(b) {
+			b.refs++
+			return b
+		}
 	}
-	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
-	go func() {
-		defer close(b.done)
-		if s.Local {
-			b.client, b.node, b.err = s.dialLocal(ctx, name, b.log)
-		} else {
-			b.client, b.err = s.dial(ctx, name, b.log)
-		}
-		switch {
-		case b.err != nil:
-		case s.Local:
-			b.ended = b.node.Lost()
-		default:
-			b.ended = b.client.WatchGrants().Ended
-		}
-		close(b.ready)
-		if b.err == nil {
-			b.meters.runReports(ctx, b.client)
-		}
-	}()
-	return b
+	if fallback != nil {
+		fallback.refs++
+		set.backends = append(set.backends, fallback)
+	}
+	return fallback
 }
 
 func (set *backendSet) release(b *backend) {
@@ -198,11 +161,47 @@ func (set *backendSet) release(b *backend) {
 	}
 	set.backends = slices.DeleteFunc(set.backends, func(other *backend) bool { return other == b })
 	set.mu.Unlock()
+	b.close()
+}
+
+// dialBackend connects to the cluster or the local cache. The context bounds only the attempt.
+func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err error) {
+	b := &backend{
+		id:       rand.Text(),
+		settings: s,
+		key:      s,
+		logs:     make(logQueue, maxQueuedLogs),
+		meters:   newMeterSet(monotonic),
+		done:     make(chan struct{}),
+	}
+	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
+	if s.Local {
+		b.client, b.node, err = s.dialLocal(ctx, name, b.log)
+	} else {
+		b.client, err = s.dial(ctx, name, b.log)
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case s.Local:
+		b.ended = b.node.Lost()
+	default:
+		b.ended = b.client.WatchGrants().Ended
+	}
+	b.key.Timeline = b.client.Timeline()
+	lifetime, cancel := context.WithCancel(context.Background())
+	b.cancel = cancel
+	go func() {
+		defer close(b.done)
+		b.meters.runReports(lifetime, b.client)
+	}()
+	return b, nil
+}
+
+func (b *backend) close() {
 	b.cancel()
 	<-b.done
-	if b.client != nil {
-		_ = b.client.Close() // there is no caller left to report an error to
-	}
+	_ = b.client.Close() // there is no caller left to report an error to
 	if b.node != nil {
 		b.node.Close()
 	}

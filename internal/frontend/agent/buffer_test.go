@@ -23,7 +23,7 @@ func TestRegisteredBufferHasHugePages(t *testing.T) {
 		host.Reset(fakeverbs.Rails(1)...)
 		var backends backendSet
 		s := settings{Endpoints: startNode(t), Namespace: "default", Timeout: testutil.WaitTimeout}
-		owner, err := backends.acquire(t.Context(), s, "test")
+		owner, err := backends.acquire(t.Context(), s, "test", "")
 		require.NoError(t, err)
 		defer backends.release(owner)
 

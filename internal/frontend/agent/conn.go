@@ -240,11 +240,12 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		Settings settings
 		Name     string
 		Owner    string // identifies the Python client and its process
+		Backend  string // the ID from the Python client's previous hello, if any
 	}
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	if c.backend, err = c.backends.acquire(ctx, args.Settings, args.Name); err != nil {
+	if c.backend, err = c.backends.acquire(ctx, args.Settings, args.Name, args.Backend); err != nil {
 		return err
 	}
 	c.client = c.backend.client

@@ -41,10 +41,10 @@ func FuzzRequests(f *testing.F) {
 	var revision string
 	for isCache, namespace := range map[bool]string{false: "default", true: "cache"} {
 		s := settings{Endpoints: endpoint, Namespace: namespace, Timeout: testutil.WaitTimeout}
-		b, err := backends.acquire(f.Context(), s, "fuzz") // keeps the backend between connections
+		b, err := backends.acquire(f.Context(), s, "fuzz", "") // keeps the backend between connections
 		require.NoError(f, err)
 		f.Cleanup(func() { backends.release(b) })
-		args, err := json.Marshal(map[string]any{"protocol": compat.Agent.Max, "settings": s})
+		args, err := json.Marshal(map[string]any{"protocol": compat.Agent.Max, "settings": s, "backend": b.id})
 		require.NoError(f, err)
 		hellos[isCache] = encodeRequest(opHello, "", string(args))
 		if isCache {
@@ -162,4 +162,40 @@ func startNode(t testing.TB) string {
 	_, err = operator.CreateNamespace(t.Context(), admin.NamespaceSpec{Name: "cache", Origin: "file://" + dir})
 	require.NoError(t, err)
 	return node.Address()
+}
+
+// A new Python client shares a backend only while the cluster would tell it what it has told that backend.
+func TestNewClientInheritsNoLocation(t *testing.T) {
+	ctx, endpoint := t.Context(), startNode(t)
+	operator, err := admin.Dial(kvd.Config{Endpoints: []string{endpoint}, CallTimeout: testutil.WaitTimeout})
+	require.NoError(t, err)
+	defer operator.Close()
+	var backends backendSet
+	acquire := func(namespace, id string) *backend {
+		s := settings{Endpoints: endpoint, Namespace: namespace, Timeout: testutil.WaitTimeout}
+		b, err := backends.acquire(ctx, s, "test", id)
+		require.NoError(t, err)
+		t.Cleanup(func() { backends.release(b) })
+		return b
+	}
+	create := func(spec admin.NamespaceSpec) {
+		_, err := operator.CreateNamespace(ctx, spec)
+		require.NoError(t, err)
+	}
+	outerURL := acquire("cache", "").client.Origin()
+	innerURL := outerURL + "d/"
+	outer, inner := acquire(outerURL, ""), acquire(innerURL, "")
+	require.Same(t, outer, acquire(outerURL, ""))
+
+	create(admin.NamespaceSpec{Name: "inner", Origin: innerURL})
+	require.Equal(t, []string{innerURL}, acquire(outerURL, "").client.NestedURLs())
+	require.Equal(t, "inner", acquire(innerURL, "").client.Namespace())
+	require.Same(t, inner, acquire(innerURL, inner.id), "an open client keeps its backend")
+
+	create(admin.NamespaceSpec{Name: "reused"})
+	acquire("reused", "")
+	require.NoError(t, operator.DropNamespace(ctx, "reused"))
+	create(admin.NamespaceSpec{Name: "reused"})
+	_, err = acquire("reused", "").client.Put(ctx, []byte("key"), nil)
+	require.NoError(t, err)
 }

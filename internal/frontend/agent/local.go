@@ -35,11 +35,4 @@ func (s settings) dialLocal(
 
 // lost reports whether the backend's node is gone for good, or its token needs another namespace. Its connections
 // then end, and Python's clients connect to a new backend, as they do if the agent exits.
-func (b *backend) lost() bool {
-	select {
-	case <-b.ready:
-		return b.err == nil && b.ended.Err() != nil
-	default:
-		return false
-	}
-}
+func (b *backend) lost() bool { return b.ended.Err() != nil }

@@ -80,3 +80,11 @@ func hasNoKey(it kvd.Item) bool { return len(it.Key) == 0 }
 // namespace may begin to serve its token's URLs. Only a Client of such a directory sees the dirty changes there.
 // The caller must not modify the result.
 func (c *Client) NestedURLs() []string { return c.objects.Info().NestedURLs }
+
+// SameLocation reports whether two Clients were opened in one namespace of one cluster, and have the same
+// [Client.Prefix] and [Client.NestedURLs].
+func (c *Client) SameLocation(other *Client) bool {
+	a, b := c.objects.Info(), other.objects.Info()
+	sameNamespace := c.ClusterID() == other.ClusterID() && a.ID == b.ID
+	return sameNamespace && a.Prefix == b.Prefix && slices.Equal(a.NestedURLs, b.NestedURLs)
+}

@@ -461,6 +461,7 @@ class Pool:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
         hello = {"protocol": AGENT_PROTOCOL, "settings": self._settings, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"
+        hello["backend"] = self._backend
         connection = Connection(self.timeout_ns, self._environment)
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)
