@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -53,19 +54,23 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 // then fail with [ErrFenced], and so do the Readers, Listings and views that it has returned before.
 //
 // With a URL and no endpoints, Dial uses no cluster. The program must then import
-// [github.com/kvd-io/kvd/client/local].
+// [github.com/kvd-io/kvd/client/local]. A token, TLS, a cluster ID or RequireRDMA without endpoints is [ErrInvalid].
 //
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied] and [ErrNoRDMA].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
-	if len(cfg.Endpoints) > 0 || !core.IsURL(cfg.Namespace) {
-		return newClient(core.Dial(ctx, core.Config{Config: cfg}))
+	const remedy = "set Config.Endpoints, which FromEnv takes from KVD_ENDPOINTS"
+	full := core.Config{Config: cfg}
+	switch {
+	case len(cfg.Endpoints) > 0:
+		return newClient(core.Dial(ctx, full))
+	case full.NamesCluster() || !core.IsURL(cfg.Namespace):
+		return nil, fmt.Errorf("dial: %w; %s", kvd.ErrNoCluster, remedy)
+	case core.DialLocal == nil:
+		return nil, fmt.Errorf(`dial: %w; %s, or import _ "github.com/kvd-io/kvd/client/local" to use the URL without one`,
+			kvd.ErrNoCluster, remedy)
 	}
-	if core.DialLocal == nil {
-		return nil, fmt.Errorf("dial: %w: no endpoints; set Config.Endpoints or KVD_ENDPOINTS, "+
-			`or import _ "github.com/kvd-io/kvd/client/local" to use the URL without a cluster`, ErrInvalid)
-	}
-	c, release, err := core.DialLocal(ctx, core.Config{Config: cfg})
+	c, release, err := core.DialLocal(ctx, full)
 	if err != nil {
 		return nil, fmt.Errorf("dial: %w", err)
 	}

@@ -99,8 +99,7 @@ type Config struct {
 
 // FromEnv fills the unset fields of cfg from environment variables:
 //
-//   - KVD_ENDPOINTS is a comma-separated list of endpoints. The default is 127.0.0.1:7400, where
-//     "kvd dev" listens. If cfg.Namespace is a URL, there is no default, so that [Dial] uses no cluster.
+//   - KVD_ENDPOINTS is a comma-separated list of endpoints, as "kvd dev" prints it. There is no default.
 //   - KVD_TOKEN or KVD_TOKEN_FILE provides the token.
 //   - KVD_CA, KVD_CERT, KVD_KEY and KVD_SERVER_NAME enable TLS; see [TLSFiles].
 //   - KVD_TLS=1 enables TLS with the system's root certificates.

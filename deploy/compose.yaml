@@ -11,6 +11,7 @@ x-node: &node
   environment:
     KVD_JOIN: kvd1,kvd2,kvd3
     KVD_BOOTSTRAP_EXPECT: "3"
+    KVD_ENDPOINTS: 127.0.0.1:7400 # for kvctl
     # Containers that run as one of these users and mount shm:/run/kvd read over shared memory.
     KVD_SHM_UIDS: 7400,1000
     # To cache a bucket, set both. Every container on this network and every user of this host can then

@@ -57,6 +57,8 @@ var (
 
 // The finer distinctions that only kvd's own programs make.
 var (
+	// ErrNoCluster means that an operation needs a cluster, but the client has no endpoints. It wraps ErrInvalid.
+	ErrNoCluster = fmt.Errorf("%w: no cluster is configured", ErrInvalid)
 	// ErrNodeCertificate means that a node's certificate is expired, untrusted or for another host. It wraps
 	// ErrUnavailable.
 	ErrNodeCertificate = fmt.Errorf("%w", ErrUnavailable)

@@ -34,11 +34,7 @@ import (
 func init() { core.DialLocal = dial }
 
 func dial(ctx context.Context, cfg core.Config) (c *core.Client, release func(), err error) {
-	cfg = cfg.WithDefaults()
-	// What FromEnv has found for a cluster does not apply to the user's own cache.
-	cfg.Token, cfg.TokenFile = "", ""
-	cfg.TLS, cfg.RequireTLS = nil, false
-	c, backend, err := localcache.Dial(ctx, cfg)
+	c, backend, err := localcache.Dial(ctx, cfg.WithDefaults())
 	if err != nil {
 		return nil, nil, err
 	}

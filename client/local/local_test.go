@@ -25,7 +25,6 @@ func TestMain(m *testing.M) {
 
 func TestWriterNeedsNoProgram(t *testing.T) {
 	ctx, dir := t.Context(), t.TempDir()
-	t.Setenv("KVD_TOKEN_FILE", filepath.Join(dir, "of a cluster"))
 	cfg, err := client.FromEnv(client.Config{Namespace: "file://" + dir, Writable: true})
 	require.NoError(t, err)
 	c, err := client.Dial(ctx, cfg)
@@ -61,4 +60,21 @@ func TestReaderNamesTheMissingProgram(t *testing.T) {
 	_, err := client.Dial(t.Context(), client.Config{Namespace: "file://" + t.TempDir()})
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.ErrorContains(t, err, "install it")
+}
+
+// Whoever has a cluster's settings expects its queued writes, which the bucket lacks.
+func TestSettingsOfAClusterRuleOutTheLocalCache(t *testing.T) {
+	for name, cfg := range map[string]client.Config{
+		"token":        {Token: "t"},
+		"token file":   {TokenFile: "f"},
+		"TLS":          {RequireTLS: true},
+		"cluster ID":   {ClusterID: "c"},
+		"require RDMA": {RequireRDMA: true},
+	} {
+		cfg.Namespace = "file://" + t.TempDir()
+		cfg.Writable = true
+		_, err := client.Dial(t.Context(), cfg)
+		require.ErrorIs(t, err, client.ErrInvalid, name)
+		require.ErrorContains(t, err, "Config.Endpoints", name)
+	}
 }

@@ -19,6 +19,8 @@ var (
 	writeCommands = []string{"put", "del", "cp", "mv", "load"}
 	// sourceCommands are those of writeCommands that need an object to exist.
 	sourceCommands = []string{"del", "cp", "mv"}
+	// cacheCommands act on the cache itself, so their user is told if that is the local one.
+	cacheCommands = []string{"warm", "evict", "tag"}
 	// uploadCommands act on changes that the origin lacks, which only a cluster has. They never run locally, where
 	// they would succeed in a shell that merely lacks KVD_ENDPOINTS.
 	uploadCommands = []string{"flush", "resolve"}
@@ -51,6 +53,9 @@ func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, 
 }
 
 func (s *settings) openCache(ctx context.Context) (*localcache.Handle, error) {
+	if slices.Contains(cacheCommands, s.command.Name()) {
+		fmt.Fprintln(s.command.ErrOrStderr(), localcache.Notice)
+	}
 	return localcache.Open(ctx, s.namespace, localOptions())
 }
 

@@ -165,8 +165,8 @@ func newRootWith(s *settings) *cobra.Command {
 		Use:   "kvctl",
 		Short: "Read, write and inspect a kvd cluster",
 		Long: `kvctl caches datasets, reads and writes keys, and administers a kvd cluster. It discovers all nodes
-from any one endpoint. Without a cluster, the commands that are given a URL use the local cache; see kvd status.
-To mount data or to run a node, use kvd.
+from any one in --endpoints or KVD_ENDPOINTS. Without those, the commands that are given a URL use the
+local cache, and the others fail; see kvd status. To mount data or to run a node, use kvd.
 
 Name data by its URL, such as s3://bucket/prefix, in which % and # stand for themselves. With -n URL or
 -n NAME, arguments are instead keys, relative to that URL or namespace.
@@ -398,7 +398,7 @@ func (s *settings) withStreamingClient(ctx context.Context, f func(context.Conte
 		return s.withLocalClient(ctx, f)
 	}
 	c, err := core.Dial(ctx, s.config())
-	if errors.Is(err, kvd.ErrUnavailable) && s.actsOnUploads() {
+	if errors.Is(err, kvd.ErrNoCluster) && s.actsOnUploads() {
 		return fmt.Errorf("%s needs the cluster that took the writes; writes without one are in the bucket already: %w",
 			s.command.Name(), err)
 	}

@@ -39,8 +39,8 @@ func (s *settings) withURLs(translate translation, cmd *cobra.Command) *cobra.Co
 		}
 		err = run(cmd, keys)
 		mayLackScheme := s.namespace == defaultNamespace && len(args) > 0 && strings.Contains(args[0], "/")
-		noCluster := !s.connected && errors.Is(err, kvd.ErrUnavailable) && !errors.Is(err, kvd.ErrNoRDMA)
-		if mayLackScheme && noCluster && cmd.Name() != "load" {
+		unreachable := !s.connected && errors.Is(err, kvd.ErrUnavailable) && !errors.Is(err, kvd.ErrNoRDMA)
+		if mayLackScheme && (unreachable || errors.Is(err, kvd.ErrNoCluster)) && cmd.Name() != "load" {
 			return fmt.Errorf("%w\nif %q is in a bucket, it lacks a scheme, as in s3://bucket/prefix", err, args[0])
 		}
 		return err

@@ -35,7 +35,7 @@ func start(t *testing.T, args ...string) (string, error) {
 	ctx, cancel := context.WithCancel(t.Context())
 	r, w := io.Pipe()
 	root := newRoot()
-	root.SetArgs(args)
+	root.SetArgs(append([]string{"--endpoints=127.0.0.1:1"}, args...))
 	root.SetOut(w)
 	done := make(chan struct{})
 	go func() {

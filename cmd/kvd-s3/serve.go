@@ -96,6 +96,9 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	if err != nil {
 		return err
 	}
+	if len(cfg.Client.Endpoints) == 0 {
+		return cliflags.WithRemedy(kvd.ErrNoCluster, "")
+	}
 	listener, url, err := s.openListener(cfg.Keyring)
 	if err != nil {
 		return err

@@ -25,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/origin"
 )
 
-// defaultDevPort is the port of the endpoint that clients use if they are given none.
+// defaultDevPort is the default of kvd start too.
 const defaultDevPort = 7400
 
 // devStartTimeout is how long the nodes may take to start.
@@ -54,8 +54,7 @@ func newDev() *cobra.Command {
 		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The data is kept in --dir, so
 the same command starts the same cluster again.
 
-It prints a line that exports KVD_ENDPOINTS. URLs use the cluster only where that is set. Plain keys
-and operator commands also reach it on the default port, 7400.
+It prints a line that exports KVD_ENDPOINTS. Programs use the cluster only where that is set.
 
 The cluster reaches every bucket and directory that you can, and so accepts only your own programs.
 With --store, --hosts or --insecure, it reaches only the given stores.

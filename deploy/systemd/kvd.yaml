@@ -1,5 +1,5 @@
 # Every flag of `kvd start --help` is a setting here. Without changes, this file runs a single node
-# that accepts only local clients.
+# that accepts only local clients, which need KVD_ENDPOINTS=127.0.0.1:7400.
 data-dir: /var/lib/kvd
 shm-dir: /run/kvd
 

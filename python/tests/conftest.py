@@ -4,7 +4,7 @@ import uuid
 import pytest
 
 import kvd
-from cluster import dev_cluster, eventually, free_port, s3_server
+from cluster import dev_cluster, eventually, s3_server
 
 
 @pytest.fixture(scope="session")
@@ -66,7 +66,6 @@ def cluster(origin, s3_origin, writable_s3):
 @pytest.fixture
 def no_cluster(monkeypatch, tmp_path):
     monkeypatch.delenv("KVD_ENDPOINTS")
-    monkeypatch.setattr("kvd._client._DEFAULT_ENDPOINT", f"127.0.0.1:{free_port()}")
     monkeypatch.setenv("KVD_CACHE_DIR", str(tmp_path / "scratch"))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     yield

@@ -56,14 +56,14 @@ def test_unreachable_cluster_is_an_error(origin, monkeypatch):
 
 @pytest.mark.parametrize("demand", [{"token": "t"}, {"cluster_id": "c"}, {"require_rdma": True}])
 def test_settings_of_a_cluster_rule_out_the_local_cache(no_cluster, origin, demand):
-    with pytest.raises(kvd.UnavailableError):
+    with pytest.raises(kvd.InvalidError, match="set KVD_ENDPOINTS"):
         kvd.Client(f"file://{origin}", timeout=1, **demand)
 
 
-def test_only_names_use_the_default_address(cluster, no_cluster, origin, key, write, monkeypatch):
+def test_only_endpoints_select_a_cluster(cluster, no_cluster, origin, key, write):
     write({"config": b""})
-    monkeypatch.setattr("kvd._client._DEFAULT_ENDPOINT", cluster.endpoints.split(",")[0])
-    kvd.Client().close()
+    with pytest.raises(kvd.InvalidError, match="set KVD_ENDPOINTS"):
+        kvd.Client()
     with kvd.Client(f"file://{origin}/{key}") as client:
         assert client.get("config") == b""
     assert f"{origin}/{key}" not in cluster.kvctl("namespace", "list")
@@ -71,6 +71,7 @@ def test_only_names_use_the_default_address(cluster, no_cluster, origin, key, wr
 
 
 def test_writes_wait_for_the_origin(no_cluster, origin, key, write, caplog):
+    caplog.set_level("INFO", logger="kvd")
     write({"config": b"old"})
     directory = origin / key
     with kvd.Client(f"file://{directory}", writable=True) as client:
@@ -312,14 +313,18 @@ def test_each_client_runs_its_own_credential_process(no_cluster, tmp_path, monke
 
 
 def test_job_sees_only_marked_warnings(no_cluster, origin, key, write):
-    write({"a": b"1"})
-    job = (
-        f"import kvd; kvd._client._DEFAULT_ENDPOINT = {kvd._client._DEFAULT_ENDPOINT!r};"
-        f"kvd.Client('file://{origin}/{key}', writable=True).put('b', b'2')"
-    )
-    result = subprocess.run([sys.executable, "-c", job], capture_output=True, text=True, check=True)
-    assert "local cache" in result.stderr
-    assert all(line.startswith("kvd: ") for line in result.stderr.splitlines())
+    """To have no cluster is no reason for one."""
+    write({"a": b"1", "Icon\r": b""})
+    url = f"file://{origin}/{key}"
+
+    def stderr_of(job):
+        command = [sys.executable, "-c", f"import kvd; {job}"]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stderr
+
+    assert stderr_of(f"kvd.Client({url!r}, writable=True).put('b', b'2')") == ""
+    warnings = stderr_of(f"list(kvd.Client({url!r}).list())").splitlines()
+    assert warnings
+    assert all(line.startswith("kvd: ") for line in warnings)
 
 
 def has_exited(pid):

@@ -34,9 +34,11 @@ func TestPackageUnderSystemd(t *testing.T) {
 	sh("bash -n /usr/share/bash-completion/completions/kvctl")
 
 	// systemctl returns only once kvd has reported that it is ready.
-	sh(`echo "shm-uids: [1000]" >>/etc/kvd/kvd.yaml; systemctl enable --now kvd; kvctl put greeting hello`)
+	sh(`echo "shm-uids: [1000]" >>/etc/kvd/kvd.yaml; systemctl enable --now kvd`)
+	const kvctl = "kvctl --endpoints 127.0.0.1:7400 "
+	sh(kvctl + "put greeting hello")
 	sh("systemctl kill --kill-whom=main --signal=KILL kvd")
-	require.Equal(t, "hello", await(t, host.sh("setpriv --reuid=trainer kvctl --transport shm get greeting")...))
+	require.Equal(t, "hello", await(t, host.sh("setpriv --reuid=trainer "+kvctl+"--transport shm get greeting")...))
 
 	pid := sh("systemctl show -P MainPID kvd")
 	sh("dpkg -i /opt/kvd.deb; grep -q ^shm-uids /etc/kvd/kvd.yaml")

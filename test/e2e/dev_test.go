@@ -90,7 +90,7 @@ func TestDevRestartsAfterItIsKilled(t *testing.T) {
 	require.NoError(t, dev.cmd.Process.Kill())
 	require.Error(t, dev.cmd.Wait())
 	testutil.Eventually(t, "the node to exit", func() bool {
-		return strings.Contains(kvctl(t, nil, "--endpoints", endpoint, "get", "k").text(), "kvd dev starts a local cluster")
+		return strings.Contains(kvctl(t, nil, "--endpoints", endpoint, "get", "k").text(), "that the nodes are running")
 	})
 
 	require.Contains(t, startDev(t, append(args, "--store=file://"+tempDir(t))...).hints,
@@ -191,7 +191,7 @@ func TestRestartedClusterKeepsALaterDirectWrite(t *testing.T) {
 	require.NoError(t, dev.cmd.Process.Kill())
 	require.Error(t, dev.cmd.Wait())
 	testutil.Eventually(t, "the node to exit", func() bool {
-		return strings.Contains(throughCluster("get", "latest").text(), "kvd dev starts a local cluster")
+		return strings.Contains(throughCluster("get", "latest").text(), "that the nodes are running")
 	})
 	origin.SetFaults(s3test.Faults{})
 	succeeds(direct("put", "latest", "300"))

@@ -80,8 +80,8 @@ func TestGuideSDK(t *testing.T) {
 
 	data := tempDir(t)
 	require.NoError(t, os.WriteFile(filepath.Join(data, "a.json"), []byte("{}"), 0o600))
-	r = c.runExample(t, root, "env", "KVD_ENDPOINTS=", "KVD_CACHE_DIR="+tempDir(t),
-		"go", "run", saveGuideGo(t, dir, "local.go", "sdk-local"), "file://"+data)
+	r = c.runExample(t, root, "env", "KVD_ENDPOINTS=", "KVD_TOKEN=", "KVD_TOKEN_FILE=", "KVD_CA=",
+		"KVD_CACHE_DIR="+tempDir(t), "go", "run", saveGuideGo(t, dir, "local.go", "sdk-local"), "file://"+data)
 	require.Zero(t, r.code, r.text())
 	require.Equal(t, "a.json: {}\n", r.stdout)
 }

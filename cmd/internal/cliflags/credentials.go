@@ -15,7 +15,7 @@ import (
 
 // EndpointsVar defines --endpoints, which overrides KVD_ENDPOINTS.
 func EndpointsVar(fs *pflag.FlagSet, p *[]string, usage string) {
-	fs.StringSliceVar(p, "endpoints", []string{"127.0.0.1:7400"}, usage)
+	fs.StringSliceVar(p, "endpoints", nil, usage)
 	if e := os.Getenv("KVD_ENDPOINTS"); e != "" {
 		*p = strings.Split(e, ",")
 	}
@@ -64,7 +64,7 @@ func (c *Credentials) Define(fs *pflag.FlagSet) {
 }
 
 // NamesCluster reports whether the --endpoints flag in fs, its variable or c refer to a cluster.
-// Credentials without endpoints are for the node on this host, even while that is down.
+// Credentials without endpoints are a mistake, which must not send a writer around the cluster.
 func NamesCluster(fs *pflag.FlagSet, c *Credentials) bool {
 	return fs.Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" || c.Given()
 }

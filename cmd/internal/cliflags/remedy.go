@@ -15,6 +15,9 @@ func Kvctl(namespace string) string { return "kvctl -n " + shellword.Quote(names
 // that to it where the remedy depends on flags, or on the namespace or URL by which the user has named the data.
 func WithRemedy(err error, namespace string) error {
 	switch {
+	case errors.Is(err, kvd.ErrNoCluster):
+		return fmt.Errorf("%w; set KVD_ENDPOINTS, such as with the export line that kvd dev prints; "+
+			"without a cluster, URLs use the local cache, which kvd status shows", err)
 	case errors.Is(err, kvd.ErrUnauthenticated):
 		return fmt.Errorf(
 			"%w; check --token-file, KVD_TOKEN_FILE or KVD_TOKEN, and the client's certificate if it needs one", err)

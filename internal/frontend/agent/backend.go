@@ -65,7 +65,7 @@ func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*cor
 
 func (s settings) config(name string, log *slog.Logger) (_ core.Config, err error) {
 	cfg := core.Config{Config: kvd.Config{
-		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, Writable: s.Writable,
+		Namespace: s.Namespace, Writable: s.Writable,
 		ClusterID: s.ClusterID,
 		Transport: s.Transport, RequireRDMA: s.RequireRDMA,
 		DialTimeout: s.Timeout, CallTimeout: s.Timeout,
@@ -73,6 +73,9 @@ func (s settings) config(name string, log *slog.Logger) (_ core.Config, err erro
 		RequireTLS: s.RequireTLS, AllowPlaintextReads: s.AllowPlaintextReads,
 		ClientName: name, Logger: log,
 	}}
+	if s.Endpoints != "" {
+		cfg.Endpoints = strings.Split(s.Endpoints, ",")
+	}
 	cfg.Timeline = s.Timeline
 	// fsspec also opens the URLs that it finds in paths, but never as writable.
 	cfg.DerivedURL = !s.Writable

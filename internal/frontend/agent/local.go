@@ -5,15 +5,11 @@ package agent
 import (
 	"context"
 	"log/slog"
-	"sync"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
-
-// localNotice tells a job once that it has no cluster, however many URLs it opens.
-var localNotice sync.Once
 
 func (s settings) dialLocal(
 	ctx context.Context, name string, log *slog.Logger,
@@ -29,7 +25,7 @@ func (s settings) dialLocal(
 	if err != nil {
 		return nil, nil, err
 	}
-	localNotice.Do(func() { log.Warn(localcache.Notice + "; set KVD_ENDPOINTS to use a cluster") })
+	log.Info(localcache.Notice)
 	return c, handle, nil
 }
 

@@ -244,6 +244,8 @@ var exceptions = []struct {
 // remedyFor returns what a Python program can do about err, or "" if its message says all there is.
 func remedyFor(err error) string {
 	switch {
+	case errors.Is(err, kvd.ErrNoCluster):
+		return "pass endpoints=, or set KVD_ENDPOINTS, such as with the export line that kvd dev prints"
 	case errors.Is(err, kvd.ErrUnauthenticated):
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
 	case errors.Is(err, kvd.ErrNotListed):

@@ -33,7 +33,7 @@ func (c *checker) checkBacklogs() {
 			Level: Info,
 			Code:  CopiesShareHost,
 			Text: "all nodes are on one host, so losing it loses every copy of the writes that await upload; " +
-				"start a node on another host, or correct --host",
+				"for more than a trial, run nodes on several hosts",
 		})
 	}
 }

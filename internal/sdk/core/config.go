@@ -66,7 +66,7 @@ func (c Config) WithDefaults() Config {
 // Validate checks the configuration. Any error that it returns matches [kvd.ErrInvalid].
 func (c Config) Validate() error {
 	if len(c.Endpoints) == 0 && c.Direct == nil {
-		return fmt.Errorf("%w: no endpoints: specify the host:port of at least one kvd node", kvd.ErrInvalid)
+		return kvd.ErrNoCluster
 	}
 	var errs []error
 	if err := objecturl.CheckName(c.Namespace); err != nil {
@@ -111,6 +111,13 @@ func (c Config) Validate() error {
 		errs = append(errs, fmt.Errorf("%w: RequireTLS is set but TLS is not configured", kvd.ErrInvalid))
 	}
 	return errors.Join(errs...)
+}
+
+// NamesCluster reports whether c has endpoints, or a setting that only a cluster can honor. If so, a URL is
+// never served without a cluster.
+func (c Config) NamesCluster() bool {
+	hasCredentials := c.Token != "" || c.TokenFile != "" || c.TLS != nil || c.RequireTLS
+	return len(c.Endpoints) > 0 || hasCredentials || c.ClusterID != "" || c.RequireRDMA
 }
 
 func defaultClientName() string {

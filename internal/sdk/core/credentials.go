@@ -36,12 +36,8 @@ func LoadTLS(f kvd.TLSFiles) (*tls.Config, error) {
 
 // FromEnv fills the unset fields of cfg from environment variables.
 func FromEnv(cfg Config) (Config, error) {
-	switch endpoints := os.Getenv("KVD_ENDPOINTS"); {
-	case len(cfg.Endpoints) > 0:
-	case endpoints != "":
+	if endpoints := os.Getenv("KVD_ENDPOINTS"); len(cfg.Endpoints) == 0 && endpoints != "" {
 		cfg.Endpoints = strings.Split(endpoints, ",")
-	case !IsURL(cfg.Namespace): // only configuration selects a cluster for a URL
-		cfg.Endpoints = []string{"127.0.0.1:7400"}
 	}
 	if cfg.Token == "" && cfg.TokenFile == "" {
 		cfg.Token = os.Getenv("KVD_TOKEN")

@@ -335,7 +335,7 @@ func TestFromEnv(t *testing.T) {
 	t.Setenv("KVD_ENDPOINTS", "")
 	cfg, err := FromEnv(Config{})
 	require.NoError(t, err)
-	require.Equal(t, []string{"127.0.0.1:7400"}, cfg.Endpoints)
+	require.Empty(t, cfg.Endpoints)
 	require.Nil(t, cfg.TLS)
 	t.Setenv("KVD_ENDPOINTS", "a:1,b:2")
 	t.Setenv("KVD_TOKEN", "t")

@@ -68,8 +68,7 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 			last = conn.Join(failures)
 		}
 		if !slices.ContainsFunc(failures, mayBeListening) {
-			return fmt.Errorf(
-				"%w; check the endpoints (KVD_ENDPOINTS) and that the nodes are running; kvd dev starts a local cluster", last)
+			return fmt.Errorf("%w; check the endpoints, and that the nodes are running", last)
 		}
 		if !slices.ContainsFunc(failures, temporary) || !syncutil.Sleep(ctx, backoff.Next()) {
 			return last

@@ -61,7 +61,6 @@ T = TypeVar("T")
 
 _PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
 _REVISION_ID = re.compile("[0-9a-f]{16}")
-_DEFAULT_ENDPOINT = "127.0.0.1:7400"
 
 
 class Client:
@@ -81,8 +80,8 @@ class Client:
             one if the token allows that. Without endpoints or a cluster's credentials, the client
             reads a URL through this host's local cache, and each write waits for the bucket.
         writable: Allow writes under the URL. Fail unless the token and the bucket permit them.
-        endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS). With a namespace's name or a
-            cluster's credentials, the default is 127.0.0.1:7400.
+        endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS). A namespace's name and a
+            cluster's credentials need them.
         consistency: The guarantee of reads that do not specify one. By default they are
             linearizable, except that a read-only cache namespace stays readable without a quorum.
         revision: The ID, tag or file of the revision to read. See `at`.
@@ -147,7 +146,7 @@ class Client:
         if token is None and token_file is None:
             token_file = os.getenv("KVD_TOKEN_FILE")
             token = None if token_file else os.getenv("KVD_TOKEN")
-        demands = {  # on a cluster, which is therefore meant even if its default address is down
+        demands = {  # on a cluster, which is therefore meant even if its endpoints are missing
             "require_rdma": require_rdma,
             "cluster_id": cluster_id,
             "token": token,
@@ -162,7 +161,7 @@ class Client:
         configured = endpoints is not None or any(demands.values())
         local = is_url and not configured
         if endpoints is None:
-            endpoints = "" if local else _DEFAULT_ENDPOINT
+            endpoints = ""
         settings = {
             **demands,
             "namespace": namespace,
