@@ -59,6 +59,9 @@ var (
 var (
 	// ErrNoCluster means that an operation needs a cluster, but the client has no endpoints. It wraps ErrInvalid.
 	ErrNoCluster = fmt.Errorf("%w: no cluster is configured", ErrInvalid)
+	// ErrNoRevision means that a revision's file does not exist, or that there are no objects to make a revision
+	// of. It wraps ErrUnknownRevision, but is no reason to look among the stored revisions.
+	ErrNoRevision = fmt.Errorf("%w", ErrUnknownRevision)
 	// ErrNodeCertificate means that a node's certificate is expired, untrusted or for another host. It wraps
 	// ErrUnavailable.
 	ErrNodeCertificate = fmt.Errorf("%w", ErrUnavailable)

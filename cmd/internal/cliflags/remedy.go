@@ -23,7 +23,7 @@ func WithRemedy(err error, namespace string) error {
 			"%w; check --token-file, KVD_TOKEN_FILE or KVD_TOKEN, and the client's certificate if it needs one", err)
 	case errors.Is(err, kvd.ErrNotListed):
 		return fmt.Errorf("%w; name a revision that has it, or none", err)
-	case errors.Is(err, kvd.ErrUnknownRevision):
+	case errors.Is(err, kvd.ErrUnknownRevision) && !errors.Is(err, kvd.ErrNoRevision):
 		return fmt.Errorf("%w; see %s revisions, or name a revision file by a path with a slash", err, Kvctl(namespace))
 	}
 	return err

@@ -250,7 +250,7 @@ func remedyFor(err error) string {
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
 	case errors.Is(err, kvd.ErrNotListed):
 		return "use a revision of the whole dataset, or name none"
-	case errors.Is(err, kvd.ErrUnknownRevision):
+	case errors.Is(err, kvd.ErrUnknownRevision) && !errors.Is(err, kvd.ErrNoRevision):
 		return "Client.revisions shows those that exist, and a file from save_revision is named by a path with a slash"
 	}
 	return ""

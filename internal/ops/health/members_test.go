@@ -81,6 +81,22 @@ func TestCheckMembership(t *testing.T) {
 			},
 		},
 		{
+			name: "only node waiting for its state",
+			change: func(s *fixture) {
+				s.Nodes = s.Nodes[:1]
+				s.Members, s.MembersErr = nil, errors.New("starting")
+				n := s.node(1)
+				n.Replicas, n.Starting, n.ReplicasErr, n.Status.ShardCount = nil, true, errors.New("starting"), 0
+				n.NodeID = 0
+			},
+			verdict: Unavailable,
+			reasons: []want{
+				{level: Unavailable, code: NoReplica},
+				{level: Degraded, code: MembersUnknown},
+				{level: Info, code: NodeJoining, contains: []string{"its log", "--state"}},
+			},
+		},
+		{
 			name: "replica report fails",
 			change: func(s *fixture) {
 				n := s.node(3)

@@ -103,7 +103,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	level, remedy := Degraded, "start it or check the network"
 	switch {
 	case errors.Is(n.Err, kvd.ErrNodeCertificate):
-		remedy = "replace its certificate, for example with kvctl cert node --renew"
+		remedy = "the node itself is running" // the cause says what to do about its certificate
 	case errors.Is(n.Err, kvd.ErrDenied):
 		remedy = "check that its TLS settings and root token match those of the other nodes"
 	case m.GetLive():
@@ -179,8 +179,8 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 				"if they cannot form one, see docs/reference/integrity.md", subject, st.GetDamage()))
 		return
 	case n.ReplicasErr != nil && (n.NodeID == 0 || (n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING)):
-		c.add(Info, NodeJoining, id,
-			fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", subject))
+		c.add(Info, NodeJoining, id, subject+" is running but has not joined yet; "+
+			"its log says what it is waiting for, such as other servers or the bucket in --state")
 		return
 	case n.Starting || (n.ReplicasErr == nil && st.GetShardCount() == 0 && len(st.GetShards()) == 0):
 		up := c.cluster.At.Sub(time.UnixMilli(st.GetStartedUnixMs()))
@@ -376,9 +376,8 @@ func (c *checker) checkLifecycle(node uint64) {
 // checkMembers reports an unavailable member list and unsatisfied placement constraints.
 func (c *checker) checkMembers() {
 	if c.cluster.MembersErr != nil {
-		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
-			"failed to list members (%v); check that a majority of the meta group's voters are running and connected",
-			c.cluster.MembersErr))
+		// A lost quorum and a node that has yet to start each have a finding of their own, with a remedy.
+		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf("the member list is unavailable (%v)", c.cluster.MembersErr))
 	}
 	// Skip placement problems while a node is joining. The placement planner does not count that
 	// node yet, so it would wrongly advise the operator to add a node.

@@ -13,9 +13,9 @@ import (
 
 func TestUnreachableRemedy(t *testing.T) {
 	for remedy, err := range map[string]error{
-		"check the network":       errors.New("connection refused"),
-		"kvctl cert node --renew": kvd.ErrNodeCertificate,
-		"root token":              fmt.Errorf("%w: token is invalid", kvd.ErrDenied),
+		"check the network": errors.New("connection refused"),
+		"itself is running": kvd.ErrNodeCertificate,
+		"root token":        fmt.Errorf("%w: token is invalid", kvd.ErrDenied),
 	} {
 		s := healthyCluster()
 		s.kill(3)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -207,6 +208,7 @@ func (f setupFailure) unreachable(addr string) *Error {
 	_, untrusted := errors.AsType[*tls.CertificateVerificationError](f.err)
 	if untrusted {
 		e.Class = kvd.ErrNodeCertificate
+		e.cause += "; " + certificateRemedy(f.err)
 	}
 	lookup, ok := errors.AsType[*net.DNSError](f.err)
 	unknownHost := ok && lookup.IsNotFound
@@ -216,4 +218,15 @@ func (f setupFailure) unreachable(addr string) *Error {
 		e.cause = call.Err.Error()
 	}
 	return e
+}
+
+// certificateRemedy says what to do about a node's certificate that has failed verification with err.
+func certificateRemedy(err error) string {
+	if _, ok := errors.AsType[x509.HostnameError](err); ok {
+		return "connect by a name that is in the node's certificate, or issue one that also has this address"
+	}
+	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
+		return "check this host's clock, or renew the node's certificate with kvctl cert node --renew"
+	}
+	return "check that this client's CA is the one that has signed the node's certificate"
 }

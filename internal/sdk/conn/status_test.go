@@ -106,7 +106,21 @@ func TestFromRPC(t *testing.T) {
 			err:       unsent(stepHandshake, &tls.CertificateVerificationError{Err: x509.UnknownAuthorityError{}}),
 			class:     kvd.ErrUnavailable,
 			ambiguous: false,
-			text:      "unknown authority",
+			text:      "unknown authority; check that this client's CA",
+		},
+		"address not in the certificate": {
+			err: unsent(stepHandshake, &tls.CertificateVerificationError{
+				Err: x509.HostnameError{Certificate: &x509.Certificate{}, Host: "10.0.0.1"},
+			}),
+			class: kvd.ErrNodeCertificate,
+			text:  "connect by a name",
+		},
+		"expired certificate": {
+			err: unsent(stepHandshake, &tls.CertificateVerificationError{
+				Err: x509.CertificateInvalidError{Reason: x509.Expired},
+			}),
+			class: kvd.ErrNodeCertificate,
+			text:  "kvctl cert node --renew",
 		},
 		"client certificate missing": {
 			err:       unsent(stepPreface, alertFromServer(116)),

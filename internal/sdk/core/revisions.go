@@ -87,7 +87,7 @@ func (c *Client) openRevision(
 			return nil, err
 		}
 		if listed.ID == "" {
-			return nil, fmt.Errorf("%w: %s%s has no objects", kvd.ErrUnknownRevision, c.Origin(), scope)
+			return nil, fmt.Errorf("%w: %s%s has no objects; check the spelling", kvd.ErrNoRevision, c.Origin(), scope)
 		}
 		return listed, nil
 	}
