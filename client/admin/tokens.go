@@ -52,6 +52,8 @@ func tokenText(id string, secret [32]byte) string {
 
 // CreateToken creates a token and returns its secret text, which cannot be retrieved later because
 // the cluster stores only a hash. It returns [client.ErrAlreadyExists] if the name is taken.
+//
+// With [client.ErrNotSaved] the token exists, so its text, ID, name and grants are returned too.
 func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, created Token, err error) {
 	if spec.Name == "" || len(spec.Grants) == 0 || spec.TTL < 0 {
 		return "", Token{}, fmt.Errorf(
@@ -75,10 +77,12 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 		created = decodeToken(resp.GetToken())
 		return nil
 	})
-	if err != nil {
+	if errors.Is(err, client.ErrNotSaved) {
+		created = Token{ID: req.GetId(), Name: spec.Name, Grants: spec.Grants}
+	} else if err != nil {
 		return "", Token{}, err
 	}
-	return tokenText(req.GetId(), secret), created, nil
+	return tokenText(req.GetId(), secret), created, err
 }
 
 // GrantAccount sets the permissions of a Kubernetes service account, given as NAMESPACE/NAME, on the
@@ -86,7 +90,7 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 // returns all grants of the account, as a token that [Client.Tokens] lists and [Client.RevokeToken] revokes.
 func (a *Client) GrantAccount(ctx context.Context, account string, grants ...Grant) (token Token, err error) {
 	req := &kvdv1.GrantAccountRequest{Account: account, Grants: encodeGrants(grants)}
-	err = a.callMeta(ctx, "grant access", func(ctx context.Context, r *conn.Remote) error {
+	err = a.callChange(ctx, "grant access", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.GrantAccount(ctx, req)
 		if err != nil {
 			return conn.Idempotent(conn.FromRPC(r.Addr, err))

@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
@@ -79,6 +80,8 @@ namespaces. A token with *:admin is an operator token and has full access.`,
 
 // createToken creates a token and prints or saves it. It opens the output file first, because the
 // token cannot be retrieved again if saving it fails.
+//
+// A token that the state in the bucket lacks is valid, so it is printed or saved although the command fails.
 func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file string) (err error) {
 	out := cmd.OutOrStdout()
 	if file != "" {
@@ -87,16 +90,16 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 			return ferr
 		}
 		defer func() {
-			if err = errors.Join(err, f.Close()); err != nil {
+			if err = errors.Join(err, f.Close()); err != nil && !errors.Is(err, kvd.ErrNotSaved) {
 				_ = os.Remove(file)
 			}
 		}()
 		out = f
 	}
 	return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-		text, token, err := a.CreateToken(ctx, spec)
-		if err != nil {
-			return err
+		text, token, createErr := a.CreateToken(ctx, spec)
+		if createErr != nil && !errors.Is(createErr, kvd.ErrNotSaved) {
+			return createErr
 		}
 		if file != "" || s.output != "json" {
 			if _, err := fmt.Fprintln(out, text); err != nil {
@@ -108,11 +111,11 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 			if file == "" {
 				row.Token = text
 			}
-			return printJSON(cmd.OutOrStdout(), row)
+			return errors.Join(createErr, printJSON(cmd.OutOrStdout(), row))
 		}
-		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n",
+		_, err := fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n",
 			token.Name, token.ID)
-		return err
+		return errors.Join(createErr, err)
 	})
 }
 
@@ -181,14 +184,17 @@ func parseDays(s string) (time.Duration, error) {
 type tokenJSON struct {
 	ID      string   `json:"id"`
 	Name    string   `json:"name"`
-	Created string   `json:"created"`
+	Created string   `json:"created,omitempty"`
 	Expires string   `json:"expires,omitempty"`
 	Grants  []string `json:"grants"`
 	Token   string   `json:"token,omitempty"`
 }
 
 func tokenRow(t admin.Token) tokenJSON {
-	row := tokenJSON{ID: t.ID, Name: t.Name, Created: t.Created.Format(time.RFC3339)}
+	row := tokenJSON{ID: t.ID, Name: t.Name}
+	if !t.Created.IsZero() {
+		row.Created = t.Created.Format(time.RFC3339)
+	}
 	if !t.Expires.IsZero() {
 		row.Expires = t.Expires.Format(time.RFC3339)
 	}

@@ -1,11 +1,17 @@
 package main
 
 import (
+	"context"
+	"os"
+	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -17,6 +23,28 @@ func TestRevokeUnknownTokenWhileElecting(t *testing.T) {
 		out, _, err := n.run(t, nil, "--connect-timeout", "300ms", "token", "revoke", "0123456789abcdef")
 		require.ErrorIs(t, err, kvd.ErrNotFound, string(out))
 	})
+}
+
+// CreateToken plays a cluster that cannot save its state in time.
+func (n *fakeNode) CreateToken(context.Context, *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
+	return nil, injectedError(codes.FailedPrecondition, kvdv1.ErrorDetail_REASON_NOT_SAVED)
+}
+
+func TestUnsavedTokenIsNotLost(t *testing.T) {
+	n := newFakeNode(t)
+	create := func(flags ...string) string {
+		out, _, err := n.run(t, nil, slices.Concat([]string{"token", "create", "job", "--grant=data:read"}, flags)...)
+		require.ErrorIs(t, err, kvd.ErrNotSaved)
+		return string(out)
+	}
+	const token = `kvd_[0-9a-f]{16}_[0-9a-f]{64}`
+	require.Regexp(t, token, create())
+	require.Regexp(t, token, create("--output=json"))
+	file := filepath.Join(t.TempDir(), "token")
+	create("--file", file)
+	saved, err := os.ReadFile(file)
+	require.NoError(t, err)
+	require.Regexp(t, token, string(saved))
 }
 
 func TestGrantOnURL(t *testing.T) {
