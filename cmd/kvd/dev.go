@@ -103,6 +103,11 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	if s.temporary && s.dir != "" {
 		return usageError{errors.New("--temporary deletes its directory, so it cannot be used with --dir")}
 	}
+	for _, arg := range s.nodeArgs {
+		if flag, _, _ := strings.Cut(arg, "="); flag == "--credentials" || flag == "--tls-cert" {
+			return usageError{fmt.Errorf("--node-arg %s: kvd dev cannot reach nodes that use TLS; use kvd start", flag)}
+		}
+	}
 	self, err := os.Executable()
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
