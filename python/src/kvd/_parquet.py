@@ -26,11 +26,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from ._errors import BadSampleError, Error
-from ._schema import Schema, Types, column_types, is_list, is_number, storage_of
+from ._schema import Schema, Types, column_types, is_list, is_number, storage_of, unsafe_casts
 
 _READ_SIZE = 256 << 10  # for each column; without it, pyarrow reads whole row groups
 _BATCH_SIZE = 1 << 20  # bytes that are decoded at a time
 _MAX_BATCH_ROWS = 256  # because the sizes in a file's metadata count a repeated value only once
+_MAX_CHECKED_ROWS = 4096  # more, because these do not become Python's objects
 _DTYPES = list(
     map(np.dtype, ["u1", "i1", "<u2", "<i2", "<u4", "<i4", "<u8", "<i8", "<f2", "<f4", "<f8"])
 )
@@ -75,25 +76,46 @@ class Reader:
             return
         count = 0
         with _arrow_errors():
-            for batch in self._batches():
+            for batch in self._batches(self._names):
                 columns = [self._values(batch, name) for name in self._names]
                 yield from map(packer.pack, zip(*columns, strict=True))
                 count += batch.num_rows
         if count != self.rows:
             raise ValueError(f"found {count} of {self.rows} rows")
 
-    def _batches(self) -> Iterator[Any]:
+    def check_values(self, key: str, merged: Schema) -> None:
+        """Raise `FormatError` if a value does not fit its column. `key` is the file's."""
+        stored = column_types(self.schema)
+        with _arrow_errors():
+            for batch in self._batches(columns_to_check(self.schema, merged), _MAX_CHECKED_ROWS):
+                for name, column in zip(batch.schema.names, batch.columns, strict=True):
+                    try:
+                        for values, wanted in unsafe_casts(column, merged.types[name]):
+                            values.cast(wanted)
+                    except pa.ArrowException as error:
+                        raise merged.conflict(key, name, stored[name], error) from None
+
+    def _batches(self, names: list[str], max_rows: int = _MAX_BATCH_ROWS) -> Iterator[Any]:
         for number in range(self._file.num_row_groups):
             group = self._file.metadata.row_group(number)
             rows = _BATCH_SIZE * group.num_rows // max(group.total_byte_size, 1)
-            rows = min(max(rows, 1), _MAX_BATCH_ROWS)
-            yield from self._file.iter_batches(rows, [number], self._names, use_threads=False)
+            rows = min(max(rows, 1), max_rows)
+            yield from self._file.iter_batches(rows, [number], names, use_threads=False)
 
     def _values(self, batch: Any, name: str) -> Any:
         column = batch.column(name)
         if name in self._null_columns and column.null_count < len(column):
             raise ValueError(f"the column {name!r} has values, but its statistics deny that")
         return _plain_values(column)
+
+
+def columns_to_check(schema: bytes, merged: Schema) -> list[str]:
+    """Return the columns of a file for which only the values show whether they conflict."""
+    return [
+        name
+        for name, stored in column_types(schema).items()
+        if name in merged.types and any(unsafe_casts(pa.nulls(0, stored), merged.types[name]))
+    ]
 
 
 def _null_columns(metadata: Any) -> set[str]:
@@ -201,11 +223,14 @@ class Decoder:
         values = msgpack.unpackb(encoded, ext_hook=_unpack)
         row = defaults.copy()
         for (name, convert), value in zip(converters, values, strict=True):
+            if name not in row:
+                continue  # an index of pandas that the first file lacks
             try:
                 row[name] = value if convert is None or value is None else convert(value)
             except (ValueError, OverflowError, NotImplementedError, pa.ArrowException) as error:
                 stored = column_types(self._schemas[key])[name]
                 if isinstance(error, pa.ArrowException) and stored != self._merged.types[name]:
+                    # The indexer finds this conflict only among files that it unpacks together.
                     # The row is valid in its own file, so a loader must not skip it.
                     raise self._merged.conflict(key, name, stored, error) from None
                 # One example is a date after the year 9999.
@@ -216,7 +241,10 @@ class Decoder:
 def _column_converters(
     stored: Types, wanted: Types, arrays: bool
 ) -> list[tuple[str, Converter | None]]:
-    return [(name, _converter(stored[name], wanted[name], arrays)) for name in sorted(stored)]
+    return [
+        (name, _converter(stored[name], wanted[name], arrays) if name in wanted else None)
+        for name in sorted(stored)
+    ]
 
 
 def _converter(stored: Any, wanted: Any, arrays: bool) -> Converter | None:

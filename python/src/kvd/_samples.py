@@ -47,7 +47,13 @@ from ._log import log
 from ._offsets import Offsets
 from ._permutation import Spans
 from ._ranges import RUN_SIZE, EncodedRange, RangeFetcher
-from ._selection import check_one_split, check_only_metadata, check_outside_tables, list_files
+from ._selection import (
+    check_one_split,
+    check_only_metadata,
+    check_outside_jobs,
+    check_outside_tables,
+    list_files,
+)
 from ._sources import Listing, Source, run_owners
 from ._types import Info, decode_key, encode_key
 
@@ -188,7 +194,7 @@ class Selection(NamedTuple):
     columns: Sequence[str] | None
     arrays: bool
     revision: str | None
-    """The one that the user has asked for, if any. It is used only in advice."""
+    """The one that the user has asked for, if any."""
 
 
 class IndexedSamples(FileSamples):
@@ -199,6 +205,7 @@ class IndexedSamples(FileSamples):
     def __init__(self, source: Source, selection: Selection, client: Client) -> None:
         kind = selection.kind
         files = _find_files(source, kind.suffixes, selection.pattern)
+        _check_surroundings(source, selection)
         self.has_copies = has_copies = _need_copies(kind, files)
         if has_copies:
             _unpack.require_packages(kind)
@@ -208,7 +215,6 @@ class IndexedSamples(FileSamples):
             _check_parquet(kind, index.file, is_parquet=bool(index.schema_size))
         if missing := [file for file in files if file.key not in found]:
             _check_parquet(kind, missing[0], detect_format(source.client, missing[0]) == PARQUET)
-            _check_can_index(source, kind)
             remedy = f"run {_index_command(source, selection, client.namespace, has_copies)}"
             file_id = index_id(source.client, missing[0], selection.columns)
             for version in stored_versions(client, file_id):
@@ -352,7 +358,7 @@ def open_indexes(source: Source, selection: Selection, url: str) -> Client:
         if type(error) is not OriginError:  # a subclass names another cause
             raise
         files = _find_files(source, selection.kind.suffixes, selection.pattern)
-        _check_can_index(source, selection.kind)
+        _check_surroundings(source, selection)
         unpack = _need_copies(selection.kind, files)
         raise NotFoundError(
             f"failed to open the indexes: {error}; if you have yet to build them, run "
@@ -360,10 +366,20 @@ def open_indexes(source: Source, selection: Selection, url: str) -> Client:
         ) from error
 
 
-def _check_can_index(source: Source, kind: Format) -> None:
-    """Raise the indexer's error for a part of a table, so that no advice says to run it."""
-    if kind == PARQUET and isinstance(source, Listing):
-        check_outside_tables(source.client, decode_key(source.prefix))
+def _check_surroundings(source: Source, selection: Selection) -> None:
+    """Raise `InvalidError` if the prefix is inside a table, or the output of an unfinished job."""
+    if not isinstance(source, Listing):
+        return
+    client, prefix, kinds = source.client, decode_key(source.prefix), [selection.kind]
+    if selection.revision is None:
+        check_outside_tables(client, prefix, kinds)
+        check_outside_jobs(client, prefix, kinds)
+        return
+    # A job that is running now has no bearing on a chosen revision, and a cached one must open
+    # while the bucket is down.
+    view = client._view(timeout_ns=min(client._scope.timeout_ns, _LIST_TIMEOUT_NS))
+    with contextlib.suppress(UnavailableError):
+        check_outside_tables(view, prefix, kinds)
 
 
 def _index_command(source: Source, selection: Selection, index_url: str, unpack: bool) -> str:

@@ -4,12 +4,16 @@ Files that were written at different times or by different tools *drift*: they h
 the same values, or lack a column. As in pyarrow, the first file decides whether a column has text,
 integers or floats, and a later value that cannot be cast safely is a conflict. Where pyarrow would
 overflow or round only because the first type is narrower, kvd takes the wider one.
+
+pandas stores an unnamed index in a column, unless it is a range. So whether a file has that column
+is an accident, such as a filter that removed a row. As in pyarrow, the first file decides.
 """
 
 from __future__ import annotations
 
 import contextlib
 import posixpath
+import re
 import urllib.parse
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -22,6 +26,7 @@ Types = dict[str, Any]  # by column, in order
 
 _REMEDY = "choose other columns, or select the files with a prefix or pattern"
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+_PANDAS_INDEX = re.compile(r"__index_level_[0-9]+__")
 
 
 def column_types(schema: bytes) -> Types:
@@ -83,8 +88,10 @@ class Schema:
         for key, schema in schemas.items():
             examples.setdefault(schema, key)
         self._files = {key: column_types(schema) for schema, key in examples.items()}
-        _check_one_table(self._files)
-        names = dict.fromkeys(name for types in self._files.values() for name in types)
+        _check_one_table({key: _without_index(types) for key, types in self._files.items()})
+        names: Types = {}
+        for number, types in enumerate(self._files.values()):
+            names |= types if columns or number == 0 else _without_index(types)
         self.types = {name: _merge_column(name, self._files) for name in names}
 
         directories = {posixpath.dirname(key) for key in schemas}
@@ -124,6 +131,10 @@ class Schema:
                 if types[name] not in (merged, pa.null()):
                     yield f"the column {name!r} becomes {merged}, but is {types[name]} in {key!r}"
                     break
+
+
+def _without_index(types: Types) -> Types:
+    return {name: kind for name, kind in types.items() if not _PANDAS_INDEX.fullmatch(name)}
 
 
 def _check_one_table(files: Mapping[str, Types]) -> None:
@@ -196,6 +207,8 @@ def _merge_scalars(first: Any, second: Any) -> Any:
         return first
     if pa.types.is_integer(first) and pa.types.is_floating(second):
         return first  # a float cannot hold every integer
+    if pa.types.is_uint64(first) and pa.types.is_integer(second):
+        return first  # nor can a signed integer
     for wide, narrow in (first, second), (second, first):
         if is_number(wide) and pa.types.is_boolean(narrow):
             return wide
@@ -208,6 +221,40 @@ def _merge_scalars(first: Any, second: Any) -> Any:
         return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
     except pa.ArrowException:
         return None
+
+
+def unsafe_casts(array: Any, wanted: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the arrays of scalars in `array` whose casts can fail, each with its type in `wanted`.
+
+    Which those are depends only on the types. `wanted` must be the result of merging the array's.
+    """
+    stored = canonical(array.type)
+    if stored == wanted or pa.types.is_null(stored):
+        return
+    if isinstance(stored, pa.BaseExtensionType):
+        yield from unsafe_casts(array.storage, storage_of(wanted))
+    elif isinstance(wanted, pa.BaseExtensionType):
+        yield from unsafe_casts(array, storage_of(wanted))
+    elif pa.types.is_struct(stored):
+        for field, values in zip(stored, array.flatten(), strict=True):
+            yield from unsafe_casts(values, wanted.field(field.name).type)
+    elif pa.types.is_map(stored):
+        yield from unsafe_casts(array.keys, wanted.key_type)
+        yield from unsafe_casts(array.items, wanted.item_type)
+    elif is_list(stored):
+        yield from unsafe_casts(array.flatten(), wanted.value_type)
+    elif not _is_safe_cast(stored, wanted):
+        yield array.cast(stored), wanted
+
+
+def _is_safe_cast(source: Any, target: Any) -> bool:
+    """Report whether all values of a scalar type fit the one that it was merged into."""
+    if pa.types.is_integer(source) and pa.types.is_integer(target):
+        keeps_sign = pa.types.is_unsigned_integer(source) or pa.types.is_signed_integer(target)
+        return bool(keeps_sign and source.bit_width < target.bit_width)
+    if pa.types.is_integer(source) and pa.types.is_decimal(target):
+        return True
+    return bool(pa.types.is_floating(source) and pa.types.is_floating(target))
 
 
 def _partitions(directories: Iterable[str], start: int) -> dict[str, dict[str, Any]]:

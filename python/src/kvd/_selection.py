@@ -11,12 +11,20 @@ import fnmatch
 import itertools
 import posixpath
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from . import _splits
 from ._client import Client
 from ._errors import Error, InvalidError, UnavailableError
-from ._formats import INDEX_PREFIX, PARQUET, Suffixes, format_of, uncompressed_name
+from ._formats import (
+    INDEX_PREFIX,
+    JSON_LINES,
+    PARQUET,
+    Format,
+    Suffixes,
+    format_of,
+    uncompressed_name,
+)
 from ._log import log
 from ._types import Info
 
@@ -41,6 +49,8 @@ _TABLES = {
 _TABLE_PREFIXES = "_delta_log/", "metadata/0", "metadata/v", ".hoodie/"  # at which they are found
 # The directories between the root of a table and its files.
 _BELOW_TABLE = re.compile(r"(?<=[^/]/)(data/)?([^/]+=[^/]*/)*[^/]*$")
+# Those between the output directory of a Spark job and its files.
+_BELOW_OUTPUT = re.compile(r"(?<=[^/]/)([^/]+=[^/]*/)*[^/]*$")
 _TEMPORARY = re.compile(r"(?<![^/])_temporary/")
 
 # These bound the work of `check_directories`.
@@ -120,26 +130,44 @@ def _check_no_table(client: Client, key: str) -> None:
             )
 
 
-def check_outside_tables(client: Client, prefix: str) -> None:
+def check_outside_tables(client: Client, prefix: str, kinds: Collection[Format]) -> None:
     """Raise `InvalidError` if a prefix is a part of a table, such as one of its partitions.
 
-    The metadata of that table is in no revision of the prefix, so this asks the bucket. Nor is
-    the _temporary/ beside a prefix such as "part-", which it also refuses.
+    `kinds` are the formats of the selected files.
     """
     url = url_of(client) + prefix
     root = _BELOW_TABLE.sub("", url, count=1)
-    if root == url or not client.origin:
+    if PARQUET in kinds and root != url:
+        _check_above(client, root, _TABLE_PREFIXES, "a Delta Lake or Iceberg table")
+
+
+def check_outside_jobs(client: Client, prefix: str, kinds: Collection[Format]) -> None:
+    """Like `check_outside_tables`, for the output of a Spark job that has not finished.
+
+    A job may write to any level of the partitions, and keeps its _temporary/ there.
+    """
+    url = url_of(client) + prefix
+    root = _BELOW_OUTPUT.sub("", url, count=1)
+    if (PARQUET in kinds or JSON_LINES in kinds) and root != url:
+        partitions = re.findall("[^/]*/", url[len(root) :].removesuffix("/"))
+        directories = itertools.accumulate(partitions, initial="")
+        prefixes = [f"{directory}_temporary/" for directory in directories]
+        _check_above(client, root, prefixes, "the output of an unfinished Spark job")
+
+
+def _check_above(client: Client, root: str, prefixes: Iterable[str], suspicion: str) -> None:
+    """Check the keys with some prefixes under a URL. No revision of the dataset has them."""
+    if not client.origin:
         return
-    is_in_root = "/" not in url[len(root) :]
-    prefixes = (*_TABLE_PREFIXES, "_temporary/") if is_in_root else _TABLE_PREFIXES
     try:
         with client._sibling(root) as parent:
-            listings = [parent.list(each, limit=_PAGE_SIZE) for each in prefixes]
+            view = parent._view(timeout_ns=client._scope.timeout_ns)
+            listings = [view.list(each, limit=_PAGE_SIZE) for each in prefixes]
             metadata = list(itertools.chain.from_iterable(listings))
     except UnavailableError:
         raise
     except Error as error:  # the caller's rights may end at its URL
-        log.warning("cannot check whether %s is a Delta Lake or Iceberg table: %s", root, error)
+        log.warning("cannot check whether %s is %s: %s", root, suspicion, error)
         return
     for file in metadata:
         _check_plain_directory(parent, "", file.key)

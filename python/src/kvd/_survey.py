@@ -9,14 +9,18 @@ from __future__ import annotations
 import functools
 import posixpath
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from . import _splits
 from ._client import Client
+from ._errors import Error
 from ._formats import PARQUET, Format
 from ._log import counted
 from ._types import Info
+
+if TYPE_CHECKING:
+    from ._schema import Schema
 
 _MAX_DIRECTORIES = 20
 
@@ -58,7 +62,7 @@ def _intern(schema: bytes) -> bytes:
 
 
 def report(url: str, prefix: str, files: list[File], left_out: list[Info]) -> Iterator[str]:
-    """Yield the lines of a summary. Raise `FormatError` if the files of one split conflict."""
+    """Yield the lines of a summary."""
     by_name = {file.key[len(prefix) :]: file for file in files}
     groups = _splits.group_files(url + prefix, list(by_name))
     splits = {split: [by_name[name] for name in names] for split, names in groups.items()}
@@ -70,8 +74,6 @@ def report(url: str, prefix: str, files: list[File], left_out: list[Info]) -> It
         all_names = [*by_name, *(file.key[len(prefix) :] for file in left_out)]
         yield "a dataset reads only one of the splits:"
         yield _splits.describe_choices(groups, all_names)
-    for split in splits.values():
-        yield from _check_columns(prefix, split)
 
 
 def _directories(splits: dict[str, list[File]]) -> Iterator[str]:
@@ -109,12 +111,40 @@ def _format_size(size: int) -> str:
     return f"{size / 1024**power:.4g} {units[power]}"
 
 
-def _check_columns(prefix: str, files: list[File]) -> Iterator[str]:
-    with_rows = [file for file in files if file.rows]
-    if not with_rows:
-        return
-    from ._schema import Schema
+def merge_schemas(url: str, prefix: str, files: list[File]) -> dict[str, Schema]:
+    """Return the schema of its split for each Parquet file that has rows, by key.
 
-    schemas = {file.key: file.schema for file in with_rows}
+    Raises:
+        FormatError: The types of one split's files conflict.
+    """
+    by_name = {file.key[len(prefix) :]: file for file in files}
     directory = prefix[: prefix.rfind("/") + 1]
-    yield from Schema(schemas, directory, with_rows[0].columns).describe_drift()
+    merged: dict[str, Schema] = {}
+    for names in _splits.group_files(url + prefix, list(by_name)).values():
+        if with_rows := [by_name[name] for name in names if by_name[name].rows]:
+            from . import _schema
+
+            schemas = {file.key: file.schema for file in with_rows}
+            schema = _schema.Schema(schemas, directory, with_rows[0].columns)
+            merged |= dict.fromkeys(schemas, schema)
+    return merged
+
+
+def check_values(schemas: Mapping[str, Schema], data: Client, file: File) -> None:
+    """Raise `FormatError` if a value of a file does not fit the result of `merge_schemas`.
+
+    It reads only columns whose types leave that open, such as floats after a file of integers.
+    """
+    if file.key not in schemas:
+        return
+    from . import _parquet
+
+    if not _parquet.columns_to_check(file.schema, schemas[file.key]):
+        return
+    with data.open(file.key) as reader:
+        try:
+            _parquet.Reader(reader, file.columns).check_values(file.key, schemas[file.key])
+        except Error:
+            raise
+        except ValueError:
+            return  # unpacking it will report the damage

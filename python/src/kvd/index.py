@@ -43,7 +43,7 @@ from ._formats import (
     schema_id,
 )
 from ._outage import OutagePolicy
-from ._selection import check_outside_tables, is_metadata, list_files, url_of
+from ._selection import check_outside_jobs, check_outside_tables, is_metadata, list_files, url_of
 from ._survey import File
 from ._types import Info
 
@@ -190,22 +190,29 @@ def _read_each(data: Client, read: Callable[[Client, T], R], files: list[T]) -> 
 
 
 def _plan(data: Client, args: argparse.Namespace) -> list[File]:
-    """Select the files of all parts, print a summary, and check all that needs no unpacking."""
+    """Print a summary, check all that needs no unpacking, and return the files of this part."""
     files, left_out = _select_files(data, args)
-    if any(file.kind == PARQUET for file in files):
-        check_outside_tables(data, args.prefix)
+    kinds = {file.kind for file in files}
+    check_outside_tables(data, args.prefix, kinds)
+    check_outside_jobs(data, args.prefix, kinds)
     _check_flags(files, args)
     files = _read_each(data, _survey.read_footer, files)
     for line in _survey.report(url_of(data), args.prefix, files, left_out):
         print(line, file=sys.stderr)
-    return files
+    schemas = _survey.merge_schemas(url_of(data), args.prefix, files)
+    for schema in dict.fromkeys(schemas.values()):
+        for line in schema.describe_drift():
+            print(line, file=sys.stderr)
+    part, parts = args.part
+    own = files[part - 1 :: parts]
+    _read_each(data, functools.partial(_survey.check_values, schemas), own)
+    return own
 
 
 def _run(args: argparse.Namespace) -> None:
-    part, parts = args.part
     with Client(args.data) as client:
         data = client.at(args.revision or "", prefix=args.prefix)
-        files = _plan(data, args)[part - 1 :: parts]
+        files = _plan(data, args)
 
         with Client(args.index, writable="://" in args.index) as indexes:
             by_id = {index_id(data, file.info, file.columns): file.info for file in files}

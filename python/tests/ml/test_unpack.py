@@ -25,6 +25,8 @@ import kvd
 import kvd.index
 from archives import numbered_tar
 from cluster import running
+from kvd import _parquet
+from kvd._schema import Schema
 from kvd.torch import DataLoader, JsonLinesDataset, Mixture, ParquetDataset, TarDataset
 from ranks import SEED, flatten, global_batches, run_ranks
 
@@ -231,6 +233,8 @@ DRIFTS = {
     "null": (pa.array(["a"]), pa.nulls(1)),
     "typed null": (pa.array([1]), pa.nulls(1, pa.string())),
     "width": (pa.array([1 << 40]), pa.array([2], pa.int8())),
+    "unsigned": (pa.array([[2**63]], pa.list_(pa.uint64())), pa.array([[2]])),
+    "whole floats": (pa.array([{"a": [1]}]), pa.array([{"a": [2.0]}])),
     "sign": (pa.array([-1]), pa.array([2], pa.uint32())),
     "precision": (pa.array([0.1]), pa.array([0.1], pa.float32())),
     "integer": (pa.array([0.5]), pa.array([2])),
@@ -275,11 +279,80 @@ def test_a_narrow_first_file_loses_nothing(url, index, unpack, capsys):
     assert "'new' is None in files that lack it, such as 'a.parquet'" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("values", [(1, 0.5), (1, "a"), (0.5, 2**60 + 1), ([1], [0.5])])
-def test_a_value_that_does_not_fit_is_a_conflict(url, index, unpack, values):
-    unpack({f"{n}.parquet": parquet_of({"x": [value]}) for n, value in enumerate(values)})
-    with pytest.raises(kvd.FormatError, match=r"'x' is .* in '1\.parquet', but .* in '0\.parquet'"):
-        ParquetDataset(url, index=index)[1]
+@pytest.mark.parametrize("values", [(1, 0.5), ([1], [0.5]), ([{"a": 1}], [{"a": "a"}])])
+def test_a_value_that_does_not_fit_is_a_conflict(url, index, unpack, origin, key, values):
+    first, second = values
+    files = {
+        "0.parquet": parquet_of({"x": [first]}),
+        "1.parquet": parquet_of({"x": [None, None, second]}, row_group_size=1),
+    }
+    reason = r"'x' is .* in '1\.parquet', but .* in '0\.parquet'"
+    with pytest.raises(SystemExit, match=reason):
+        unpack(files)
+    assert not (origin / f"{key}-index").exists()
+
+    for name in files:
+        unpack({}, f"--prefix={name}")
+    with pytest.raises(kvd.FormatError, match=reason):
+        ParquetDataset(url, index=index)[3]
+
+
+CONTAINERS = {
+    "scalar": lambda leaf: leaf,
+    "list": lambda leaf: pa.ListArray.from_arrays([0, len(leaf)], leaf),
+    "fixed list": lambda leaf: pa.FixedSizeListArray.from_arrays(leaf, 1),
+    "struct": lambda leaf: pa.StructArray.from_arrays([leaf], ["a"]),
+    "keys": lambda leaf: pa.MapArray.from_arrays([0, 1], leaf, pa.array([1])),
+    "items": lambda leaf: pa.MapArray.from_arrays([0, 1], pa.array(["a"]), leaf),
+    "nested": lambda leaf: CONTAINERS["list"](CONTAINERS["struct"](CONTAINERS["list"](leaf))),
+}
+
+
+@pytest.mark.parametrize("container", CONTAINERS)
+def test_any_two_files_are_read_or_refused_before_unpacking(tmp_path, container):
+    scalars = [-1, 2**60 + 1, 0.5, 2.0, "a", "3", b"\xff", True, Decimal("0.5")]
+    leaves = [pa.array([value]) for value in scalars]
+    leaves += [
+        pa.array([2**64 - 1], pa.uint64()),
+        pa.array([1], pa.int8()),
+        pa.array(["4"]).dictionary_encode(),
+        pa.array([10**11], pa.timestamp("s")),
+        pa.array([10**9], pa.timestamp("ns")),
+    ]
+    paths = [tmp_path / f"{number}.parquet" for number in range(len(leaves))]
+    for leaf, path in zip(leaves, paths, strict=True):
+        pq.write_table(pa.table({"x": CONTAINERS[container](leaf)}), path)
+
+    for pair in itertools.permutations(paths, 2):
+        readers = {path.name: _parquet.Reader(io.BytesIO(path.read_bytes()), None) for path in pair}
+        schemas = {name: reader.schema for name, reader in readers.items()}
+        try:
+            expected = pq.read_table(list(map(str, pair))).to_pylist()
+        except (pa.ArrowException, OverflowError):
+            expected = None
+        try:
+            merged = Schema(schemas, "", None)
+            for name, reader in readers.items():
+                if _parquet.columns_to_check(reader.schema, merged):
+                    reader.check_values(name, merged)
+        except kvd.FormatError as error:
+            assert all(repr(word) in str(error) for word in ("x", *readers))
+            continue
+        decode = _parquet.Decoder(schemas, "", None, arrays=False)
+        rows = [decode(name, row) for name, reader in readers.items() for row in reader]
+        # After a file of Booleans, pyarrow turns any number into one, but kvd keeps it.
+        if expected and not pa.types.is_boolean(leaves[paths.index(pair[0])].type):
+            assert rows == expected, pair
+
+
+@pytest.mark.parametrize("has_index", [(True, True), (True, False), (False, True)])
+def test_the_index_of_pandas(url, index, unpack, origin, key, has_index):
+    frame = pa.table({"x": range(4)}).to_pandas()
+    frames = [frame.iloc[[0, 1, 3]] if is_filtered else frame for is_filtered in has_index]
+    unpack({f"{number}.parquet": each.to_parquet() for number, each in enumerate(frames)})
+    rows = read_all(ParquetDataset(url, index=index))
+    assert rows == pq.read_table(origin / key).to_pylist()
+    assert ("__index_level_0__" in rows[-1]) == has_index[0]
 
 
 def test_types_without_a_cast_conflict_before_unpacking(unpack):
@@ -448,7 +521,7 @@ def test_cached_datasets_open_at_a_tag_while_the_bucket_is_down(
     s3, s3_url, write, origin, key, monkeypatch
 ):
     monkeypatch.setattr("kvd._samples._LIST_TIMEOUT_NS", 10**9 // 2)
-    write({"tar/a.tar": numbered_tar(range(3)), "rows/a.parquet": parquet_of({"id": range(3)})})
+    write({"tar/a.tar": numbered_tar(range(3)), "data/a.parquet": parquet_of({"id": range(3)})})
     kvd.index.main([s3_url, f"file://{origin}/{key}-built", "--unpack"])
     shutil.copytree(origin / f"{key}-built", origin / f"{key}-index")  # the bucket is read-only
     with kvd.Client(s3_url) as client:
@@ -457,7 +530,7 @@ def test_cached_datasets_open_at_a_tag_while_the_bucket_is_down(
     def read():
         options = {"index": f"{s3_url}-index", "revision": "v1", "timeout": 20}
         tars = TarDataset(s3_url, "tar/", **options)
-        return read_all(tars + ParquetDataset(s3_url, keys="rows/", **options))
+        return read_all(tars + ParquetDataset(s3_url, keys="data/", **options))
 
     samples = read()
     assert len(samples) == 6
