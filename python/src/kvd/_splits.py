@@ -21,6 +21,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from ._formats import uncompressed_name
 from ._log import counted
 
 _SPLIT_OF_KEYWORD = {
@@ -37,6 +38,8 @@ _SPLIT_NAME = re.compile(
     rf"(?:split=)?(?:{'|'.join(_SPLIT_OF_KEYWORD)})[{_DELIMITERS}]*", re.IGNORECASE | re.ASCII
 )
 _SHARD = re.compile(r"/([\w.]+)-[0-9]{5}-of-[0-9]{5}[^/]*\.[^/]*$")
+# The words after a keyword, as in validation_matched. Those with digits tell shards apart.
+_QUALIFIERS = re.compile(r"([-_. ][A-Za-z]+(?![A-Za-z0-9]))*")
 _MAX_CHOICES = 12
 
 
@@ -123,20 +126,33 @@ def describe_choices(groups: Groups, all_names: Sequence[str]) -> str:
     """Return a line for each split of each directory, with the pattern that selects just that.
 
     Directories stay apart because the Hub keeps a dataset's subsets in them, which often overlap.
+    So do validation_matched and validation_mismatched, although the Hub's rules join them.
     """
     choices = defaultdict(list)
     for files in groups.values():
         for name, split in files.items():
-            choices[_start_of_pattern(name, split), split.name].append(name)
+            qualified = _qualify(name, split)
+            choices[_start_of_pattern(name, qualified), qualified.name].append(name)
     lines = []
     for (start, split_name), names in sorted(choices.items())[:_MAX_CHOICES]:
         start = start or glob.escape(posixpath.commonprefix(names))
         pattern = exact_pattern(start, names, all_names)
+        if not pattern and len(names) == 1:  # its name is the start of another's
+            pattern = glob.escape(names[0])
         means = f"pattern={pattern!r}" if pattern else f"such as {names[0]!r}"
         lines.append(f"  {split_name or 'no split'}: {counted(len(names), 'file')}, {means}")
     if len(choices) > _MAX_CHOICES:
         lines.append(f"  and {len(choices) - _MAX_CHOICES} more")
     return "\n".join(lines)
+
+
+def _qualify(name: str, split: Split) -> Split:
+    """Extend a split by the words that follow it in a file's name, up to the suffix."""
+    stem, _ = posixpath.splitext(uncompressed_name(name))
+    words = _QUALIFIERS.match(name[split.end : len(stem)])
+    if not split.end or not words:
+        return split
+    return Split(split.name + words[0], split.end + words.end())
 
 
 def _start_of_pattern(name: str, split: Split) -> str:

@@ -3,6 +3,7 @@
 import ast
 import contextlib
 import datetime
+import fnmatch
 import random
 import re
 import uuid
@@ -246,6 +247,18 @@ def test_each_named_split_is_a_choice_of_its_own():
     assert advised_patterns(choices) == [f"mnli/{split}-*.parquet" for split in splits]
 
 
+@pytest.mark.parametrize(
+    "layout", ["{}.parquet", "mnli/{}.jsonl.gz", "{}/0.parquet", "data/{}-0.snappy.parquet"]
+)
+@pytest.mark.parametrize("delimiter", "_-.")
+def test_each_qualified_split_is_a_choice_of_its_own(layout, delimiter):
+    splits = "train", "validation", "validation_matched", "validation_mismatched"
+    names = [layout.format(split.replace("_", delimiter)) for split in splits]
+    choices = _splits.describe_choices(_splits.group_files("s3://bucket/", names), names)
+    selected = [fnmatch.filter(names, pattern) for pattern in advised_patterns(choices)]
+    assert sorted(selected) == [[name] for name in sorted(names)]
+
+
 def test_each_subset_is_a_choice_of_its_own(root, write):
     subsets = "text-103", "text-2"
     write({f"{subset}/{split}.bin": b"1" for subset in subsets for split in ("test", "train")})
@@ -309,6 +322,7 @@ def test_classes_are_not_taken_for_splits(root, write, names, is_mixed):
 def test_tables_are_refused_by_name(root, write, metadata, reason):
     (root / "t/data/day=1").mkdir(parents=True)
     pq.write_table(pa.table({"id": [0]}), root / "t/data/day=1/part-0.parquet")
+    pq.write_table(pa.table({"id": [1]}), root / "t/part-1.parquet")
     unpack(root, "--jobs=1")
     write({f"t/{metadata}": b"{}"})
     for pattern in None, "t/data/*":
@@ -318,7 +332,6 @@ def test_tables_are_refused_by_name(root, write, metadata, reason):
             open_rows(root, pattern=pattern)
     with pytest.raises(kvd.InvalidError, match=reason):
         Dataset(f"file://{root}")
-    write({"t/part-1.parquet": (root / "t/data/day=1/part-0.parquet").read_bytes()})
     for index in f"file://{root}-index", f"file://{root}-missing":
         with pytest.raises(kvd.InvalidError, match=reason):
             ParquetDataset(f"file://{root}/t", keys="part-", index=index)
@@ -326,6 +339,31 @@ def test_tables_are_refused_by_name(root, write, metadata, reason):
         for directory, prefix in (root, "t/data/"), (root / "t/data/day=1", ""):
             with pytest.raises(SystemExit, match=f"/t/ {reason}"):
                 unpack(directory, f"--prefix={prefix}")
+            with pytest.raises(kvd.InvalidError, match=f"/t/ {reason}"):
+                ParquetDataset(f"file://{directory}", keys=prefix, index=f"file://{root}-index")
+        with kvd.Client(f"file://{root}/t") as client:
+            revision = client.at("", prefix="part-").revision
+        with pytest.raises(kvd.InvalidError, match=reason):
+            ParquetDataset(
+                f"file://{root}/t", keys="part-", index=f"file://{root}-index", revision=revision
+            )
+
+
+@pytest.mark.parametrize("output", ["t/", "t/year=1/"])
+def test_an_unfinished_job_above_a_partition_is_refused(root, write, output):
+    partition = "t/year=1/day=2/"
+    write({f"{partition}part-0.jsonl": b"1\n"})
+    url, index = f"file://{root}", f"file://{root}-index"
+    kvd.index.main([url, index])
+    revision = JsonLinesDataset(url, partition, index=index).revision
+    write({f"{output}_temporary/0/part-1.jsonl": b"2\n"})
+    reason = f"/{output}_temporary/ belongs to a Spark"
+    for directory, prefix in (url, partition), (f"{url}/{partition}", ""), (url, partition + "p"):
+        with pytest.raises(SystemExit, match=reason):
+            kvd.index.main([directory, index, f"--prefix={prefix}"])
+        with pytest.raises(kvd.InvalidError, match=reason):
+            JsonLinesDataset(directory, prefix, index=index)
+    assert list(JsonLinesDataset(url, partition, index=index, revision=revision)) == [1]
 
 
 def test_the_summary_comes_first_and_shows_each_directory(root, capsys):
