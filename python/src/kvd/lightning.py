@@ -15,6 +15,7 @@ from .torch import DataLoader
 __all__ = ["DataModule"]
 
 _STATE_KEY = "kvd.torch.DataLoader"
+_MAX_STEPS_KEY = "kvd.reached_max_steps"
 
 # Lightning is published under two names, and the trainer of each accepts only its own classes.
 _PACKAGES: list[Any] = [
@@ -71,7 +72,9 @@ class DataModule(_DataModule):
     """Creates the training loader once the ranks exist, and keeps its state in checkpoints.
 
     Resuming from a checkpoint that lacks this state raises `InvalidError`. A run that was stopped
-    within an epoch, as by `max_steps` or `max_time`, resumes with the rest of that epoch.
+    within an epoch, as by `max_time`, resumes with the rest of that epoch. The exception is one
+    that has reached its `max_steps`, and resumes with only `max_epochs`: as with PyTorch's loader,
+    Lightning counts that epoch as complete, and begins the next.
 
     Args:
         dataset, options: As for `kvd.torch.DataLoader`. The group is the strategy's. As with
@@ -137,6 +140,7 @@ class _TrackLoader(_Callback):
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         checkpoint[_STATE_KEY] = self._loader.state_dict()
+        checkpoint[_MAX_STEPS_KEY] = trainer.global_step == trainer.max_steps
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         if trainer.state.fn != "fit":
@@ -147,7 +151,9 @@ class _TrackLoader(_Callback):
                 "its weights, use load_from_checkpoint instead of ckpt_path"
             )
         self._loader.load_state_dict(checkpoint[_STATE_KEY])
-        _reopen_epoch(checkpoint["loops"]["fit_loop"], checkpoint[_STATE_KEY])
+        counts_epochs = trainer.max_steps == -1
+        if not (counts_epochs and checkpoint.get(_MAX_STEPS_KEY)):
+            _reopen_epoch(checkpoint["loops"]["fit_loop"], checkpoint[_STATE_KEY])
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         # After a checkpoint of an epoch's last batch, Lightning begins the next epoch without its

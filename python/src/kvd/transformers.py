@@ -232,9 +232,9 @@ class _EvaluationLoader:
         DataLoader(dataset, group=options["group"])
         indices = range(len(dataset))
         groups = (indices[start : start + batch_size] for start in indices[::batch_size])
-        batches = GroupedDataset(dataset, groups, functools.partial(_count_and_collate, collate))
-        options = options | {"collate_fn": operator.itemgetter(0)}
-        self._loader = DataLoader(batches, **options)
+        # As the groups' transform, `collate` would turn a batch that it fails into one bad sample.
+        options = options | {"collate_fn": functools.partial(_count_and_collate, collate)}
+        self._loader = DataLoader(GroupedDataset(dataset, groups), None, **options)
         self._loader._informs_accelerate = False  # its samples are not the rows of a batch
 
     def __len__(self) -> int:

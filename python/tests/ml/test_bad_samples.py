@@ -1,5 +1,6 @@
 """What the loader skips, and what it must never skip."""
 
+import contextlib
 import errno
 import gzip
 import io
@@ -13,6 +14,7 @@ from torch.utils.data import Subset
 
 import kvd
 import kvd.index
+from kvd._loader.failures import OutOfStepError
 from kvd.torch import DataLoader, Dataset, GroupedDataset, ImageFolder, JsonLinesDataset, Mixture
 from ranks import SEED, flatten, gather, run_ranks, unpadded
 
@@ -167,6 +169,27 @@ def test_a_batch_that_cannot_be_repaired_is_an_error_once(workers):
         with pytest.raises(kvd.BadSampleError, match="bad too"):
             next(batches)
     assert list(batches) == []
+
+
+@pytest.mark.parametrize("bad", [6, 11])
+def test_one_of_several_ranks_cannot_go_on_without_a_batch(bad):
+    def collate(samples):
+        return [1 // (sample - bad) for sample in samples]
+
+    def run():
+        loader = DataLoader(range(12), 2, group=dist.group.WORLD, collate_fn=collate)
+        if dist.get_rank() == 0:
+            assert len(list(loader)) == 3
+            return
+        batches = iter(loader)
+        with pytest.raises(ZeroDivisionError):
+            list(batches)
+        loader.set_epoch(1)
+        for iterator in batches, iter(loader):
+            with pytest.raises(OutOfStepError), contextlib.suppress(Exception):
+                next(iterator)
+
+    run_ranks(2, run)
 
 
 class ClientError(Exception):

@@ -128,7 +128,8 @@ def test_gather_for_metrics_is_as_with_the_loader_of_accelerate(caplog):
 
 
 @pytest.mark.parametrize("bad", [0, 9])
-def test_gather_for_metrics_refuses_to_count_replacements(bad):
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_gather_for_metrics_refuses_to_count_replacements(bad, shuffle):
     from accelerate import Accelerator
 
     class Samples(list):
@@ -137,32 +138,13 @@ def test_gather_for_metrics_refuses_to_count_replacements(bad):
 
     def run():
         accelerator = Accelerator(cpu=True)
-        loader = DataLoader(Samples(range(10)), BATCH_SIZE, max_bad_samples=1)
+        loader = DataLoader(Samples(range(10)), BATCH_SIZE, shuffle, max_bad_samples=1)
         with pytest.raises(InexactMetricError):
             [accelerator.gather_for_metrics(batch) for batch in loader]
         pairs = [accelerator.gather_for_metrics((batch, loader.padding)) for batch in loader]
-        return flatten(rows[~padding] for rows, padding in pairs)
+        return sorted(flatten(rows[~padding] for rows, padding in pairs))
 
     assert run_ranks(1, run) == [[i for i in range(10) if i != bad]]
-
-
-def test_gather_for_metrics_only_warns_a_training_loop(caplog):
-    from accelerate import Accelerator
-
-    class Samples(list):
-        def __getitem__(self, index):
-            return index + 0 // index
-
-    def run():
-        accelerator = Accelerator(cpu=True)
-        loader = DataLoader(Samples(range(10)), BATCH_SIZE, shuffle=True, max_bad_samples=1)
-        list(loader)
-        assert "loader.padding" not in caplog.text
-        for batch in loader:
-            accelerator.gather_for_metrics(batch)
-        assert "loader.padding" in caplog.text
-
-    run_ranks(1, run)
 
 
 def test_lightning():

@@ -246,6 +246,9 @@ def test_trainer_with_whole_batches_and_bad_samples(tmp_path):
         finished.evaluate()
         with pytest.raises(kvd.InvalidError, match="predictions would shift"):
             list(finished.get_test_dataloader(Subset(batches, [2, 2])))
+        finished.data_collator = lambda samples: 1 // 0
+        with pytest.raises(ZeroDivisionError):
+            next(iter(finished.get_eval_dataloader(range(2))))
         return finished.model.seen
 
     good = [[i for i in group if i != 4] for group in groups]
@@ -420,7 +423,7 @@ def test_lightning_ends_epochs_early(tmp_path, package):
     def run():
         data = DataModule(range(SAMPLES), batch_size=STEP_SIZE, shuffle=True)
 
-        def train(checkpoint=None, save=None, batches_per_epoch=None, **options):
+        def train(checkpoint=None, save=None, batches_per_epoch=None, data=data, **options):
             trainer = lightning.Trainer(
                 accelerator="cpu",
                 logger=False,
@@ -439,13 +442,24 @@ def test_lightning_ends_epochs_early(tmp_path, package):
         assert overfitted == overfitted[:2] * EPOCHS
         assert train(batches_per_epoch=2, max_epochs=2) == whole[0:2] + whole[5:7]
 
+        stock = torch.utils.data.DataLoader(range(SAMPLES), STEP_SIZE)
         for steps in 2, 4, 5, 7:
+            train(save="stock", max_steps=steps, data=stock)
+            left = len(train("stock", max_epochs=EPOCHS, data=stock))
             saver = lightning.callbacks.ModelCheckpoint(tmp_path, f"during{steps}")
             assert train(save="after", max_steps=steps, callbacks=saver) == whole[:steps]
             for checkpoint in f"during{steps}", "after":
-                assert train(checkpoint, max_epochs=EPOCHS) == whole[steps:], (checkpoint, steps)
+                assert train(checkpoint, max_epochs=EPOCHS) == whole[-left:], (checkpoint, steps)
         assert train("after", save="again", max_steps=12) == whole[7:12]
-        assert train("again", max_epochs=EPOCHS) == whole[12:]
+        assert train("again", max_steps=len(whole)) == whole[12:]
+
+        class Stop(lightning.Callback):
+            def on_train_batch_end(self, trainer, *args):
+                trainer.should_stop = trainer.global_step == 7  # as the callback for max_time does
+
+        callbacks = [Stop(), lightning.callbacks.ModelCheckpoint(tmp_path, "stopped")]
+        assert train(save="after", max_epochs=EPOCHS, callbacks=callbacks) == whole[:7]
+        assert train("after", max_epochs=EPOCHS) == whole[7:]
 
     run_ranks(1, run)
 

@@ -185,6 +185,8 @@ def test_refusals(monkeypatch):
     for whole in weighted, negated, Mixture([weighted]), GroupedDataset(weighted, [[0], [1]]):
         with pytest.raises(kvd.InvalidError, match="split each of its datasets"):
             shuffled(random_split(whole, [0.5, 0.5])[0])
+        with pytest.raises(kvd.InvalidError, match="split each of its datasets"):
+            next(iter(torch.utils.data.DataLoader(random_split(whole, [0.5, 0.5])[0])))
 
     early = shuffled()
     monkeypatch.setenv("RANK", "0")
@@ -210,9 +212,16 @@ def test_a_mixture_keeps_shares_and_repeats_nothing_early():
         parts = [range(i * 1000, i * 1000 + rng.randint(1, 200)) for i in range(rng.randint(1, 8))]
         weights = [rng.choice([1, 3, 0.01 + rng.random()]) for _ in parts]
         mixture = Mixture(parts, weights, samples=rng.randint(1, 200))
-        plain = flatten(torch.utils.data.DataLoader(mixture, 50))
-        assert epochs(DataLoader(mixture, 7), 2) == [plain, plain], note
-        assert mixture[-1] == plain[-1], note
+        plain, again = epochs(DataLoader(mixture, 7), 2)
+        assert plain == again, note
+        distinct = next((i for i, sample in enumerate(plain) if sample in plain[:i]), len(plain))
+        assert mixture[distinct - 1] == plain[distinct - 1], note
+        if distinct == len(plain):
+            assert flatten(torch.utils.data.DataLoader(mixture, 50)) == plain, note
+            assert mixture[-1] == plain[-1], note
+        else:
+            with pytest.raises(kvd.InvalidError, match="repeats samples"):
+                mixture[distinct]
         assert flatten(DataLoader(Mixture(parts), 99)) == flatten(parts), note
         for order in plain, flatten(epochs(shuffled(mixture, seed=case), 3)):
             for part, weight in zip(parts, weights, strict=True):

@@ -1,5 +1,6 @@
 """The loader in jobs of several ranks, with data, tensor and pipeline parallelism."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -18,6 +19,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import BatchSampler, DistributedSampler, Subset, random_split
 
 import kvd
+from kvd._loader.job import Outcomes
 from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
 from ranks import SEED, flatten, gather, global_batches, run_ranks, unpadded
 
@@ -219,14 +221,16 @@ def test_an_epoch_restarts_on_all_ranks_or_with_an_error():
     def loader_after(*counts):
         """Return a loader with five steps, of which each rank has taken its count."""
         loader = DataLoader(range(20), 2, shuffle=True, group=dist.group.WORLD)
-        list(itertools.islice(loader, counts[dist.get_rank()]))
-        dist.barrier()
+        batches = itertools.islice(loader, counts[dist.get_rank()])
+        for _ in range(max(counts)):
+            next(batches, None)
+            dist.barrier()
         return loader
 
     def run():
         is_first = dist.get_rank() == 0
         epoch = flatten(loader_after(0, 0))
-        for counts in (3, 3), (2, 4), (1, 0):
+        for counts in (3, 3), (2, 4), (1, 0), (2, 1), (3, 0):
             loader = loader_after(*counts)
             assert (flatten(loader), loader.epoch) == (epoch, 1), counts
 
@@ -237,19 +241,52 @@ def test_an_epoch_restarts_on_all_ranks_or_with_an_error():
         loader.set_epoch(0)
         assert flatten(loader) == epoch
 
-        loader = loader_after(3, 0)  # only the first rank leaves its loop
-        if is_first:
+        loader = loader_after(0, 0)
+        batches = iter(loader)
+        for _ in range(3):
+            next(batches)
+            dist.barrier()
+        if is_first:  # only this rank leaves its loop
             next(iter(loader))
         dist.barrier()
         if not is_first:
             with pytest.raises(kvd.InvalidError, match="out of step"):
-                flatten(loader)
+                flatten(batches)
 
         loader = loader_after(3, 0)
         loader.set_epoch(0)
         assert flatten(loader) == epoch
 
     run_ranks(2, run)
+
+
+@pytest.mark.parametrize(
+    ("events", "is_conflict"),
+    [
+        # A letter is a rank. It begins a pass (<), gets a batch (.), finishes (>) or restarts (!).
+        ("a< a. a. b< b. b> a! a< a. a>", False),
+        ("a< a. a. a! a< a. b< b. b> a>", False),
+        ("a< a. a. a! a< a. b< b. b. b! b< b. a> b>", False),
+        ("a< b< a. b. a. b< b. b> a! a< a>", False),
+        ("a< a. a> a< b< a. b. a. b. b! a! a< b< a> b>", False),
+        ("a< b< a. b. a. b> a!", True),
+        ("a< b< a. b. a. a! b>", True),
+        ("a< a. a. a! a< b< a. b. a. a! b>", True),
+        ("a< a. a. a! a< b< c< b. c. b. b! c>", True),
+    ],
+)
+def test_only_passes_that_overlap_conflict(events, is_conflict):
+    store = dist.HashStore()
+    ranks = {rank: Outcomes(store, "job") for rank in "abc"}
+    refusal = pytest.raises(kvd.InvalidError, match="out of step")
+    with refusal if is_conflict else contextlib.nullcontext():
+        for rank, event in events.split():
+            if event == "<":
+                ranks[rank].begin()
+            elif event == ".":
+                ranks[rank].advance(2)
+            else:
+                ranks[rank].record(0, is_finished=event == ">")
 
 
 def test_a_difference_is_an_error_on_every_rank(corpus):

@@ -66,6 +66,10 @@ def _causes(error: Exception) -> Iterator[BaseException]:
         cause = cause.__cause__ or cause.__context__
 
 
+class OutOfStepError(BaseException):
+    """Ends a loop that has caught the error of a batch, and would catch any `Exception` too."""
+
+
 class Failure:
     """An error that the training process may raise. From a worker, it keeps its traceback."""
 

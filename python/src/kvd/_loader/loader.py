@@ -22,7 +22,7 @@ from .._log import log
 from .._ranges import CHUNK_SIZE
 from .._types import require_positive
 from .cache import Hints, LoopTimer, agree_on_owners
-from .failures import Failure, break_cycle
+from .failures import Failure, OutOfStepError, break_cycle
 from .job import Job, Outcomes, placement
 from .layout import BaseDataset, Layout, advise_revisions
 from .order import Component, components_of, continued
@@ -53,7 +53,8 @@ class DataLoader:
     its place, which is the same with any ranks and workers, and marks that in `padding`. Errors of
     kvd, of a system call and of a bucket's client are never skipped: the iterator raises them, and
     then tries the same batch again. After an error of `collate_fn`, it goes on to the next batch,
-    as PyTorch's does.
+    as PyTorch's does, if there is one rank. One of several would then be a batch behind the others,
+    so it raises an error that is not an `Exception`.
 
     Creating the loader and `load_state_dict` are collectives among `peers`. With NCCL, call
     `torch.cuda.set_device` first. Peers that list a changing dataset can get different revisions.
@@ -439,6 +440,8 @@ class _Pipeline:
         self.progress = progress
         self.outcomes = Outcomes()
         self.skipped = 0
+        self.has_lost_batch = False
+        """Whether this rank has had an error in place of a batch that other ranks have got."""
         self.reported: set[Task] = set()
         """The batches whose bad samples have been raised. Any later pass gets past them."""
         self.timer = LoopTimer(plan.layout)
@@ -512,6 +515,12 @@ class _Pass(Iterator[Any]):
 
     def __next__(self) -> Any:
         pipeline = self._current()
+        if pipeline.has_lost_batch:
+            raise OutOfStepError(
+                "cannot continue after a batch has failed, because this rank would take a step "
+                "fewer than the others; raise the error in the dataset's transform, where "
+                "max_bad_samples can skip the sample, or handle it inside collate_fn"
+            )
         if self._token is None:
             self._begin(pipeline)
         if not self._steps:
@@ -529,6 +538,9 @@ class _Pass(Iterator[Any]):
         if failure := self._excess(pipeline, batch):
             self._batches = itertools.chain([batch], batches)
             failure.reraise()
+        if batch.failure and pipeline.plan.options.ranks > 1:
+            pipeline.has_lost_batch = True
+            batch.failure.reraise()
         self._advance(pipeline, batch)
         if self._steps:
             self._batches = batches
@@ -544,6 +556,7 @@ class _Pass(Iterator[Any]):
         self._start = progress.start
         self._steps = range(plan.steps(self._start))
         self._token = progress.begin()
+        pipeline.outcomes.begin()
         pipeline.skipped = 0
         self._padding.begin_pass()
         if self._informs_accelerate:
@@ -587,6 +600,8 @@ class _Pass(Iterator[Any]):
         is_last = len(self._steps) == 1
         if is_last:
             pipeline.outcomes.record(self._start.epoch, is_finished=True)
+        else:
+            pipeline.outcomes.advance(step + 1)
         for bad_sample in batch.bad_samples:
             log.warning("skipping a bad sample: %s", bad_sample.message)
         pipeline.skipped += len(batch.bad_samples)

@@ -28,9 +28,13 @@ class Mixture(torch.utils.data.Dataset[T]):
 
     `kvd.torch.DataLoader` shuffles a weighted mixture by shuffling each dataset, and continues each
     where the previous epoch left it. The shares thus still hold, and no sample is repeated before
-    its dataset is used up. Another loader, or a wrapper such as `Subset` around the mixture, can
-    only reorder the samples that the unshuffled mixture has. To resume with another mixture, see
-    the loader's `allow_mixture_change`.
+    its dataset is used up. To resume with another mixture, see the loader's
+    `allow_mixture_change`.
+
+    Another loader, a wrapper or a subclass that overrides `__getitem__` reads by index, and can
+    only reorder the samples that the unshuffled mixture has. If that repeats a sample, such reads
+    raise `InvalidError`, because the indices may be those of `random_split`, whose parts would
+    then overlap. Single samples before the first repeat can still be looked at.
 
     Args:
         datasets: Map-style datasets, which may be mixtures themselves.
@@ -70,12 +74,27 @@ class Mixture(torch.utils.data.Dataset[T]):
         return sum(map(len, self.datasets)) if self._samples is None else self._samples
 
     def __getitem__(self, index: int) -> T:
+        self._check_distinct(range(len(self))[index] + 1)
         return self._load([index])[0]
 
     def __getitems__(self, indices: Sequence[int]) -> list[T]:
+        self._check_distinct(len(self))  # so that a loader fails at once, and not in mid-epoch
         if type(self).__getitem__ is not Mixture.__getitem__:
             return [self[index] for index in indices]
         return self._load(indices)
+
+    def _check_distinct(self, length: int) -> None:
+        """Raise `InvalidError` if the first `length` samples include a repeat."""
+        if self.weights is None:
+            return
+        for part, count in _unshuffled(self.weights).counts(length).items():
+            if count > len(self.datasets[part]):
+                raise InvalidError(
+                    f"cannot read this Mixture by index: it repeats samples of datasets[{part}], "
+                    "so the parts of a split would overlap; split each of its datasets, and give "
+                    "the mixture itself to kvd.torch.DataLoader. For another loader, shorten it "
+                    "with samples=, or use a ConcatDataset and a WeightedRandomSampler"
+                )
 
     def _load(self, indices: Sequence[int]) -> list[T]:
         checked = np.fromiter(map(range(len(self)).__getitem__, indices), np.int64)
@@ -95,8 +114,12 @@ def locate(
         starts = np.cumsum([0, *sizes])
         parts = starts.searchsorted(indices, "right") - 1
         return parts, indices - starts[parts]
-    parts, counts = Interleaving(weights, "unshuffled")(indices)
+    parts, counts = _unshuffled(weights)(indices)
     return parts, counts % np.array(sizes)[parts]
+
+
+def _unshuffled(weights: Sequence[float]) -> Interleaving:
+    return Interleaving(weights, "unshuffled")
 
 
 def group_by(values: Indices) -> Iterator[tuple[int, Indices]]:

@@ -18,7 +18,7 @@ class Padding:
     """
 
     def __init__(self, must_be_read: bool) -> None:
-        self.must_be_read = must_be_read
+        self._must_be_read = must_be_read
         self._mask = np.zeros(0, np.bool_)
         self._is_unread = False
         self._has_warned = False
@@ -44,11 +44,7 @@ class Padding:
             return
         self._is_unread = False
         self.was_ignored = True
-        if self.must_be_read:
-            self.warn_once()
-
-    def warn_once(self) -> None:
-        if not self._has_warned:
+        if self._must_be_read and not self._has_warned:
             self._has_warned = True
             log.warning(
                 "a batch had repeated samples, which distort a metric, but nothing read "
@@ -95,14 +91,12 @@ class AcceleratePass:
         if self._removes_padding:
             self._padding.read()
         self._padding.end_batch()
-        if self._padding.was_ignored and not self._padding.must_be_read:
-            # A training loop may gather its loss only to log it, and an error would end the job.
-            self._padding.warn_once()
-        elif self._padding.was_ignored:
+        if self._padding.was_ignored:
             raise InexactMetricError(
                 "gather_for_metrics cannot remove this loader's padding, because that replaces bad "
                 "samples, batch_size is None, or not all ranks are data-parallel; in each step, "
-                "read loader.padding first, and leave out what it marks"
+                "read loader.padding first, and leave out what it marks. To log a training "
+                "loss, use accelerator.gather"
             )
         return self._remainder
 
