@@ -62,8 +62,11 @@ class Guide:
 
     @contextlib.contextmanager
     def mounted(self):
+        terminal = tutorial.Terminal()
+        terminal.run(f"cd {Path.cwd()}")
         try:
-            self.shell("mount")
+            for command, shown in tutorial.steps(self.block("mount")):
+                terminal.run(command, shown)
             yield
         finally:
             for directory in filter(os.path.ismount, ["data", "run"]):
