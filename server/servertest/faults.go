@@ -34,12 +34,14 @@ func (d *FaultyDriver) after(op string, err error) error {
 	return err
 }
 
+// Stat counts a request, and calls the hook with "stat".
 func (d *FaultyDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
 	d.Requests.Add(1)
 	o, err := d.Driver.Stat(ctx, key)
 	return o, d.after("stat", err)
 }
 
+// Read counts a request and its bytes, and calls the hook with "read".
 func (d *FaultyDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
 	d.Requests.Add(1)
 	if onRead := d.OnRead.Load(); onRead != nil {
@@ -120,6 +122,7 @@ type FakeDisk struct {
 	Free   atomic.Uint64 // free disk space in bytes
 }
 
+// GetDiskUsage implements vfs.FS.
 func (r *FakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	left := r.Free.Load()
 	_ = filepath.WalkDir(r.Values, func(_ string, e fs.DirEntry, err error) error {
@@ -147,6 +150,7 @@ type SkewedClock struct {
 	Offset atomic.Int64
 }
 
+// Now returns the time plus the offset, which is in nanoseconds.
 func (c *SkewedClock) Now() time.Time { return c.Clock.Now().Add(time.Duration(c.Offset.Load())) }
 
 // A WatchedDialer counts the open connections and the writes of one node or client, and can make
@@ -205,6 +209,7 @@ type LaggingConn struct {
 	Lag *atomic.Int64
 }
 
+// Read implements net.Conn.
 func (c LaggingConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	time.Sleep(time.Duration(c.Lag.Load()))

@@ -77,12 +77,14 @@ type LogBuffer struct {
 	b  bytes.Buffer
 }
 
+// Write implements io.Writer.
 func (s *LogBuffer) Write(p []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.b.Write(p)
 }
 
+// String returns the output so far.
 func (s *LogBuffer) String() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
