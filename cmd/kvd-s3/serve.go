@@ -96,9 +96,6 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	if err != nil {
 		return err
 	}
-	if len(cfg.Client.Endpoints) == 0 {
-		return cliflags.WithRemedy(kvd.ErrNoCluster, "")
-	}
 	listener, url, err := s.openListener(cfg.Keyring)
 	if err != nil {
 		return err
@@ -168,7 +165,8 @@ func (s *settings) config(log *slog.Logger, registry *prometheus.Registry) (s3ga
 		return cfg, err
 	}
 	cfg.Keyring.Reuse(exportedSecret(s.exportFile))
-	return cfg, cfg.Client.WithDefaults().Validate()
+	err = cfg.Client.WithDefaults().Validate()
+	return cfg, cliflags.WithRemedy(err, cfg.Client.Namespace)
 }
 
 // exportedSecret returns the secret key in the --export-file of an earlier process, or "". A job has read
