@@ -29,7 +29,7 @@ func newFlush(s *settings) *cobra.Command {
 		Short: "Wait until the bucket has what was written",
 		Long: `Wait until the bucket has every write and delete under URL that has been acknowledged. Nodes
 upload them whether or not this command runs, so interrupting it loses nothing. It asks the
-configured cluster, or else the one at the default address, and fails if it reaches none.
+cluster in --endpoints or KVD_ENDPOINTS, and fails without one.
 
 The command waits through an outage of the bucket. It fails if the bucket has a conflicting change
 (exit code 4), denies access (6) or is full (8), and if --wait or --timeout expires (5). It also
