@@ -57,7 +57,7 @@ the same command starts the same cluster again.
 It prints a line that exports KVD_ENDPOINTS. Programs use the cluster only where that is set.
 
 The cluster reaches every bucket and directory that you can, and so accepts only your own programs.
-With --store, --hosts or --insecure, it reaches only the given stores.
+With --store, --hosts or --insecure, it reaches only the given object stores.
 
 Before it stops, it waits for writable namespaces to reach their origins.`,
 		Example: `  kvd dev

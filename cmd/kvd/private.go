@@ -45,7 +45,7 @@ func (s *startSettings) checkLoopback() error {
 		}
 		if !resolved.IP.IsLoopback() {
 			return usageError{fmt.Errorf("%s %s: the node has no authentication, so anyone on the network could "+
-				"use its stores with its credentials; %s", l.flag, l.address, privateRemedy)}
+				"use its object stores with its credentials; %s", l.flag, l.address, privateRemedy)}
 		}
 	}
 	return nil

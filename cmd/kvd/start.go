@@ -143,7 +143,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"directory created by kvctl cert node; "+
 				"enables TLS and token authentication by setting defaults for the --tls-* and --auth* flags")
 		fs.BoolVar(&s.insecure, "insecure", false,
-			"without authentication, let anyone who can reach the node use its stores with its credentials")
+			"without authentication, let anyone who can reach the node use its object stores with its credentials")
 		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
 		fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
 		fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
