@@ -347,9 +347,12 @@ func isBenign(reason string) bool {
 func (out *findings) cluster(h Host, v verbs.Report, c *Cluster, req Requirements) {
 	if c.Error != "" {
 		advice := "check that the nodes are running and that --endpoints and --ca are correct"
-		if c.Denied {
+		switch {
+		case c.Denied:
 			advice = "select a namespace that your token can read (--namespace), " +
 				"or pass another token (--token-file) or the cluster's CA (--ca)"
+		case len(c.Endpoints) == 0:
+			advice = "pass --endpoints, or set KVD_ENDPOINTS"
 		}
 		advice += "; kvctl doctor --local checks this host without a cluster"
 		out.add(Problem, "cluster", advice, "failed to connect to the cluster: %s", c.Error)

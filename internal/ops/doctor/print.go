@@ -226,7 +226,8 @@ func rate(p verbs.Port) string {
 }
 
 func (p printer) cluster(c *Cluster) {
-	p.line("\nCLUSTER at %s, %s", strings.Join(c.Endpoints, ", "), objecturl.Describe(c.Namespace))
+	endpoints := cmp.Or(strings.Join(c.Endpoints, ", "), "no address")
+	p.line("\nCLUSTER at %s, %s", endpoints, objecturl.Describe(c.Namespace))
 	p.line("TLS: %s; token: %s", yesNo(c.TLS), yesNo(c.Token))
 	if c.Error != "" {
 		p.line("%s", c.Error)
