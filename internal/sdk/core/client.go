@@ -44,6 +44,16 @@ func (c *Client) Close() error {
 // connect returns the Client that has c's sessions with nodes, which is c unless that is direct or replaced.
 func (c *Client) connect(ctx context.Context) (*Client, error) { return c.backend.connect(ctx, c) }
 
+// connectOrigin is like connect, for an operation that needs the namespace to have an origin.
+func (c *Client) connectOrigin(ctx context.Context, op string) (*Client, object.Origin, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, object.Origin{}, err
+	}
+	origin, err := c.objects.Origin(op)
+	return c, origin, err
+}
+
 // connected is like connect, but returns nil instead of dialing.
 func (c *Client) connected() *Client { return c.backend.connected(c) }
 

@@ -40,19 +40,6 @@ func jobOf(j *kvdv1.Job) kvd.Job {
 	}
 }
 
-func (c *Client) runJob(ctx context.Context, op string, want *kvdv1.Job, progress func(kvd.Job)) (kvd.Job, error) {
-	origin, err := c.objects.Origin(op)
-	if err != nil {
-		return kvd.Job{}, err
-	}
-	j, err := origin.RunJob(ctx, op, want, func(j *kvdv1.Job) {
-		if progress != nil {
-			progress(jobOf(j))
-		}
-	})
-	return jobOf(j), err
-}
-
 // Warm makes the nodes fetch the objects with the prefix, in parallel.
 func (c *Client) Warm(ctx context.Context, prefix []byte, opts kvd.WarmOptions) (kvd.Job, error) {
 	c, err := c.connect(ctx)
@@ -85,16 +72,21 @@ func (c *Client) Warm(ctx context.Context, prefix []byte, opts kvd.WarmOptions) 
 		return jobOf(want), nil
 	}
 	want.Progress = &kvdv1.JobProgress{Revision: listing.Revision()}
-	return c.runJob(ctx, "warm", want, opts.Progress)
+	j, err := listing.origin.RunJob(ctx, "warm", want, func(j *kvdv1.Job) {
+		if opts.Progress != nil {
+			opts.Progress(jobOf(j))
+		}
+	})
+	return jobOf(j), err
 }
 
 // Jobs returns the running jobs that overlap the Client's URL, and those that finished last.
 func (c *Client) Jobs(ctx context.Context) ([]kvd.Job, error) {
-	c, err := c.connect(ctx)
+	c, origin, err := c.connectOrigin(ctx, "list jobs")
 	if err != nil {
 		return nil, err
 	}
-	catalog, err := c.catalog(ctx, "list jobs", read.Linearizable)
+	catalog, err := origin.Catalog(ctx, read.Linearizable)
 	var jobs []kvd.Job
 	for _, j := range catalog.GetJobs() {
 		if c.overlaps(j.GetPrefix()) {
@@ -106,7 +98,7 @@ func (c *Client) Jobs(ctx context.Context) ([]kvd.Job, error) {
 
 // CancelJob stops a job, whose error then matches [context.Canceled].
 func (c *Client) CancelJob(ctx context.Context, id string) error {
-	c, err := c.connect(ctx)
+	c, origin, err := c.connectOrigin(ctx, "cancel job")
 	if err != nil {
 		return err
 	}
@@ -114,7 +106,7 @@ func (c *Client) CancelJob(ctx context.Context, id string) error {
 	if err != nil {
 		return fmt.Errorf("cancel job: %w: %q is not the ID of a job", kvd.ErrInvalid, id)
 	}
-	return c.changeCatalog(ctx, "cancel job", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
+	return origin.Call(ctx, "cancel job", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
 		_, err := rpc.CancelJob(ctx, &kvdv1.CancelJobRequest{NamespaceId: c.objects.Info().ID, Id: number})
 		return err
 	})

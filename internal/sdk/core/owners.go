@@ -27,11 +27,8 @@ type Owner struct {
 // clients may see other nodes, so a job that divides its work by owner must share one result. Owners
 // connects to every node.
 func (c *Client) Owners(ctx context.Context) ([]Owner, error) {
-	c, err := c.connect(ctx)
+	c, _, err := c.connectOrigin(ctx, "get owners")
 	if err != nil {
-		return nil, err
-	}
-	if _, err := c.objects.Origin("get owners"); err != nil {
 		return nil, err
 	}
 	layers, err := c.backend.layers()

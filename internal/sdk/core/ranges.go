@@ -40,11 +40,7 @@ func (c *Client) Release(ctx context.Context, ranges []kvd.Range) error {
 }
 
 func (c *Client) sendHints(ctx context.Context, op string, mode kvdv1.FetchRequest_Mode, ranges []kvd.Range) error {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return err
-	}
-	origin, err := c.objects.Origin(op)
+	c, origin, err := c.connectOrigin(ctx, op)
 	if err != nil {
 		return err
 	}

@@ -28,11 +28,7 @@ func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Clie
 }
 
 func (c *Client) at(ctx context.Context, name string, opts []ReadOption) (*Client, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	origin, err := c.objects.Origin("open revision")
+	c, origin, err := c.connectOrigin(ctx, "open revision")
 	if err != nil {
 		return nil, err
 	}
@@ -50,11 +46,7 @@ func (c *Client) at(ctx context.Context, name string, opts []ReadOption) (*Clien
 
 // AtFile is like [Client.At] for the revision in a file that [Listing.Save] has written, on any host or cluster.
 func (c *Client) AtFile(ctx context.Context, file io.Reader) (*Client, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	origin, err := c.objects.Origin("open revision")
+	c, origin, err := c.connectOrigin(ctx, "open revision")
 	if err != nil {
 		return nil, err
 	}
@@ -261,15 +253,11 @@ func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.
 }
 
 func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(kvd.Change, error) bool) error {
-	c, err := c.connect(ctx)
+	c, origin, err := c.connectOrigin(ctx, "diff")
 	if err != nil {
 		return err
 	}
 	prefix = string(c.prefix) + prefix
-	origin, err := c.objects.Origin("diff")
-	if err != nil {
-		return err
-	}
 	consistency := c.readOptions(nil).Consistency
 	older, err := c.openRevision(ctx, origin, from, prefix, consistency)
 	if err != nil {
@@ -319,11 +307,7 @@ func (c *Client) intersect(prefix string, s *revision.Snapshot) (string, error) 
 
 // Revisions returns the revisions of the Client's URL and of the prefixes under it.
 func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]kvd.RevisionInfo, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	origin, err := c.objects.Origin("list revisions")
+	c, origin, err := c.connectOrigin(ctx, "list revisions")
 	if err != nil {
 		return nil, err
 	}
@@ -409,11 +393,7 @@ func mergeRevision(infos []kvd.RevisionInfo, info kvd.RevisionInfo) []kvd.Revisi
 
 // Tag gives a name to a revision, which is named as for [Client.At], and returns its ID.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return "", err
-	}
-	origin, err := c.objects.Origin("tag")
+	c, origin, err := c.connectOrigin(ctx, "tag")
 	if err != nil {
 		return "", err
 	}
@@ -462,11 +442,11 @@ func (c *Client) requireInCache(ctx context.Context, origin object.Origin, s *re
 
 // DeleteTag removes a tag of the Client's URL, or returns [kvd.ErrUnknownRevision].
 func (c *Client) DeleteTag(ctx context.Context, name string) error {
-	c, err := c.connect(ctx)
+	c, origin, err := c.connectOrigin(ctx, "delete tag")
 	if err != nil {
 		return err
 	}
-	return c.changeCatalog(ctx, "delete tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
+	return origin.Call(ctx, "delete tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
 		_, err := rpc.DeleteTag(ctx, c.tagRequest(name))
 		return err
 	})
@@ -479,22 +459,4 @@ func (c *Client) tagRequest(name string) *kvdv1.TagRequest {
 		Name:        strings.ToValidUTF8(name, "?"),
 		Prefix:      c.prefix,
 	}
-}
-
-func (c *Client) catalog(ctx context.Context, op string, consistency read.Consistency) (*kvdv1.Catalog, error) {
-	origin, err := c.objects.Origin(op)
-	if err != nil {
-		return nil, err
-	}
-	return origin.Catalog(ctx, consistency)
-}
-
-func (c *Client) changeCatalog(
-	ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error,
-) error {
-	origin, err := c.objects.Origin(op)
-	if err != nil {
-		return err
-	}
-	return origin.Call(ctx, op, rpc)
 }

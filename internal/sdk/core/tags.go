@@ -35,11 +35,7 @@ func (c *Client) AmbiguityWarnings(ctx context.Context, name string) []string {
 
 // taggedURLs returns the sorted URLs that have a tag, among those that contain c's or lie in its namespace.
 func (c *Client) taggedURLs(ctx context.Context, name string) ([]string, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	origin, err := c.objects.Origin("list tags")
+	c, origin, err := c.connectOrigin(ctx, "list tags")
 	if err != nil {
 		return nil, err
 	}

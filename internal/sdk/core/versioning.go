@@ -24,11 +24,7 @@ func (v Versioning) Warning() string {
 
 // Versioning has a node ask the origin of a cache namespace. It requires write permission.
 func (c *Client) Versioning(ctx context.Context) (Versioning, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return Versioning{}, err
-	}
-	origin, err := c.objects.Origin("get versioning")
+	_, origin, err := c.connectOrigin(ctx, "get versioning")
 	if err != nil {
 		return Versioning{}, err
 	}
