@@ -360,21 +360,17 @@ func describeBlob(resp *http.Response) (origin.Object, error) {
 	}, nil
 }
 
-func (c *azureContainer) head(ctx context.Context, key string) (origin.Object, string, error) {
-	obj, err := c.headVersion(ctx, key, "")
-	return obj, "", err
-}
-
-func (c *azureContainer) headVersion(ctx context.Context, key, id string) (origin.Object, error) {
+func (c *azureContainer) head(ctx context.Context, key, id string) (origin.Object, string, error) {
 	client, err := c.blobClient(key, id)
 	if err != nil {
-		return origin.Object{}, err
+		return origin.Object{}, "", err
 	}
 	var resp *http.Response
 	if _, err := client.GetProperties(policy.WithCaptureResponse(ctx, &resp), nil); err != nil {
-		return origin.Object{}, convertAzureError(err)
+		return origin.Object{}, "", convertAzureError(err)
 	}
-	return describeBlob(resp)
+	obj, err := describeBlob(resp)
+	return obj, "", err
 }
 
 func (c *azureContainer) get(ctx context.Context, r origin.Range) (download, error) {

@@ -22,7 +22,8 @@ const (
 // An api makes requests to one bucket. Its keys are those of the bucket, byte for byte. It returns
 // origin errors, and leaves it to the bucket to check the responses. A size that a response lacks is -1.
 type api interface {
-	head(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
+	// head describes the current version, or else one whose ID is from historyAPI.findVersion.
+	head(ctx context.Context, key, versionID string) (obj origin.Object, writeID string, err error)
 	get(ctx context.Context, r origin.Range) (download, error)
 	// list returns a page and the token of the next, which is empty after the last.
 	list(ctx context.Context, q origin.Query, token string, limit int) (objects []origin.Object, next string, err error)
@@ -138,7 +139,7 @@ func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 
 func (b *bucket) inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
 	err = b.authorized(ctx, func() (err error) {
-		obj, writeID, err = b.api.head(ctx, b.prefix+key)
+		obj, writeID, err = b.api.head(ctx, b.prefix+key, "")
 		return err
 	})
 	if err != nil {

@@ -11,7 +11,6 @@ import (
 type historyAPI interface {
 	keepsVersions(ctx context.Context) (bool, error)
 	findVersion(ctx context.Context, obj origin.Object) (id string, err error)
-	headVersion(ctx context.Context, key, id string) (origin.Object, error)
 }
 
 func (b *bucket) KeepsVersions(ctx context.Context) (keeps bool, err error) {
@@ -41,7 +40,7 @@ func (b *bucket) FindVersion(ctx context.Context, obj origin.Object) (id string,
 
 func (b *bucket) StatVersion(ctx context.Context, key, id string) (obj origin.Object, err error) {
 	err = b.authorized(ctx, func() (err error) {
-		obj, err = b.api.(historyAPI).headVersion(ctx, b.prefix+key, id) // only a historyAPI gives out IDs
+		obj, _, err = b.api.head(ctx, b.prefix+key, id)
 		return err
 	})
 	if err != nil {

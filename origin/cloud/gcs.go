@@ -191,17 +191,11 @@ func (o gcsObject) convert() origin.Object {
 	return origin.Object{Key: o.Name, Size: size, Version: o.Generation.String(), ModTime: modTime}
 }
 
-func (b *gcsBucket) head(ctx context.Context, key string) (origin.Object, string, error) {
-	return b.describe(ctx, key, url.Values{})
-}
-
-func (b *gcsBucket) headVersion(ctx context.Context, key, id string) (origin.Object, error) {
-	obj, _, err := b.describe(ctx, key, url.Values{"generation": {id}})
-	return obj, err
-}
-
-func (b *gcsBucket) describe(ctx context.Context, key string, query url.Values) (origin.Object, string, error) {
-	query.Set("fields", gcsObjectFields+","+gcsAttributeFields)
+func (b *gcsBucket) head(ctx context.Context, key, versionID string) (origin.Object, string, error) {
+	query := url.Values{"fields": {gcsObjectFields + "," + gcsAttributeFields}}
+	if versionID != "" {
+		query.Set("generation", versionID)
+	}
 	var obj gcsObject
 	err := b.getJSON(ctx, b.address(key), query, &obj)
 	described := obj.convert()

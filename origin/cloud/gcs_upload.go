@@ -166,7 +166,7 @@ func (b *gcsBucket) composeChildren(
 			}
 			if errors.Is(err, origin.ErrNotFound) {
 				// A delayed request of an earlier attempt may have composed the group.
-				_, _, err = b.head(ctx, name)
+				_, _, err = b.head(ctx, name, "")
 			}
 			return err
 		})

@@ -507,23 +507,19 @@ func isGone(err error) bool {
 	return errors.Is(err, errNoRevision) || errors.Is(err, origin.ErrNotFound)
 }
 
-func (r *hubRepository) head(ctx context.Context, key string) (origin.Object, string, error) {
-	obj, err := r.headVersion(ctx, key, r.revision)
-	return obj, "", err
-}
-
-func (r *hubRepository) headVersion(ctx context.Context, key, revision string) (origin.Object, error) {
+func (r *hubRepository) head(ctx context.Context, key, versionID string) (origin.Object, string, error) {
+	revision := cmp.Or(versionID, r.revision)
 	f, err := r.resolve(ctx, revision, key)
 	if errors.Is(err, errNoRevision) && revision != r.revision {
-		return origin.Object{}, origin.ErrNotFound
+		return origin.Object{}, "", origin.ErrNotFound
 	}
 	if err != nil {
-		return origin.Object{}, err
+		return origin.Object{}, "", err
 	}
 	// The probes of an outage come here, and so replace the address of a server that has gone.
 	r.files.set(fileID(key, f.hash), f)
 	c, err := r.commit(ctx, f.commit)
-	return origin.Object{Size: f.size, Version: layout.JoinVersion(f.hash, f.commit), ModTime: c.Time}, err
+	return origin.Object{Size: f.size, Version: layout.JoinVersion(f.hash, f.commit), ModTime: c.Time}, "", err
 }
 
 func (*hubRepository) keepsVersions(context.Context) (bool, error) { return true, nil }
@@ -539,7 +535,7 @@ func (r *hubRepository) get(ctx context.Context, wanted origin.Range) (download,
 	obj := origin.Object{Version: wanted.Version}
 	if wanted.Version == "" {
 		var err error
-		if obj, _, err = r.head(ctx, wanted.Key); err != nil {
+		if obj, _, err = r.head(ctx, wanted.Key, ""); err != nil {
 			return download{}, err
 		}
 	}

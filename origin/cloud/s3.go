@@ -90,11 +90,7 @@ func sizeOf(size *int64) int64 {
 	return *size
 }
 
-func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, string, error) {
-	return b.headObject(ctx, key, "")
-}
-
-func (b *s3Bucket) headObject(ctx context.Context, key, versionID string) (origin.Object, string, error) {
+func (b *s3Bucket) head(ctx context.Context, key, versionID string) (origin.Object, string, error) {
 	var out *s3.HeadObjectOutput
 	err := b.do(ctx, func(c *s3.Client) (err error) {
 		out, err = c.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)})

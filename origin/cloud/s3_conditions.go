@@ -107,7 +107,7 @@ func (b *s3Bucket) conditionally(ctx context.Context, kind writeKind, w origin.W
 // checkCondition returns [origin.ErrChanged] unless the condition of a refused write holds. The
 // error also wraps the refusal, which may have had another cause.
 func (b *s3Bucket) checkCondition(ctx context.Context, w origin.Write, refusal error) error {
-	current, _, err := b.head(ctx, w.Key)
+	current, _, err := b.head(ctx, w.Key, "")
 	if errors.Is(err, origin.ErrDenied) {
 		return refusal // a role that may not read has to believe it
 	}

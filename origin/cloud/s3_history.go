@@ -76,8 +76,3 @@ func decodeKey(key *string, encoding types.EncodingType) string {
 	decoded, _ := url.QueryUnescape(aws.ToString(key))
 	return decoded
 }
-
-func (b *s3Bucket) headVersion(ctx context.Context, key, id string) (origin.Object, error) {
-	obj, _, err := b.headObject(ctx, key, id)
-	return obj, err
-}
