@@ -62,12 +62,8 @@ func responseHeader(result smithymiddleware.Metadata) http.Header {
 }
 
 func (b *s3Bucket) tags(ctx context.Context, key, versionID string) (url.Values, error) {
-	var out *s3.GetObjectTaggingOutput
-	err := b.do(ctx, func(c *s3.Client) (err error) {
-		out, err = c.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{
-			Bucket: &b.name, Key: &key, VersionId: optional(versionID),
-		})
-		return err
+	out, err := callS3(ctx, b, (*s3.Client).GetObjectTagging, &s3.GetObjectTaggingInput{
+		Bucket: &b.name, Key: &key, VersionId: optional(versionID),
 	})
 	if err != nil {
 		return nil, err

@@ -91,11 +91,8 @@ func sizeOf(size *int64) int64 {
 }
 
 func (b *s3Bucket) head(ctx context.Context, key, versionID string) (origin.Object, string, error) {
-	var out *s3.HeadObjectOutput
-	err := b.do(ctx, func(c *s3.Client) (err error) {
-		out, err = c.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)})
-		return err
-	})
+	in := &s3.HeadObjectInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)}
+	out, err := callS3(ctx, b, (*s3.Client).HeadObject, in)
 	if isRefusal(err) {
 		err = b.explainRefusal(ctx, key, versionID)
 	}

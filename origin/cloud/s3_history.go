@@ -17,11 +17,7 @@ import (
 const versionPageSize = 100
 
 func (b *s3Bucket) keepsVersions(ctx context.Context) (bool, error) {
-	var out *s3.GetBucketVersioningOutput
-	err := b.do(ctx, func(c *s3.Client) (err error) {
-		out, err = c.GetBucketVersioning(ctx, &s3.GetBucketVersioningInput{Bucket: &b.name})
-		return err
-	})
+	out, err := callS3(ctx, b, (*s3.Client).GetBucketVersioning, &s3.GetBucketVersioningInput{Bucket: &b.name})
 	if errors.Is(err, errNotImplemented) {
 		return false, nil
 	}
@@ -40,11 +36,7 @@ func (b *s3Bucket) findVersion(ctx context.Context, obj origin.Object) (string, 
 		EncodingType: types.EncodingTypeUrl,
 	}
 	for {
-		var out *s3.ListObjectVersionsOutput
-		err := b.do(ctx, func(c *s3.Client) (err error) {
-			out, err = c.ListObjectVersions(ctx, in)
-			return err
-		})
+		out, err := callS3(ctx, b, (*s3.Client).ListObjectVersions, in)
 		switch {
 		case err != nil:
 			return "", needs("s3:ListBucketVersions", err)

@@ -39,6 +39,18 @@ func (b *s3Bucket) do(ctx context.Context, request func(*s3.Client) error) error
 	return b.options.convertError(err)
 }
 
+// callS3 runs an operation of the SDK with [s3Bucket.do]. The input may be sent twice, so it must have no body.
+func callS3[In, Out any](
+	ctx context.Context, b *s3Bucket,
+	op func(*s3.Client, context.Context, In, ...func(*s3.Options)) (Out, error), in In,
+) (out Out, err error) {
+	err = b.do(ctx, func(c *s3.Client) (err error) {
+		out, err = op(c, ctx, in)
+		return err
+	})
+	return out, err
+}
+
 // redirectedRegion returns the region to which an error of the SDK refers a request, or "".
 func (b *s3Bucket) redirectedRegion(ctx context.Context, client *s3.Client, err error) string {
 	status, region := statusAndRegion(err)

@@ -138,18 +138,14 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 
 func (b *s3Bucket) copyPart(ctx context.Context, u origin.Upload, p origin.Part, source origin.Range) (string, error) {
 	upload := decodeS3Upload(u)
-	var out *s3.UploadPartCopyOutput
-	err := b.do(ctx, func(c *s3.Client) (err error) {
-		out, err = c.UploadPartCopy(ctx, &s3.UploadPartCopyInput{
-			Bucket:            &b.name,
-			Key:               &u.Key,
-			UploadId:          &upload.id,
-			PartNumber:        new(int32(p.Number)),
-			CopySource:        new(httpbinding.EscapePath(b.name+"/"+source.Key, false)),
-			CopySourceIfMatch: quote(source.Version),
-			CopySourceRange:   new(rangeHeader(source)),
-		})
-		return err
+	out, err := callS3(ctx, b, (*s3.Client).UploadPartCopy, &s3.UploadPartCopyInput{
+		Bucket:            &b.name,
+		Key:               &u.Key,
+		UploadId:          &upload.id,
+		PartNumber:        new(int32(p.Number)),
+		CopySource:        new(httpbinding.EscapePath(b.name+"/"+source.Key, false)),
+		CopySourceIfMatch: quote(source.Version),
+		CopySourceRange:   new(rangeHeader(source)),
 	})
 	if err != nil {
 		return "", err
@@ -209,10 +205,7 @@ func (b *s3Bucket) versionMadeBy(ctx context.Context, w origin.Write) string {
 // answers its completion with an internal error, which would otherwise be retried forever.
 func (b *s3Bucket) wasAborted(ctx context.Context, w origin.Write, upload s3Upload) bool {
 	in := s3.ListPartsInput{Bucket: &b.name, Key: &w.Key, UploadId: &upload.id, MaxParts: new(int32(1))}
-	err := b.do(ctx, func(c *s3.Client) error {
-		_, err := c.ListParts(ctx, &in)
-		return err
-	})
+	_, err := callS3(ctx, b, (*s3.Client).ListParts, &in)
 	if !errors.Is(uploadError(err), origin.ErrNoUpload) {
 		return false
 	}
@@ -223,8 +216,6 @@ func (b *s3Bucket) wasAborted(ctx context.Context, w origin.Write, upload s3Uplo
 
 func (b *s3Bucket) abort(ctx context.Context, u origin.Upload) error {
 	in := s3.AbortMultipartUploadInput{Bucket: &b.name, Key: &u.Key, UploadId: new(decodeS3Upload(u).id)}
-	return b.do(ctx, func(c *s3.Client) error {
-		_, err := c.AbortMultipartUpload(ctx, &in)
-		return err
-	})
+	_, err := callS3(ctx, b, (*s3.Client).AbortMultipartUpload, &in)
+	return err
 }
