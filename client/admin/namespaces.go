@@ -107,13 +107,10 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 			RollbackAfterMs: uint64(spec.RollbackAfter.Milliseconds()),
 			RequireTls:      spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
 		})
-		if err != nil {
-			err = conn.FromRPC(r.Addr, err)
-			ambiguous = ambiguous || conn.MayHaveApplied(err)
-			return conn.Idempotent(err)
-		}
 		created = resp.GetNamespace()
-		return nil
+		err = conn.FromRPC(r.Addr, err)
+		ambiguous = ambiguous || conn.MayHaveApplied(err)
+		return conn.Idempotent(err)
 	})
 	switch {
 	case err == nil:
@@ -152,14 +149,10 @@ func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
 	var list []Namespace
 	err := a.callMeta(ctx, "list namespaces", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
-		if err != nil {
-			return conn.FromRPC(r.Addr, err)
-		}
-		list = list[:0]
 		for _, n := range resp.GetNamespaces() {
 			list = append(list, decodeNamespace(n))
 		}
-		return nil
+		return conn.FromRPC(r.Addr, err)
 	})
 	slices.SortFunc(list, func(x, y Namespace) int { return strings.Compare(x.Name, y.Name) })
 	return list, err

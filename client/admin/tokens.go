@@ -129,14 +129,10 @@ func (a *Client) Tokens(ctx context.Context) ([]Token, error) {
 	var list []Token
 	err := a.callMeta(ctx, "list tokens", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.ListTokens(ctx, &kvdv1.ListTokensRequest{})
-		if err != nil {
-			return conn.FromRPC(r.Addr, err)
-		}
-		list = list[:0]
 		for _, t := range resp.GetTokens() {
 			list = append(list, decodeToken(t))
 		}
-		return nil
+		return conn.FromRPC(r.Addr, err)
 	})
 	return list, err
 }
