@@ -6,6 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
@@ -63,7 +65,7 @@ type Cluster struct {
 
 	reportsTo                   atomic.Uint64 // the node of ReportLoaders, or zero
 	failedReports               atomic.Uint32 // moves ReportLoaders on to the next node
-	waitWarning, blockedWarning warning
+	waitWarning, blockedWarning rate.Sometimes
 }
 
 func newCluster(cfg Config, pool *conn.Pool) *Cluster {
@@ -75,7 +77,10 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 	connector.members = members
 	connector.routes = routes
 	connector.grants = newGrantWatcher(connector)
-	return &Cluster{Env: env, Members: members, Routes: routes, Transports: transports, connector: connector}
+	c := &Cluster{Env: env, Members: members, Routes: routes, Transports: transports, connector: connector}
+	c.waitWarning.Interval = warningInterval
+	c.blockedWarning.Interval = warningInterval
+	return c
 }
 
 // ID returns the ID of the cluster.
