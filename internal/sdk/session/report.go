@@ -39,11 +39,11 @@ type readLog struct {
 	connBytes, rpcBytes atomic.Uint64
 	// The started channel is signaled when there is something to report. The batched channel is
 	// signaled when there are reportBatch unreported reads.
-	started, batched chan struct{}
+	started, batched syncutil.Signal
 }
 
 func newReadLog() *readLog {
-	return &readLog{started: make(chan struct{}, 1), batched: make(chan struct{}, 1)}
+	return &readLog{started: syncutil.NewSignal(), batched: syncutil.NewSignal()}
 }
 
 // NoteRead records a one-sided read for the next report to the node.
@@ -53,7 +53,7 @@ func (s *Session) NoteRead(key layout.KeyTag, size int) { s.reads.add(key, size)
 func (s *Session) NoteBytes(size int) {
 	s.c.transports.bytes[s.Via].Add(uint64(size))
 	if size > 0 && s.reads.connBytes.Add(uint64(size)) == uint64(size) {
-		trySignal(s.reads.started)
+		s.reads.started.Notify()
 	}
 }
 
@@ -61,7 +61,7 @@ func (s *Session) NoteBytes(size int) {
 func (n *Node) NoteRPCBytes(size int) {
 	n.c.transports.bytes[ViaGRPC].Add(uint64(size))
 	if s := n.Live(); s != nil && size > 0 && s.reads.rpcBytes.Add(uint64(size)) == uint64(size) {
-		trySignal(s.reads.started)
+		s.reads.started.Notify()
 	}
 }
 
@@ -92,16 +92,9 @@ func (l *readLog) add(key layout.KeyTag, size int) {
 	}
 	switch n {
 	case 1:
-		trySignal(l.started)
+		l.started.Notify()
 	case reportBatch:
-		trySignal(l.batched)
-	}
-}
-
-func trySignal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+		l.batched.Notify()
 	}
 }
 
