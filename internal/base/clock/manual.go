@@ -69,10 +69,7 @@ func (m *Manual) dueLocked(end time.Time) []*manualTimer {
 		}
 	}
 	slices.SortFunc(due, func(a, b *manualTimer) int {
-		if c := a.at.Compare(b.at); c != 0 {
-			return c
-		}
-		return cmp.Compare(a.order, b.order)
+		return cmp.Or(a.at.Compare(b.at), cmp.Compare(a.order, b.order))
 	})
 	return due
 }

@@ -1,6 +1,9 @@
 package session
 
-import "math/bits"
+import (
+	"math/bits"
+	"slices"
+)
 
 // MaxVoters is the largest number of voters for which the client can do a one-sided quorum check.
 // It counts both halves of a joint configuration.
@@ -23,18 +26,12 @@ func majority(set, half uint8) bool {
 
 // makeQuorum assigns a bit to each voter. ok is false if the configuration is empty or too large.
 func makeQuorum(incoming, outgoing []uint64) (ids []uint64, q quorum, ok bool) {
-	number := func(id uint64) int {
-		for i, have := range ids {
-			if have == id {
-				return i
-			}
-		}
-		ids = append(ids, id)
-		return len(ids) - 1
-	}
 	for half, list := range [2][]uint64{incoming, outgoing} {
 		for _, id := range list {
-			i := number(id)
+			if !slices.Contains(ids, id) {
+				ids = append(ids, id)
+			}
+			i := slices.Index(ids, id)
 			if i >= MaxVoters {
 				return nil, quorum{}, false
 			}
