@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/procfs"
+	"github.com/moby/sys/mountinfo"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
@@ -116,10 +116,10 @@ func TestProcess(t *testing.T) {
 }
 
 func TestFilesystemOf(t *testing.T) {
-	mounts := []*procfs.MountInfo{
-		{MountPoint: "/", FSType: "ext4"},
-		{MountPoint: "/var/tmp", FSType: "tmpfs"},
-		{MountPoint: "/var", FSType: "xfs"},
+	mounts := []*mountinfo.Info{
+		{Mountpoint: "/", FSType: "ext4"},
+		{Mountpoint: "/var/tmp", FSType: "tmpfs"},
+		{Mountpoint: "/var", FSType: "xfs"},
 	}
 	require.Equal(t, "tmpfs", filesystemOf(mounts, "/var/tmp/x"))
 	require.Equal(t, "xfs", filesystemOf(mounts, "/var/tmpfoo"))

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/moby/sys/mountinfo"
 	"github.com/prometheus/procfs"
 )
 
@@ -47,7 +48,7 @@ func describeMachine(dataDir string) machine {
 	if text, err := os.ReadFile("/etc/os-release"); err == nil {
 		m.OS = osName(text) + " " + runtime.GOARCH
 	}
-	if mounts, err := procfs.GetMounts(); err == nil {
+	if mounts, err := mountinfo.GetMounts(nil); err == nil {
 		if resolved, err := filepath.EvalSymlinks(dataDir); err == nil {
 			m.Filesystem = filesystemOf(mounts, resolved)
 		}
@@ -66,12 +67,12 @@ func osName(text []byte) string {
 
 // filesystemOf returns the file system type of path, which must be absolute and free of symbolic
 // links. The longest matching mount point wins, and later mounts hide earlier ones.
-func filesystemOf(mounts []*procfs.MountInfo, path string) string {
+func filesystemOf(mounts []*mountinfo.Info, path string) string {
 	best, found := "", "unknown"
 	for _, m := range mounts {
-		above := m.MountPoint == "/" || path == m.MountPoint || strings.HasPrefix(path, m.MountPoint+"/")
-		if above && len(m.MountPoint) >= len(best) {
-			best, found = m.MountPoint, m.FSType
+		above := m.Mountpoint == "/" || path == m.Mountpoint || strings.HasPrefix(path, m.Mountpoint+"/")
+		if above && len(m.Mountpoint) >= len(best) {
+			best, found = m.Mountpoint, m.FSType
 		}
 	}
 	return found
