@@ -10,19 +10,20 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/test/faultfs"
 	"github.com/kvd-io/kvd/test/faults"
 )
 
 // driveFaults gives the fault to inject for each kind, and the word by which health must report it.
 var driveFaults = map[string]struct {
-	fault  faults.DriveFault
+	fault  faultfs.Fault
 	report string
 }{
-	DriveHang:  {faults.DriveHung, "stalled"},
-	DriveSlow:  {faults.DriveSlow, "slow"},
-	DriveFull:  {faults.DriveFull, "full"},
-	DriveFail:  {faults.DriveBroken, "failing"},
-	DriveWrong: {faults.DriveWrong, "corrupt"},
+	DriveHang:  {faultfs.Hung, "stalled"},
+	DriveSlow:  {faultfs.Slow, "slow"},
+	DriveFull:  {faultfs.Full, "full"},
+	DriveFail:  {faultfs.Broken, "failing"},
+	DriveWrong: {faultfs.Wrong, "corrupt"},
 }
 
 // driveTimeout is the time for health to reflect a change. It covers the longest delay between two

@@ -17,16 +17,18 @@ type Fault string
 const (
 	None      Fault = ""
 	Full      Fault = "full"      // no space is available, and writes fail
-	Slow      Fault = "slow"      // reads, writes and syncs take a second
+	Slow      Fault = "slow"      // reads, writes and syncs take FS.Delay
 	Hung      Fault = "hung"      // they wait until the fault changes
 	Broken    Fault = "broken"    // they fail
 	Unsyncing Fault = "unsyncing" // only syncs fail
 	Stale     Fault = "stale"     // reads fail with an error that is no evidence of damage
+	Wrong     Fault = "wrong"     // reads flip bits
 )
 
 // FS injects a fault into the files whose paths contain a string.
 type FS struct {
 	vfs.FS
+	Delay time.Duration // of Slow; a second unless it is changed before use
 	match string
 
 	mu      sync.Mutex
@@ -35,7 +37,9 @@ type FS struct {
 }
 
 // New wraps fs, with no fault yet.
-func New(fs vfs.FS, match string) *FS { return &FS{FS: fs, match: match, changed: make(chan struct{})} }
+func New(fs vfs.FS, match string) *FS {
+	return &FS{FS: fs, Delay: time.Second, match: match, changed: make(chan struct{})}
+}
 
 // Set replaces the fault.
 func (fs *FS) Set(f Fault) {
@@ -52,19 +56,27 @@ func (fs *FS) current() (Fault, <-chan struct{}) {
 	return fs.fault, fs.changed
 }
 
-// enter delays or fails a call. It also fails if the fault is the given one.
-func (fs *FS) enter(failing Fault, errno syscall.Errno) error {
-	switch fault, changed := fs.current(); fault {
+// Enter delays or fails a call. It returns the current fault, for those that affect only some calls.
+func (fs *FS) Enter() (Fault, error) {
+	fault, changed := fs.current()
+	switch fault {
 	case Slow:
-		time.Sleep(time.Second)
+		time.Sleep(fs.Delay)
 	case Hung:
 		<-changed
 	case Broken:
-		return syscall.EIO
-	case failing:
-		return errno
+		return fault, syscall.EIO
 	}
-	return nil
+	return fault, nil
+}
+
+// enterUnless is like Enter, but also fails if the fault is the given one.
+func (fs *FS) enterUnless(failing Fault, errno syscall.Errno) (Fault, error) {
+	fault, err := fs.Enter()
+	if fault == failing {
+		return fault, errno
+	}
+	return fault, err
 }
 
 // GetDiskUsage implements vfs.FS.
@@ -100,21 +112,28 @@ type file struct {
 }
 
 func (f file) ReadAt(p []byte, off int64) (int, error) {
-	if err := f.fs.enter(Stale, syscall.ESTALE); err != nil {
+	fault, err := f.fs.enterUnless(Stale, syscall.ESTALE)
+	if err != nil {
 		return 0, err
 	}
-	return f.File.ReadAt(p, off)
+	n, err := f.File.ReadAt(p, off)
+	if fault == Wrong {
+		for i := 100; i < n; i += 200 { // often spares a record's header, so that its data is checked
+			p[i] ^= 1
+		}
+	}
+	return n, err
 }
 
 func (f file) WriteAt(p []byte, off int64) (int, error) {
-	if err := f.fs.enter(Full, syscall.ENOSPC); err != nil {
+	if _, err := f.fs.enterUnless(Full, syscall.ENOSPC); err != nil {
 		return 0, err
 	}
 	return f.File.WriteAt(p, off)
 }
 
 func (f file) SyncData() error {
-	if err := f.fs.enter(Unsyncing, syscall.EIO); err != nil {
+	if _, err := f.fs.enterUnless(Unsyncing, syscall.EIO); err != nil {
 		return err
 	}
 	return f.File.SyncData()

@@ -14,6 +14,8 @@ import (
 	"fmt"
 	"net"
 	"time"
+
+	"github.com/kvd-io/kvd/test/faultfs"
 )
 
 // Config selects the active faults and replaces the previous selection. The zero value disables all
@@ -31,20 +33,8 @@ type Config struct {
 	// Shift is the offset added to the clock.
 	Shift time.Duration `json:"shift,omitempty"`
 	// Drive affects the disk tier's drives, which the other faults do not.
-	Drive DriveFault `json:"drive,omitempty"`
+	Drive faultfs.Fault `json:"drive,omitempty"`
 }
-
-// A DriveFault is a fault of a cache drive.
-type DriveFault string
-
-// The faults of a cache drive.
-const (
-	DriveHung   DriveFault = "hung"   // calls block
-	DriveSlow   DriveFault = "slow"   // calls are delayed
-	DriveFull   DriveFault = "full"   // no space is free
-	DriveBroken DriveFault = "broken" // calls return EIO
-	DriveWrong  DriveFault = "wrong"  // reads flip bits
-)
 
 // State counts the faults injected since the process started.
 type State struct {

@@ -107,7 +107,7 @@ func (s *Listener) serve(ctx context.Context, conn net.Conn) {
 
 func (s *Listener) configure(cfg Config) State {
 	s.Disk.configure(cfg)
-	s.Drive.configure(cfg.Drive)
+	s.Drive.Set(cfg.Drive)
 	s.Clock.shift.Store(int64(cfg.Shift))
 	d := s.Disk
 	return State{

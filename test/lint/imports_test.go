@@ -119,7 +119,7 @@ var allowed = map[string][]string{
 		"test/daemon", "test/netns", "test/s3test", "storage/piece"},
 	"demo": {"client/...", "internal/ops/devcluster", "test/s3test"},
 	"jepsen": {"api/...", core, admin, "jepsen/...", "internal/ops/health",
-		"test/corrupt", "test/faults", "test/netns", "test/s3test",
+		"test/corrupt", "test/faultfs", "test/faults", "test/netns", "test/s3test",
 		"test/testcreds", "storage/layout"},
 }
 
