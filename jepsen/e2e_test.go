@@ -188,7 +188,7 @@ func TestCutsAreDirectional(t *testing.T) {
 	require.NoError(t, err)
 	defer func() { require.NoError(t, e.Close()) }()
 	require.NoError(t, e.VerifyCuts())
-	require.NoError(t, e.Cut("a", []env.Cut{{From: "n1", To: "n2"}}))
+	require.NoError(t, e.Cut([]env.Cut{{From: "n1", To: "n2"}}))
 	require.NoError(t, e.VerifyCuts(), "only n1->n2 must be blocked")
 	// Poll, because a busy host can miss a probe.
 	reachable := func(from, to string) {
@@ -197,11 +197,11 @@ func TestCutsAreDirectional(t *testing.T) {
 	}
 	require.False(t, e.Reachable("n1", "n2"))
 	reachable("n2", "n1")
-	require.NoError(t, e.Cut("b", []env.Cut{{From: "n2", To: "n1"}, {From: "c", To: "n3"}}))
+	require.NoError(t, e.Cut([]env.Cut{{From: "n1", To: "n2"}, {From: "n2", To: "n1"}, {From: "c", To: "n3"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.False(t, e.Reachable("n2", "n1"))
-	require.NoError(t, e.Cut("a", nil))
-	reachable("n1", "n2") // only the cuts of "b" remain
+	require.NoError(t, e.Cut([]env.Cut{{From: "n2", To: "n1"}, {From: "c", To: "n3"}}))
+	reachable("n1", "n2") // only the other two cuts remain
 	require.False(t, e.Reachable("n2", "n1"))
 	dropped, err := e.Dropped()
 	require.NoError(t, err)
@@ -209,6 +209,6 @@ func TestCutsAreDirectional(t *testing.T) {
 	require.NoError(t, e.Link("n3", false))
 	require.False(t, e.Reachable("n1", "n3"))
 	require.NoError(t, e.Link("n3", true))
-	require.NoError(t, e.Cut("b", nil))
+	require.NoError(t, e.Cut(nil))
 	require.NoError(t, e.VerifyCuts())
 }

@@ -69,8 +69,6 @@ type Env struct {
 	cgroups     []*cgroup
 	// NoCgroups is the reason why memory cgroups are unavailable, or nil.
 	NoCgroups error
-
-	cuts map[string]map[Cut]bool // blocked links, keyed by the cause passed to Env.Cut
 }
 
 // Control is the host of the administrative worker. It is never partitioned.
@@ -102,7 +100,7 @@ func tryNetwork() error {
 
 // New creates the hosts. It does not start the nodes.
 func New(cfg Config) (e *Env, err error) {
-	e = &Env{cfg: cfg, hosts: map[string]*Host{}, cuts: map[string]map[Cut]bool{}}
+	e = &Env{cfg: cfg, hosts: map[string]*Host{}}
 	defer func(made *Env) { // pass e now, because returning an error sets it to nil
 		if err != nil {
 			e = nil
@@ -261,21 +259,14 @@ func (e *Env) CanCut() bool { return e.net != nil }
 // Starter returns a function that starts a process on host.
 func (e *Env) Starter(host string) func(*exec.Cmd) error { return e.hosts[host].thread.Start }
 
-// Cut blocks the given links. The cause argument names the fault: the call replaces the links
-// previously blocked for that fault and leaves those of other faults blocked.
-func (e *Env) Cut(cause string, cuts []Cut) error {
+// Cut blocks the given links, and restores all others.
+func (e *Env) Cut(cuts []Cut) error {
 	if e.net == nil {
 		return errors.New("env: cannot partition hosts that share the loopback interface")
 	}
-	e.cuts[cause] = map[Cut]bool{}
-	for _, c := range cuts {
-		e.cuts[cause][c] = true
-	}
 	want := map[Cut]bool{}
-	for _, cs := range e.cuts {
-		for c := range cs {
-			want[c] = true
-		}
+	for _, c := range cuts {
+		want[c] = true
 	}
 	return e.net.set(want)
 }
@@ -285,14 +276,10 @@ func (e *Env) Cut(cause string, cuts []Cut) error {
 const verifyTimeout = 5 * time.Second
 
 // VerifyCuts probes every pair of hosts and checks that traffic is blocked in exactly the
-// directions passed to Cut. Hosts given as arguments are skipped.
-func (e *Env) VerifyCuts(except ...string) error {
+// directions passed to Cut.
+func (e *Env) VerifyCuts() error {
 	if e.net == nil {
 		return nil
-	}
-	skip := map[string]bool{}
-	for _, name := range except {
-		skip[name] = true
 	}
 	var wrong []string
 	for end := time.Now().Add(verifyTimeout); ; {
@@ -303,7 +290,7 @@ func (e *Env) VerifyCuts(except ...string) error {
 			for _, to := range e.net.hosts {
 				c := Cut{from.Name, to.Name}
 				switch {
-				case from == to || skip[from.Name] || skip[to.Name]:
+				case from == to:
 				case open[c] && e.net.cuts[c]:
 					wrong = append(wrong, c.From+"->"+c.To+" is not blocked")
 				case !open[c] && !e.net.cuts[c]:
@@ -421,7 +408,6 @@ func Ballast(procs string, bytes int64) error {
 func (e *Env) Heal() error {
 	var errs []error
 	if e.net != nil {
-		e.cuts = map[string]map[Cut]bool{}
 		errs = append(errs, e.net.set(nil))
 		for _, h := range e.net.hosts {
 			errs = append(errs, h.namespace.SetLink(true))

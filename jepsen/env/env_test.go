@@ -80,7 +80,7 @@ func TestCrashes(t *testing.T) {
 	require.NoError(t, err)
 	defer func() { require.NoError(t, e.Close()) }()
 	require.False(t, e.CanCut())
-	require.Error(t, e.Cut("a", []Cut{{"n1", Control}}))
+	require.Error(t, e.Cut([]Cut{{"n1", Control}}))
 	n := e.Node(1)
 	require.Nil(t, n.Exited())
 	require.NoError(t, n.Start())

@@ -111,7 +111,7 @@ func TestCutCloses(t *testing.T) {
 	require.Equal(t, [2]bool{true, true}, both(between))
 
 	// Block n1->n2. Data from n2 still arrives, although it is never acknowledged.
-	require.NoError(t, e.Cut("a", []Cut{{"n1", "n2"}}))
+	require.NoError(t, e.Cut([]Cut{{"n1", "n2"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.Equal(t, [2]bool{false, true}, both(between))
 	require.Equal(t, [2]bool{true, true}, both(unaffected))
@@ -121,12 +121,12 @@ func TestCutCloses(t *testing.T) {
 	require.NoError(t, err)
 	require.Positive(t, dropped)
 
-	// Faults "a" and "b" block and restore their links independently of each other.
-	require.NoError(t, e.Cut("b", []Cut{{"n2", "n1"}}))
+	// Each direction is blocked and restored independently of the other.
+	require.NoError(t, e.Cut([]Cut{{"n1", "n2"}, {"n2", "n1"}}))
 	require.NoError(t, e.VerifyCuts())
 	require.False(t, e.Reachable("n1", "n2"))
 	require.False(t, e.Reachable("n2", "n1"))
-	require.NoError(t, e.Cut("a", nil))
+	require.NoError(t, e.Cut([]Cut{{"n2", "n1"}}))
 	require.NoError(t, e.VerifyCuts())
 	reachable("n1", "n2")
 	require.False(t, e.Reachable("n2", "n1"))
@@ -134,7 +134,7 @@ func TestCutCloses(t *testing.T) {
 	require.NoError(t, err)
 	require.GreaterOrEqual(t, after, dropped, "drops by removed cuts must still be counted")
 
-	require.NoError(t, e.Cut("b", nil))
+	require.NoError(t, e.Cut(nil))
 	require.NoError(t, e.VerifyCuts())
 	reachable("c1", "n1")
 }
@@ -145,10 +145,10 @@ func TestVerifyCutsDetectsMismatch(t *testing.T) {
 		_, err := e.hosts[host].thread.Run(rules, "nft", "-f", "-")
 		require.NoError(t, err)
 	}
-	require.NoError(t, e.Cut("a", []Cut{{"n1", "n2"}}))
+	require.NoError(t, e.Cut([]Cut{{"n1", "n2"}}))
 	nft("n2", "flush chain inet "+tableName+" in\n")
 	require.ErrorContains(t, e.VerifyCuts(), "n1->n2 is not blocked")
-	require.NoError(t, e.Cut("a", nil))
+	require.NoError(t, e.Cut(nil))
 	require.NoError(t, e.VerifyCuts())
 
 	nft("n3", fmt.Sprintf("add rule inet %s in ip saddr %s drop\n", tableName, e.hosts["c1"].Addr))
@@ -164,7 +164,6 @@ func TestVerifyCutsDetectsMismatch(t *testing.T) {
 	err = e.VerifyCuts()
 	require.ErrorContains(t, err, "n3->n1 is blocked")
 	require.ErrorContains(t, err, "n1->n3 is blocked")
-	require.NoError(t, e.VerifyCuts("n3"))
 	require.NoError(t, e.Link("n3", true))
 	require.NoError(t, e.VerifyCuts())
 }

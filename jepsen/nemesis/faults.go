@@ -69,8 +69,8 @@ type Control interface {
 
 // network is the part of env.Env that network faults use.
 type network interface {
-	Cut(cause string, cuts []env.Cut) error
-	VerifyCuts(except ...string) error
+	Cut(cuts []env.Cut) error
+	VerifyCuts() error
 	Dropped() (uint64, error)
 	Link(host string, up bool) error
 	Reachable(from, to string) bool
@@ -724,16 +724,14 @@ func (r *Runner) oom(ctx context.Context, e Event, n *env.Node, f *history.Fault
 	return err
 }
 
-const laneCause = "nemesis"
-
 func (r *Runner) cut(ctx context.Context, e Event, f *history.Fault, cuts []env.Cut) error {
-	if err := r.network().Cut(laneCause, cuts); err != nil {
+	if err := r.network().Cut(cuts); err != nil {
 		return err
 	}
 	verr := r.network().VerifyCuts()
 	before, err := r.network().Dropped() // baseline, so that the probes sent by VerifyCuts are not counted
 	if err != nil {
-		return errors.Join(err, r.network().Cut(laneCause, nil)) // remove the partition before returning
+		return errors.Join(err, r.network().Cut(nil)) // remove the partition before returning
 	}
 	after, derr := before, error(nil)
 	syncutil.Sleep(ctx, e.For)
@@ -743,7 +741,7 @@ func (r *Runner) cut(ctx context.Context, e Event, f *history.Fault, cuts []env.
 	})
 	f.Seen = verr == nil && derr == nil && after > before
 	f.Detail += fmt.Sprintf("%d one-way links blocked and verified; %d packets dropped", len(cuts), after-before)
-	return errors.Join(verr, derr, r.network().Cut(laneCause, nil), r.network().VerifyCuts())
+	return errors.Join(verr, derr, r.network().Cut(nil), r.network().VerifyCuts())
 }
 
 func (r *Runner) flap(ctx context.Context, e Event, id uint64, f *history.Fault) error {

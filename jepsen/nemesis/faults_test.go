@@ -323,7 +323,7 @@ type fakeNetwork struct {
 	hasTraffic  atomic.Bool // simulate traffic even if the quiet field is set
 }
 
-func (w *fakeNetwork) Cut(_ string, cuts []env.Cut) error {
+func (w *fakeNetwork) Cut(cuts []env.Cut) error {
 	if w.fail != nil {
 		return w.fail
 	}
@@ -335,7 +335,7 @@ func (w *fakeNetwork) Cut(_ string, cuts []env.Cut) error {
 	return nil
 }
 
-func (w *fakeNetwork) VerifyCuts(...string) error {
+func (w *fakeNetwork) VerifyCuts() error {
 	if w.ineffective && len(w.cuts) > 0 {
 		return errors.New("unexpected network state")
 	}
