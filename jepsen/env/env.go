@@ -66,7 +66,6 @@ type Env struct {
 	hosts       map[string]*Host
 	net         *network      // nil on loopback
 	shared      *netns.Thread // starts all processes when there are no network namespaces
-	cgroups     []*cgroup
 	// NoCgroups is the reason why memory cgroups are unavailable, or nil.
 	NoCgroups error
 }
@@ -207,9 +206,6 @@ func (e *Env) makeNodes(prefix string) error {
 		}
 		if e.NoCgroups == nil && os.Geteuid() == 0 {
 			n.cg, e.NoCgroups = newCgroup(fmt.Sprintf("%s-n%d", prefix, id))
-			if n.cg != nil {
-				e.cgroups = append(e.cgroups, n.cg)
-			}
 		} else if e.NoCgroups == nil {
 			e.NoCgroups = errors.New("not running as root")
 		}
@@ -429,9 +425,8 @@ func (e *Env) Heal() error {
 func (e *Env) Close() error {
 	var errs []error
 	for _, n := range e.Nodes {
-		if _, err := n.Kill(); err != nil {
-			errs = append(errs, err)
-		}
+		_, err := n.Kill()
+		errs = append(errs, err)
 	}
 	if e.net != nil {
 		e.net.remove()
@@ -439,8 +434,10 @@ func (e *Env) Close() error {
 	if e.shared != nil {
 		e.shared.Close()
 	}
-	for _, c := range e.cgroups {
-		errs = append(errs, c.remove())
+	for _, n := range e.Nodes {
+		if n.cg != nil {
+			errs = append(errs, n.cg.remove())
+		}
 	}
 	return errors.Join(errs...)
 }
@@ -458,20 +455,16 @@ func RemoveLeftovers(dataDir string) {
 		pid, err := strconv.Atoi(m[1])
 		return err == nil && pid != os.Getpid() && errors.Is(syscall.Kill(pid, 0), syscall.ESRCH)
 	}
-	if names, err := os.ReadDir(dataDir); err == nil {
-		for _, d := range names {
+	sweep := func(parent string, remove func(string) error) {
+		entries, _ := os.ReadDir(parent)
+		for _, d := range entries {
 			if d.IsDir() && dead(d.Name()) {
-				_ = os.RemoveAll(filepath.Join(dataDir, d.Name()))
+				_ = remove(filepath.Join(parent, d.Name()))
 			}
 		}
 	}
+	sweep(dataDir, os.RemoveAll)
 	if root, _, err := memoryRoot(); err == nil {
-		if names, err := os.ReadDir(root); err == nil {
-			for _, d := range names {
-				if d.IsDir() && dead(d.Name()) {
-					_ = os.Remove(filepath.Join(root, d.Name()))
-				}
-			}
-		}
+		sweep(root, os.Remove)
 	}
 }

@@ -3,6 +3,7 @@ package env
 import (
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"net"
 	"regexp"
 	"strconv"
@@ -223,9 +224,7 @@ func (n *network) reach(settle time.Duration) map[Cut]bool {
 	out := map[Cut]bool{}
 	for _, h := range n.hosts {
 		h.arrived.Lock()
-		for c := range h.arrived.seen {
-			out[c] = true
-		}
+		maps.Copy(out, h.arrived.seen)
 		h.arrived.Unlock()
 	}
 	return out
