@@ -2,6 +2,7 @@ package nemesis
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/kvd-io/kvd/jepsen/env"
 )
@@ -48,10 +49,7 @@ func ring(order []uint64) []env.Cut {
 // oneWay drops a node's incoming packets in mode 1, and its outgoing packets otherwise.
 func oneWay(node uint64, order []uint64, mode int) []env.Cut {
 	var cuts []env.Cut
-	for _, other := range order {
-		if other == node {
-			continue
-		}
+	for _, other := range others(node, order) {
 		c := env.Cut{From: hostOf(node), To: hostOf(other)}
 		if mode == 1 {
 			c.From, c.To = c.To, c.From
@@ -63,13 +61,7 @@ func oneWay(node uint64, order []uint64, mode int) []env.Cut {
 
 // others returns the given list of node IDs with one node left out.
 func others(node uint64, order []uint64) []uint64 {
-	var out []uint64
-	for _, o := range order {
-		if o != node {
-			out = append(out, o)
-		}
-	}
-	return out
+	return slices.DeleteFunc(slices.Clone(order), func(o uint64) bool { return o == node })
 }
 
 // fromClients cuts clients off from a node. Mode 0 blocks both directions, mode 1 only requests,

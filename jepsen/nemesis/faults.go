@@ -191,7 +191,7 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 		id = e.Order[1]
 	}
 	if e.Leader || e.Kind == IsolateLeader || e.Kind == ClientLeader ||
-		(e.Kind == Stop && !r.leads(r.Env.Node(id).Member())) {
+		(e.Kind == Stop && len(r.shardsLedBy(r.Env.Node(id).Member())) == 0) {
 		switch leader, err := r.awaitLeader(ctx); {
 		case err == nil:
 			id = leader
@@ -365,10 +365,7 @@ func (r *Runner) killAll(ctx context.Context, e Event, f *history.Fault) error {
 	f.Seen = len(dying) == len(all)
 	f.Detail = fmt.Sprintf("%d of %d target nodes were running before the kill", len(dying), len(all))
 	syncutil.Sleep(ctx, e.For)
-	for _, n := range all {
-		errs = append(errs, n.Start())
-	}
-	return errors.Join(errs...)
+	return errors.Join(errors.Join(errs...), startEach(all))
 }
 
 // uncontested is the time after pausing a leader during which no new leader can have been elected.
@@ -416,26 +413,11 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	return n.Signal(syscall.SIGCONT)
 }
 
-// leads reports whether the given member leads any shard.
-func (r *Runner) leads(member uint64) bool {
+// shardsLedBy returns the shards that the given member leads, in order, or none if that is unknown.
+func (r *Runner) shardsLedBy(member uint64) (led []uint32) {
 	st, err := r.Ctl.Status()
 	if err != nil {
-		return false
-	}
-	for _, rep := range leaders(st) {
-		if rep.Node == member {
-			return true
-		}
-	}
-	return false
-}
-
-// ledBy returns the shards that the given member leads and whether it serves one-sided reads. It
-// also makes the administrative client cache its routes to those shards.
-func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readable bool) {
-	st, err := r.Ctl.Status()
-	if err != nil {
-		return nil, false
+		return nil
 	}
 	for shard, rep := range leaders(st) {
 		if rep.Node == member {
@@ -443,6 +425,13 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 		}
 	}
 	slices.Sort(led)
+	return led
+}
+
+// ledBy returns the shards that the given member leads and whether it serves one-sided reads. It
+// also makes the administrative client cache its routes to those shards.
+func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readable bool) {
+	led = r.shardsLedBy(member)
 	end := time.Now().Add(time.Second)
 	for len(led) > 0 && time.Now().Before(end) && syncutil.Sleep(ctx, 10*time.Millisecond) {
 		got, err := r.Ctl.Read(led)

@@ -273,12 +273,7 @@ func Plan(seed uint64, kinds []string, length time.Duration, nodes int, tempo fl
 		nodes++
 	}
 	for i, class := range laneKinds {
-		var mine []string
-		for _, k := range class {
-			if slices.Contains(kinds, k) {
-				mine = append(mine, k)
-			}
-		}
+		mine := slices.DeleteFunc(slices.Clone(class), func(k string) bool { return !slices.Contains(kinds, k) })
 		if len(mine) > 0 {
 			lanes[i] = planLane(rand.New(rand.NewPCG(seed, uint64(i+1))), mine, length, nodes, tempo)
 		}
