@@ -59,7 +59,7 @@ type server struct {
 // Connect serves the parent's first call.
 func (s *server) Connect(cfg Config, _ *bool) error {
 	s.cfg = cfg
-	return s.dial(s.ctx, s.log)
+	return s.dial(s.ctx)
 }
 
 // Handle serves all other calls. Their errors are in r, so a call fails only if the worker has exited.
@@ -68,7 +68,7 @@ func (s *server) Handle(req *Request, r *Response) error {
 	return nil
 }
 
-func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
+func (s *server) dial(ctx context.Context) (err error) {
 	if s.tls, err = core.LoadTLS(kvd.TLSFiles{CA: s.cfg.CAFile}); err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 		return err
 	}
 	for _, c := range s.cfg.Clients {
-		cl, err := s.dialOne(ctx, c, "", log)
+		cl, err := s.dialOne(ctx, c, "")
 		if err != nil {
 			return fmt.Errorf("connect client %s: %w", c.Name, err)
 		}
@@ -92,7 +92,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 		return err
 	}
 	for _, c := range s.cfg.Clients {
-		cl, err := s.dialOne(ctx, c, CacheName, log)
+		cl, err := s.dialOne(ctx, c, CacheName)
 		if err != nil {
 			return fmt.Errorf("connect client %s to the cache: %w", c.Name, err)
 		}
@@ -115,7 +115,7 @@ func (s *server) reconnect(ctx context.Context) error {
 	s.connections.Lock()
 	defer s.connections.Unlock()
 	for i, c := range s.cfg.Clients {
-		fresh, err := s.dialOne(ctx, c, "", s.log)
+		fresh, err := s.dialOne(ctx, c, "")
 		if err != nil {
 			return fmt.Errorf("reconnect client %s: %w", c.Name, err)
 		}
@@ -154,9 +154,7 @@ func (s *server) createToken(ctx context.Context) (string, error) {
 
 // dialOne retries until DialTimeout, because Dial fails fast if no node is listening yet, or if a
 // node does not have the new token yet.
-func (s *server) dialOne(
-	ctx context.Context, c ClientConfig, namespace string, log *slog.Logger,
-) (*core.Client, error) {
+func (s *server) dialOne(ctx context.Context, c ClientConfig, namespace string) (*core.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
 	cfg := core.Config{Config: kvd.Config{
@@ -169,7 +167,7 @@ func (s *server) dialOne(
 		Token:          s.token,
 		CallTimeout:    s.cfg.CallTimeout,
 		ConnectTimeout: s.cfg.ConnectTimeout,
-		Logger:         log.With("client", c.Name),
+		Logger:         s.log.With("client", c.Name),
 	}}
 	cfg.HedgeMin = s.cfg.HedgeMin
 	for {
@@ -284,7 +282,7 @@ func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, 
 	s.rmu.Lock()
 	defer s.rmu.Unlock()
 	if s.reader == nil {
-		c, err := s.dialOne(ctx, ClientConfig{Name: s.cfg.Name + "-reader", Transport: "auto"}, "", s.log)
+		c, err := s.dialOne(ctx, ClientConfig{Name: s.cfg.Name + "-reader", Transport: "auto"}, "")
 		if err != nil {
 			return nil, err
 		}
@@ -532,17 +530,12 @@ func Classify(kind history.Kind, err error) history.Outcome {
 	return history.Unknown
 }
 
-func readOption(op *history.Op) (core.ReadOption, error) {
-	level, err := kvd.ParseConsistency(op.Consistency)
-	return core.WithConsistency(level), err
-}
-
 func get(ctx context.Context, c store, op *history.Op) error {
-	o, err := readOption(op)
+	level, err := kvd.ParseConsistency(op.Consistency)
 	if err != nil {
 		return err
 	}
-	v, err := c.Get(ctx, []byte(op.Key), o)
+	v, err := c.Get(ctx, []byte(op.Key), core.WithConsistency(level))
 	if errors.Is(err, kvd.ErrCorrupt) { // record corruption so that the checker reports it
 		op.Corruption = err.Error()
 		return nil
