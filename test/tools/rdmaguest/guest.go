@@ -197,7 +197,7 @@ func (j *job) network() error {
 		cmds = append(cmds, []string{"rdma", "link", "add", "siw0", "type", "siw", "netdev", "iwarp0"})
 	}
 	for _, c := range cmds {
-		if err := runIn(context.Background(), "/", nil, c[0], c[1:]...); err != nil {
+		if err := runIn(context.Background(), "/", c[0], c[1:]...); err != nil {
 			return err
 		}
 	}

@@ -171,7 +171,7 @@ func buildKernel(ctx context.Context, p kernelPackages, work, out string) error 
 	err = unpackKernel(ctx, image, filepath.Join(out, k.Image))
 	if errors.Is(err, errNotXZ) {
 		k.Image = "vmlinuz"
-		err = copyFile(image, filepath.Join(out, k.Image))
+		err = os.Rename(image, filepath.Join(out, k.Image))
 	}
 	if err != nil {
 		return err
@@ -180,7 +180,7 @@ func buildKernel(ctx context.Context, p kernelPackages, work, out string) error 
 		name := filepath.Base(file)
 		// Stripping also removes the module signature, which takes 250 ms to verify under
 		// emulation.
-		if err := runIn(ctx, work, nil, "strip", "--strip-debug", "-o", filepath.Join(out, name), file); err != nil {
+		if err := runIn(ctx, work, "strip", "--strip-debug", "-o", filepath.Join(out, name), file); err != nil {
 			return err
 		}
 		k.Modules = append(k.Modules, name)
@@ -197,7 +197,7 @@ func buildSIW(ctx context.Context, p kernelPackages, work string) (string, error
 	const siwDir = "drivers/infiniband/sw/siw"
 	tree := "linux-source-" + p.series
 	tarball := filepath.Join(work, "source/usr/src", tree+".tar.xz")
-	if err := runIn(ctx, work, nil, "tar", "-xJf", tarball, tree+"/"+siwDir); err != nil {
+	if err := runIn(ctx, work, "tar", "-xJf", tarball, tree+"/"+siwDir); err != nil {
 		return "", err
 	}
 	// The headers' Makefile assumes that they are installed in /usr/src. Point it at the unpacked
@@ -213,20 +213,11 @@ func buildSIW(ctx context.Context, p kernelPackages, work string) (string, error
 		return "", err
 	}
 	dir := filepath.Join(work, tree, siwDir)
-	if err := runIn(
-		ctx, headers, nil, "make", "-j"+strconv.Itoa(runtime.NumCPU()), "M="+dir, "CONFIG_RDMA_SIW=m", "modules",
-	); err != nil {
+	jobs := "-j" + strconv.Itoa(runtime.NumCPU())
+	if err := runIn(ctx, headers, "make", jobs, "M="+dir, "CONFIG_RDMA_SIW=m", "modules"); err != nil {
 		return "", err
 	}
 	return filepath.Join(dir, "siw.ko"), nil
 }
 
 var installedInclude = regexp.MustCompile(`(?m)^include /usr/src/`)
-
-func copyFile(from, to string) error {
-	b, err := os.ReadFile(from)
-	if err != nil {
-		return err
-	}
-	return os.WriteFile(to, b, 0o644)
-}

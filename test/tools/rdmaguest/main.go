@@ -38,12 +38,8 @@ func main() {
 
 func runCommand(code *int) *cobra.Command {
 	var (
+		c           guestConfig
 		device      string
-		kernelArgs  string
-		mem, cpus   int
-		mtu         int
-		counted     bool
-		timeout     time.Duration
 		copies, env []string
 	)
 	cmd := &cobra.Command{
@@ -75,12 +71,10 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 					return fmt.Errorf("KVD_RDMAGUEST_FLAGS=%q: %w", more, err)
 				}
 			}
-			c := guestConfig{MemoryMiB: mem, CPUs: cpus, Append: kernelArgs, Counted: counted}
-			if counted {
+			if c.Counted {
 				c.CPUs = 1
 				env = append(env, "KVD_GUEST_COUNTED=1")
 			}
-			c.MTU, c.Timeout = mtu, timeout
 			switch device {
 			case "both":
 				c.RXE, c.SIW = true, true
@@ -114,13 +108,13 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 	f := cmd.Flags()
 	f.SetInterspersed(false) // Flags after PROGRAM are passed to the program.
 	f.StringVar(&device, "device", "both", "RDMA devices to create: rxe, siw, both or none")
-	f.IntVar(&mem, "mem", 2048, "memory in MiB")
-	f.IntVar(&cpus, "cpus", 2, "number of CPUs")
-	f.BoolVar(&counted, "counted", false,
+	f.IntVar(&c.MemoryMiB, "mem", 2048, "memory in MiB")
+	f.IntVar(&c.CPUs, "cpus", 2, "number of CPUs")
+	f.BoolVar(&c.Counted, "counted", false,
 		"use one emulated CPU whose clock advances 2 ns per instruction, so timings are independent of host load")
-	f.IntVar(&mtu, "mtu", 1500, "network MTU in bytes (1500 gives an RDMA path MTU of 1024, 4200 gives 4096)")
-	f.DurationVar(&timeout, "timeout", 5*time.Minute, "kill the program after this time")
-	f.StringVar(&kernelArgs, "append", "", "extra kernel command-line arguments")
+	f.IntVar(&c.MTU, "mtu", 1500, "network MTU in bytes (1500 gives an RDMA path MTU of 1024, 4200 gives 4096)")
+	f.DurationVar(&c.Timeout, "timeout", 5*time.Minute, "kill the program after this time")
+	f.StringVar(&c.Append, "append", "", "extra kernel command-line arguments")
 	f.StringArrayVar(&copies, "copy", nil,
 		"copy a host file or directory into the guest, as SRC[:DST] (default DST "+jobDir+"/NAME)")
 	f.StringArrayVar(&env, "env", nil, "set an environment variable, as NAME=VALUE")

@@ -18,21 +18,16 @@ var wantModules = []string{
 	"ib_uverbs", "rdma_ucm", "rdma_rxe", "siw",
 }
 
-// moduleIndex maps the name of each module under dirs to its path.
-func moduleIndex(dirs ...string) (map[string]string, error) {
+// moduleIndex maps the name of each module under dir to its path.
+func moduleIndex(dir string) (map[string]string, error) {
 	index := map[string]string{}
-	for _, dir := range dirs {
-		err := filepath.WalkDir(dir, func(p string, d fs.DirEntry, err error) error {
-			if err == nil && !d.IsDir() && strings.HasSuffix(p, ".ko") {
-				index[moduleName(strings.TrimSuffix(filepath.Base(p), ".ko"))] = p
-			}
-			return err
-		})
-		if err != nil {
-			return nil, err
+	err := filepath.WalkDir(dir, func(p string, d fs.DirEntry, err error) error {
+		if err == nil && !d.IsDir() && strings.HasSuffix(p, ".ko") {
+			index[moduleName(strings.TrimSuffix(filepath.Base(p), ".ko"))] = p
 		}
-	}
-	return index, nil
+		return err
+	})
+	return index, err
 }
 
 // moduleName converts a file's base name to a module name, which uses underscores for dashes.

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -38,10 +39,8 @@ var hostPackages = []struct{ file, pkg string }{
 // missingPackages returns the required packages that are not installed.
 func missingPackages() []string {
 	var missing []string
-	seen := map[string]bool{}
 	for _, p := range hostPackages {
-		if _, err := find(p.file); err != nil && !seen[p.pkg] {
-			seen[p.pkg] = true
+		if _, err := find(p.file); err != nil && !slices.Contains(missing, p.pkg) {
 			missing = append(missing, p.pkg)
 		}
 	}
@@ -188,7 +187,7 @@ func (k kernelPackages) download(ctx context.Context, dir string) error {
 	for pkg, version := range k.deps {
 		args = append(args, pkg+"="+version)
 	}
-	if err := runIn(ctx, dir, nil, "apt-get", args...); err != nil {
+	if err := runIn(ctx, dir, "apt-get", args...); err != nil {
 		return fmt.Errorf("%w\nif a file was not found, run apt-get update", err)
 	}
 	debs, err := filepath.Glob(filepath.Join(dir, "*.deb"))
@@ -201,7 +200,7 @@ func (k kernelPackages) download(ctx context.Context, dir string) error {
 		if strings.HasPrefix(pkg, "linux-source-") {
 			to = "source"
 		}
-		if err := runIn(ctx, dir, nil, "dpkg-deb", "-x", deb, to); err != nil {
+		if err := runIn(ctx, dir, "dpkg-deb", "-x", deb, to); err != nil {
 			return err
 		}
 		if err := os.Remove(deb); err != nil {
@@ -212,10 +211,9 @@ func (k kernelPackages) download(ctx context.Context, dir string) error {
 }
 
 // runIn runs a program in dir. On failure, the error includes the end of its output.
-func runIn(ctx context.Context, dir string, env []string, name string, args ...string) error {
+func runIn(ctx context.Context, dir, name string, args ...string) error {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Dir = dir
-	cmd.Env = append(os.Environ(), env...)
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("%s %s: %w\n%s", name, strings.Join(args, " "), err, tail(string(out), 30))
