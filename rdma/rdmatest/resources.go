@@ -1,6 +1,7 @@
 package rdmatest
 
 import (
+	"cmp"
 	"context"
 	"os"
 	"runtime"
@@ -13,10 +14,7 @@ import (
 // testReconnects checks that closing connections from either side leaks no endpoints, goroutines or
 // file descriptors.
 func testReconnects(t *testing.T, f Factory) {
-	rounds := 1000
-	if f.Reconnects > 0 {
-		rounds = f.Reconnects
-	}
+	rounds := cmp.Or(f.Reconnects, 1000)
 	if testing.Short() {
 		rounds = min(rounds, 30)
 	}

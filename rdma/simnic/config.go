@@ -1,6 +1,7 @@
 package simnic
 
 import (
+	"cmp"
 	"fmt"
 	"log/slog"
 	"time"
@@ -53,18 +54,10 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	if c.Clock == nil {
-		c.Clock = clock.System
-	}
-	if c.Timeout == 0 {
-		c.Timeout = 500 * time.Millisecond
-	}
-	if c.AcceptTimeout == 0 {
-		c.AcceptTimeout = 5 * time.Second
-	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	c.Clock = cmp.Or(c.Clock, clock.System)
+	c.Timeout = cmp.Or(c.Timeout, 500*time.Millisecond)
+	c.AcceptTimeout = cmp.Or(c.AcceptTimeout, 5*time.Second)
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 

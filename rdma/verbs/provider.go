@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"path"
+	"slices"
 	"strings"
 	"time"
 
@@ -235,12 +236,7 @@ func (p Provider) wants(device ibv.DeviceInfo) bool {
 
 // listsByName reports whether Devices contains the device's exact name.
 func (p Provider) listsByName(device string) bool {
-	for _, name := range p.Devices {
-		if name == device {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(p.Devices, device)
 }
 
 func unsupported(err error) error { return fmt.Errorf("%w: verbs: %w", rdma.ErrUnsupported, err) }

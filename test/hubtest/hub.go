@@ -6,6 +6,7 @@ package hubtest
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
@@ -256,10 +257,7 @@ func (h *Hub) serve(w http.ResponseWriter, r *http.Request) {
 func (h *Hub) downloadAddress(f file) string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	server := h.servers[1].URL
-	if h.options.DownloadURL != "" {
-		server = h.options.DownloadURL
-	}
+	server := cmp.Or(h.options.DownloadURL, h.servers[1].URL)
 	return fmt.Sprintf("%s/%s?Signature=%d", server, f.hash, h.signature)
 }
 
@@ -305,10 +303,7 @@ func serveTree(w http.ResponseWriter, r *http.Request, o Options, c *commit, dir
 		return
 	}
 	start, _ := strconv.Atoi(query.Get("cursor"))
-	end := start + 1000
-	if o.PageSize != 0 {
-		end = start + o.PageSize
-	}
+	end := start + cmp.Or(o.PageSize, 1000)
 	if end < len(entries) {
 		query.Set("cursor", strconv.Itoa(end))
 		// Mirrors pass on this link to the real Hub.
