@@ -3,6 +3,7 @@ package rdmatest
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -204,12 +205,7 @@ func checkAllComplete(t *testing.T, ring []*rdma.Batch, classes []error) {
 }
 
 func isAny(err error, classes []error) bool {
-	for _, c := range classes {
-		if errors.Is(err, c) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(classes, func(c error) bool { return errors.Is(err, c) })
 }
 
 // testWaitTimeout checks that a timeout or cancellation ends Wait but leaves the READ in flight.

@@ -262,12 +262,9 @@ func mustFail(tb testing.TB, what string, err error, classes ...error) {
 	if err == nil {
 		tb.Fatalf("%s: succeeded, want one of %v", what, classes)
 	}
-	for _, c := range classes {
-		if errors.Is(err, c) {
-			return
-		}
+	if !isAny(err, classes) {
+		tb.Fatalf("%s: got %q, want one of %v", what, err, classes)
 	}
-	tb.Fatalf("%s: got %q, want one of %v", what, err, classes)
 }
 
 // disconnectErrors are the errors allowed after the peer closes a connection.

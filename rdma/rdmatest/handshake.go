@@ -29,6 +29,17 @@ func (s *env) prepare(d rdma.Domain) rdma.Dial {
 	return bind(dial, d)
 }
 
+// accept performs a handshake up to the target's answer.
+func (s *env) accept(d rdma.Domain) (rdma.Dial, []byte, rdma.Endpoint) {
+	s.tb.Helper()
+	dial := s.prepare(d)
+	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
+	if err != nil {
+		s.tb.Fatalf("accept: %v", err)
+	}
+	return dial, answer, ep
+}
+
 // mangled derives invalid messages from a valid one: empty messages, every prefix of it, random
 // bytes, and a copy with the first byte changed.
 func mangled(t *testing.T, good []byte) [][]byte {
@@ -78,11 +89,7 @@ func testBadOffers(t *testing.T, f Factory) {
 func testBadAnswers(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	dial := s.prepare(d)
-	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
-	if err != nil {
-		t.Fatalf("accept: %v", err)
-	}
+	dial, answer, ep := s.accept(d)
 	dial.Abort()
 	_ = ep.Close()
 	bad := mangled(t, answer)
@@ -104,7 +111,12 @@ func testBadAnswers(t *testing.T, f Factory) {
 // mustReject checks that Connect rejects the given handshake answer.
 func (s *env) mustReject(t *testing.T, d rdma.Domain, what string, answer []byte) {
 	t.Helper()
-	dial := s.prepare(d)
+	mustNotConnect(t, what, s.prepare(d), answer, handshakeErrors...)
+}
+
+// mustNotConnect checks that Connect fails with one of the given errors.
+func mustNotConnect(t *testing.T, what string, dial rdma.Dial, answer []byte, classes ...error) {
+	t.Helper()
 	within(t, what, func() {
 		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
 		defer cancel()
@@ -112,8 +124,8 @@ func (s *env) mustReject(t *testing.T, d rdma.Domain, what string, answer []byte
 		if err == nil {
 			t.Errorf("%s %x: Connect succeeded, want an error", what, answer)
 			_ = conn.Close()
-		} else if !isAny(err, handshakeErrors) {
-			t.Errorf("%s %x: got %q, want one of %v", what, answer, err, handshakeErrors)
+		} else if !isAny(err, classes) {
+			t.Errorf("%s %x: got %q, want one of %v", what, answer, err, classes)
 		}
 	})
 }
@@ -121,27 +133,13 @@ func (s *env) mustReject(t *testing.T, d rdma.Domain, what string, answer []byte
 func testAnswerFromClosedTarget(t *testing.T, f Factory) {
 	gone := newEnv(t, f)
 	d := gone.domain("d")
-	dial := gone.prepare(d)
-	answer, _, err := d.Accept(context.Background(), peer(), dial.Offer())
-	if err != nil {
-		t.Fatalf("accept: %v", err)
-	}
+	dial, answer, _ := gone.accept(d)
 	dial.Abort()
 	if err := gone.rig.Target.Close(); err != nil {
 		t.Fatalf("target close: %v", err)
 	}
 	s := newEnv(t, f)
-	within(t, "answer from a closed target", func() {
-		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
-		defer cancel()
-		conn, err := s.prepare(d).Connect(ctx, answer)
-		if err == nil {
-			t.Error("Connect succeeded although the target was closed")
-			_ = conn.Close()
-		} else if !isAny(err, append(handshakeErrors, rdma.ErrConnLost)) {
-			t.Errorf("Connect with an answer from a closed target: unexpected error %q", err)
-		}
-	})
+	mustNotConnect(t, "answer from a closed target", s.prepare(d), answer, append(handshakeErrors, rdma.ErrConnLost)...)
 }
 
 // testAnswerReplayed checks that a handshake answer is valid only once, even after its connection
@@ -151,11 +149,7 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 	d := s.domain("d")
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
-	dial := s.prepare(d)
-	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
-	if err != nil {
-		t.Fatalf("accept: %v", err)
-	}
+	dial, answer, ep := s.accept(d)
 	answer = bytes.Clone(answer)
 	conn, err := dial.Connect(context.Background(), answer)
 	if err != nil {
@@ -176,24 +170,10 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 func testDialNeverCompleted(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	dial := s.prepare(d)
-	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
-	if err != nil {
-		t.Fatalf("accept: %v", err)
-	}
+	dial, answer, ep := s.accept(d)
 	awaitDone(t, "endpoint whose client never connected", ep.Done())
 	s.noConnections()
-	within(t, "connect after the accept timeout", func() {
-		ctx, cancel := context.WithTimeout(context.Background(), waitTimeout/2)
-		defer cancel()
-		conn, err := dial.Connect(ctx, answer)
-		if err == nil {
-			t.Error("connect after the accept timeout: succeeded")
-			_ = conn.Close()
-		} else if !isAny(err, handshakeErrors) {
-			t.Errorf("connect after the accept timeout: got %q, want one of %v", err, handshakeErrors)
-		}
-	})
+	mustNotConnect(t, "answer after the accept timeout", dial, answer, handshakeErrors...)
 	if err := ep.Close(); err != nil {
 		t.Fatalf("close of an endpoint that ended by itself: %v", err)
 	}
@@ -203,11 +183,7 @@ func testDialAborted(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
 	s.prepare(d).Abort()
-	dial := s.prepare(d)
-	_, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
-	if err != nil {
-		t.Fatalf("accept: %v", err)
-	}
+	dial, _, ep := s.accept(d)
 	dial.Abort()
 	if err := ep.Close(); err != nil {
 		t.Fatalf("endpoint close: %v", err)
@@ -220,11 +196,7 @@ func testDialAborted(t *testing.T, f Factory) {
 func testConnectCanceled(t *testing.T, f Factory) {
 	s := newEnv(t, f)
 	d := s.domain("d")
-	dial := s.prepare(d)
-	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
-	if err != nil {
-		t.Fatalf("accept: %v", err)
-	}
+	dial, answer, ep := s.accept(d)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	within(t, "connect with a canceled context", func() {

@@ -12,6 +12,15 @@ import (
 	"github.com/kvd-io/kvd/test/testutil"
 )
 
+// addAndRead adds a region and reads it. A provider may refuse either step.
+func (l *connPair) addAndRead(id rdma.RegionID, size uint64, attr []byte, offset uint64, n int) ([]byte, error) {
+	l.tb.Helper()
+	if err := l.conn.AddRegion(id, size, attr); err != nil {
+		return nil, err
+	}
+	return l.read(id, offset, n)
+}
+
 func testReadUnknownRegion(t *testing.T, f Factory) {
 	t.Run("not added", func(t *testing.T) {
 		l := newFixture(t, f, 4096)
@@ -21,10 +30,7 @@ func testReadUnknownRegion(t *testing.T, f Factory) {
 	})
 	t.Run("not registered", func(t *testing.T) {
 		l := newFixture(t, f, 4096)
-		err := l.conn.AddRegion(99, 4096, l.attr)
-		if err == nil {
-			_, err = l.read(99, 0, 8)
-		}
+		_, err := l.addAndRead(99, 4096, l.attr, 0, 8)
 		// The READ may succeed if the transport ignores the region ID and uses the address and
 		// remote key in the region descriptor. That is safe, because the connection is allowed to
 		// read that memory.
@@ -41,10 +47,7 @@ func testReadForgedLength(t *testing.T, f Factory) {
 	m := s.memory(7, 4096)
 	attr := s.register(d, 7, m)
 	l := s.connect(d)
-	err := l.conn.AddRegion(7, 64*m.Size(), attr)
-	if err == nil {
-		_, err = l.read(7, m.Size()-4, 8)
-	}
+	_, err := l.addAndRead(7, 64*m.Size(), attr, m.Size()-4, 8)
 	mustFail(t, "READ beyond the memory of a region added with a false length", err, f.accessErrors()...)
 }
 
@@ -67,14 +70,9 @@ func testReadGarbageAttr(t *testing.T, f Factory) {
 	}
 	for _, g := range garbage {
 		l := s.connect(d)
-		err := l.conn.AddRegion(7, m.Size(), g)
-		if err == nil {
-			var got []byte
-			if got, err = l.read(7, 0, 64); err == nil {
-				mustMatch(t, got, 7, 0) // this transport ignores the region descriptor
-			}
-		}
-		if err != nil {
+		if got, err := l.addAndRead(7, m.Size(), g, 0, 64); err == nil {
+			mustMatch(t, got, 7, 0) // this transport ignores the region descriptor
+		} else {
 			mustFail(t, fmt.Sprintf("invalid region descriptor %x", g), err, rdma.ErrAccess, rdma.ErrHandshake)
 		}
 		l.disconnect()
@@ -102,21 +100,13 @@ func testDomainIsolation(t *testing.T, f Factory) {
 	attrB2 := s.register(b, 2, mb2)
 
 	l := s.connect(a)
-	err := l.conn.AddRegion(2, mb2.Size(), attrB2)
-	if err == nil {
-		_, err = l.read(2, 0, 64)
-	}
+	_, err := l.addAndRead(2, mb2.Size(), attrB2, 0, 64)
 	mustFail(t, "READ of a region of another domain", err, f.accessErrors()...)
 
 	l = s.connect(a)
-	err = l.conn.AddRegion(1, mb.Size(), attrB)
-	if err == nil {
-		var got []byte
-		if got, err = l.read(1, 0, 64); err == nil {
-			mustMatch(t, got, 1, 0) // the data must come from the connection's own domain
-		}
-	}
-	if err != nil {
+	if got, err := l.addAndRead(1, mb.Size(), attrB, 0, 64); err == nil {
+		mustMatch(t, got, 1, 0) // the data must come from the connection's own domain
+	} else {
 		mustFail(t, "READ with the region descriptor of another domain", err, f.accessErrors()...)
 	}
 
@@ -246,10 +236,7 @@ func testDeregister(t *testing.T, f Factory) {
 	}
 	// On every transport, new connections cannot read the deregistered region.
 	late := l.env.connect(l.d)
-	err := late.conn.AddRegion(7, l.m.Size(), l.attr)
-	if err == nil {
-		_, err = late.read(7, 0, 64)
-	}
+	_, err := late.addAndRead(7, l.m.Size(), l.attr, 0, 64)
 	mustFail(t, "READ of a deregistered region by a later connection", err, f.accessErrors()...)
 	// Other regions are unaffected.
 	fresh := l.env.connect(l.d)
