@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -41,9 +43,7 @@ func testCloseWhileOutstanding(t *testing.T, f Factory) {
 	}
 	defer release()
 	batches := l.post(20)
-	if err := l.conn.Close(); err != nil {
-		t.Fatalf("close: %v", err)
-	}
+	require.NoError(t, l.conn.Close(), "close")
 	for _, b := range batches {
 		if !b.Completed() {
 			t.Fatal("Close returned with a batch outstanding")
@@ -61,9 +61,7 @@ func testRevokeWhileOutstanding(t *testing.T, f Factory) {
 	}
 	defer release()
 	batches := l.post(20)
-	if err := l.ep.Close(); err != nil {
-		t.Fatalf("endpoint close: %v", err)
-	}
+	require.NoError(t, l.ep.Close(), "endpoint close")
 	awaitDone(t, "conn", l.conn.Done())
 	for _, b := range batches {
 		testutil.Eventually(t, "batch complete", b.Completed)

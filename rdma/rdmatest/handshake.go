@@ -6,6 +6,8 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -135,9 +137,7 @@ func testAnswerFromClosedTarget(t *testing.T, f Factory) {
 	d := gone.domain("d")
 	dial, answer, _ := gone.accept(d)
 	dial.Abort()
-	if err := gone.rig.Target.Close(); err != nil {
-		t.Fatalf("target close: %v", err)
-	}
+	require.NoError(t, gone.rig.Target.Close(), "target close")
 	s := newEnv(t, f)
 	mustNotConnect(t, "answer from a closed target", s.prepare(d), answer, append(handshakeErrors, rdma.ErrConnLost)...)
 }
@@ -174,9 +174,7 @@ func testDialNeverCompleted(t *testing.T, f Factory) {
 	awaitDone(t, "endpoint whose client never connected", ep.Done())
 	s.noConnections()
 	mustNotConnect(t, "answer after the accept timeout", dial, answer, handshakeErrors...)
-	if err := ep.Close(); err != nil {
-		t.Fatalf("close of an endpoint that ended by itself: %v", err)
-	}
+	require.NoError(t, ep.Close(), "close of an endpoint that ended by itself")
 }
 
 func testDialAborted(t *testing.T, f Factory) {
@@ -185,9 +183,7 @@ func testDialAborted(t *testing.T, f Factory) {
 	s.prepare(d).Abort()
 	dial, _, ep := s.accept(d)
 	dial.Abort()
-	if err := ep.Close(); err != nil {
-		t.Fatalf("endpoint close: %v", err)
-	}
+	require.NoError(t, ep.Close(), "endpoint close")
 	awaitDone(t, "endpoint of an aborted dial", ep.Done())
 	s.noConnections()
 }

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"unsafe"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -147,9 +149,7 @@ func testFence(t *testing.T, f Factory) {
 	}
 	b := newBatch(reads...)
 	for range scaled(2000) {
-		if err := l.run(b); err != nil {
-			t.Fatalf("batch of ordered READs failed: %v", err)
-		}
+		require.NoError(t, l.run(b), "batch of ordered READs failed")
 		was := uint64(0)
 		for i, r := range b.Reads {
 			if i == 2 || i == 4 {

@@ -8,6 +8,8 @@ import (
 	"runtime"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -82,9 +84,7 @@ func testReadGarbageAttr(t *testing.T, f Factory) {
 // disconnect closes both ends of the connection.
 func (l *connPair) disconnect() {
 	l.tb.Helper()
-	if err := errors.Join(l.conn.Close(), l.ep.Close()); err != nil {
-		l.tb.Fatalf("close: %v", err)
-	}
+	require.NoError(l.tb, errors.Join(l.conn.Close(), l.ep.Close()), "close")
 }
 
 // testDomainIsolation checks that a connection cannot read another domain's region, even with a
@@ -118,9 +118,7 @@ func testDomainIsolation(t *testing.T, f Factory) {
 	l.addRegion(1, mb, attrB)
 	l.mustRead(1, 2, 8, 64)
 
-	if err := a.Close(); err != nil {
-		t.Fatalf("close domain a: %v", err)
-	}
+	require.NoError(t, a.Close(), "close domain a")
 	l.mustRead(1, 2, 16, 64)
 }
 
@@ -148,9 +146,7 @@ func testRegisterErrors(t *testing.T, f Factory) {
 		t.Fatal("Deregister of an unknown region: succeeded, want an error")
 	}
 	l.mustRead(7, 7, 0, 64)
-	if err := l.d.Close(); err != nil {
-		t.Fatalf("close domain: %v", err)
-	}
+	require.NoError(t, l.d.Close(), "close domain")
 	if _, err := l.d.Register(9, l.memory(9, 4096)); err == nil {
 		t.Fatal("Register in a closed domain: succeeded, want an error")
 	}
@@ -192,9 +188,7 @@ func testRegionsGrowWhileLive(t *testing.T, f Factory) {
 		}
 	}
 	close(stop)
-	if err := <-failed; err != nil {
-		t.Fatalf("READ of an old region while regions were added: %v", err)
-	}
+	require.NoError(t, <-failed, "READ of an old region while regions were added")
 }
 
 // testManyRegions checks that the cost of AddRegion does not grow with the number of regions. It
@@ -227,9 +221,7 @@ func testDeregister(t *testing.T, f Factory) {
 	attrKept := l.register(l.d, 8, kept)
 	l.addRegion(8, kept, attrKept)
 	l.mustRead(7, 7, 0, 64)
-	if err := l.d.Deregister(7); err != nil {
-		t.Fatalf("deregister: %v", err)
-	}
+	require.NoError(t, l.d.Deregister(7), "deregister")
 	if !f.LastingMappings {
 		_, err := l.read(7, 0, 64)
 		mustFail(t, "READ of a deregistered region", err, f.accessErrors()...)

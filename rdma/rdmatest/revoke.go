@@ -4,6 +4,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -21,9 +23,7 @@ func (l *connPair) mustBeRevoked() {
 		_, err := l.read(7, 0, 64)
 		mustFail(l.tb, "READ posted after Done", err, disconnectErrors...)
 	}
-	if err := l.conn.Close(); err != nil {
-		l.tb.Fatalf("Close of a revoked connection: %v", err)
-	}
+	require.NoError(l.tb, l.conn.Close(), "Close of a revoked connection")
 	mustFail(l.tb, "Err after closing a revoked connection", l.conn.Err(), disconnectErrors...)
 	_, err := l.read(7, 0, 64)
 	mustFail(l.tb, "READ posted after Close", err, append(disconnectErrors, rdma.ErrClosed)...)
@@ -35,24 +35,18 @@ func testEndpointClose(t *testing.T, f Factory) {
 	other := l.another()
 	l.mustRead(7, 7, 0, 64)
 	for range 2 {
-		if err := l.ep.Close(); err != nil {
-			t.Fatalf("endpoint close: %v", err)
-		}
+		require.NoError(t, l.ep.Close(), "endpoint close")
 	}
 	awaitDone(t, "conn", l.conn.Done())
 	other.mustRead(7, 7, 0, 64) // other connections are unaffected
-	if err := other.ep.Close(); err != nil {
-		t.Fatalf("endpoint close: %v", err)
-	}
+	require.NoError(t, other.ep.Close(), "endpoint close")
 	other.mustBeRevoked()
 	l.mustBeRevoked()
 }
 
 func testDomainClose(t *testing.T, f Factory) {
 	l := newFixture(t, f, 4096)
-	if err := l.d.Close(); err != nil {
-		t.Fatalf("domain close: %v", err)
-	}
+	require.NoError(t, l.d.Close(), "domain close")
 	l.mustBeRevoked()
 	if err := l.d.Close(); err != nil {
 		t.Fatalf("second domain close: %v, want nil", err)
@@ -61,9 +55,7 @@ func testDomainClose(t *testing.T, f Factory) {
 
 func testTargetClose(t *testing.T, f Factory) {
 	l := newFixture(t, f, 4096)
-	if err := l.rig.Target.Close(); err != nil {
-		t.Fatalf("target close: %v", err)
-	}
+	require.NoError(t, l.rig.Target.Close(), "target close")
 	l.mustBeRevoked()
 	if _, err := l.rig.Target.NewDomain("late"); err == nil {
 		t.Fatal("NewDomain of a closed target: succeeded, want an error")
@@ -77,16 +69,12 @@ func testConnClose(t *testing.T, f Factory) {
 	l := newFixture(t, f, 4096)
 	l.mustRead(7, 7, 0, 64)
 	for range 2 {
-		if err := l.conn.Close(); err != nil {
-			t.Fatalf("close: %v", err)
-		}
+		require.NoError(t, l.conn.Close(), "close")
 	}
 	l.mustBeClosed()
 	awaitDone(t, "endpoint, after the client closed", l.ep.Done())
 	l.noConnections()
-	if err := l.ep.Close(); err != nil {
-		t.Fatalf("endpoint close after the client closed: %v", err)
-	}
+	require.NoError(t, l.ep.Close(), "endpoint close after the client closed")
 	l.another().mustRead(7, 7, 0, 64)
 }
 
@@ -106,9 +94,7 @@ func (l *connPair) mustBeClosed() {
 func testInitiatorClose(t *testing.T, f Factory) {
 	l := newFixture(t, f, 4096)
 	other := l.another()
-	if err := l.rig.Initiator.Close(); err != nil {
-		t.Fatalf("initiator close: %v", err)
-	}
+	require.NoError(t, l.rig.Initiator.Close(), "initiator close")
 	l.mustBeClosed()
 	other.mustBeClosed()
 	awaitDone(t, "endpoint, after the initiator closed", l.ep.Done())
