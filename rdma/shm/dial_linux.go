@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -70,10 +72,7 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 func (in *initiator) Close() error {
 	in.mu.Lock()
 	in.mu.closed = true
-	conns := make([]*conn, 0, len(in.mu.conns))
-	for c := range in.mu.conns {
-		conns = append(conns, c)
-	}
+	conns := slices.Collect(maps.Keys(in.mu.conns))
 	in.mu.Unlock()
 	var err error
 	for _, c := range conns {

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
+	"slices"
 	"sync"
 
 	"golang.org/x/sys/unix"
@@ -80,10 +82,7 @@ func (d *domain) Deregister(id rdma.RegionID) error {
 	d.mu.Lock()
 	r := d.mu.regions[id]
 	delete(d.mu.regions, id)
-	endpoints := make([]*endpoint, 0, len(d.mu.endpoints))
-	for e := range d.mu.endpoints {
-		endpoints = append(endpoints, e)
-	}
+	endpoints := slices.Collect(maps.Keys(d.mu.endpoints))
 	d.mu.Unlock()
 	if r == nil {
 		return fmt.Errorf("%w: shm: domain %q: region %d is not registered", rdma.ErrAccess, d.name, id)

@@ -1,6 +1,7 @@
 package shm
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -34,10 +35,7 @@ func (p *Provider) socketPath(cfg rdma.TargetConfig, private bool) (path, stale 
 	if path == "" {
 		dir := p.SocketDir
 		if dir == "" {
-			base := os.Getenv("XDG_RUNTIME_DIR")
-			if base == "" {
-				base = os.TempDir()
-			}
+			base := cmp.Or(os.Getenv("XDG_RUNTIME_DIR"), os.TempDir())
 			if dir, err = ownDir(filepath.Join(base, fmt.Sprintf("kvd-%d", os.Getuid())), cfg.Logger); err != nil {
 				return "", "", err
 			}

@@ -1,6 +1,7 @@
 package shm
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -30,12 +31,9 @@ func (p *Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 		provider: p.withDefaults(),
 		cfg:      cfg,
 		liveness: liveness,
-		log:      cfg.Logger,
+		log:      cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler)),
 		uids:     newUIDSet(p.AllowedUIDs),
 		host:     HostID(),
-	}
-	if t.log == nil {
-		t.log = slog.New(slog.DiscardHandler)
 	}
 	path, stale, err := p.socketPath(cfg, t.uids.private())
 	if err != nil {
@@ -135,12 +133,8 @@ func (t *target) forget(d *domain) {
 
 // expect generates and registers the token that e's client must present.
 func (t *target) expect(e *endpoint) error {
-	if _, err := rand.Read(e.token[:]); err != nil {
-		return fmt.Errorf("shm: generate token: %w", err)
-	}
-	if _, err := rand.Read(e.proof[:]); err != nil {
-		return fmt.Errorf("shm: generate token: %w", err)
-	}
+	_, _ = rand.Read(e.token[:]) // never fails
+	_, _ = rand.Read(e.proof[:])
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.closed {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -122,10 +124,7 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]by
 func (d *domain) Close() error {
 	d.mu.Lock()
 	d.mu.closed = true
-	endpoints := make([]*endpoint, 0, len(d.mu.endpoints))
-	for ep := range d.mu.endpoints {
-		endpoints = append(endpoints, ep)
-	}
+	endpoints := slices.Collect(maps.Keys(d.mu.endpoints))
 	d.mu.Unlock()
 	for _, ep := range endpoints {
 		_ = ep.Close()

@@ -7,7 +7,9 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -134,8 +136,7 @@ func (t *target) acceptLoop() {
 		if err != nil {
 			// The likely cause is a shortage of file descriptors, so back off.
 			t.log.Warn("accept failed, trying again", "err", err)
-			timer := time.NewTimer(10 * time.Millisecond)
-			<-timer.C
+			time.Sleep(10 * time.Millisecond)
 			continue
 		}
 		release := t.handshakes.Add(connlimit.Host(nc), nc)
@@ -301,18 +302,12 @@ func (t *target) Stats() rdma.TargetStats {
 func (t *target) Close() error {
 	t.mu.Lock()
 	t.mu.closed = true
-	domains := make([]*domain, 0, len(t.mu.domains))
-	for d := range t.mu.domains {
-		domains = append(domains, d)
-	}
+	domains := slices.Collect(maps.Keys(t.mu.domains))
 	for nc := range t.mu.sockets {
 		_ = nc.Close()
 	}
 	t.mu.Unlock()
-	err := t.ln.Close()
-	if errors.Is(err, net.ErrClosed) {
-		err = nil
-	}
+	err := ignoreClosed(t.ln.Close())
 	for _, d := range domains {
 		err = errors.Join(err, d.Close())
 	}
