@@ -34,8 +34,9 @@ func writeFile(t *testing.T, data string) string {
 func start(t *testing.T, args ...string) (string, error) {
 	ctx, cancel := context.WithCancel(t.Context())
 	r, w := io.Pipe()
+	t.Setenv("KVD_ENDPOINTS", "127.0.0.1:1")
 	root := newRoot()
-	root.SetArgs(append([]string{"--endpoints=127.0.0.1:1"}, args...))
+	root.SetArgs(args)
 	root.SetOut(w)
 	done := make(chan struct{})
 	go func() {
