@@ -41,8 +41,8 @@ func TestFormatMustBeInRange(t *testing.T) {
 
 // Raising a minimum would also retire its fixtures, so no other test would fail.
 func TestFirstReleaseStaysSupported(t *testing.T) {
-	require.EqualValues(t, 22, Protocol.Min)
-	require.EqualValues(t, 9, DataDir.Min)
+	require.EqualValues(t, 23, Protocol.Min)
+	require.EqualValues(t, 10, DataDir.Min)
 	require.EqualValues(t, 2, State.Min)
 	require.EqualValues(t, 5, Backup.Min)
 	require.EqualValues(t, 2, RevisionFile.Min)

@@ -1,7 +1,7 @@
 package compat
 
 // protocol is a string so that the upgrade test can link the builds of future releases with -X.
-var protocol = "22-22"
+var protocol = "23-23"
 
 // Protocol has the versions that this build speaks with other processes: as a client, a node, a
 // local cache or a part of the CSI driver.
@@ -21,7 +21,7 @@ var Agent = Range{Min: 3, Max: 3}
 var (
 	// DataDir covers all that a node keeps in its data directory and its write directories.
 	DataDir = Format{
-		Range:   Range{Min: 9, Max: 9},
+		Range:   Range{Min: 10, Max: 10},
 		IfOlder: "flush its writes with the kvd that wrote it, and then start with an empty directory",
 		IfNewer: upgrade,
 	}

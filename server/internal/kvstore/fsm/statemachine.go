@@ -66,7 +66,7 @@ type Applier interface {
 // entryFormat is the newest command format that this version can apply. Every supported
 // version can apply it too, so today's entries leave Command.Format unset. A new kind of entry must
 // carry a higher number, at which an older node stops instead of misapplying the entry.
-const entryFormat = 7
+const entryFormat = 0
 
 // New returns the state machine of the Raft group with the given ID. Its state is loaded from the
 // engine later, when Raft calls Open.
