@@ -41,7 +41,7 @@ If the file has "grants", all other grants of service accounts are revoked.`,
 			if args[0] != "-" {
 				file, err := os.Open(args[0])
 				if err != nil {
-					return usageError{err}
+					return usagef("%w", err)
 				}
 				defer func() { _ = file.Close() }()
 				in = file

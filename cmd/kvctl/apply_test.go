@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 func TestApplyRevokesOnlyUnlistedGrantsOfAccounts(t *testing.T) {
@@ -47,6 +48,6 @@ func TestApplyRejectsBadFiles(t *testing.T) {
 		`grants: {team/x: ["a:read", "a:write"]}`,
 	} {
 		_, err := readSetup(strings.NewReader(file))
-		require.ErrorAs(t, err, new(usageError), file)
+		require.ErrorAs(t, err, new(cliflags.UsageError), file)
 	}
 }

@@ -224,12 +224,12 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 	if _, err := os.Lstat(file); err == nil && !overwrite {
 		return nil, usagef("%s already exists; use --overwrite to replace it", file)
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, usageError{err}
+		return nil, usagef("%w", err)
 	}
 	partial := file + ".partial"
 	f, err := os.OpenFile(partial, os.O_CREATE|os.O_WRONLY|unix.O_NOFOLLOW, 0o600)
 	if err != nil {
-		return nil, usageError{err}
+		return nil, usagef("%w", err)
 	}
 	// The lock distinguishes a leftover partial file from one that is still being written.
 	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {

@@ -152,7 +152,7 @@ func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) er
 	}
 	pair, err := pki.Issue(ca, name, lifetime, hosts...)
 	if err != nil {
-		return usageError{err}
+		return usagef("%w", err)
 	}
 	files[filepath.Join(out, pki.CAFile)] = ca.Cert
 	files[filepath.Join(out, pki.CertFile)] = pair.Cert

@@ -118,7 +118,7 @@ func (f doctorFlags) check(transport string) error {
 func (s *settings) examineHost(cmd *cobra.Command, f doctorFlags, req doctor.Requirements) error {
 	devices, err := verbs.FromEnv()
 	if err != nil {
-		return usageError{err}
+		return usagef("%w", err)
 	}
 	report := doctor.Inspect(version, devices, req)
 	cfg := s.config()

@@ -45,11 +45,11 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 					withoutQuery(dir))
 			}
 			if err := os.MkdirAll(dir, 0o777); err != nil {
-				return usageError{err}
+				return usagef("%w", err)
 			}
 			root, err := os.OpenRoot(dir)
 			if err != nil {
-				return usageError{err}
+				return usagef("%w", err)
 			}
 			defer func() { _ = root.Close() }()
 			found := false

@@ -135,7 +135,7 @@ func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
 func parseConsistency(name string) (kvd.Consistency, error) {
 	l, err := kvd.ParseConsistency(name)
 	if err != nil {
-		return 0, usageError{err}
+		return 0, usagef("%w", err)
 	}
 	return l, nil
 }

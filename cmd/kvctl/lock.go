@@ -43,7 +43,7 @@ The process group is also killed when the command or kvctl ends. If kvctl is pau
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := exec.LookPath(args[1]); err != nil {
-				return usageError{err}
+				return usagef("%w", err)
 			}
 			var opts []core.LockOption
 			if noWait {

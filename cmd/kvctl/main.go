@@ -64,7 +64,7 @@ func main() {
 func runArgs(ctx context.Context, args []string) error {
 	root := newRoot()
 	if err := cliflags.CheckProgram(root, cliflags.KvdProgram, args); err != nil {
-		return usageError{err}
+		return usagef("%w", err)
 	}
 	root.SetArgs(args)
 	return execute(ctx, root)
@@ -84,15 +84,10 @@ func execute(ctx context.Context, root *cobra.Command) error {
 // errInterrupted indicates that a signal canceled the command.
 var errInterrupted = errors.New("interrupted")
 
-// usageError marks an error caused by invalid user input.
-type usageError struct{ error }
-
-func (u usageError) Unwrap() error { return u.error }
-
-func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
+func usagef(format string, args ...any) error { return cliflags.Usagef(format, args...) }
 
 func exitCode(err error) int {
-	var usage usageError
+	var usage cliflags.UsageError
 	var command commandError
 	switch {
 	case errors.As(err, &command):
@@ -208,12 +203,7 @@ Exit codes:
 			}
 			return s.loadCredentials(cmd)
 		},
-		Args: func(_ *cobra.Command, args []string) error {
-			if len(args) > 0 {
-				return usagef("unknown command %q; see kvctl --help", args[0])
-			}
-			return nil
-		},
+		Args: cliflags.RootArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	root.SetUsageFunc(cliflags.Usage)
@@ -286,13 +276,9 @@ func (s *settings) addRemedies(cmd *cobra.Command) {
 // flagError converts a flag parsing error to a usage error. It adds a hint for arguments such as
 // -1, which pflag reports as unknown shorthand flags.
 func flagError(cmd *cobra.Command, err error) error {
-	var invalid *pflag.InvalidValueError
-	if errors.As(err, &invalid) {
-		return usagef("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), cliflags.ValueError(err))
-	}
 	var none *pflag.NotExistError
 	if !errors.As(err, &none) || none.GetSpecifiedShortnames() == "" {
-		return usageError{err}
+		return cliflags.FlagError(cmd, err)
 	}
 	seen := "-" + none.GetSpecifiedShortnames()
 	want := strings.TrimSuffix(cmd.UseLine(), " [flags]")
@@ -432,16 +418,4 @@ func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *admin
 	return err
 }
 
-// exactArgs is like cobra.ExactArgs, but returns a usage error that names the arguments.
-func exactArgs(names ...string) cobra.PositionalArgs {
-	return func(_ *cobra.Command, args []string) error {
-		if len(args) != len(names) {
-			want := strings.Join(names, " ")
-			if want == "" {
-				return usagef("unexpected argument %q", args[0])
-			}
-			return usagef("wrong number of arguments (%d): expected %s", len(args), want)
-		}
-		return nil
-	}
-}
+var exactArgs = cliflags.ExactArgs

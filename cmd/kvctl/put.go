@@ -90,11 +90,11 @@ func openInput(cmd *cobra.Command, name string) (input, error) {
 	}
 	info, err := os.Stat(name)
 	if err != nil {
-		return input{}, usageError{err}
+		return input{}, usagef("%w", err)
 	}
 	f, err := os.Open(name)
 	if err != nil {
-		return input{}, usageError{err}
+		return input{}, usagef("%w", err)
 	}
 	return input{f, info.Size(), info.IsDir()}, nil
 }

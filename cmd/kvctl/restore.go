@@ -126,7 +126,7 @@ func (r *restoreRun) open(cmd *cobra.Command, name string) error {
 	}
 	f, err := os.Open(name)
 	if err != nil {
-		return usageError{err}
+		return usagef("%w", err)
 	}
 	info, err := f.Stat()
 	switch {

@@ -126,7 +126,7 @@ func newSecretFile(file string) (*os.File, error) {
 	case errors.Is(err, fs.ErrExist):
 		return nil, usagef("--file %s already exists", file)
 	case err != nil:
-		return nil, usageError{err}
+		return nil, usagef("%w", err)
 	}
 	return f, nil
 }

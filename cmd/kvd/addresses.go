@@ -2,11 +2,12 @@ package main
 
 import (
 	"cmp"
-	"fmt"
 	"math"
 	"net"
 	"strconv"
 	"strings"
+
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // deriveAddresses fills in the listener addresses that were not set, using the ports that follow
@@ -15,7 +16,7 @@ func (s *startSettings) deriveAddresses() error {
 	host, portText, splitErr := net.SplitHostPort(s.ListenAddr)
 	port, err := strconv.ParseUint(portText, 10, 16)
 	if splitErr != nil || err != nil {
-		return usageError{fmt.Errorf("--listen address %q must be HOST:PORT, such as 10.0.0.1:7400", s.ListenAddr)}
+		return cliflags.Usagef("--listen address %q must be HOST:PORT, such as 10.0.0.1:7400", s.ListenAddr)
 	}
 	// A listener on all interfaces would otherwise offer every address, and so every network of the host.
 	if meansAllInterfaces(hostOf(s.tcpListen)) {
@@ -33,9 +34,8 @@ func (s *startSettings) deriveAddresses() error {
 			*addr = ""
 		case *addr != "":
 		case port > math.MaxUint16:
-			return usageError{
-				fmt.Errorf("--listen %s: the node also uses the next three ports; choose a lower port", s.ListenAddr),
-			}
+			return cliflags.Usagef(
+				"--listen %s: the node also uses the next three ports; choose a lower port", s.ListenAddr)
 		default:
 			*addr = net.JoinHostPort(host, strconv.FormatUint(port, 10))
 		}

@@ -3,11 +3,11 @@
 package main
 
 import (
-	"fmt"
 	"os"
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/faults"
@@ -31,9 +31,8 @@ func (s *chaosSettings) setup(cfg *server.Config) (stop func(), err error) {
 	// Package chaos read the environment variable and enabled its deliberate bugs before flags were
 	// parsed. Reject a different flag value, which would be logged but have no effect.
 	if set := os.Getenv(chaos.EnvBreak); s.broken != set {
-		return nil, usageError{
-			fmt.Errorf("--chaos-break %q: can only be set through %s, which is currently %q", s.broken, chaos.EnvBreak, set),
-		}
+		return nil, cliflags.Usagef(
+			"--chaos-break %q: can only be set through %s, which is currently %q", s.broken, chaos.EnvBreak, set)
 	}
 	cfg.Logger.Warn("this binary has fault injection enabled; use it for testing only",
 		"broken", s.broken, "socket", s.socket)

@@ -1,12 +1,12 @@
 package main
 
 import (
-	"fmt"
 	"os"
 	"path/filepath"
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/pki"
 	"github.com/kvd-io/kvd/server"
 )
@@ -32,8 +32,8 @@ func applyCredentials(fs *pflag.FlagSet) error {
 			continue
 		}
 		if _, err := os.Stat(path); err != nil {
-			return usageError{fmt.Errorf("--credentials: %w; use a directory that kvctl cert node created, "+
-				"such as certs/node, or set --%s", err, flag)}
+			return cliflags.Usagef("--credentials: %w; use a directory that kvctl cert node created, "+
+				"such as certs/node, or set --%s", err, flag)
 		}
 		_ = fs.Set(flag, path)
 	}

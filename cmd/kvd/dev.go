@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
@@ -69,7 +70,7 @@ Before it stops, it waits for writable namespaces to reach their origins.`,
   # Use software RDMA on an interface that has three addresses.
   rdma link add rxe0 type rxe netdev eth1
   kvd dev --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --node-arg=--require-rdma`,
-		Args: noArgs,
+		Args: cliflags.ExactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if s.temporary && !cmd.Flags().Changed("port") {
 				s.port = 0
@@ -95,17 +96,17 @@ Before it stops, it waits for writable namespaces to reach their origins.`,
 
 func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error) {
 	if s.nodes < 1 || s.nodes > 7 || s.nodes%2 == 0 {
-		return usageError{fmt.Errorf("--nodes %d: must be 1, 3, 5 or 7", s.nodes)}
+		return cliflags.Usagef("--nodes %d: must be 1, 3, 5 or 7", s.nodes)
 	}
 	if n := len(s.hosts); n != 0 && n != s.nodes {
-		return usageError{fmt.Errorf("--hosts lists %d addresses for %d nodes: expected one per node", n, s.nodes)}
+		return cliflags.Usagef("--hosts lists %d addresses for %d nodes: expected one per node", n, s.nodes)
 	}
 	if s.temporary && s.dir != "" {
-		return usageError{errors.New("--temporary deletes its directory, so it cannot be used with --dir")}
+		return cliflags.Usagef("--temporary deletes its directory, so it cannot be used with --dir")
 	}
 	for _, arg := range s.nodeArgs {
 		if flag, _, _ := strings.Cut(arg, "="); flag == "--credentials" || flag == "--tls-cert" {
-			return usageError{fmt.Errorf("--node-arg %s: kvd dev cannot reach nodes that use TLS; use kvd start", flag)}
+			return cliflags.Usagef("--node-arg %s: kvd dev cannot reach nodes that use TLS; use kvd start", flag)
 		}
 	}
 	self, err := os.Executable()
@@ -148,7 +149,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		}, s.nodeArgs...),
 	})
 	if errors.Is(err, syscall.EADDRINUSE) {
-		err = usageError{fmt.Errorf("%w; %s", err, secondClusterRemedy)}
+		err = cliflags.Usagef("%w; %s", err, secondClusterRemedy)
 	}
 	if err != nil {
 		return err
@@ -252,7 +253,7 @@ func lockDir(dir string) (*os.File, error) {
 	}
 	_ = f.Close()
 	if errors.Is(err, syscall.EWOULDBLOCK) {
-		return nil, usageError{fmt.Errorf("%s is in use; %s", dir, secondClusterRemedy)}
+		return nil, cliflags.Usagef("%s is in use; %s", dir, secondClusterRemedy)
 	}
 	return nil, fmt.Errorf("lock %s: %w", dir, err)
 }
@@ -266,17 +267,16 @@ func (s *devSettings) openDir() (string, error) {
 	if dir == "" {
 		home, err := localcache.DataHome()
 		if err != nil {
-			return "", usageError{fmt.Errorf("choose the data directory: %w; name one with --dir", err)}
+			return "", cliflags.Usagef("choose the data directory: %w; name one with --dir", err)
 		}
 		dir = filepath.Join(home, "kvd", "dev")
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return "", usageError{fmt.Errorf("create the data directory: %w; name another with --dir", err)}
+		return "", cliflags.Usagef("create the data directory: %w; name another with --dir", err)
 	}
 	if n := devcluster.NodesIn(dir); n != 0 && n != s.nodes {
-		return "", usageError{
-			fmt.Errorf("%s holds a cluster of another size; pass --nodes %d, or name another directory with --dir", dir, n),
-		}
+		return "", cliflags.Usagef(
+			"%s holds a cluster of another size; pass --nodes %d, or name another directory with --dir", dir, n)
 	}
 	return filepath.Abs(dir)
 }

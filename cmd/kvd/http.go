@@ -1,10 +1,9 @@
 package main
 
 import (
-	"errors"
-	"fmt"
 	"net"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/hostcheck"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/web"
@@ -14,7 +13,7 @@ import (
 func (s *startSettings) serveHTTP(node server.Config) (*web.Server, error) {
 	if s.httpListen == "" {
 		if s.pprof {
-			return nil, usageError{errors.New("--pprof cannot be used with --http-listen=off")}
+			return nil, cliflags.Usagef("--pprof cannot be used with --http-listen=off")
 		}
 		return nil, nil
 	}
@@ -38,8 +37,8 @@ func (s *startSettings) serveHTTP(node server.Config) (*web.Server, error) {
 	}
 	l, err := listen("tcp", s.httpListen)
 	if err != nil {
-		return nil, usageError{fmt.Errorf("--http-listen %s: %w; use a free port on an address of this host",
-			s.httpListen, err)}
+		return nil, cliflags.Usagef("--http-listen %s: %w; use a free port on an address of this host",
+			s.httpListen, err)
 	}
 	node.Logger.Info("serving the status page, probes and metrics", "url", scheme+"://"+l.Addr().String())
 	return web.Serve(l, cfg), nil

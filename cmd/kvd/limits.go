@@ -2,7 +2,6 @@ package main
 
 import (
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -45,20 +44,11 @@ func validateDurations(fs *pflag.FlagSet) (err error) {
 		switch {
 		case bad == nil && d == 0:
 		case bad == nil && d < 0 && limits.min == time.Nanosecond:
-			err = errors.Join(err, usageError{fmt.Errorf("%s is %v: must be positive", f.Name, d)})
+			err = errors.Join(err, cliflags.Usagef("%s is %v: must be positive", f.Name, d))
 		case bad != nil || d < limits.min || d > limits.max:
 			err = errors.Join(err,
-				usageError{fmt.Errorf("%s is %s: must be between %v and %v", f.Name, f.Value, limits.min, limits.max)})
+				cliflags.Usagef("%s is %s: must be between %v and %v", f.Name, f.Value, limits.min, limits.max))
 		}
 	})
 	return err
-}
-
-// flagError converts a flag parsing error to a usage error.
-func flagError(err error) error {
-	var invalid *pflag.InvalidValueError
-	if errors.As(err, &invalid) {
-		return usageError{fmt.Errorf("--%s %s: %w", invalid.GetFlag().Name, invalid.GetValue(), cliflags.ValueError(err))}
-	}
-	return usageError{err}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/localcache/node"
@@ -124,7 +125,7 @@ func newClean() *cobra.Command {
 
 The command leaves what a mount or job is using, and then fails.
 To free the space of one bucket and keep the tags, run kvctl evict URL.`,
-		Args: noArgs,
+		Args: cliflags.ExactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error { return clean(cmd.Context(), cmd.OutOrStdout()) },
 	}
 }
@@ -187,12 +188,7 @@ uploading by itself; to wait for that, run kvctl flush.
 The command fails, and leaves the directory mounted, if a program is using the mount. It unmounts and then
 fails if the cluster has lost writes under a writable mount's URL, or if it cannot find that out, because
 the cluster does not answer or the mount has stopped.`,
-		Args: func(_ *cobra.Command, args []string) error {
-			if len(args) != 1 {
-				return usageError{fmt.Errorf("wrong number of arguments (%d): expected DIRECTORY", len(args))}
-			}
-			return nil
-		},
+		Args: cliflags.ExactArgs("DIRECTORY"),
 		RunE: func(_ *cobra.Command, args []string) error {
 			point, err := mount.Find(args[0])
 			if err != nil {

@@ -56,7 +56,7 @@ func main() {
 func runArgs(ctx context.Context, args []string) error {
 	root := newRoot()
 	if err := cliflags.CheckProgram(root, cliflags.KvctlProgram, args); err != nil {
-		return usageError{err}
+		return cliflags.Usagef("%w", err)
 	}
 	root.SetArgs(args)
 	return root.ExecuteContext(ctx)
@@ -75,13 +75,8 @@ func restart() error {
 	return fmt.Errorf("failed to restart the process to repair its data: %w; start the node again", err)
 }
 
-// usageError marks an error caused by invalid user input.
-type usageError struct{ error }
-
-func (u usageError) Unwrap() error { return u.error }
-
 func exitCode(err error) int {
-	var usage usageError
+	var usage cliflags.UsageError
 	var served *mount.ExitError
 	switch {
 	case errors.As(err, &served):
@@ -117,16 +112,11 @@ Exit codes:
   5  node stopped, but an origin may lack some writes`,
 		SilenceUsage:  true,
 		SilenceErrors: true,
-		Args: func(_ *cobra.Command, args []string) error {
-			if len(args) > 0 {
-				return usageError{fmt.Errorf("unknown command %q; see kvd --help", args[0])}
-			}
-			return nil
-		},
-		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+		Args:          cliflags.RootArgs,
+		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	root.SetUsageFunc(cliflags.Usage)
-	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
+	root.SetFlagErrorFunc(cliflags.FlagError)
 	root.AddCommand(newStart(), newDev(), newMount(), newUnmount(), newStatus(), newClean(), newRecover(), newVersion())
 	root.AddCommand(newStandIn(), newCache())
 	return root

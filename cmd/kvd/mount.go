@@ -70,12 +70,7 @@ a file always checks for a newer version. Without a cluster, closing one waits u
   kvd mount hf://org/model /mnt/model
   kvd mount imagenet /mnt/imagenet --revision run-42
   kvd mount checkpoints/run-42 /mnt/checkpoints --background`,
-		Args: func(_ *cobra.Command, args []string) error {
-			if len(args) != 2 {
-				return usageError{fmt.Errorf("wrong number of arguments (%d): expected SOURCE DIRECTORY", len(args))}
-			}
-			return nil
-		},
+		Args: cliflags.ExactArgs("SOURCE", "DIRECTORY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := s.validate(cmd.Flags(), args[0]); err != nil {
 				return err
@@ -205,7 +200,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	default:
 		return errors.Join(rejectZeros(fs), validateDurations(fs))
 	}
-	return usageError{errors.New(problem)}
+	return cliflags.Usagef("%s", problem)
 }
 
 // isLocal reports whether the source is served without a cluster. Only the configuration decides that.
@@ -221,9 +216,8 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return err
 	}
 	if origin, ok := strings.CutPrefix(source, "file://"); ok && (nested(origin, point.String()) || point.Covers(origin)) {
-		return usageError{
-			fmt.Errorf("a mount of %s on %s would read from itself; choose a mount point elsewhere", origin, point),
-		}
+		return cliflags.Usagef(
+			"a mount of %s on %s would read from itself; choose a mount point elsewhere", origin, point)
 	}
 	cfg := s.fs
 	cfg.Logger = p.log
@@ -265,9 +259,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	defer func() { _ = c.Close() }()
 	if cfg.AllowOther && c.Unconfined() {
-		return usageError{fmt.Errorf("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
+		return cliflags.Usagef("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
 			"could read any file that its user can; start the cluster with --credentials, or stop it to use the local cache",
-			cfg.Source)}
+			cfg.Source)
 	}
 	files := revisionfile.Store{Config: dial, Local: s.local}
 	if kept := p.keptRevision(point, cfg); kept != "" {
@@ -369,9 +363,8 @@ func (s *mountSettings) view(
 	case !s.snapshot && s.revision == "":
 		return c, nil
 	case c.Origin() == "":
-		return nil, usageError{
-			errors.New("--revision and --snapshot need a cache namespace; a replicated one has no revisions"),
-		}
+		return nil, cliflags.Usagef(
+			"--revision and --snapshot need a cache namespace; a replicated one has no revisions")
 	case s.revision != "":
 		return files.At(ctx, c, s.revision, core.ForPrefix([]byte(prefix)))
 	}

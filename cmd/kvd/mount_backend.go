@@ -2,9 +2,9 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"os"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -25,7 +25,7 @@ type backend struct {
 // openCluster calls restart if the mount should get a new serving process once no program would notice.
 func (s *mountSettings) openCluster(source string, cfg *mount.Config, restart func()) (backend, error) {
 	if err := s.credentials.Load(cfg.Logger); err != nil {
-		return backend{}, usageError{err}
+		return backend{}, cliflags.Usagef("%w", err)
 	}
 	failed := make(chan error, 1)
 	dial := func(ctx context.Context, cfg core.Config) (*core.Client, error) {
@@ -71,8 +71,7 @@ func (s *mountSettings) openLocal(
 // adaptToLocal makes the changes that all mounts without a cluster need.
 func (s *mountSettings) adaptToLocal(point mount.Point, cfg *mount.Config) error {
 	if dir := os.Getenv(localcache.DirVariable); dir != "" && point.CoversParentOf(dir+"/") {
-		err := fmt.Errorf("use the local cache in %s: it is inside the mount point; %s", dir, localcache.DirRemedy)
-		return usageError{err}
+		return cliflags.Usagef("use the local cache in %s: it is inside the mount point; %s", dir, localcache.DirRemedy)
 	}
 	cfg.Direct = s.writable
 	cfg.Logger.Info(localcache.Notice)

@@ -1,9 +1,9 @@
 package main
 
 import (
-	"fmt"
 	"net"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/cmd/internal/ownuser"
 	"github.com/kvd-io/kvd/server"
 )
@@ -41,11 +41,11 @@ func (s *startSettings) checkLoopback() error {
 		}
 		resolved, err := net.ResolveTCPAddr("tcp", l.address)
 		if err != nil {
-			return usageError{fmt.Errorf("%s %s: %w", l.flag, l.address, err)}
+			return cliflags.Usagef("%s %s: %w", l.flag, l.address, err)
 		}
 		if !resolved.IP.IsLoopback() {
-			return usageError{fmt.Errorf("%s %s: the node has no authentication, so anyone on the network could "+
-				"use its object stores with its credentials; %s", l.flag, l.address, privateRemedy)}
+			return cliflags.Usagef("%s %s: the node has no authentication, so anyone on the network could "+
+				"use its object stores with its credentials; %s", l.flag, l.address, privateRemedy)
 		}
 	}
 	return nil

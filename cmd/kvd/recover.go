@@ -1,12 +1,12 @@
 package main
 
 import (
-	"errors"
 	"fmt"
 	"io"
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/server"
@@ -29,11 +29,11 @@ lost acknowledged writes, and the files that awaited upload and have lost a piec
 		RunE: func(cmd *cobra.Command, dirs []string) error {
 			switch {
 			case len(dirs) == 0:
-				return usageError{errors.New("recover needs at least one data directory")}
+				return cliflags.Usagef("recover needs at least one data directory")
 			case dryRun:
 				into = ""
 			case into == "":
-				return usageError{errors.New("recover needs --into or --dry-run")}
+				return cliflags.Usagef("recover needs --into or --dry-run")
 			}
 			report, err := server.Recover(cmd.Context(), dirs, into)
 			if err == nil {

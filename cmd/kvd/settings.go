@@ -51,7 +51,7 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []s
 			continue
 		}
 		if err := fs.Set(f.Name, value); err != nil {
-			return nil, usageError{fmt.Errorf("%s=%q: %w", name, value, cliflags.ValueError(err))}
+			return nil, cliflags.Usagef("%s=%q: %w", name, value, cliflags.ValueError(err))
 		}
 		given[f.Name] = true
 	}
@@ -61,24 +61,24 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []s
 	}
 	content, err := os.ReadFile(file)
 	if err != nil {
-		return nil, usageError{fmt.Errorf("read configuration file: %w", err)}
+		return nil, cliflags.Usagef("read configuration file: %w", err)
 	}
 	return unknown, loadFile(fs, given, file, content)
 }
 
 func loadFile(fs *pflag.FlagSet, given map[string]bool, file string, content []byte) error {
 	at := func(n *yaml.Node, format string, args ...any) error {
-		return usageError{fmt.Errorf("%s:%d: %s", file, n.Line, fmt.Sprintf(format, args...))}
+		return cliflags.Usagef("%s:%d: %s", file, n.Line, fmt.Sprintf(format, args...))
 	}
 	dec := yaml.NewDecoder(strings.NewReader(string(content)))
 	var doc yaml.Node
 	if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
 		return nil
 	} else if err != nil {
-		return usageError{fmt.Errorf("parse configuration file %s: %w", file, err)}
+		return cliflags.Usagef("parse configuration file %s: %w", file, err)
 	}
 	if err := dec.Decode(&yaml.Node{}); !errors.Is(err, io.EOF) {
-		return usageError{fmt.Errorf("%s: the configuration file contains more than one document", file)}
+		return cliflags.Usagef("%s: the configuration file contains more than one document", file)
 	}
 	top := doc.Content[0]
 	if top.Kind == yaml.ScalarNode && top.Tag == "!!null" {

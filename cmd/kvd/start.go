@@ -236,7 +236,7 @@ file (shards: 64). Flags override the environment, which overrides the file.`,
   # Add the memory and drives of any other host to it.
   kvd start --data-dir /var/lib/kvd --listen :7400 --advertise $(hostname) --join kvd-1,kvd-2,kvd-3 \
     --credentials certs/node --store s3:// --role cache`,
-		Args: noArgs,
+		Args: cliflags.ExactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error { return s.run(cmd.Context(), cmd.Flags()) },
 	}
 	s.define(cmd.Flags())
@@ -376,7 +376,7 @@ func logEffective(log *slog.Logger, fs *pflag.FlagSet) {
 func (s *startSettings) logger() (*slog.Logger, error) {
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(s.logLevel)); err != nil {
-		return nil, usageError{fmt.Errorf("log-level %q: must be debug, info, warn or error", s.logLevel)}
+		return nil, cliflags.Usagef("log-level %q: must be debug, info, warn or error", s.logLevel)
 	}
 	opts := &slog.HandlerOptions{Level: level, ReplaceAttr: plainErrors}
 	switch s.logFormat {
@@ -385,7 +385,7 @@ func (s *startSettings) logger() (*slog.Logger, error) {
 	case "json":
 		return slog.New(slog.NewJSONHandler(os.Stderr, opts)), nil
 	}
-	return nil, usageError{fmt.Errorf("log-format %q: must be text or json", s.logFormat)}
+	return nil, cliflags.Usagef("log-format %q: must be text or json", s.logFormat)
 }
 
 // changed reports whether any flag with one of the prefixes was set.
@@ -432,7 +432,7 @@ func (s *startSettings) readSnapshotRate(fs *pflag.FlagSet) {
 func rejectZeros(fs *pflag.FlagSet) (err error) {
 	fs.Visit(func(f *pflag.Flag) {
 		if v := f.Value.String(); (v == "0" || v == "0s") && f.Name != snapshotRateFlag && !cliflags.MayBeZero(f.Name) {
-			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be positive", f.Name, v)})
+			err = errors.Join(err, cliflags.Usagef("%s is %s: must be positive", f.Name, v))
 		}
 	})
 	return err
@@ -523,7 +523,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	}
 	budget, err := memory.Plan(sizes, memory.Default(1))
 	if err != nil {
-		return cfg, usageError{err}
+		return cfg, cliflags.Usagef("%w", err)
 	}
 	cfg.Memory, cfg.MaxInlineBytes = budget, int(s.maxValue)
 	if cfg.Host == "" {
@@ -540,7 +540,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg.Providers = providers
 	cfg.HostID = shm.HostID()
 	if err := cfg.Validate(); err != nil {
-		return cfg, usageError{err}
+		return cfg, cliflags.Usagef("%w", err)
 	}
 	if s.isPrivate() {
 		cfg.Listen = listenForOwnUser
@@ -564,7 +564,7 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 				}
 				uid, err := strconv.ParseUint(u, 10, 32)
 				if err != nil {
-					return nil, usageError{fmt.Errorf("shm-uids: invalid user ID %q", u)}
+					return nil, cliflags.Usagef("shm-uids: invalid user ID %q", u)
 				}
 				p.AllowedUIDs = append(p.AllowedUIDs, uint32(uid))
 			}
@@ -579,18 +579,17 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 			p := s.verbs
 			p.PreferAddress = s.ownAddress()
 			if err := cliflags.ValidateRDMA(p); err != nil {
-				return nil, usageError{err}
+				return nil, cliflags.Usagef("%w", err)
 			}
 			out = append(out, p)
 		default:
-			return nil, usageError{fmt.Errorf("transports: %q: must be shm, verbs or tcp", name)}
+			return nil, cliflags.Usagef("transports: %q: must be shm, verbs or tcp", name)
 		}
 	}
 	isVerbs := func(p rdma.Provider) bool { return p.Name() == "verbs" }
 	if s.RequireRDMA && !slices.ContainsFunc(out, isVerbs) {
-		return nil, usageError{
-			fmt.Errorf("--require-rdma is set, but --transports (%s) does not include verbs", strings.Join(s.transports, ",")),
-		}
+		return nil, cliflags.Usagef(
+			"--require-rdma is set, but --transports (%s) does not include verbs", strings.Join(s.transports, ","))
 	}
 	return out, nil
 }

@@ -34,7 +34,7 @@ and it stops a minute after the last. It takes its settings from the program tha
   KVD_CACHE_SIZE    the limit on all of its files (default: a quarter of the volume, at most 100GiB)
   KVD_CACHE_MEMORY  the limit on memory (default: a quarter of the cgroup's or the host's, from 512MiB to 2GiB,
                     or to 128MiB per core if that is more)`,
-		Args: noArgs,
+		Args: cliflags.ExactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			out := cmd.OutOrStdout()
 			hostErr := printHost(cmd.Context(), out)
@@ -65,12 +65,12 @@ func askNodes(ctx context.Context, endpoints []string, credentials *cliflags.Cre
 		Logger:      slog.New(slog.DiscardHandler),
 	}}
 	if err := credentials.Load(cfg.Logger); err != nil {
-		return nil, usageError{err}
+		return nil, cliflags.Usagef("%w", err)
 	}
 	credentials.Apply(&cfg)
 	a, err := admin.Dial(cfg.Config)
 	if err != nil {
-		return nil, usageError{err}
+		return nil, cliflags.Usagef("%w", err)
 	}
 	defer func() { _ = a.Close() }()
 	return a.Status(ctx)

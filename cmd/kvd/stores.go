@@ -1,9 +1,9 @@
 package main
 
 import (
-	"fmt"
 	"slices"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/origin/cloud"
 )
@@ -18,10 +18,10 @@ func parseStores(urls []string) ([]origin.Store, error) {
 	for _, url := range urls {
 		store, err := cloud.NewStore(url)
 		if err != nil {
-			return nil, usageError{fmt.Errorf("--store: %w", err)}
+			return nil, cliflags.Usagef("--store: %w", err)
 		}
 		if slices.ContainsFunc(stores, func(s origin.Store) bool { return s.URL == store.URL }) {
-			return nil, usageError{fmt.Errorf("--store %s is given twice", store.URL)}
+			return nil, cliflags.Usagef("--store %s is given twice", store.URL)
 		}
 		stores = append(stores, store)
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -14,7 +15,7 @@ func newVersion() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
 		Short: "Print version and build information",
-		Args:  noArgs,
+		Args:  cliflags.ExactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			_, err := fmt.Fprintf(cmd.OutOrStdout(), "kvd %s\ncommit %s\n%s %s/%s\nmemory layout %d\nverbs %s\n",
 				version, commit, runtime.Version(), runtime.GOOS, runtime.GOARCH, layout.Version, verbsBuild())
@@ -42,11 +43,4 @@ func describeLibrary(l ibv.Library) string {
 		return l.Name
 	}
 	return l.Name + " " + l.Version
-}
-
-func noArgs(_ *cobra.Command, args []string) error {
-	if len(args) > 0 {
-		return usageError{fmt.Errorf("unexpected argument %q", args[0])}
-	}
-	return nil
 }
