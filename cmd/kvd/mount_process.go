@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"os"
 	"os/signal"
@@ -17,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
@@ -36,10 +36,8 @@ const (
 	startPatience = 3 * time.Second
 )
 
-func mountLogger() *slog.Logger { return mountLoggerTo(os.Stderr) }
-
-func mountLoggerTo(out io.Writer) *slog.Logger {
-	return slog.New(slog.NewTextHandler(out, &slog.HandlerOptions{ReplaceAttr: plainErrors}))
+func mountLogger() *slog.Logger {
+	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{ReplaceAttr: logutil.PlainErrors}))
 }
 
 // notifyHangup sends SIGHUP to c, and keeps it from canceling the command's context.

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/server"
@@ -248,7 +249,7 @@ func (traced) Format(f fmt.State, verb rune) {
 
 func TestLogHasNoStackTraces(t *testing.T) {
 	var out bytes.Buffer
-	log := slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{ReplaceAttr: plainErrors}))
+	log := slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{ReplaceAttr: logutil.PlainErrors}))
 	log.Error("x", "err", traced{})
 	require.Contains(t, out.String(), "err=plain")
 	require.NotContains(t, out.String(), "goroutine")

@@ -21,6 +21,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
@@ -378,7 +379,7 @@ func (s *startSettings) logger() (*slog.Logger, error) {
 	if err := level.UnmarshalText([]byte(s.logLevel)); err != nil {
 		return nil, cliflags.Usagef("log-level %q: must be debug, info, warn or error", s.logLevel)
 	}
-	opts := &slog.HandlerOptions{Level: level, ReplaceAttr: plainErrors}
+	opts := &slog.HandlerOptions{Level: level, ReplaceAttr: logutil.PlainErrors}
 	switch s.logFormat {
 	case "text":
 		return slog.New(slog.NewTextHandler(os.Stderr, opts)), nil
@@ -436,14 +437,6 @@ func rejectZeros(fs *pflag.FlagSet) (err error) {
 		}
 	})
 	return err
-}
-
-// plainErrors keeps stack traces out of the log. By default, slog formats errors with %+v.
-func plainErrors(_ []string, a slog.Attr) slog.Attr {
-	if err, ok := a.Value.Any().(error); ok {
-		return slog.String(a.Key, err.Error())
-	}
-	return a
 }
 
 // checkMemory returns an error if the kernel would kill the node before it is full. A user who has turned

@@ -83,3 +83,12 @@ func (l *limiter) allow(msg string, now time.Time) (ok bool, suppressed int) {
 	c.logged++
 	return true, suppressed
 }
+
+// PlainErrors is a slog.HandlerOptions.ReplaceAttr that keeps stack traces out of the log. By default, slog
+// formats errors with %+v.
+func PlainErrors(_ []string, a slog.Attr) slog.Attr {
+	if err, ok := a.Value.Any().(error); ok {
+		return slog.String(a.Key, err.Error())
+	}
+	return a
+}

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -134,13 +135,7 @@ func writeRecord(dir *localcache.Dir, r localcache.Record) error {
 
 // newLogger returns a logger for a node's warnings.
 func newLogger(out io.Writer) *slog.Logger {
-	plainErrors := func(_ []string, a slog.Attr) slog.Attr { // by default, slog prints stack traces
-		if err, ok := a.Value.Any().(error); ok {
-			return slog.String(a.Key, err.Error())
-		}
-		return a
-	}
-	options := &slog.HandlerOptions{Level: slog.LevelWarn, ReplaceAttr: plainErrors}
+	options := &slog.HandlerOptions{Level: slog.LevelWarn, ReplaceAttr: logutil.PlainErrors}
 	return slog.New(unaudited{slog.NewTextHandler(out, options)})
 }
 
