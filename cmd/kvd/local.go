@@ -157,7 +157,7 @@ func removeCache(ctx context.Context, path string) error {
 	for {
 		status, _ := askCache(ctx, path, localcache.Request{Stop: true}) // the lock shows whether it runs
 		if len(status.Users) == 0 {
-			return removeNode(ctx, path, exitTimeout)
+			return removeNode(ctx, path)
 		}
 		if time.Now().After(deadline) || !syncutil.Sleep(ctx, retryInterval) {
 			return fmt.Errorf("the local cache is used by %s; stop that first", strings.Join(status.Users, ", "))
@@ -165,9 +165,9 @@ func removeCache(ctx context.Context, path string) error {
 	}
 }
 
-// removeNode deletes the directory at path, unless its node runs for longer than patience.
-func removeNode(ctx context.Context, path string, patience time.Duration) error {
-	dir, err := localcache.LockDir(ctx, path, patience)
+// removeNode deletes the directory at path, unless its node runs for longer than exitTimeout.
+func removeNode(ctx context.Context, path string) error {
+	dir, err := localcache.LockDir(ctx, path, exitTimeout)
 	if errors.Is(err, localcache.ErrLocked) {
 		return fmt.Errorf("%s is used by a mount or job; see kvd status, and stop that first", path)
 	}

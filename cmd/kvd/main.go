@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // The Makefile sets these at link time.
@@ -85,8 +86,8 @@ func exitCode(err error) int {
 		return exitUsage
 	case errors.Is(err, server.ErrRefused):
 		return exitRefused
-	case errors.Is(err, server.ErrLocked), errors.Is(err, server.ErrDataDir), isEngineError(err),
-		errors.Is(err, raft.ErrLogLost):
+	case errors.Is(err, server.ErrLocked), errors.Is(err, server.ErrDataDir), errors.Is(err, raft.ErrLogLost),
+		errors.Is(err, engine.ErrCorrupt), errors.Is(err, engine.ErrFormat):
 		return exitData
 	case errors.Is(err, server.ErrNotUploaded), errors.Is(err, server.ErrLossPending):
 		return exitDirty

@@ -48,9 +48,12 @@ func (s *mountSettings) openCluster(source string, cfg *mount.Config, restart fu
 func (s *mountSettings) openLocal(
 	ctx context.Context, url string, point mount.Point, cfg *mount.Config, isNew bool,
 ) (backend, error) {
-	if err := s.adaptToLocal(point, cfg); err != nil {
-		return backend{}, err
+	if dir := os.Getenv(localcache.DirVariable); dir != "" && point.CoversParentOf(dir+"/") {
+		return backend{}, cliflags.Usagef("use the local cache in %s: it is inside the mount point; %s",
+			dir, localcache.DirRemedy)
 	}
+	cfg.Direct = s.writable
+	cfg.Logger.Info(localcache.Notice)
 	opts := localcache.Options{User: cfg.Name, Confined: cfg.AllowOther, SpoolDir: cfg.SpoolDir}
 	var handle localcache.Backend
 	var err error
@@ -66,14 +69,4 @@ func (s *mountSettings) openLocal(
 	failed := make(chan error, 1)
 	context.AfterFunc(handle.Lost(), func() { failed <- context.Cause(handle.Lost()) })
 	return backend{dial: handle.Dial, failed: failed, close: handle.Close}, nil
-}
-
-// adaptToLocal makes the changes that all mounts without a cluster need.
-func (s *mountSettings) adaptToLocal(point mount.Point, cfg *mount.Config) error {
-	if dir := os.Getenv(localcache.DirVariable); dir != "" && point.CoversParentOf(dir+"/") {
-		return cliflags.Usagef("use the local cache in %s: it is inside the mount point; %s", dir, localcache.DirRemedy)
-	}
-	cfg.Direct = s.writable
-	cfg.Logger.Info(localcache.Notice)
-	return nil
 }

@@ -30,12 +30,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/rdma/verbs"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/engine"
 )
-
-func isEngineError(err error) bool {
-	return errors.Is(err, engine.ErrCorrupt) || errors.Is(err, engine.ErrFormat)
-}
 
 // defaultTransports lists all transports. A host without RDMA devices skips verbs.
 var defaultTransports = []string{"shm", "verbs", "tcp"}
@@ -270,7 +265,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	}
 	s.readDomains(fs)
 	s.readSnapshotRate(fs)
-	s.TransportsByDefault = !changed(fs, "transports", cliflags.RDMAPrefix)
+	s.TransportsByDefault = !choosesTransports(fs)
 	cfg, err := s.config(log)
 	if err != nil {
 		return err
@@ -389,12 +384,10 @@ func (s *startSettings) logger() (*slog.Logger, error) {
 	return nil, cliflags.Usagef("log-format %q: must be text or json", s.logFormat)
 }
 
-// changed reports whether any flag with one of the prefixes was set.
-func changed(fs *pflag.FlagSet, prefixes ...string) (found bool) {
+// choosesTransports reports whether --transports or a flag of the verbs transport was set.
+func choosesTransports(fs *pflag.FlagSet) (found bool) {
 	fs.Visit(func(f *pflag.Flag) {
-		for _, p := range prefixes {
-			found = found || strings.HasPrefix(f.Name, p)
-		}
+		found = found || f.Name == "transports" || strings.HasPrefix(f.Name, cliflags.RDMAPrefix)
 	})
 	return found
 }
@@ -413,8 +406,8 @@ func clearFixedDefaults(cfg *server.Config, fs *pflag.FlagSet) {
 
 // readDomains records whether the zone or rack was explicitly set to the empty string.
 func (s *startSettings) readDomains(fs *pflag.FlagSet) {
-	s.NoZone = changed(fs, "zone") && s.Zone == ""
-	s.NoRack = changed(fs, "rack") && s.Rack == ""
+	s.NoZone = fs.Changed("zone") && s.Zone == ""
+	s.NoRack = fs.Changed("rack") && s.Rack == ""
 }
 
 // snapshotRateFlag names a flag for which rejectZeros accepts 0, because 0 means unlimited.
