@@ -98,7 +98,7 @@ func (s *settings) withHandle(
 // withDirect calls f with a client that writes straight to the origin.
 func (s *settings) withDirect(ctx context.Context, f func(context.Context, *core.Client) error) error {
 	// Opening the URL would create a missing directory.
-	dir, isDir := strings.CutPrefix(localcache.LocationOf(s.namespace).Path, "file://")
+	dir, isDir := strings.CutPrefix(localcache.LocationOf(s.namespace), "file://")
 	if isDir && slices.Contains(sourceCommands, s.command.Name()) {
 		if _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("%s: %w: the directory %s does not exist", s.command.Name(), kvd.ErrNotFound, dir)

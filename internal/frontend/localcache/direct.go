@@ -113,7 +113,7 @@ func (d *DirectBackend) Dial(ctx context.Context, cfg core.Config) (*core.Client
 		Check:     d.opts.CheckWritable,
 		DialCache: func(ctx context.Context) (*core.Client, error) { return d.dialCache(ctx, cfg) },
 		Changed: func(key string) {
-			if err := location.Invalidate(key); err != nil {
+			if err := invalidate(location, key); err != nil {
 				direct.Logger.Warn("other programs on this host may not see a change until their cached answers expire",
 					"key", key, "err", err)
 			}

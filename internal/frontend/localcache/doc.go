@@ -35,7 +35,7 @@
 // # Writes
 //
 // The client of a writable URL writes straight to the origin, from its own process, so that no other job's scheduler
-// can interrupt it. See [Direct]. It then calls [Location.Invalidate], so that the cache's running clients ask the
+// can interrupt it. See [DirectBackend]. It then calls invalidate, so that the cache's running clients ask the
 // origin about that key again. Package invalidation has the protocol.
 //
 // # Invariants

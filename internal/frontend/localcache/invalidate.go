@@ -12,12 +12,12 @@ import (
 // invalidationsName is the file in a cache's directory that holds its clients' [invalidation.Table].
 const invalidationsName = "invalidations"
 
-// Invalidate makes this user's clients on this host ask the origin again about a key, which is
-// relative to l, and about its directories. A writer calls it after each request that may have
+// invalidate makes this user's clients on this host ask the origin again about a key, which is
+// relative to location, and about its directories. A writer calls it after each request that may have
 // changed the key. It neither starts a cache nor waits for one.
 //
 // It ignores the endpoint, because several can lead to one bucket.
-func (l Location) Invalidate(key string) error {
+func invalidate(location, key string) error {
 	root, err := Root()
 	if err != nil {
 		return nil // nor can a client use a cache
@@ -27,7 +27,7 @@ func (l Location) Invalidate(key string) error {
 		if !OnThisHost(path) {
 			continue
 		}
-		if err := invalidateIn(path, l.Path+key); err != nil {
+		if err := invalidateIn(path, location+key); err != nil {
 			errs = append(errs, fmt.Errorf("invalidate %q in %s: %w", key, filepath.Join(path, invalidationsName), err))
 		}
 	}

@@ -8,22 +8,17 @@ import (
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
-// A Location is what a URL refers to, however it is spelled.
-type Location struct {
-	// Path is the canonical URL, without symbolic links. It ends in a slash.
-	Path string
-}
-
-// LocationOf returns the location of a URL in this process's environment.
-func LocationOf(rawURL string) Location {
+// LocationOf returns what a URL refers to in this process's environment, however it is spelled. That is the
+// canonical URL, without symbolic links. It ends in a slash.
+func LocationOf(rawURL string) string {
 	u, err := objecturl.Parse(rawURL)
 	if err != nil {
-		return Location{Path: rawURL} // opening the URL reports it
+		return rawURL // opening the URL reports it
 	}
 	if u.Scheme == "file" {
 		u.Path = strings.TrimSuffix(resolveLinks(cmp.Or(u.Path, "/")), "/")
 	}
-	return Location{Path: u.Dir()}
+	return u.Dir()
 }
 
 // resolveLinks follows the symbolic links in as much of a clean, absolute path as exists.

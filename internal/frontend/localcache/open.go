@@ -48,7 +48,7 @@ type Options struct {
 	User string
 	// Confined keeps symbolic links from leading out of a directory. Set it if other users see what is read.
 	Confined bool
-	// CheckWritable makes [Direct.Dial] write a test object, so that a job fails before its first save.
+	// CheckWritable makes [DirectBackend.Dial] write a test object, so that a job fails before its first save.
 	CheckWritable bool
 	// SpoolDir takes the direct writes that exceed the memory budget. The default is [DefaultSpoolDir].
 	SpoolDir string
@@ -127,7 +127,7 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	if err != nil {
 		return nil, NewFailure(err)
 	}
-	invalidations, err := invalidation.Open(u.dir.Entry(invalidationsName), LocationOf(rawURL).Path)
+	invalidations, err := invalidation.Open(u.dir.Entry(invalidationsName), LocationOf(rawURL))
 	if err != nil {
 		u.close()
 		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", u.path, err, DirRemedy))

@@ -60,7 +60,7 @@ func directoryStore(u objecturl.URL, confined bool) Store {
 	s := Store{Scheme: u.Scheme, Query: u.Query, Service: "file://"}
 	s.View.Files = currentView().Files
 	if confined { // the cache of a wider directory would confine less
-		s.ConfinedTo = LocationOf(u.String()).Path
+		s.ConfinedTo = LocationOf(u.String())
 		s.Service = s.ConfinedTo
 	}
 	if u.Query != "" { // which changes the files' versions
