@@ -54,15 +54,22 @@ type Options struct {
 	SpoolDir string
 }
 
-// A Handle keeps a cache running for one URL.
+// A Handle is a process's registration with a cache, which it keeps running for one URL. It is safe for
+// concurrent use.
 type Handle struct {
-	namespace string
-	requester string
-	dial      func(context.Context, string) (net.Conn, error)
-	release   func()
-	lost      context.Context
-
+	namespace     string
+	path          string // of the cache's directory
+	request       Request
+	credentials   cloud.CredentialSource
 	invalidations *invalidation.Table
+	lost          context.Context
+	lose          context.CancelCauseFunc
+
+	mu        sync.Mutex
+	closed    bool
+	dir       *Dir
+	control   net.Conn
+	clusterID string
 }
 
 // Configure returns cfg with the fields that select a cluster and a namespace set to the URL's.
@@ -70,7 +77,7 @@ func (h *Handle) Configure(cfg core.Config) core.Config {
 	cfg.Endpoints = []string{Endpoint}
 	cfg.Dialer = h.dial
 	cfg.Namespace = h.namespace
-	cfg.Requester = h.requester
+	cfg.Requester = h.request.ID
 	cfg.Invalidations = h.invalidations
 	return cfg
 }
@@ -89,7 +96,12 @@ func (h *Handle) Dial(ctx context.Context, cfg core.Config) (*core.Client, error
 func (h *Handle) Lost() context.Context { return h.lost }
 
 // Close releases the node. Close its clients first.
-func (h *Handle) Close() { h.release() }
+func (h *Handle) Close() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.closed = true
+	h.disconnect()
+}
 
 // An originError is a node's refusal of an origin. Its message omits the node's address, which would mislead a user
 // who has named only a URL.
@@ -114,12 +126,12 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	if err != nil {
 		return nil, NewFailure(err)
 	}
-	lost, lose := context.WithCancelCause(context.Background())
 	request := Request{Protocol: compat.Protocol, Store: &store, ID: rand.Text(), User: opts.User}
-	u := &cacheUser{request: request, credentials: credentials, lose: lose}
+	h := &Handle{namespace: withoutQuery(rawURL), request: request, credentials: credentials}
+	h.lost, h.lose = context.WithCancelCause(context.Background())
 	for path := range candidates(root, store) {
-		u.path = path
-		err = u.register(ctx)
+		h.path = path
+		err = h.register(ctx)
 		if !errors.Is(err, errRefused) {
 			break
 		}
@@ -127,20 +139,12 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	if err != nil {
 		return nil, NewFailure(err)
 	}
-	invalidations, err := invalidation.Open(u.dir.Entry(invalidationsName), LocationOf(rawURL))
+	h.invalidations, err = invalidation.Open(h.dir.Entry(invalidationsName), LocationOf(rawURL))
 	if err != nil {
-		u.close()
-		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", u.path, err, DirRemedy))
+		h.Close()
+		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", h.path, err, DirRemedy))
 	}
-	return &Handle{
-		namespace: withoutQuery(rawURL),
-		requester: u.request.ID,
-		dial:      u.dial,
-		release:   u.close,
-		lost:      lost,
-
-		invalidations: invalidations,
-	}, nil
+	return h, nil
 }
 
 // candidates yields the directories of the caches that may serve a store. The first does, unless the store needs a
@@ -164,56 +168,42 @@ func candidates(root string, store Store) iter.Seq[string] {
 	}
 }
 
-// A cacheUser is a process's registration with a cache. It is safe for concurrent use once it has registered.
-type cacheUser struct {
-	path        string
-	request     Request
-	credentials cloud.CredentialSource
-	lose        context.CancelCauseFunc
-
-	mu        sync.Mutex
-	closed    bool
-	dir       *Dir
-	control   net.Conn
-	clusterID string
-}
-
 // dial connects to the node. It registers first, because the process may be gone, or be a new one that lacks the
 // store.
-func (u *cacheUser) dial(ctx context.Context, _ string) (net.Conn, error) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.closed {
+func (h *Handle) dial(ctx context.Context, _ string) (net.Conn, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
 		return nil, net.ErrClosed
 	}
 	// A start can take longer than an attempt to connect, and a cache that its only user leaves would stop again.
-	err := u.register(context.WithoutCancel(ctx))
+	err := h.register(context.WithoutCancel(ctx))
 	if errors.Is(err, errRefused) || errors.Is(err, errDeleted) || errors.Is(err, compat.ErrVersion) {
-		u.lose(err)
+		h.lose(err)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return u.dir.Dial(ctx, NodeSocket)
+	return h.dir.Dial(ctx, NodeSocket)
 }
 
 // register makes this process a user of the cache, which it starts if necessary.
-func (u *cacheUser) register(ctx context.Context) error {
+func (h *Handle) register(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
-	log := filepath.Join(u.path, logName)
+	log := filepath.Join(h.path, logName)
 	for starts := 0; starts < maxStarts; {
-		answered, err := u.tryRegister(ctx)
+		answered, err := h.tryRegister(ctx)
 		if answered {
 			return err
 		}
-		started, err := startIfStopped(u.path)
+		started, err := startIfStopped(h.path)
 		switch {
 		case err != nil:
 			return fmt.Errorf("start the local cache: %w", err)
 		case started:
 			starts++
-			if answered, err := u.tryRegister(ctx); answered {
+			if answered, err := h.tryRegister(ctx); answered {
 				return err
 			}
 		}
@@ -225,8 +215,8 @@ func (u *cacheUser) register(ctx context.Context) error {
 }
 
 // tryRegister sends the request to a cache that is running. The error is valid only if that has answered.
-func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) {
-	dir, err := OpenDir(u.path)
+func (h *Handle) tryRegister(ctx context.Context) (answered bool, err error) {
+	dir, err := OpenDir(h.path)
 	if err != nil {
 		return false, err
 	}
@@ -235,14 +225,14 @@ func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) 
 		return false, errors.Join(err, dir.Close())
 	}
 	control := newControlConn(conn)
-	resp, err := control.exchange(ctx, u.request)
+	resp, err := control.exchange(ctx, h.request)
 	answered = err == nil
 	switch {
 	case resp.Failure != nil:
 		err = resp.Failure
 	case resp.Refused:
 		err = errRefused
-	case answered && u.clusterID != "" && u.clusterID != resp.ClusterID:
+	case answered && h.clusterID != "" && h.clusterID != resp.ClusterID:
 		err = errDeleted
 	}
 	if err != nil {
@@ -250,12 +240,12 @@ func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) 
 		_ = dir.Close()
 		return answered, err
 	}
-	go control.serveCredentials(u.credentials)
-	u.disconnect()
-	u.dir = dir
-	u.control = control
-	u.clusterID = resp.ClusterID
-	u.request.Returning = true
+	go control.serveCredentials(h.credentials)
+	h.disconnect()
+	h.dir = dir
+	h.control = control
+	h.clusterID = resp.ClusterID
+	h.request.Returning = true
 	return true, nil
 }
 
@@ -275,16 +265,9 @@ func startIfStopped(path string) (started bool, err error) {
 	return true, startCache(dir)
 }
 
-func (u *cacheUser) disconnect() {
-	if u.control != nil {
-		_ = u.control.Close()
-		_ = u.dir.Close()
+func (h *Handle) disconnect() {
+	if h.control != nil {
+		_ = h.control.Close()
+		_ = h.dir.Close()
 	}
-}
-
-func (u *cacheUser) close() {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.closed = true
-	u.disconnect()
 }
