@@ -87,12 +87,8 @@ type Node struct {
 
 // Start starts a cluster and waits until every node is serving.
 func Start(ctx context.Context, cfg Config) (*Cluster, error) {
-	if cfg.Nodes == 0 {
-		cfg.Nodes = 3
-	}
-	if cfg.Shards == 0 {
-		cfg.Shards = 8
-	}
+	cfg.Nodes = cmp.Or(cfg.Nodes, 3)
+	cfg.Shards = cmp.Or(cfg.Shards, 8)
 	if len(cfg.Hosts) > 0 && len(cfg.Hosts) != cfg.Nodes {
 		return nil, fmt.Errorf("devcluster: got %d hosts for %d nodes; set one per node or none", len(cfg.Hosts), cfg.Nodes)
 	}
@@ -192,6 +188,8 @@ func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {
 		DataDir: dataDir(c.cfg.Dir, id),
 		LogFile: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d.log", id)),
 	}
+	n.mu.done = make(chan struct{})
+	close(n.mu.done) // no process is running
 	n.args = append([]string{
 		"start", "--data-dir", n.DataDir, "--listen", a.grpc,
 		"--tcp-listen", a.tcp, "--gossip-listen", a.gossip, "--http-listen", a.metrics,
@@ -261,11 +259,7 @@ func (c *Cluster) Stop(ctx context.Context) error {
 	errs := make([]error, len(c.nodes))
 	var wg sync.WaitGroup
 	for i, n := range c.nodes {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
-			errs[i] = n.Stop(ctx)
-		}()
+		wg.Go(func() { errs[i] = n.Stop(ctx) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)
@@ -295,7 +289,7 @@ func (n *Node) Start(extra ...string) error {
 		return err
 	}
 	defer func() { _ = out.Close() }() // The child has its own descriptor.
-	cmd := exec.Command(cmp.Or(n.mu.bin, n.cfg.Binary), append(append([]string{}, n.args...), extra...)...)
+	cmd := exec.Command(cmp.Or(n.mu.bin, n.cfg.Binary), slices.Concat(n.args, extra)...)
 	cmd.Env = append(inheritedEnv(), n.cfg.Env...)
 	cmd.Stdout, cmd.Stderr = out, out
 	// Use a separate process group so that Ctrl-C reaches only the parent, which stops the nodes.
@@ -364,22 +358,23 @@ func (n *Node) SetBinary(binary string) {
 func (c *Cluster) SetBinary(binary string) { c.cfg.Binary = binary }
 
 // Args returns a copy of the node's command-line arguments.
-func (n *Node) Args() []string { return append([]string{}, n.args...) }
+func (n *Node) Args() []string { return slices.Clone(n.args) }
 
 // Wait waits until the process exits or ctx is done. A nonzero exit status is an error.
 func (n *Node) Wait(ctx context.Context) error {
-	n.mu.Lock()
-	done := n.mu.done
-	n.mu.Unlock()
-	if done == nil {
-		return nil
-	}
 	select {
-	case <-done:
+	case <-n.exited():
 		return n.wait()
 	case <-ctx.Done():
 		return fmt.Errorf("devcluster: node %d is still running: %w", n.ID, ctx.Err())
 	}
+}
+
+// exited returns a channel that is closed once the latest process has exited.
+func (n *Node) exited() <-chan struct{} {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.mu.done
 }
 
 // inheritedEnv returns the environment without KVD_* variables, which would reconfigure the nodes.
@@ -388,11 +383,7 @@ func inheritedEnv() []string {
 }
 
 // Running reports whether the process exists, even if it is paused.
-func (n *Node) Running() bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.mu.cmd != nil
-}
+func (n *Node) Running() bool { return n.PID() != 0 }
 
 // PID returns the process ID, or 0 if the node is not running.
 func (n *Node) PID() int {
@@ -418,13 +409,7 @@ func (n *Node) Signal(s syscall.Signal) error {
 }
 
 func (n *Node) wait() error {
-	n.mu.Lock()
-	done := n.mu.done
-	n.mu.Unlock()
-	if done == nil {
-		return nil
-	}
-	<-done
+	<-n.exited()
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.mu.err
@@ -446,11 +431,8 @@ func (n *Node) Stop(ctx context.Context) error {
 	if err := n.Signal(syscall.SIGTERM); err != nil {
 		return err
 	}
-	n.mu.Lock()
-	done := n.mu.done
-	n.mu.Unlock()
 	select {
-	case <-done:
+	case <-n.exited():
 	case <-ctx.Done():
 		return errors.Join(fmt.Errorf("devcluster: node %d did not stop: %w", n.ID, ctx.Err()), n.Kill())
 	}
