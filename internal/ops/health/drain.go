@@ -2,6 +2,7 @@ package health
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -200,12 +201,7 @@ func (c *checker) allReadOnly() bool {
 
 // ineligibleNodes returns why other nodes cannot take over from the given node, and the remedies.
 func (c *checker) ineligibleNodes(node uint64) (causes, remedies []string) {
-	var ids []uint64
-	for id := range c.members {
-		ids = append(ids, id)
-	}
-	slices.Sort(ids)
-	for _, id := range ids {
+	for _, id := range slices.Sorted(maps.Keys(c.members)) {
 		r := c.members[id].GetNode()
 		reason := c.ineligible(id)
 		if id == node || reason == "" || c.caches[id] || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {

@@ -156,12 +156,8 @@ type checker struct {
 
 // Check evaluates the cluster state s against the limits l.
 func Check(s admin.ClusterReport, l Limits) Report {
-	if l.LagEntries == 0 {
-		l.LagEntries = DefaultLimits.LagEntries
-	}
-	if l.MoveTime == 0 {
-		l.MoveTime = DefaultLimits.MoveTime
-	}
+	l.LagEntries = cmp.Or(l.LagEntries, DefaultLimits.LagEntries)
+	l.MoveTime = cmp.Or(l.MoveTime, DefaultLimits.MoveTime)
 	c := &checker{
 		cluster: s,
 		limits:  l,
@@ -249,8 +245,7 @@ func (c *checker) addShard(level Verdict, code Code, shard uint32, nodes []uint6
 		return
 	}
 	c.merged[key] = len(c.report.Reasons)
-	c.report.Reasons = append(c.report.Reasons,
-		Reason{Level: level, Code: code, Nodes: nodes, Shards: []uint32{shard}, Text: text})
+	c.add(level, code, nodes, text, shard)
 }
 
 // finish adds the shard lists to the reasons that addShard merged, sets the verdict and sorts the

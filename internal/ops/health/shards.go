@@ -3,6 +3,7 @@ package health
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -177,12 +178,7 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 			}
 		}
 	}
-	if shard != 0 {
-		c.checkConfiguration(shard, best)
-	} else if len(best.GetVotersOutgoing()) > 0 {
-		c.reportMove(shard, best,
-			fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
-	}
+	c.checkConfiguration(shard, best)
 	c.checkVoters(shard, best, all, replication)
 	c.checkLag(shard, best, all, active, behind)
 	return true
@@ -278,7 +274,7 @@ func (c *checker) checkConfiguration(shard uint32, best replica) {
 	case len(best.GetVotersOutgoing()) > 0:
 		c.reportMove(shard, best,
 			fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
-	case len(best.GetLearners()) > 0:
+	case shard != 0 && len(best.GetLearners()) > 0:
 		what := fmt.Sprintf("adding a replica on %s", formatNodes(best.GetLearners()))
 		c.reportMove(shard, best, what)
 	}
@@ -386,12 +382,7 @@ func (c *checker) checkLag(shard uint32, best replica, all []replica, active []u
 }
 
 func (c *checker) reportLagging(behind map[uint64]*nodeLag) {
-	var nodes []uint64
-	for id := range behind {
-		nodes = append(nodes, id)
-	}
-	slices.Sort(nodes)
-	for _, id := range nodes {
+	for _, id := range slices.Sorted(maps.Keys(behind)) {
 		l := behind[id]
 		if len(l.shards) > 0 {
 			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf(

@@ -29,12 +29,9 @@ func (c *checker) checkBacklogs() {
 			fmt.Sprintf("node %d is stopping, and waits until no write depends on it; do not kill it", node))
 	}
 	if pairs := Pairs(c.cluster); pairs.GetTotal() > 0 && pairs.GetSameHost() == pairs.GetTotal() {
-		c.report.Reasons = append(c.report.Reasons, Reason{
-			Level: Info,
-			Code:  CopiesShareHost,
-			Text: "all nodes are on one host, so losing it loses every copy of the writes that await upload; " +
-				"for more than a trial, run nodes on several hosts",
-		})
+		c.add(Info, CopiesShareHost, nil,
+			"all nodes are on one host, so losing it loses every copy of the writes that await upload; "+
+				"for more than a trial, run nodes on several hosts")
 	}
 }
 
@@ -99,7 +96,7 @@ func (c *checker) checkFencedClients() {
 	}
 	text := "these clients were opened before writes may have been lost, and can no longer write or flush: " + listed +
 		"; restart their jobs from the last complete checkpoint, with new clients, mounts or kvd-s3"
-	c.report.Reasons = append(c.report.Reasons, Reason{Level: Degraded, Code: FencedClients, Text: text})
+	c.add(Degraded, FencedClients, nil, text)
 }
 
 // Backlogs returns the backlog of each writable namespace whose queue has a reachable leader.
