@@ -2,6 +2,8 @@ package s3gateway
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -155,10 +157,7 @@ func (p *pool) evict(e *entry) {
 func (p *pool) close() {
 	p.cancel()
 	p.mu.Lock()
-	var all []*entry
-	for _, e := range p.entries {
-		all = append(all, e)
-	}
+	all := slices.Collect(maps.Values(p.entries))
 	p.mu.Unlock()
 	for _, e := range all {
 		p.evict(e)
