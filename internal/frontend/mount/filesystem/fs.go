@@ -92,7 +92,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	fs.renames = newRenameLock(fs.inodes)
 	var service lockService = noopLockService{}
 	if sharesLocks(cfg) {
-		service = clusterLockService{cfg.Client}
+		service = cfg.Client
 	}
 	fs.locks = newLockTable(fs.tree, service, fs.inodes)
 	return fs

@@ -128,30 +128,17 @@ func strongest(locks []lock, key string) (mode core.LockMode) {
 	return mode
 }
 
-// A lockService grants the locks of keys to hosts. Package frontend documents its methods.
+// A lockService grants the locks of keys to hosts. [core.Client] implements it, and documents its methods.
 type lockService interface {
-	Lock(ctx context.Context, key []byte, mode core.LockMode) error
+	SetLock(ctx context.Context, key []byte, mode core.LockMode) error
 	ConflictingLock(ctx context.Context, key []byte, mode core.LockMode) (core.LockMode, error)
-}
-
-// clusterLockService takes locks in the client's cluster.
-type clusterLockService struct{ client *core.Client }
-
-func (s clusterLockService) Lock(ctx context.Context, key []byte, mode core.LockMode) error {
-	return s.client.SetLock(ctx, key, mode)
-}
-
-func (s clusterLockService) ConflictingLock(
-	ctx context.Context, key []byte, mode core.LockMode,
-) (core.LockMode, error) {
-	return s.client.ConflictingLock(ctx, key, mode)
 }
 
 // noopLockService grants every lock. A mount uses it when its locks do not exclude other hosts, as
 // when there is no cluster.
 type noopLockService struct{}
 
-func (noopLockService) Lock(context.Context, []byte, core.LockMode) error { return nil }
+func (noopLockService) SetLock(context.Context, []byte, core.LockMode) error { return nil }
 
 func (noopLockService) ConflictingLock(context.Context, []byte, core.LockMode) (core.LockMode, error) {
 	return core.Unlocked, nil
@@ -266,7 +253,7 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 	mode := strongest(next, want.key)
 	weakens := want.mode == core.Unlocked || mode < strongest(old, want.key)
 	if !weakens {
-		if err := t.service.Lock(ctx, []byte(want.key), mode); err != nil {
+		if err := t.service.SetLock(ctx, []byte(want.key), mode); err != nil {
 			return err
 		}
 	}
@@ -342,7 +329,7 @@ func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 		// This call releases or downgrades the mount's lock on key in the cluster. If the request
 		// fails, the client keeps retrying it in the background, so the only error worth reporting
 		// is ErrLockLost, which means that the lock was lost while programs relied on it.
-		if lost := t.service.Lock(ctx, []byte(key), mode); errors.Is(lost, kvd.ErrLockLost) {
+		if lost := t.service.SetLock(ctx, []byte(key), mode); errors.Is(lost, kvd.ErrLockLost) {
 			err = lost
 		}
 		cancel()
@@ -375,7 +362,7 @@ func (t *lockTable) move(from, to string, rename func() error) error {
 		next[i].key = to + next[i].key[len(from):]
 		held = append(held, next[i])
 		ctx, cancel := t.tree.context()
-		err = t.service.Lock(ctx, []byte(next[i].key), strongest(held, next[i].key))
+		err = t.service.SetLock(ctx, []byte(next[i].key), strongest(held, next[i].key))
 		cancel()
 	}
 	if err == nil {
