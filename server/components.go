@@ -15,7 +15,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/clientsession"
-	"github.com/kvd-io/kvd/server/internal/access/locate"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/checkpoint"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
@@ -257,7 +256,6 @@ func (n *Node) openGroups(messages kvstore.MessageSender) error {
 		groups.MetaMachine = n.store.Meta
 		groups.MetaStore = n.store.Meta.Store
 	}
-	groups.Overlaps = locate.Overlaps{}
 	n.cluster.Attach(groups)
 	return nil
 }

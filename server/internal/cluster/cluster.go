@@ -150,9 +150,8 @@ type AttachConfig struct {
 	Replicas    controller.Replicas
 	Arena       *arena.Arena
 
-	// TLSEnabled and Overlaps are passed to the fields of [meta.Client] with the same names.
+	// TLSEnabled is passed to the field of [meta.Client] with the same name.
 	TLSEnabled bool
-	Overlaps   meta.Overlaps
 	// ReplaceAfter and DisableBalancing are passed to the fields of [controller.Config] with the
 	// same names.
 	ReplaceAfter     time.Duration
@@ -165,7 +164,6 @@ func (c *Cluster) Attach(cfg AttachConfig) {
 	c.Meta = &meta.Client{
 		Namespaces: c.Namespaces,
 		Tokens:     c.Tokens,
-		Overlaps:   cfg.Overlaps,
 		Router:     c.Router,
 		TLSEnabled: cfg.TLSEnabled,
 		Life:       c.cfg.Life,

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/access/locate"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -34,7 +33,7 @@ func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	}
 	alias, err := o.backend.Cache.FindAlias(ctx, ns, all)
 	if alias != nil {
-		return locate.OverlapError(ns, alias)
+		return meta.OverlapError(ns, alias)
 	}
 	return err
 }

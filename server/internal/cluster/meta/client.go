@@ -44,12 +44,6 @@ type Machine interface {
 	WaitApplied(ctx context.Context, index uint64) error
 }
 
-// Overlaps compares the origins of namespaces without doing I/O. locate.Overlaps implements it.
-type Overlaps interface {
-	// CheckApart returns a status error if the new namespace ns conflicts with an existing one.
-	CheckApart(existing []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error
-}
-
 // Client reads and changes the meta group's state from any node, forwarding to the leader where
 // necessary. It does not authorize requests. Its errors are gRPC status errors.
 //
@@ -66,8 +60,6 @@ type Client struct {
 	Router     *router.Router
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
-	// Overlaps, if set, rejects a new namespace whose origin conflicts with that of another.
-	Overlaps Overlaps
 
 	Life   *lifecycle.State
 	Clock  clock.Clock

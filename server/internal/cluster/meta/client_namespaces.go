@@ -226,7 +226,7 @@ func errExists(have, want *kvdv1.NamespaceInfo) error {
 // conflict with that of another namespace. If a writable namespace is committed between the check and
 // the proposal, the proposal has no effect and proposeCreation starts over.
 func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
-	if ns.GetOrigin() == "" || c.Overlaps == nil {
+	if ns.GetOrigin() == "" {
 		return c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	}
 	c.creating.Lock()
@@ -236,7 +236,7 @@ func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 			return NamespaceResult{}, err
 		}
 		all := c.Namespaces.List()
-		if err := c.Overlaps.CheckApart(all, ns); err != nil {
+		if err := checkApart(all, ns); err != nil {
 			return NamespaceResult{}, err
 		}
 		r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns, CheckedThrough: highestID(all)})
