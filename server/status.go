@@ -23,7 +23,7 @@ func (n *Node) CheckReady(ctx context.Context) error {
 // operator and returns the namespaces in which it has any permission. The namespaces come from this
 // node's replica of the cluster's metadata, so that the status page works without a quorum.
 func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.NamespaceInfo, err error) {
-	p, err := n.api.Authenticator().HTTPClient(r)
+	p, err := n.access.Authenticator.HTTPClient(r)
 	if err != nil {
 		return false, nil, err
 	}

@@ -88,6 +88,3 @@ func (c localConn) Invoke(ctx context.Context, method string, req, resp any, _ .
 func (localConn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
 	return nil, errors.ErrUnsupported
 }
-
-// Authenticator returns the Authenticator that the Server applies to requests.
-func (s *Server) Authenticator() *auth.Authenticator { return s.cfg.Auth }
