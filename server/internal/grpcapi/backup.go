@@ -9,6 +9,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
@@ -59,16 +60,10 @@ func newBackupService(s *Server) *backupService {
 
 // sweep closes idle exports periodically, and all exports when ctx is canceled.
 func (b *backupService) sweep(ctx context.Context) {
-	tick := b.cfg.Clock.NewTicker(ExportIdleTimeout / 8)
-	defer tick.Stop()
-	for ctx.Err() == nil {
-		select {
-		case <-tick.C():
-			now := b.cfg.Clock.Now()
-			b.drop(false, func(_ uint64, x *export) bool { return now.Sub(x.used) >= ExportIdleTimeout })
-		case <-ctx.Done():
-		}
-	}
+	clock.Every(ctx, b.cfg.Clock, ExportIdleTimeout/8, func() {
+		now := b.cfg.Clock.Now()
+		b.drop(false, func(_ uint64, x *export) bool { return now.Sub(x.used) >= ExportIdleTimeout })
+	})
 	b.drop(true, func(uint64, *export) bool { return true })
 }
 

@@ -215,16 +215,7 @@ func (e *Exporter) SetControl(m *rdma.Memory) { e.control = m }
 
 // Run periodically retries failed memory registrations until ctx is done.
 func (e *Exporter) Run(ctx context.Context) {
-	tick := e.cfg.Clock.NewTicker(retryInterval)
-	defer tick.Stop()
-	for {
-		select {
-		case <-tick.C():
-			e.retry()
-		case <-ctx.Done():
-			return
-		}
-	}
+	clock.Every(ctx, e.cfg.Clock, retryInterval, e.retry)
 }
 
 // Transports returns the names of the open transports in order of preference.
@@ -459,15 +450,10 @@ func (e *Exporter) spawn(f, ifClosed func()) {
 	e.mu.Lock()
 	closed := e.mu.closed
 	if !closed {
-		e.work.Add(1) // holding e.mu ensures that Add happens before Close calls Wait
+		e.work.Go(f) // holding e.mu ensures that Go happens before Close calls Wait
 	}
 	e.mu.Unlock()
 	if closed {
 		ifClosed()
-		return
 	}
-	go func() {
-		defer e.work.Done()
-		f()
-	}()
 }

@@ -117,10 +117,7 @@ func (t *Topology) Run(ctx context.Context) {
 			if t.Poll() {
 				quiet = 0
 			}
-			select {
-			case <-time.After(settleInterval):
-			case <-ctx.Done():
-			}
+			syncutil.Sleep(ctx, settleInterval)
 		}
 	}
 }

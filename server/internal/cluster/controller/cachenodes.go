@@ -6,6 +6,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 )
@@ -21,18 +22,11 @@ const (
 // runCacheNodeCleanup takes silent and decommissioned cache nodes off the member list, until ctx is
 // done. It acts only while this node leads the meta group.
 func (c *Controller) runCacheNodeCleanup(ctx context.Context) {
-	ticker := c.cfg.Clock.NewTicker(cleanupInterval)
-	defer ticker.Stop()
 	var silences map[uint64]time.Duration
-	for {
-		select {
-		case <-ticker.C():
-		case <-ctx.Done():
-			return
-		}
+	clock.Every(ctx, c.cfg.Clock, cleanupInterval, func() {
 		if !c.metaStatus().Leading {
 			silences = nil
-			continue
+			return
 		}
 		silences = c.measureSilences(silences)
 		shards := sync.OnceValue(func() *view { return c.view(c.poll(ctx)) })
@@ -41,7 +35,7 @@ func (c *Controller) runCacheNodeCleanup(ctx context.Context) {
 				c.removeIfDue(ctx, node, silence, shards)
 			}
 		}
-	}
+	})
 }
 
 // measureSilences returns how long each cache node has sent nothing. It is called once per

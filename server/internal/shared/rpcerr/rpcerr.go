@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -185,10 +186,7 @@ func NoReplica(shard uint32) error {
 // capped at one minute so that a peer cannot block the caller indefinitely.
 func Backoff(ctx context.Context, err error) {
 	if ms := DetailOf(err).GetRetryAfterMs(); ms > 0 {
-		select {
-		case <-time.After(min(time.Duration(ms)*time.Millisecond, time.Minute)):
-		case <-ctx.Done():
-		}
+		syncutil.Sleep(ctx, min(time.Duration(ms)*time.Millisecond, time.Minute))
 	}
 }
 
