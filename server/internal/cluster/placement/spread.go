@@ -1,5 +1,7 @@
 package placement
 
+import "cmp"
+
 // spread measures how a replica set is distributed over failure domains.
 type spread struct {
 	zones, racks, hosts             int // number of distinct domains
@@ -9,25 +11,9 @@ type spread struct {
 // compare returns a negative number if spread a is worse than spread b. Both must describe the same
 // number of replicas.
 func (a spread) compare(b spread) int {
-	if d := a.compareDomains(b); d != 0 {
-		return d
-	}
-	for _, d := range [...]int{b.zonePairs - a.zonePairs, b.rackPairs - a.rackPairs, b.hostPairs - a.hostPairs} {
-		if d != 0 {
-			return d
-		}
-	}
-	return 0
-}
-
-// compareDomains compares the numbers of distinct zones, then racks, then hosts.
-func (a spread) compareDomains(b spread) int {
-	for _, d := range [...]int{a.zones - b.zones, a.racks - b.racks, a.hosts - b.hosts} {
-		if d != 0 {
-			return d
-		}
-	}
-	return 0
+	// More distinct zones, then racks, then hosts are better, and then fewer pairs that share one.
+	return cmp.Or(a.zones-b.zones, a.racks-b.racks, a.hosts-b.hosts,
+		b.zonePairs-a.zonePairs, b.rackPairs-a.rackPairs, b.hostPairs-a.hostPairs)
 }
 
 // spreadOf returns the spread over failure domains that a set of node indexes would have after one
