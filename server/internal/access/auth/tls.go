@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
@@ -120,17 +121,13 @@ func (c TLSConfig) load(host string) (*tlsMaterial, error) {
 	return m, nil
 }
 
-// fileState detects that a file has changed without reading it.
-type fileState struct {
-	info fs.FileInfo // nil if the file does not exist
-	file string
-}
-
-func (s fileState) same(o fileState) bool {
-	if s.info == nil || o.info == nil {
-		return s.info == nil && o.info == nil
+// unchanged reports whether two states of a file are the same, without reading it. A state is nil if
+// the file does not exist.
+func unchanged(a, b fs.FileInfo) bool {
+	if a == nil || b == nil {
+		return a == nil && b == nil
 	}
-	return os.SameFile(s.info, o.info) && s.info.ModTime().Equal(o.info.ModTime()) && s.info.Size() == o.info.Size()
+	return os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size()
 }
 
 // TLS holds a node's certificate and CAs and reloads them when their files change.
@@ -139,7 +136,7 @@ type TLS struct {
 	log *slog.Logger
 	mu  struct {
 		sync.Mutex
-		seen    []fileState
+		seen    []fs.FileInfo
 		current *tlsMaterial
 		host    string // advertised host, which reloaded certificates must cover; see SetAddress
 	}
@@ -177,17 +174,11 @@ func (m *tlsMaterial) warnIfExpiring(log *slog.Logger, file string) {
 	}
 }
 
-func (t *TLS) states() []fileState {
-	var all []fileState
+func (t *TLS) states() []fs.FileInfo {
+	var all []fs.FileInfo
 	for _, f := range []string{t.cfg.CertFile, t.cfg.KeyFile, t.cfg.ClientCAFile, t.cfg.PeerCAFile} {
-		if f == "" {
-			continue
-		}
-		info, err := os.Stat(f)
-		if err != nil {
-			info = nil
-		}
-		all = append(all, fileState{info, f})
+		info, _ := os.Stat(f) // nil if the file is missing or not configured
+		all = append(all, info)
 	}
 	return all
 }
@@ -196,11 +187,8 @@ func (t *TLS) states() []fileState {
 func (t *TLS) material() *tlsMaterial {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	now, changed := t.states(), false
-	for i, s := range now {
-		changed = changed || !s.same(t.mu.seen[i])
-	}
-	if !changed {
+	now := t.states()
+	if slices.EqualFunc(now, t.mu.seen, unchanged) {
 		return t.mu.current
 	}
 	t.mu.seen = now
