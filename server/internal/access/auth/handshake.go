@@ -1,16 +1,18 @@
 package auth
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
 	"net"
 	"time"
 
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/credentials"
 )
 
@@ -90,67 +92,51 @@ const tlsRequired = "this port requires TLS; set KVD_CA to the cluster's ca.crt"
 // rejectPlaintext fails a plaintext client's first RPC with tlsRequired and repeats the message in
 // a GOAWAY frame. Otherwise the client would see only a closed connection. It is best effort.
 func rejectPlaintext(conn net.Conn) {
-	const (
-		headers, settings, goAway = 1, 4, 7
-		endStreamAndHeaders       = 1 | 4
-		inadequateSecurity        = 0xc
-		unauthenticated           = "16" // codes.Unauthenticated
-	)
+	framer := http2.NewFramer(conn, conn)
+	framer.SetMaxReadFrameSize(16 << 10) // the default of HTTP/2
 	_ = conn.SetDeadline(time.Now().Add(3 * time.Second))
 	// The client sends no RPC until it has received a SETTINGS frame.
-	if _, err := conn.Write(frame(settings, 0, 0, nil)); err != nil {
+	if err := framer.WriteSettings(); err != nil {
 		return
 	}
 	// A GOAWAY frame names the last stream that the server has processed, and gRPC clients silently
 	// retry RPCs on later streams instead of reporting the frame's error message. If no RPC arrives
 	// in time, awaitStream returns 1, the ID of a client's first stream. The GOAWAY frame then
 	// covers an RPC that arrives late, so that RPC still fails with the message.
-	stream, called := awaitStream(conn)
-	var b []byte
-	if called {
-		// HPACK: ":status: 200" and content-type from the static table, then two literal fields.
-		block := append([]byte{0x88, 0x0f, 31 - 15}, hpackString("application/grpc")...)
-		block = append(append(append(block, 0), hpackString("grpc-status")...), hpackString(unauthenticated)...)
-		block = append(append(append(block, 0), hpackString("grpc-message")...), hpackString(tlsRequired)...)
-		b = frame(headers, endStreamAndHeaders, stream, block)
-	}
+	stream, called := awaitStream(conn, framer)
 	_ = conn.SetDeadline(time.Now().Add(time.Second)) // the previous deadline may have expired
-	why := binary.BigEndian.AppendUint32(nil, stream)
-	why = binary.BigEndian.AppendUint32(why, inadequateSecurity)
-	_, _ = conn.Write(append(b, frame(goAway, 0, 0, append(why, tlsRequired...))...))
+	if called {
+		var block bytes.Buffer
+		encoder := hpack.NewEncoder(&block)
+		_ = encoder.WriteField(hpack.HeaderField{Name: ":status", Value: "200"})
+		_ = encoder.WriteField(hpack.HeaderField{Name: "content-type", Value: "application/grpc"})
+		_ = encoder.WriteField(hpack.HeaderField{Name: "grpc-status", Value: "16"}) // codes.Unauthenticated
+		_ = encoder.WriteField(hpack.HeaderField{Name: "grpc-message", Value: tlsRequired})
+		_ = framer.WriteHeaders(http2.HeadersFrameParam{
+			StreamID: stream, BlockFragment: block.Bytes(), EndStream: true, EndHeaders: true,
+		})
+	}
+	_ = framer.WriteGoAway(stream, http2.ErrCodeInadequateSecurity, []byte(tlsRequired))
 }
 
 // awaitStream reads HTTP/2 frames until the client opens a stream. It returns the stream's ID and
 // true, or (1, false) if the client opens none.
-func awaitStream(conn io.Reader) (stream uint32, called bool) {
-	const headers, preface, most = 1, 24, 64
-	if _, err := io.CopyN(io.Discard, conn, preface); err != nil {
+func awaitStream(conn io.Reader, framer *http2.Framer) (stream uint32, called bool) {
+	const maxFrames = 64
+	if _, err := io.CopyN(io.Discard, conn, int64(len(http2.ClientPreface))); err != nil {
 		return 1, false
 	}
-	for range most {
-		var h [9]byte
-		if _, err := io.ReadFull(conn, h[:]); err != nil {
+	for range maxFrames {
+		frame, err := framer.ReadFrame()
+		if err != nil {
 			break
 		}
-		if h[3] == headers {
-			return binary.BigEndian.Uint32(h[5:]) &^ (1 << 31), true
-		}
-		if _, err := io.CopyN(io.Discard, conn, int64(h[0])<<16|int64(h[1])<<8|int64(h[2])); err != nil {
-			break
+		if header := frame.Header(); header.Type == http2.FrameHeaders {
+			return header.StreamID, true
 		}
 	}
 	return 1, false
 }
-
-// frame encodes an HTTP/2 frame (RFC 9113, section 4.1).
-func frame(kind, flags byte, stream uint32, payload []byte) []byte {
-	n := len(payload)
-	b := []byte{byte(n >> 16), byte(n >> 8), byte(n), kind, flags}
-	return append(binary.BigEndian.AppendUint32(b, stream), payload...)
-}
-
-// hpackString encodes a string shorter than 127 bytes (RFC 7541, section 5.2).
-func hpackString(s string) []byte { return append([]byte{byte(len(s))}, s...) }
 
 // linger half-closes and drains conn. Closing with unread data would reset the connection, and the
 // client could lose the TLS alert or error that was just sent.
