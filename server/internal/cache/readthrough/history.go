@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -75,14 +74,14 @@ func (st *store) readVersion(
 		return read(obj)
 	}
 	listed := listedVersion{revision, st.scope.Manifest([]byte(obj.Key), obj.Version, obj.Size).ID}
-	obj.VersionID = st.versionIDs.get(listed)
+	obj.VersionID, _ = st.versionIDs.Get(listed)
 	err := read(obj)
 	if errors.Is(err, origin.ErrChanged) {
 		// The origin no longer serves the version that the revision lists. If obj.VersionID came
 		// from the cache st.versionIDs, the bucket has since deleted that version, so the cache
 		// entry is removed. The object's history may hold another version with the same bytes, so
 		// search it.
-		st.versionIDs.forget(listed)
+		st.versionIDs.Remove(listed)
 		if err := st.requireTagged(ctx, revision, obj, err); err != nil {
 			return err
 		}
@@ -99,7 +98,7 @@ func (st *store) readVersion(
 		return fmt.Errorf("%w; the version in tagged revision %s cannot be read, because the origin did not keep it "+
 			"or has expired it; restore it from a backup, or use a newer revision", err, revision)
 	case err == nil && obj.VersionID != "":
-		st.versionIDs.set(listed, obj.VersionID)
+		st.versionIDs.Add(listed, obj.VersionID)
 		st.counts.noncurrentReads.Inc()
 	}
 	return err
@@ -131,7 +130,7 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 // a key, or the zero Entry if the key is not listed.
 func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.Entry, tagged bool, _ error) {
 	url := st.info.GetOrigin() + key
-	if view, ok := st.tagged.get(revision); ok {
+	if view, ok := st.tagged.Get(revision); ok {
 		entry, err := view.find(ctx, url, key)
 		if !errors.Is(err, index.ErrDamaged) {
 			return entry, true, err
@@ -148,7 +147,7 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 	if !tagged {
 		return index.Entry{}, false, err
 	}
-	st.tagged.set(revision, view)
+	st.tagged.Add(revision, view)
 	entry, err := view.find(ctx, url, key)
 	return entry, true, err
 }
@@ -224,62 +223,10 @@ func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (ori
 	return obj, s.recordFailure(ctx, err)
 }
 
-// taggedRevisions keeps open the listing indexes of the revisions that the node has found to have a
-// tag, so that it need not read the catalog for each object. It is cleared when it is full.
-type taggedRevisions struct {
-	mu    sync.Mutex
-	views map[string]taggedView // by revision
-}
-
-func (t *taggedRevisions) get(revision string) (taggedView, bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	view, ok := t.views[revision]
-	return view, ok
-}
-
-func (t *taggedRevisions) set(revision string, view taggedView) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.views == nil || len(t.views) == maxTaggedViews {
-		t.views = map[string]taggedView{}
-	}
-	t.views[revision] = view
-}
-
 // A listedVersion is a version of an object as one revision of the dataset lists it.
 type listedVersion struct {
 	revision string
 	value    layout.ValueID
-}
-
-// versionIDs remembers the origin's IDs of the overwritten or deleted object versions that the node
-// has read for tagged revisions. An object's later chunks then need neither the check of the tag
-// nor the search for the version. It is cleared when it is full.
-type versionIDs struct {
-	mu  sync.Mutex
-	ids map[listedVersion]string
-}
-
-func (v *versionIDs) get(listed listedVersion) string {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.ids[listed]
-}
-
-func (v *versionIDs) set(listed listedVersion, id string) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	if v.ids == nil || len(v.ids) > maxVersionIDs {
-		v.ids = map[listedVersion]string{}
-	}
-	v.ids[listed] = id
-}
-
-func (v *versionIDs) forget(listed listedVersion) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	delete(v.ids, listed)
 }
 
 // GetVersioning implements kvdv1.CacheServer.

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/semaphore"
 
@@ -162,6 +163,8 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 		indexLoads:        semaphore.NewWeighted(maxIndexLoads),
 		catalogs:          s.cfg.Catalogs,
 	}
+	st.tagged, _ = lru.New[string, taggedView](maxTaggedViews) // the sizes are positive
+	st.versionIDs, _ = lru.New[listedVersion, string](maxVersionIDs)
 	if s.isSuspendedLocked(namespace) {
 		st.caching.Close()
 	}

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -68,8 +69,13 @@ type store struct {
 	indexLoads *semaphore.Weighted
 
 	seenAttributes attributeCache
-	tagged         taggedRevisions
-	versionIDs     versionIDs
+	// tagged keeps open the listing indexes of the revisions that the node has found to have a tag,
+	// by revision, so that it need not read the catalog for each object.
+	tagged *lru.Cache[string, taggedView]
+	// versionIDs remembers the origin's IDs of the overwritten or deleted object versions that the node
+	// has read for tagged revisions. An object's later chunks then need neither the check of the tag
+	// nor the search for the version.
+	versionIDs *lru.Cache[listedVersion, string]
 }
 
 // identify sets a chunk's size and cache key from a request, and returns false if the request is
