@@ -25,7 +25,6 @@ type Gossip struct {
 
 	ctx       context.Context // canceled by Close
 	cancel    context.CancelFunc
-	stop      chan struct{}
 	wg        sync.WaitGroup
 	leave     sync.Once
 	publishMu sync.Mutex // serializes updates of the metadata that this node gossips
@@ -41,7 +40,7 @@ func Start(cfg Config) (*Gossip, error) {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
-	g := &Gossip{cfg: cfg, table: newTable(cfg), stop: make(chan struct{}), joining: make(chan struct{}, 1)}
+	g := &Gossip{cfg: cfg, table: newTable(cfg), joining: make(chan struct{}, 1)}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	lines := &logHandler{cfg.Logger.Handler(), g.table.onLogEvent}
 	var err error
@@ -53,15 +52,8 @@ func Start(cfg Config) (*Gossip, error) {
 		g.cancel()
 		return nil, errors.Join(fmt.Errorf("gossip: start memberlist: %w", err), g.transport.Shutdown())
 	}
-	g.wg.Add(2)
-	go func() {
-		defer g.wg.Done()
-		g.table.deliver(g.stop)
-	}()
-	go func() {
-		defer g.wg.Done()
-		g.rejoin()
-	}()
+	g.wg.Go(func() { g.table.deliver(g.ctx.Done()) })
+	g.wg.Go(g.rejoin)
 	return g, nil
 }
 
@@ -205,7 +197,6 @@ func (g *Gossip) Close() error {
 		g.table.mu.closed = true
 		g.table.mu.Unlock()
 		g.cancel()
-		close(g.stop)
 		// Memberlist panics if its Leave runs after Shutdown. Close therefore interrupts the
 		// operations in progress, which may include Leave, and waits for them before it calls
 		// Shutdown.
@@ -337,7 +328,7 @@ func (g *Gossip) rejoin() {
 		timer := g.cfg.Clock.NewTimer(pause)
 		select {
 		case <-timer.C():
-		case <-g.stop:
+		case <-g.ctx.Done():
 			timer.Stop()
 			return
 		}

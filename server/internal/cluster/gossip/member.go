@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // State is a peer's liveness as observed by this node.
@@ -72,7 +74,7 @@ const MaxMembers = 1024
 type table struct {
 	cfg  Config
 	self string
-	wake chan struct{} // signals pending events
+	wake syncutil.Signal // signals pending events
 
 	mu struct {
 		sync.Mutex
@@ -96,7 +98,7 @@ var (
 )
 
 func newTable(cfg Config) *table {
-	t := &table{cfg: cfg, self: cfg.Meta.name(), wake: make(chan struct{}, 1)}
+	t := &table{cfg: cfg, self: cfg.Meta.name(), wake: syncutil.NewSignal()}
 	t.mu.members = map[string]*Member{}
 	t.mu.meta = cfg.Meta
 	return t
@@ -107,10 +109,7 @@ func (t *table) changedLocked(name string) {
 	if !slices.Contains(t.mu.dirty, name) {
 		t.mu.dirty = append(t.mu.dirty, name)
 	}
-	select {
-	case t.wake <- struct{}{}:
-	default:
-	}
+	t.wake.Notify()
 }
 
 func (t *table) setStateLocked(name string, m *Member, s State) {

@@ -77,14 +77,12 @@ func newTransport(listen netip.AddrPort, advertise string, log slog.Handler) (*t
 		t.advertise = netip.MustParseAddrPort(advertise) // Config.Validate has checked that the address parses
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
-	t.wg.Add(2)
-	go t.receivePackets()
-	go t.receiveStreams()
+	t.wg.Go(t.receivePackets)
+	t.wg.Go(t.receiveStreams)
 	return t, nil
 }
 
 func (t *transport) receivePackets() {
-	defer t.wg.Done()
 	for {
 		select {
 		case p := <-t.NetTransport.PacketCh():
@@ -99,7 +97,6 @@ func (t *transport) receivePackets() {
 }
 
 func (t *transport) receiveStreams() {
-	defer t.wg.Done()
 	for {
 		select {
 		case c := <-t.NetTransport.StreamCh():
@@ -168,16 +165,6 @@ func (t *transport) PacketCh() <-chan *memberlist.Packet { return t.packets }
 
 // StreamCh implements memberlist.Transport.
 func (t *transport) StreamCh() <-chan net.Conn { return t.streams }
-
-// WriteTo implements memberlist.Transport.
-func (t *transport) WriteTo(b []byte, addr string) (time.Time, error) {
-	return t.WriteToAddress(b, memberlist.Address{Addr: addr})
-}
-
-// WriteToAddress implements memberlist.NodeAwareTransport.
-func (t *transport) WriteToAddress(b []byte, addr memberlist.Address) (time.Time, error) {
-	return t.NetTransport.WriteToAddress(b, addr)
-}
 
 // DialTimeout implements memberlist.Transport.
 func (t *transport) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
