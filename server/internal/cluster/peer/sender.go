@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -33,14 +34,14 @@ type sender struct {
 	to      raft.NodeID
 	entries *sendQueue
 	control *sendQueue
-	retry   chan struct{} // signaled to cut the reconnection backoff short
+	retry   syncutil.Signal // signaled to cut the reconnection backoff short
 
 	used    atomic.Bool // set if the entries queue has had messages since the last probe
 	stalled atomic.Bool // set while the connection for entries delivers nothing
 }
 
 func newSender(to raft.NodeID) *sender {
-	return &sender{to: to, entries: newSendQueue(), control: newSendQueue(), retry: make(chan struct{}, 1)}
+	return &sender{to: to, entries: newSendQueue(), control: newSendQueue(), retry: syncutil.NewSignal()}
 }
 
 // queueFor returns the queue for a message. Acknowledgments of entries use the entries queue, so
@@ -77,7 +78,7 @@ func (s *sender) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 
 // A sendQueue holds the encoded messages that are waiting to be sent on one stream.
 type sendQueue struct {
-	wake chan struct{} // signaled when there is something to send
+	wake syncutil.Signal // signaled when there is something to send
 
 	mu struct {
 		sync.Mutex
@@ -87,20 +88,13 @@ type sendQueue struct {
 	}
 }
 
-func newSendQueue() *sendQueue { return &sendQueue{wake: make(chan struct{}, 1)} }
-
-func notify(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
+func newSendQueue() *sendQueue { return &sendQueue{wake: syncutil.NewSignal()} }
 
 func (q *sendQueue) setHeartbeat(hb raft.NodeHeartbeat) {
 	q.mu.Lock()
 	q.mu.heartbeat = &kvdv1.NodeHeartbeat{Boot: hb.Boot}
 	q.mu.Unlock()
-	notify(q.wake)
+	q.wake.Notify()
 }
 
 // enqueue appends msgs to the queue and returns the number that it dropped. Messages with entries
@@ -126,7 +120,7 @@ func (q *sendQueue) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	q.mu.queue = append(q.mu.queue, encoded...)
 	q.mu.bytes += size
 	q.mu.Unlock()
-	notify(q.wake)
+	q.wake.Notify()
 	return dropped
 }
 

@@ -156,7 +156,7 @@ func (t *Transport) ReportUp(id raft.NodeID) {
 	addr, _ := t.cfg.Members.Resolve(id)
 	t.mu.Lock()
 	if snd := t.mu.senders[id]; snd != nil {
-		notify(snd.retry)
+		snd.retry.Notify()
 	}
 	c := t.mu.conns[addr]
 	t.mu.Unlock()
