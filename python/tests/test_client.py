@@ -255,6 +255,23 @@ def test_bad_arguments(client, error, call):
     assert client.get("k", None) is None
 
 
+def test_a_url_is_not_written_as_a_key(client):
+    url = "s3://bucket/runs/model.pt"
+    client.put("source", b"x")
+    writes = (
+        lambda: client.put(url, b"x"),
+        lambda: client.put_many({url: b"x"}),
+        lambda: client.open(url, "wb"),
+        lambda: client.copy("source", url),
+    )
+    for write in writes:
+        with pytest.raises(kvd.InvalidError, match="'s3://bucket/runs/', writable=True"):
+            write()
+    assert client.get(url, None) is None
+    client.put(url.encode(), b"x")
+    assert client.get(url) == b"x"
+
+
 def test_errors_name_the_argument(client):
     for name, value in ("tls", 1), ("token", b"x"):
         with pytest.raises(TypeError, match=name):

@@ -354,7 +354,7 @@ class Client:
             OutcomeUnknownError: The write may have been applied. Other kvd errors mean it was not.
         """
         options = write_options(ttl, if_absent, if_version, content_type, metadata)
-        (result,) = self._put([(encode_key(key), encode_value(value))], options)
+        (result,) = self._put([(_encode_new_key(key), encode_value(value))], options)
         return _unwrap(result)
 
     @overload
@@ -388,7 +388,10 @@ class Client:
         pairs = items.items() if isinstance(items, Mapping) else items
         # Values are copied because a generator may reuse its buffer before the batch is sent.
         encoded = (
-            (encode_key(key), value if isinstance(value, bytes) else bytes(encode_value(value)))
+            (
+                _encode_new_key(key),
+                value if isinstance(value, bytes) else bytes(encode_value(value)),
+            )
             for key, value in pairs
         )
         batches = batched(encoded, MAX_KEYS, lambda pair: len(pair[1]), _PUT_BYTES)
@@ -592,7 +595,7 @@ class Client:
         """
         if mode in ("wb", "xb", "ab"):
             options = write_options(ttl, mode == "xb", if_version, content_type, metadata)
-            return Writer(self._pool, encode_key(key), options, append=mode == "ab")
+            return Writer(self._pool, _encode_new_key(key), options, append=mode == "ab")
         if mode != "rb":
             raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
         if (ttl, if_version, content_type, metadata) != (None, None, None, None):
@@ -829,7 +832,7 @@ class Client:
         if if_source_version is not None:
             require_positive(if_source_version=if_source_version)
             options = {**options, "if_source_version": operator.index(if_source_version)}
-        keys = [encode_key(source), encode_key(destination)]
+        keys = [encode_key(source), _encode_new_key(destination)]
         _, trailer = self._pool.run(Connection.mutate, Op.COPY, keys, options)
         if "failures" in trailer:
             raise from_failure(trailer["failures"][0], keys[0])
@@ -857,6 +860,17 @@ def warn_of_skipped_names(namespace: str, count: int, example: str) -> None:
     if count:
         message = "the listing of %r omits %d names that kvd cannot serve, such as %s"
         log.warning(message, namespace, count, example)
+
+
+def _encode_new_key(key: Key) -> bytes:
+    """Encode a key to be written. A URL would become a key's name, and never reach its bucket."""
+    if isinstance(key, str) and key.startswith(("s3://", "gs://", "az://", "hf://", "file://")):
+        directory, _, name = key.rpartition("/")
+        raise InvalidError(
+            f"{key!r} is a URL, not a key; write {name!r} with "
+            f"kvd.Client({directory + '/'!r}, writable=True), or pass bytes for a key of that name"
+        )
+    return encode_key(key)
 
 
 def _encode_wait(timeout: Duration | None) -> int:
