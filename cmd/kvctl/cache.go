@@ -138,8 +138,8 @@ func (s *settings) warm(
 		return s.printResult(cmd, j, "%s of %s is cached (%s)",
 			sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
 	case j.CachedBytes < j.TotalBytes:
-		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the bucket; raise --disk-cache "+
-			"or the storage quota, or warm again if a node failed", kvd.ErrExhausted,
+		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the bucket; "+
+			"if kvctl cluster health finds no failing node, raise --disk-cache or the storage quota", kvd.ErrExhausted,
 			sizeText(j.TotalBytes-j.CachedBytes), sizeText(j.TotalBytes))
 	}
 	return s.printResult(cmd, j, "warmed %s (%s) in %v; fetched %s",

@@ -67,6 +67,9 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 	cmd.Args = exactArgs("SOURCE", "DESTINATION")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		src, dst := args[0], args[1]
+		if strings.HasPrefix(dst, "./") || strings.HasPrefix(dst, "../") {
+			return usagef("%q looks like a file, but DESTINATION is a key; to write files, use kvctl get or dump", dst)
+		}
 		opts, err := write.options()
 		if err != nil {
 			return err

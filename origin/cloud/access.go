@@ -190,8 +190,8 @@ var (
 
 // noCredentials returns the error for a provider that has supplied no credentials.
 func noCredentials(provider, remedy string) error {
-	return origin.BadCredentials(fmt.Errorf("%w: found no %s credentials; on this host, or on the nodes if you use "+
-		"a cluster, %s", origin.ErrDenied, provider, remedy))
+	return origin.BadCredentials(fmt.Errorf("%w: found no %s credentials; %s; "+
+		"with a cluster, do that on its nodes and restart them", origin.ErrDenied, provider, remedy))
 }
 
 // obtain returns a source's credentials. It replaces the source's error, which may contain secrets, with missing.

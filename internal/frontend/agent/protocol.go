@@ -245,7 +245,8 @@ var exceptions = []struct {
 func remedyFor(err error) string {
 	switch {
 	case errors.Is(err, kvd.ErrNoCluster):
-		return "pass endpoints=, or set KVD_ENDPOINTS, such as with the export line that kvd dev prints"
+		return "pass endpoints=, or set KVD_ENDPOINTS, such as with the export line that kvd dev prints; " +
+			"a client of a bucket's URL needs none"
 	case errors.Is(err, kvd.ErrUnauthenticated):
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
 	case errors.Is(err, kvd.ErrNotListed):

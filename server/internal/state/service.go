@@ -263,7 +263,7 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 	if ctx.Err() != nil {
 		cause = "saving it takes longer than " + limit.Round(100*time.Millisecond).String()
 	}
-	remedy := "kvctl cluster health reports the state until it has caught up"
+	remedy := "the meta group's leader saves it, and kvctl cluster health reports the state until it has caught up"
 	if s.cfg.leaseStatus() == replaced {
 		remedy = "make the change there too"
 	}
