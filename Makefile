@@ -63,20 +63,21 @@ endif
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS and JEPSEN_ARGS.
 # PKGS names the slowest packages first, so that the others run beside them.
-SLOWEST_PKGS = ./origin/cloud ./internal/sdk/object ./server/internal/checkpoint/writeback ./storage/engine ./storage/arena
+SLOWEST_PKGS = ./internal/sdk/object ./rdma/shm ./origin/cloud ./server/internal/checkpoint/writeback ./storage/engine ./storage/arena
 # The tests of CLUSTER_PKGS start clusters, and take minutes together. test leaves them to test-cluster.
-CLUSTER_PKGS = $(addprefix ./server/internal/,checkpoint cache access kvstore cluster state/integration) ./test/jobsim
+CLUSTER_PKGS = $(addprefix ./server/internal/,checkpoint cache access kvstore cluster state/integration) \
+	./internal/frontend/mount/filesystem ./internal/frontend/s3gateway ./test/jobsim ./test/sim ./test/sdk
 PKGS        ?= $(CLUSTER_PKGS) $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
-RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session blob write) \
+RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk core lock session write) \
 	$(addprefix ./server/internal/,access/clientsession cache/readthrough cache/jobs grpcapi) \
 	$(addprefix ./server/internal/,kvstore/kv kvstore/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
 	./origin ./storage/piece ./storage/vlog \
 	./internal/frontend/... ./internal/frontend/s3gateway ./cmd/kvd-s3
 RACE_SKIP   ?= ^(TestSim|Example)
-RACE_LARGE  ?= $(addprefix ./server/internal/,cache cluster access checkpoint checkpoint/writeback state/integration) \
+RACE_LARGE  ?= $(addprefix ./server/internal/,cache checkpoint/writeback) \
 	./server ./internal/sdk/revision ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
 NOCGO_PKGS  ?= ./client ./internal/sdk/core ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/ops/doctor
@@ -132,16 +133,16 @@ TEST_PACKAGES_AT_ONCE = $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) env GOARCH)),-ldflags=-linkmode=internal)
 SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
-# The tests of these tools build or start programs, or depend on real time. They run only in test-full,
-# or if PKGS names them.
-TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools|test/tools/(fuzzsmoke|rdmaguest))
+# The tests of these tools build or start programs, or depend on real time. They run in test-full, or if
+# PKGS names them. Those of test/lint run in lint.
+TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools|test/(lint|tools/(fuzzsmoke|rdmaguest)))
 ALL_BUT_TOOLS = $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
 test: PKGS = $(SLOWEST_PKGS) $(filter-out $(CLUSTER_PKGS:./%=github.com/kvd-io/kvd/%),$(ALL_BUT_TOOLS))
 test: ## tier 1: fast tests with fixed seeds
 	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
 
 test-cluster: PKGS = $(CLUSTER_PKGS)
-test-cluster: ## test the server's groups and simulate jobs, on clusters in virtual time
+test-cluster: ## test the server's groups and the front ends on whole clusters, and run the simulations
 	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
 
 check: ## tier 2: what CI runs; installs missing Debian packages
@@ -166,7 +167,7 @@ cover-report: ## report on all targets that have run with COVER=DIR
 lint: ## run static checks
 	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run $(MODULES:%=%/...)
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy -diff; done
-	$(GO) test -vet=off ./internal/tools/genproto
+	$(GO) test -vet=off ./test/lint ./internal/tools/genproto
 
 vulncheck: ## look for calls into known vulnerabilities (downloads Go's database)
 	$(GO) run golang.org/x/vuln/cmd/govulncheck@latest ./cmd/... ./cmd/kvd-s3 ./cmd/kvd-csi
