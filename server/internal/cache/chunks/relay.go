@@ -14,7 +14,8 @@ import (
 // network link would be the bottleneck. Each run therefore also has a relay, chosen round-robin. If
 // the relay's own host needs the run, the relay gets it from the node that caches it, and forwards
 // it to the other hosts. A join may reassign all relays, which is harmless because no read depends
-// on what a relay has cached.
+// on what a relay has cached. Without relays, four hosts take a fifth longer to load a cached model
+// (bench hosts --scenarios warm-model).
 
 // relay returns the node that forwards a chunk to other hosts, or the zero Node if that node is not
 // healthy. Relays are assigned round-robin to an object's groups of neighboring chunks, and take
