@@ -113,7 +113,10 @@ func rejectPlaintext(conn net.Conn) {
 		_ = encoder.WriteField(hpack.HeaderField{Name: "grpc-status", Value: "16"}) // codes.Unauthenticated
 		_ = encoder.WriteField(hpack.HeaderField{Name: "grpc-message", Value: tlsRequired})
 		_ = framer.WriteHeaders(http2.HeadersFrameParam{
-			StreamID: stream, BlockFragment: block.Bytes(), EndStream: true, EndHeaders: true,
+			StreamID:      stream,
+			BlockFragment: block.Bytes(),
+			EndStream:     true,
+			EndHeaders:    true,
 		})
 	}
 	_ = framer.WriteGoAway(stream, http2.ErrCodeInadequateSecurity, []byte(tlsRequired))
