@@ -1,11 +1,11 @@
 package main
 
 import (
-	"bufio"
 	"context"
-	"encoding/gob"
 	"fmt"
+	"io"
 	"maps"
+	"net/rpc"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -132,87 +132,86 @@ func init() {
 	}
 }
 
-// fakeRequest and fakeResponse mirror the worker protocol. gob matches fields by name.
-type fakeRequest struct {
-	ID     uint64
-	Op     *history.Op
-	Status bool
-	Stats  bool
-}
-
-type fakeResponse struct {
-	ID     uint64
-	Ready  bool
-	Op     *history.Op
-	Status *worker.Status
-	Stats  *worker.Stats
-}
-
 func fakeWorker(mode string) {
 	if mode == "panics" {
 		crashOnPanic()
 		go func() { panic("boom") }()
 		select {}
 	}
-	dec, enc := gob.NewDecoder(bufio.NewReader(os.Stdin)), gob.NewEncoder(os.Stdout)
-	var cfg worker.Config
-	if dec.Decode(&cfg) != nil || enc.Encode(fakeResponse{Ready: true}) != nil {
-		return
+	service := &fakeService{mode: mode, has: map[string]stored{}, refused: map[string]int{}}
+	methods := rpc.NewServer()
+	if err := methods.RegisterName("Worker", service); err != nil {
+		panic(err)
 	}
-	type stored struct{ value, version uint64 }
-	has, version, gets := map[string]stored{}, uint64(0), uint64(0)
-	healed, refused := false, map[string]int{} // failed final reads, by key
-	for {
-		var q fakeRequest
-		if dec.Decode(&q) != nil {
-			return
+	methods.ServeConn(struct {
+		io.Reader
+		io.WriteCloser
+	}{os.Stdin, os.Stdout})
+}
+
+type stored struct{ value, version uint64 }
+
+// fakeService answers a worker's calls from memory.
+type fakeService struct {
+	mode string
+
+	mu      sync.Mutex
+	has     map[string]stored
+	version uint64
+	gets    uint64
+	healed  bool
+	refused map[string]int // failed final reads, by key
+}
+
+func (*fakeService) Connect(worker.Config, *bool) error { return nil }
+
+func (f *fakeService) Handle(q *worker.Request, a *worker.Response) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	a.Op = q.Op
+	switch op := q.Op; {
+	case q.Status:
+		a.Status = &worker.Status{Reachable: []uint64{1, 2, 3}}
+		for n := range uint64(3) {
+			a.Status.Replicas = append(a.Status.Replicas, worker.Replica{Node: n + 1, Shard: 1, Applied: 9})
 		}
-		a := fakeResponse{ID: q.ID, Op: q.Op}
-		switch op := q.Op; {
-		case q.Status:
-			a.Status = &worker.Status{Reachable: []uint64{1, 2, 3}}
-			for n := range uint64(3) {
-				a.Status.Replicas = append(a.Status.Replicas, worker.Replica{Node: n + 1, Shard: 1, Applied: 9})
-			}
-			switch mode {
-			case "unreachable":
-				a.Status.Reachable = a.Status.Reachable[:2]
-			case "behind":
-				a.Status.Replicas[2].Applied = 8
-			}
-		case q.Stats:
-			a.Stats = &worker.Stats{Gets: map[string]uint64{"shm": gets}}
-		case mode == "dies":
-			return
+		switch f.mode {
+		case "unreachable":
+			a.Status.Reachable = a.Status.Reachable[:2]
+		case "behind":
+			a.Status.Replicas[2].Applied = 8
+		}
+	case q.Stats:
+		a.Stats = &worker.Stats{Gets: map[string]uint64{"shm": f.gets}}
+	case f.mode == "dies":
+		os.Exit(0)
+	default:
+		op.Call, op.Shard, op.Outcome = worker.Now(), 1, history.OK
+		v, there := f.has[op.Key]
+		// The harness writes probe keys after it heals the cluster.
+		f.healed = f.healed || strings.HasPrefix(op.Key, "probe/")
+		switch {
+		case f.mode == "stuck" && strings.HasPrefix(op.Key, "probe/"):
+			op.Outcome, op.Err = history.Fail, "no leader"
+		case f.healed && !strings.HasPrefix(op.Key, "probe/") &&
+			(f.mode == "unreadable" || (f.mode == "flaky" && f.refused[op.Key] < finalTries-1)):
+			f.refused[op.Key]++
+			op.Outcome, op.Err = history.Fail, "timeout"
+		case op.Kind == history.Put:
+			f.version++
+			op.Version = f.version
+			f.has[op.Key] = stored{op.Value, f.version}
+		case op.Kind == history.Get && there:
+			f.gets++
+			op.Got, op.Version = v.value, v.version
+		case op.Kind == history.Get:
+			op.Outcome = history.Absent
 		default:
-			op.Call, op.Shard, op.Outcome = worker.Now(), 1, history.OK
-			v, there := has[op.Key]
-			healed = healed || strings.HasPrefix(op.Key, "probe/") // the harness writes probe keys after it heals the cluster
-			switch {
-			case mode == "stuck" && strings.HasPrefix(op.Key, "probe/"):
-				op.Outcome, op.Err = history.Fail, "no leader"
-			case healed && !strings.HasPrefix(op.Key, "probe/") &&
-				(mode == "unreadable" || (mode == "flaky" && refused[op.Key] < finalTries-1)):
-				refused[op.Key]++
-				op.Outcome, op.Err = history.Fail, "timeout"
-			case op.Kind == history.Put:
-				version++
-				op.Version = version
-				has[op.Key] = stored{op.Value, version}
-			case op.Kind == history.Get && there:
-				gets++
-				op.Got, op.Version = v.value, v.version
-			case op.Kind == history.Get:
-				op.Outcome = history.Absent
-			default:
-				op.Outcome = history.Fail
-			}
-			op.Return = worker.Now()
+			op.Outcome = history.Fail
 		}
-		if enc.Encode(a) != nil {
-			return
-		}
+		op.Return = worker.Now()
 	}
+	return nil
 }
 
 // fakeRun is the result of a run with fake nodes and workers.
