@@ -134,8 +134,8 @@ var controls = []control{
 	{variant: "fenced-by-key", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
 	{variant: "resolved-loss-forgotten", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
 	{variant: "append-resolves-loss", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
-	{variant: "old-answer-contradicts", pkg: "server", test: "TestOldAnswerCannotContradictRecord"},
-	{variant: "old-answer-outlives-record", pkg: "server", test: "TestOldAnswerEndsWithRecord"},
+	{variant: "old-answer-contradicts", pkg: "internal/sdk/object", test: "TestOldAnswerCannotContradictRecord"},
+	{variant: "old-answer-outlives-record", pkg: "internal/sdk/object", test: "TestOldAnswerEndsWithRecord"},
 	{variant: "rows-unfenced", pkg: "server/internal/kvstore/fsm", test: "TestPieceChanges"},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
