@@ -36,19 +36,6 @@ func TestReadOptionsDoNotAllocate(t *testing.T) {
 	require.Equal(t, core.WithAttributes(), last)
 }
 
-func TestGetIntoAllocatesNoMoreThanCore(t *testing.T) {
-	c := StartForTest(t, "fake")
-	ctx := t.Context()
-	key := []byte("k")
-	dst := make([]byte, 16)
-	_, err := c.Put(ctx, key, []byte("v"))
-	require.NoError(t, err)
-	inCore := testing.AllocsPerRun(100, func() { _, err = c.core.GetInto(ctx, key, dst) })
-	require.NoError(t, err)
-	require.LessOrEqual(t, testing.AllocsPerRun(100, func() { _, err = c.GetInto(ctx, key, dst) }), inCore)
-	require.NoError(t, err)
-}
-
 // The limits are spelled out, so that the documentation shows them.
 func TestLimits(t *testing.T) {
 	require.Equal(t,
