@@ -65,12 +65,12 @@ func (c Config) WithDefaults() Config {
 
 // Validate checks the configuration. Any error that it returns matches [kvd.ErrInvalid].
 func (c Config) Validate() error {
-	if len(c.Endpoints) == 0 && c.Direct == nil {
-		return kvd.ErrNoCluster
-	}
 	var errs []error
+	// A mistyped URL was not meant for a cluster, so its error does not ask for one.
 	if err := objecturl.CheckName(c.Namespace); err != nil {
 		errs = append(errs, fmt.Errorf("%w namespace: %w", kvd.ErrInvalid, err))
+	} else if len(c.Endpoints) == 0 && c.Direct == nil {
+		return kvd.ErrNoCluster
 	}
 	if c.ReadAheadBytes < 0 {
 		errs = append(errs, fmt.Errorf("%w: ReadAheadBytes must not be negative", kvd.ErrInvalid))
