@@ -202,8 +202,7 @@ func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 	require.Error(t, err)
 	require.Error(t, <-n.Fatal())
 
-	conn, err := c.Nodes[0].Cluster.Peers.ConnTo(2)
-	require.NoError(t, err)
+	conn := c.Nodes[0].Cluster.Peers.ConnTo(2)
 	rpcErr := make(chan error, 1)
 	go func() {
 		_, err := kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{

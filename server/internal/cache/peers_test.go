@@ -377,8 +377,7 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 
 	// An owner that is overloaded refuses other nodes, as it would refuse their clients.
 	c.Nodes[1].Access.Limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
-	conn, err := c.Nodes[0].Cluster.Peers.ConnTo(2)
-	require.NoError(t, err)
+	conn := c.Nodes[0].Cluster.Peers.ConnTo(2)
 	stream, err := kvdv1.NewCacheClient(conn).Fetch(c.Ctx)
 	require.NoError(t, err)
 	req := &kvdv1.FetchRequest{NamespaceId: c.NamespaceID(), Mode: kvdv1.FetchRequest_MODE_READ}

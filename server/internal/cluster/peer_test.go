@@ -134,9 +134,8 @@ func TestForeignNodeAtMemberAddress(t *testing.T) {
 
 		// Another cluster's node now listens at node 3's address. It must reject requests meant for
 		// node 3.
-		conn, err := leader.Cluster.Peers.ConnTo(3)
-		require.NoError(t, err)
-		_, err = kvdv1.NewClusterClient(conn).CreateNamespace(servertest.Context(t),
+		conn := leader.Cluster.Peers.ConnTo(3)
+		_, err := kvdv1.NewClusterClient(conn).CreateNamespace(servertest.Context(t),
 			&kvdv1.CreateNamespaceRequest{Name: "ours"})
 		servertest.RequireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
 		require.ErrorContains(t, err, other.Nodes[2].ClusterID())

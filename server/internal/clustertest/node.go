@@ -15,10 +15,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/internal/base/clock"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/index"
@@ -124,12 +124,12 @@ func (n *Node) RegisterService(desc *grpc.ServiceDesc, service any) {
 }
 
 // ConnTo returns a connection that calls the handlers of another node directly.
-func (n *Node) ConnTo(id raft.NodeID) (grpc.ClientConnInterface, error) {
-	peer := n.cluster.running(uint64(id))
-	if peer == nil {
-		return nil, status.Errorf(codes.Unavailable, "node %d is not running", id)
+func (n *Node) ConnTo(id uint64) grpc.ClientConnInterface {
+	other := n.cluster.running(id)
+	if other == nil {
+		return peer.FailedConn{Err: status.Errorf(codes.Unavailable, "node %d is not running", id)}
 	}
-	return conn{peer}, nil
+	return conn{other}
 }
 
 type conn struct{ peer *Node }

@@ -9,7 +9,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
@@ -200,10 +199,7 @@ func (t *leaderTerm) recallFrom(ctx context.Context, namespace uint32, node uint
 	if node == t.cfg.NodeID {
 		return t.giveBack(ctx, namespace)
 	}
-	conn, err := t.cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return err
-	}
-	_, err = kvdv1.NewStateClient(conn).Recall(ctx, &kvdv1.RecallRequest{NamespaceId: namespace})
+	conn := t.cfg.Dialer.ConnTo(node)
+	_, err := kvdv1.NewStateClient(conn).Recall(ctx, &kvdv1.RecallRequest{NamespaceId: namespace})
 	return err
 }

@@ -8,7 +8,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
@@ -313,10 +312,7 @@ func (s *Service) readNewestThroughPeers(ctx context.Context) *kvdv1.StateRecord
 		if voter == s.cfg.NodeID {
 			continue
 		}
-		conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(voter))
-		if err != nil {
-			continue
-		}
+		conn := s.cfg.Dialer.ConnTo(voter)
 		asked++
 		go func() {
 			resp, _ := kvdv1.NewStateClient(conn).Probe(ctx, &kvdv1.ProbeStateRequest{ReadOnly: true})

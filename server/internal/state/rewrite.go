@@ -148,10 +148,7 @@ func isUsable(resp *kvdv1.ProbeStateResponse, err error) bool {
 }
 
 func (t *leaderTerm) probeAt(ctx context.Context, node uint64) (*kvdv1.ProbeStateResponse, error) {
-	conn, err := t.cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return nil, err
-	}
+	conn := t.cfg.Dialer.ConnTo(node)
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
 	defer cancel()
 	return kvdv1.NewStateClient(conn).Probe(ctx, &kvdv1.ProbeStateRequest{})

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
@@ -241,10 +240,7 @@ func (m *Mirror) sources() []uint64 {
 // call exchanges catalogs with a peer. It ignores failures, because every node pulls from its peers
 // regularly.
 func (m *Mirror) call(ctx context.Context, peer uint64, req *kvdv1.CatalogExchange) {
-	conn, err := m.cfg.Dialer.ConnTo(raft.NodeID(peer))
-	if err != nil {
-		return
-	}
+	conn := m.cfg.Dialer.ConnTo(peer)
 	if resp, err := kvdv1.NewRevisionsClient(conn).ExchangeCatalogs(ctx, req); err == nil {
 		m.Exchange(resp)
 	}

@@ -43,10 +43,8 @@ type callFunc func(ctx context.Context, conn grpc.ClientConnInterface, progress 
 // call runs f with a connection to another node, cancels it if the node hangs, and records the
 // outcome in the node's health.
 func (r *Reader) call(ctx context.Context, node uint64, f callFunc) error {
-	conn, err := r.cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err == nil {
-		err = r.watch(ctx, node, func(ctx context.Context, progress func()) error { return f(ctx, conn, progress) })
-	}
+	conn := r.cfg.Dialer.ConnTo(node)
+	err := r.watch(ctx, node, func(ctx context.Context, progress func()) error { return f(ctx, conn, progress) })
 	switch {
 	case err == nil:
 		r.cfg.Health.Of(node).Answered()

@@ -10,7 +10,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -175,10 +174,7 @@ func (pool *sessionPool) run(key sessionKey, namespace string, s *session) {
 // open opens a session that lasts until ctx is done, and connects with the first transport that
 // works. It calls endSession if the node ends the session.
 func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint64, namespace string, s *session) error {
-	conn, err := pool.cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return err
-	}
+	conn := pool.cfg.Dialer.ConnTo(node)
 	s.access = kvdv1.NewAccessClient(conn)
 	timeout := time.AfterFunc(connectTimeout, endSession)
 	defer timeout.Stop()

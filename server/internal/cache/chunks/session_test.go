@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
@@ -23,9 +22,9 @@ func TestReadsWaitOnceForSessionThatNeverOpens(t *testing.T) {
 		pool := newSessionPool(&Config{
 			Providers: []rdma.Provider{tcp.Provider{}},
 			Logger:    slog.New(slog.DiscardHandler),
-			Dialer: silentMember{Dialer: peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) {
+			Dialer: silentMember{Dialer: peer.DialerFunc(func(uint64) grpc.ClientConnInterface {
 				time.Sleep(connectTimeout)
-				return nil, errors.New("timed out")
+				return peer.FailedConn{Err: errors.New("timed out")}
 			})},
 		})
 		var waited time.Duration

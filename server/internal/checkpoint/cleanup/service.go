@@ -10,7 +10,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
@@ -150,10 +149,7 @@ func callNodes[Req, Resp any](
 		if node == s.cfg.Members.NodeID() {
 			return local(ctx, req)
 		}
-		conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(node))
-		if err != nil {
-			return nil, err
-		}
+		conn := s.cfg.Dialer.ConnTo(node)
 		resp := new(Resp)
 		return resp, conn.Invoke(ctx, method, req, resp)
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
@@ -264,10 +263,7 @@ func (s *Service) hasWriters(ctx context.Context, req *kvdv1.ReleaseRequest) boo
 	var polls sync.WaitGroup
 	for _, node := range s.cfg.Members.LivePeers() {
 		polls.Go(func() {
-			conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(node))
-			if err != nil {
-				return
-			}
+			conn := s.cfg.Dialer.ConnTo(node)
 			if use, _ := kvdv1.NewOwnershipClient(conn).FindWriters(ctx, req); use.GetInUse() {
 				found.Store(true)
 				cancel()

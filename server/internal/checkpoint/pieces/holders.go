@@ -8,7 +8,6 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
@@ -64,10 +63,7 @@ func call[Req, Resp any](
 	if node == cfg.NodeID {
 		return handler(cfg.Holder, ctx, req)
 	}
-	conn, err := cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return nil, err
-	}
+	conn := cfg.Dialer.ConnTo(node)
 	resp := new(Resp)
 	return resp, conn.Invoke(ctx, method, req, resp)
 }

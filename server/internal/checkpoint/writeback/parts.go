@@ -8,7 +8,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
@@ -57,10 +56,7 @@ func (s *Service) sendPartFrom(
 	if node == s.cfg.NodeID {
 		return s.sendPart(ctx, req)
 	}
-	conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return "", err
-	}
+	conn := s.cfg.Dialer.ConnTo(node)
 	ctx, cancel := context.WithTimeout(ctx, partTimeout+time.Duration(size>>20)*timePerMiB)
 	defer cancel()
 	resp, err := kvdv1.NewWriteBackClient(conn).SendPart(ctx, req)

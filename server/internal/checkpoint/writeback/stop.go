@@ -10,7 +10,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
@@ -182,10 +181,7 @@ func (s *Service) awaitStage(
 
 // announce sends req to a voter that may become the leader later. The answer does not matter.
 func (s *Service) announce(ctx context.Context, voter uint64, req *kvdv1.DepartRequest) {
-	conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(voter))
-	if err != nil {
-		return
-	}
+	conn := s.cfg.Dialer.ConnTo(voter)
 	ctx, cancel := context.WithTimeout(ctx, signalSkew)
 	defer cancel()
 	_, _ = kvdv1.NewWriteBackClient(conn).Depart(ctx, req)

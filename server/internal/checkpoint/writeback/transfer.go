@@ -57,10 +57,7 @@ func (s *Service) transferBlockedQueues(ctx context.Context) {
 func (s *Service) probeAt(
 	ctx context.Context, node uint64, req *kvdv1.ProbeOriginRequest,
 ) (*kvdv1.ProbeOriginResponse, error) {
-	conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return nil, err
-	}
+	conn := s.cfg.Dialer.ConnTo(node)
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	return kvdv1.NewWriteBackClient(conn).Probe(ctx, req)

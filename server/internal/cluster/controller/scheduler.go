@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/placement"
 	"github.com/kvd-io/kvd/server/internal/shared/proposal"
@@ -132,7 +131,8 @@ func (c *Controller) transferLeaders(ctx context.Context, transfers []placement.
 			req := &kvdv1.TransferLeaderRequest{Shard: t.Shard, ToNode: t.To}
 			if t.From == c.cfg.Members.NodeID() {
 				_, _ = c.TransferLeader(ctx, req)
-			} else if conn, err := c.cfg.Dialer.ConnTo(raft.NodeID(t.From)); err == nil {
+			} else {
+				conn := c.cfg.Dialer.ConnTo(t.From)
 				_, _ = kvdv1.NewClusterClient(conn).TransferLeader(ctx, req)
 			}
 		})

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -51,10 +50,7 @@ func (c *Controller) fetchStats(ctx context.Context, node *kvdv1.NodeRecord) *kv
 	if id == c.cfg.Members.NodeID() {
 		return c.localStats()
 	}
-	conn, err := c.cfg.Dialer.ConnTo(raft.NodeID(id))
-	if err != nil {
-		return nil
-	}
+	conn := c.cfg.Dialer.ConnTo(id)
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
 	req := &kvdv1.GetReplicaStatsRequest{From: c.cfg.Members.Self(), ToIncarnation: node.GetIncarnation()}

@@ -235,10 +235,7 @@ func (g *Gossip) peerAddresses(ctx context.Context) []string {
 	var wg sync.WaitGroup
 	for i, p := range peers {
 		wg.Go(func() {
-			conn, err := g.members.transport.ConnTo(raft.NodeID(p.NodeID))
-			if err != nil {
-				return
-			}
+			conn := g.members.transport.ConnTo(p.NodeID)
 			resp, err := kvdv1.NewGossipClient(conn).Contact(ctx, &kvdv1.ContactRequest{})
 			if err == nil && resp.GetClusterId() == g.members.ClusterID() {
 				addrs[i] = resp.GetGossipAddress()

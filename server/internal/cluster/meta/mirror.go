@@ -150,10 +150,7 @@ func pollDelay(md *kvdv1.Metadata) time.Duration {
 }
 
 func (m *Mirror) poll(ctx context.Context, server *kvdv1.NodeRecord) (*kvdv1.GetMetadataResponse, error) {
-	conn, err := m.cfg.Dialer.ConnTo(raft.NodeID(server.GetNodeId()))
-	if err != nil {
-		return nil, err
-	}
+	conn := m.cfg.Dialer.ConnTo(server.GetNodeId())
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
 	return kvdv1.NewPeerClient(conn).GetMetadata(ctx, &kvdv1.GetMetadataRequest{

@@ -37,13 +37,13 @@ func (c memberConn) NewStream(
 }
 
 // ConnTo returns a connection whose RPCs only the given member accepts.
-func (t *Transport) ConnTo(id raft.NodeID) (grpc.ClientConnInterface, error) {
-	c, err := t.uncheckedConn(id)
+func (t *Transport) ConnTo(node uint64) grpc.ClientConnInterface {
+	c, err := t.uncheckedConn(raft.NodeID(node))
 	if err != nil {
-		return nil, err
+		return FailedConn{err}
 	}
-	incarnation := t.cfg.Members.Node(uint64(id)).GetIncarnation()
-	return memberConn{c, recipient(t.cfg.Members.Self().GetClusterId(), uint64(id), incarnation)}, nil
+	incarnation := t.cfg.Members.Node(node).GetIncarnation()
+	return memberConn{c, recipient(t.cfg.Members.Self().GetClusterId(), node, incarnation)}
 }
 
 // CheckRecipient returns a retryable error if the incoming RPC names a recipient other than this

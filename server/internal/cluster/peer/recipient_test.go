@@ -40,9 +40,8 @@ func TestConnToReachesOnlyTheMember(t *testing.T) {
 			DialNode: func(raft.NodeID) (grpc.ClientConnInterface, error) { return checkingConn{listener}, nil },
 		})
 		t.Cleanup(transport.Close)
-		conn, err := transport.ConnTo(2)
-		require.NoError(t, err)
-		_, err = kvdv1.NewBlobsClient(conn).FindReleased(t.Context(), &kvdv1.BlobSet{})
+		conn := transport.ConnTo(2)
+		_, err := kvdv1.NewBlobsClient(conn).FindReleased(t.Context(), &kvdv1.BlobSet{})
 		require.Equal(t, name == "member", err == nil, "unary RPC to %s: %v", name, err)
 		_, err = conn.NewStream(t.Context(), nil, "")
 		require.Equal(t, name == "member", err == nil, "stream to %s: %v", name, err)

@@ -142,10 +142,9 @@ func TestConnTo(t *testing.T) {
 	network := &memnet.Network{}
 	startReceiver(t, network)
 	tr := newTransport(t, network)
-	hello := func(to raft.NodeID) error {
-		conn, err := tr.ConnTo(to)
-		require.NoError(t, err)
-		_, err = kvdv1.NewPeerClient(conn).Hello(t.Context(), &kvdv1.HelloRequest{})
+	hello := func(to uint64) error {
+		conn := tr.ConnTo(to)
+		_, err := kvdv1.NewPeerClient(conn).Hello(t.Context(), &kvdv1.HelloRequest{})
 		return err
 	}
 	require.NoError(t, hello(2))

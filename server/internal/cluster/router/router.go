@@ -15,7 +15,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
@@ -86,10 +85,7 @@ func (r *Router) Do(
 		if node == r.NodeID {
 			return local(ctx)
 		}
-		conn, err := r.Dialer.ConnTo(raft.NodeID(node))
-		if err != nil {
-			return err
-		}
+		conn := r.Dialer.ConnTo(node)
 		return remote(ctx, conn)
 	}
 

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/test/testutil"
@@ -41,9 +40,7 @@ type nodeConn struct {
 // route sends a request from node 1, and returns the nodes that were asked.
 func route(t *testing.T, r *Router, route Route, nodes map[uint64]answer) (asked []uint64, err error) {
 	r.NodeID = 1
-	r.Dialer = peer.DialerFunc(func(id raft.NodeID) (grpc.ClientConnInterface, error) {
-		return nodeConn{node: uint64(id)}, nil
-	})
+	r.Dialer = peer.DialerFunc(func(node uint64) grpc.ClientConnInterface { return nodeConn{node: node} })
 	ask := func(ctx context.Context, node uint64) error {
 		asked = append(asked, node)
 		return nodes[node](ctx)

@@ -254,13 +254,10 @@ func (m *Monitor) sendHalt(ctx context.Context, req *kvdv1.HaltRequest) error {
 	if req.GetNodeId() == m.cfg.Members.Self().GetNodeId() {
 		return m.halt(req.GetShard(), req.GetReason())
 	}
-	conn, err := m.cfg.Dialer.ConnTo(raft.NodeID(req.GetNodeId()))
-	if err != nil {
-		return err
-	}
+	conn := m.cfg.Dialer.ConnTo(req.GetNodeId())
 	ctx, cancel := context.WithTimeout(ctx, haltTimeout)
 	defer cancel()
-	_, err = kvdv1.NewIntegrityClient(conn).Halt(ctx, req, grpc.WaitForReady(true))
+	_, err := kvdv1.NewIntegrityClient(conn).Halt(ctx, req, grpc.WaitForReady(true))
 	return err
 }
 

@@ -94,10 +94,7 @@ func (m *Manager) exchange(
 	if uint64(leader) == m.cfg.NodeID {
 		return m.aggregator.exchange(req, m.cfg.Clock.Now())
 	}
-	conn, err := m.cfg.Dialer.ConnTo(leader)
-	if err != nil {
-		return nil
-	}
+	conn := m.cfg.Dialer.ConnTo(uint64(leader))
 	ctx, cancel := context.WithTimeout(ctx, Interval)
 	defer cancel()
 	resp, _ := kvdv1.NewPeerClient(conn).ExchangeUsage(ctx, req)

@@ -110,7 +110,7 @@ func (f *fixture) All() []*replica.Replica { return []*replica.Replica{f.shard} 
 
 func (f *fixture) MetaLeader() raft.NodeID { return 2 }
 
-func (f *fixture) ConnTo(raft.NodeID) (grpc.ClientConnInterface, error) { return f, nil }
+func (f *fixture) ConnTo(uint64) grpc.ClientConnInterface { return f }
 
 func (f *fixture) Remove(_ context.Context, _ *replica.Replica, op *kvdv1.ExpireOp) error {
 	if f.beforeRemove != nil {

@@ -203,10 +203,7 @@ func (c *Reconciler) verifyLearners(ctx context.Context, r *Replica, st raft.Sta
 func (c *Reconciler) callReplica(
 	ctx context.Context, r *Replica, st raft.Status, node uint64, create bool,
 ) (*kvdv1.ReplicaResponse, error) {
-	conn, err := c.peers.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return nil, err
-	}
+	conn := c.peers.ConnTo(node)
 	members := c.m.cfg.Members
 	return kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
 		From:          members.Self(),
@@ -260,10 +257,7 @@ func (c *Reconciler) leaderConfiguration(ctx context.Context, shard uint32) (new
 			continue
 		}
 		wg.Go(func() {
-			conn, err := c.peers.ConnTo(raft.NodeID(node.GetNodeId()))
-			if err != nil {
-				return
-			}
+			conn := c.peers.ConnTo(node.GetNodeId())
 			resp, err := kvdv1.NewPeerClient(conn).Configuration(ctx, &kvdv1.ConfigurationRequest{
 				From: members.Self(), ToIncarnation: node.GetIncarnation(), Shard: shard,
 			})

@@ -11,7 +11,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -29,9 +28,9 @@ type fakeCluster struct {
 	response proto.Message // nil if peers are unreachable
 }
 
-func (c *fakeCluster) Desired(uint32) []uint64                              { return c.desired }
-func (c *fakeCluster) Observed(uint32) *kvdv1.ShardReport                   { return c.observed }
-func (c *fakeCluster) ConnTo(raft.NodeID) (grpc.ClientConnInterface, error) { return c, nil }
+func (c *fakeCluster) Desired(uint32) []uint64                { return c.desired }
+func (c *fakeCluster) Observed(uint32) *kvdv1.ShardReport     { return c.observed }
+func (c *fakeCluster) ConnTo(uint64) grpc.ClientConnInterface { return c }
 
 func (c *fakeCluster) Invoke(_ context.Context, _ string, _, resp any, _ ...grpc.CallOption) error {
 	if c.response == nil {

@@ -222,10 +222,7 @@ func (s *Sender) release(o *outgoing, delivered bool) {
 
 // stream sends the part of snapshot o that the receiver does not have yet.
 func (s *Sender) stream(ctx context.Context, o *outgoing, m *raftpb.Message) error {
-	conn, err := s.cfg.Dialer.ConnTo(o.to)
-	if err != nil {
-		return err
-	}
+	conn := s.cfg.Dialer.ConnTo(uint64(o.to))
 	client := kvdv1.NewPeerClient(conn)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -91,7 +91,7 @@ func (n *testNode) start() {
 	life := lifecycle.New(log)
 	n.Manager = Open(Config{
 		Replicas: n,
-		Dialer:   peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil }),
+		Dialer:   peer.DialerFunc(func(uint64) grpc.ClientConnInterface { return n.conn }),
 		Engine:   n.engine,
 		Members:  n,
 		Disk:     n,
