@@ -29,95 +29,55 @@ const (
 	minStoreTimeout = 3 * time.Second
 )
 
-// A leaseManager runs a leaderTerm whenever this node leads the meta group, and passes requests to
-// it. The leaderTerm renews the lease and saves the state.
-type leaseManager struct {
-	cfg      *Config
-	giveBack giveBackFunc
-
-	mu sync.Mutex
-	// current is nil while this node does not lead the meta group.
-	current *leaderTerm
-}
-
 // A giveBackFunc ends this node's permit for a namespace.
 type giveBackFunc func(ctx context.Context, namespace uint32) error
 
-func (m *leaseManager) run(ctx context.Context) {
+// Run acquires and renews the lease, and saves the state, whenever this node leads the meta group.
+// It runs one leaderTerm after another for that, and returns when ctx is done.
+func (s *Service) Run(ctx context.Context) {
 	for syncutil.Sleep(ctx, leaderPollInterval) {
 		// The cluster can record a state after this server has started.
-		if err := m.cfg.checkSetting(); err != nil {
-			m.cfg.Life.Fail(err)
+		if err := s.cfg.checkSetting(); err != nil {
+			s.cfg.Life.Fail(err)
 			return
 		}
-		status := m.cfg.Meta.Group.Status()
-		if !status.Leading || m.cfg.name() == "" {
+		status := s.cfg.Meta.Group.Status()
+		if !status.Leading || s.cfg.name() == "" {
 			continue
 		}
-		t := newLeaderTerm(m.cfg, m.giveBack, status.Term)
-		m.set(t)
+		t := newLeaderTerm(&s.cfg, s.giveBack, status.Term)
+		s.term.Store(t)
 		t.run(ctx)
-		m.set(nil)
+		s.term.Store(nil)
 	}
-}
-
-func (m *leaseManager) set(t *leaderTerm) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.current = t
-}
-
-func (m *leaseManager) get() *leaderTerm {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.current
 }
 
 // withTerm calls f with the running leaderTerm and a context that ends with that term. It returns
 // REASON_NOT_LEADER if no term is running, or if the term ends before f succeeds.
-func (m *leaseManager) withTerm(ctx context.Context, f func(context.Context, *leaderTerm) error) error {
-	t := m.get()
+func (s *Service) withTerm(ctx context.Context, f func(context.Context, *leaderTerm) error) error {
+	t := s.term.Load()
 	if t == nil {
-		return rpcerr.NotLeader(0, m.cfg.Meta.Group)
+		return rpcerr.NotLeader(0, s.cfg.Meta.Group)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(t.ctx, cancel)()
 	err := f(ctx, t)
 	if err != nil && t.ctx.Err() != nil {
-		return rpcerr.NotLeader(0, m.cfg.Meta.Group)
+		return rpcerr.NotLeader(0, s.cfg.Meta.Group)
 	}
 	return err
 }
 
-func (m *leaseManager) permit(ctx context.Context, req *kvdv1.PermitRequest) (resp *kvdv1.PermitResponse, err error) {
-	err = m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
-		resp, err = t.permit(ctx, req.GetNamespaceId(), req.GetNodeId())
-		return err
-	})
-	return resp, err
-}
-
-func (m *leaseManager) awaitSaved(ctx context.Context, namespace uint32) error {
-	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.awaitSaved(ctx, namespace) })
-}
-
-func (m *leaseManager) markClean(ctx context.Context, namespace uint32) error {
-	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.markClean(ctx, namespace) })
-}
-
-func (m *leaseManager) stop(ctx context.Context, node uint64) error {
-	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.stop(ctx, node) })
-}
-
-func (m *leaseManager) status() *kvdv1.StateStatus {
-	t := m.get()
+// termStatus returns what the running leaderTerm, if any, has to report to health checks.
+func (s *Service) termStatus() *kvdv1.StateStatus {
+	t := s.term.Load()
 	if t == nil {
 		return &kvdv1.StateStatus{}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if m.cfg.leaseStatus() == replaced {
+	if s.cfg.leaseStatus() == replaced {
 		return &kvdv1.StateStatus{}
 	}
 	return &kvdv1.StateStatus{

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -175,8 +176,9 @@ func errReplaced(name, other string) error {
 // errors are status errors, unless a method says otherwise.
 type Service struct {
 	kvdv1.UnimplementedStateServer
-	cfg     Config
-	manager *leaseManager
+	cfg Config
+	// term is nil while this node does not lead the meta group.
+	term atomic.Pointer[leaderTerm]
 
 	mu      sync.Mutex
 	permits map[uint32]*permit // by namespace ID
@@ -185,14 +187,8 @@ type Service struct {
 // New returns a Service. On a node that can lead the meta group, the caller must call Run.
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
-	s := &Service{cfg: cfg, permits: map[uint32]*permit{}}
-	s.manager = &leaseManager{cfg: &s.cfg, giveBack: s.giveBack}
-	return s
+	return &Service{cfg: cfg, permits: map[uint32]*permit{}}
 }
-
-// Run acquires and renews the lease, and saves the state, whenever this node leads the meta group.
-// It returns when ctx is done.
-func (s *Service) Run(ctx context.Context) { s.manager.run(ctx) }
 
 // CheckSetting returns an error that wraps ErrInvalid if this node was given another state than the
 // one that its cluster has recorded, as far as the node knows.
@@ -332,7 +328,7 @@ func (s *Service) Status() *kvdv1.StateStatus {
 	if s.cfg.name() == "" {
 		return nil
 	}
-	status := s.manager.status()
+	status := s.termStatus()
 	status.Unused = !s.cfg.hasState()
 	status.Lease = &kvdv1.StateLease{
 		Name:        s.cfg.name(),
@@ -343,8 +339,12 @@ func (s *Service) Status() *kvdv1.StateStatus {
 }
 
 // Permit implements kvdv1.StateServer. It lets a node briefly write to and upload a namespace.
-func (s *Service) Permit(ctx context.Context, req *kvdv1.PermitRequest) (*kvdv1.PermitResponse, error) {
-	return s.manager.permit(ctx, req)
+func (s *Service) Permit(ctx context.Context, req *kvdv1.PermitRequest) (resp *kvdv1.PermitResponse, err error) {
+	err = s.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
+		resp, err = t.permit(ctx, req.GetNamespaceId(), req.GetNodeId())
+		return err
+	})
+	return resp, err
 }
 
 // Recall implements kvdv1.StateServer. It gives back this node's permit for a namespace.
@@ -354,17 +354,26 @@ func (s *Service) Recall(ctx context.Context, req *kvdv1.RecallRequest) (*kvdv1.
 
 // MarkClean implements kvdv1.StateServer. It takes a fully uploaded namespace off the dirty list.
 func (s *Service) MarkClean(ctx context.Context, req *kvdv1.MarkCleanRequest) (*kvdv1.MarkCleanResponse, error) {
-	return &kvdv1.MarkCleanResponse{}, toStatus(s.manager.markClean(ctx, req.GetNamespaceId()))
+	err := s.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
+		return t.markClean(ctx, req.GetNamespaceId())
+	})
+	return &kvdv1.MarkCleanResponse{}, toStatus(err)
 }
 
 // Save implements kvdv1.StateServer. It returns once the bucket has the current metadata.
 func (s *Service) Save(ctx context.Context, req *kvdv1.SaveStateRequest) (*kvdv1.SaveStateResponse, error) {
-	return &kvdv1.SaveStateResponse{}, toStatus(s.manager.awaitSaved(ctx, req.GetNamespaceId()))
+	err := s.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
+		return t.awaitSaved(ctx, req.GetNamespaceId())
+	})
+	return &kvdv1.SaveStateResponse{}, toStatus(err)
 }
 
 // Stop implements kvdv1.StateServer. It saves the cluster's state before a server stops.
 func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.StopResponse, error) {
-	return &kvdv1.StopResponse{}, toStatus(s.manager.stop(ctx, req.GetNodeId()))
+	err := s.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
+		return t.stop(ctx, req.GetNodeId())
+	})
+	return &kvdv1.StopResponse{}, toStatus(err)
 }
 
 // Probe implements kvdv1.StateServer. It checks that this node can use the bucket location in which
