@@ -246,30 +246,16 @@ func (r *run) currentJob(c catalog.Catalog) (*kvdv1.Job, error) {
 	return j, nil
 }
 
-// spawn calls f on a goroutine that Run waits for. It returns false instead if the Service has stopped.
-func (s *Service) spawn(f func()) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.mu.stopped {
-		s.running.Go(f)
-	}
-	return !s.mu.stopped
-}
-
 // launch runs a job that the catalog assigns to this node. If the node stops first, the job stays
 // in the catalog for another node to take over.
 func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job, requester *origin.Requester) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.mu.stopped {
-		return
-	}
 	ctx, stop := context.WithCancel(origin.WithRequester(s.cfg.Life.Context(), requester))
 	r := &run{ns: ns, job: proto.CloneOf(j), stop: stop, done: make(chan struct{}), progress: &kvdv1.JobProgress{}}
 	r.progress.Revision = boundRevision(j)
 	r.requester = requester
-	s.mu.runs[j.Attempt] = r
-	s.running.Go(func() {
+	started := s.running.Go(func() {
 		defer stop()
 		if requester != nil {
 			defer context.AfterFunc(requester.Context(), stop)()
@@ -280,6 +266,11 @@ func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job, requester *origi
 		delete(s.mu.runs, r.job.Attempt)
 		close(r.done)
 	})
+	if !started {
+		stop()
+		return
+	}
+	s.mu.runs[j.Attempt] = r
 }
 
 // execute performs one attempt at a job. If the attempt fails, execute records the error in the

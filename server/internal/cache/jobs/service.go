@@ -13,6 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/logutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
@@ -98,9 +99,8 @@ type Service struct {
 		sync.Mutex
 		runs     map[uint64]*run // the jobs running on this node, by attempt ID
 		listings map[uint32]*semaphore.Weighted
-		stopped  bool
 	}
-	running sync.WaitGroup
+	running syncutil.Group
 
 	shared      sharedListings
 	mirrorReads mirrorReads
@@ -118,7 +118,7 @@ func New(cfg Config) *Service {
 	}
 	s.mu.runs = map[uint64]*run{}
 	s.mu.listings = map[uint32]*semaphore.Weighted{}
-	s.shared = sharedListings{ctx: cfg.Life.Context(), spawn: s.spawn, running: map[listingKey]*flight{}}
+	s.shared = sharedListings{ctx: cfg.Life.Context(), spawn: s.running.Go, running: map[listingKey]*flight{}}
 	return s
 }
 

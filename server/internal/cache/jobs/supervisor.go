@@ -43,10 +43,7 @@ func (s *Service) Run(ctx context.Context) {
 			}
 		}
 	}
-	s.mu.Lock()
-	s.mu.stopped = true
-	s.mu.Unlock()
-	s.running.Wait()
+	s.running.Close()
 }
 
 // heartbeatTimes records when this node first saw the latest heartbeat of each running job. The
