@@ -72,6 +72,7 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 		},
 		Limiter: admission.NewLimiter(admission.DefaultLimits),
 		Members: membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
+		Gossip:  new(membership.Gossip),
 		Audit:   audit.NewLog(log, clock.System),
 		Stalls:  new(lifecycle.Stalls),
 		Life:    life,

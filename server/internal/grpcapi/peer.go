@@ -87,17 +87,3 @@ func (s peerService) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kv
 func (s peerService) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
 	return s.backend().KV.WriteRecord(ctx, req)
 }
-
-// gossipService implements kvdv1.GossipServer.
-type gossipService struct {
-	kvdv1.UnimplementedGossipServer
-	*Server
-}
-
-func (s gossipService) Contact(ctx context.Context, req *kvdv1.ContactRequest) (*kvdv1.ContactResponse, error) {
-	return s.cfg.Gossip.Contact(ctx, req)
-}
-
-func (s gossipService) Liveness(ctx context.Context, req *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {
-	return s.cfg.Gossip.Liveness(ctx, req)
-}

@@ -262,7 +262,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	s.registerBackend(r, &kvdv1.Integrity_ServiceDesc, func(b *Backend) any { return b.Integrity })
 	kvdv1.RegisterMonitorServer(r, monitorService{Server: s})
 	kvdv1.RegisterPeerServer(r, peerService{Server: s})
-	kvdv1.RegisterGossipServer(r, gossipService{Server: s})
+	kvdv1.RegisterGossipServer(r, s.cfg.Gossip)
 }
 
 // registerBackend registers a service that a component of the Backend implements. gRPC needs all

@@ -38,6 +38,7 @@ type GossipConfig struct {
 // whose address changed. It is only a hint: it steers requests, but neither the member list nor
 // the placement of replicas depends on it, so it can be enabled node by node.
 type Gossip struct {
+	kvdv1.UnimplementedGossipServer
 	members    *Manager
 	cfg        GossipConfig
 	peerSecret string
