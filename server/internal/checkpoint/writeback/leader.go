@@ -130,13 +130,3 @@ func (l *leader) MinUploadGeneration() (uint64, error) { return l.cfg.Permits.Mi
 
 // Alone implements Cluster. It reports whether the cluster has no other node.
 func (l *leader) Alone() bool { return l.cfg.Members.Alone() }
-
-// bind returns a context that is canceled when ctx is done or the leader's term ends.
-func (l *leader) bind(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(ctx)
-	stop := context.AfterFunc(l.ctx, cancel)
-	return ctx, func() {
-		stop()
-		cancel()
-	}
-}

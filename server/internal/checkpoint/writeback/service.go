@@ -481,8 +481,9 @@ func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(
 	if l == nil || l.term != r.ServedTerm() {
 		return rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	ctx, cancel := l.bind(ctx)
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	defer context.AfterFunc(l.ctx, cancel)()
 	err := f(ctx, l)
 	if err != nil && l.ctx.Err() != nil {
 		return rpcerr.NotLeader(r.Number, r.Raft)

@@ -423,9 +423,8 @@ func (t *task) abortLogged(ctx context.Context) error {
 // copyParts fills the multipart upload by a server-side copy of source. If that fails, it sends the
 // parts from the cluster instead.
 func (t *task) copyParts(ctx context.Context, source *kvdv1.OriginState) error {
-	name := string(layout.WriteBackName(t.change.SourceKey))
-	parts, err := t.origin.CopyParts(ctx, t.upload,
-		origin.Object{Key: name, Version: string(source.Version), Size: source.Size})
+	object := origin.Object{Key: t.sourceName(), Version: string(source.Version), Size: source.Size}
+	parts, err := t.origin.CopyParts(ctx, t.upload, object)
 	switch {
 	case err == nil:
 		t.parts = parts
@@ -648,8 +647,7 @@ func (t *task) readValue(ctx context.Context) ([]byte, error) {
 		return nil, nil
 	}
 	if len(t.change.ValueId) == 0 {
-		data, err := t.queue.Data(t.change)
-		return data, err
+		return t.queue.Data(t.change)
 	}
 	m, err := t.manifest()
 	if err != nil {

@@ -315,10 +315,7 @@ func (u *uploader) discard(ctx context.Context, key []byte) error {
 	if err != nil {
 		return err
 	}
-	var indexes []uint64
-	for _, c := range queued {
-		indexes = append(indexes, c.Index)
-	}
+	indexes := indexesOf(queued)
 	return u.whilePaused(ctx, indexes, func() error { return u.discardStopped(ctx, key, indexes) })
 }
 
