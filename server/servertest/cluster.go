@@ -86,11 +86,16 @@ func (c *Cluster) logStateIfFailed() {
 func (c *Cluster) AddNode(join ...string) int {
 	i := len(c.Configs)
 	cfg := NodeConfig(c.T, i, c.Configs[0].Shards)
-	cfg.DisableBalancing, cfg.ReplaceAfter = c.Configs[0].DisableBalancing, c.Configs[0].ReplaceAfter
-	cfg.Join, cfg.Host, cfg.DuplicateTimeout = join, fmt.Sprintf("host-%d", i+1), c.Configs[0].DuplicateTimeout
+	cfg.Join = join
+	cfg.Host = fmt.Sprintf("host-%d", i+1)
+	cfg.DisableBalancing = c.Configs[0].DisableBalancing
+	cfg.ReplaceAfter = c.Configs[0].ReplaceAfter
+	cfg.DuplicateTimeout = c.Configs[0].DuplicateTimeout
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.Configs, c.Nodes, c.Conns = append(c.Configs, cfg), append(c.Nodes, nil), append(c.Conns, nil)
+	c.Configs = append(c.Configs, cfg)
+	c.Nodes = append(c.Nodes, nil)
+	c.Conns = append(c.Conns, nil)
 	return i
 }
 

@@ -45,7 +45,9 @@ func (c *Cluster) onLeader(f func(*grpc.ClientConn) error) error {
 	for i, deadline := 0, time.Now().Add(testutil.WaitTimeout); time.Now().Before(deadline); i++ {
 		c.mu.RLock()
 		i %= len(c.Nodes)
-		up, conn, last := c.Nodes[i] != nil, c.Conns[i], i == len(c.Nodes)-1
+		up := c.Nodes[i] != nil
+		conn := c.Conns[i]
+		last := i == len(c.Nodes)-1
 		c.mu.RUnlock()
 		if up {
 			err = f(conn)
