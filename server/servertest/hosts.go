@@ -84,13 +84,13 @@ func WithHosts(t *testing.T, transport string, f func(*testing.T, *HostsFixture)
 			RenameProvider(fabric.Host("client"), transport),
 		}
 		c.Client = c.Dial("data")
-		c.Model = c.AddModel("model", ModelSize)
+		c.Model = c.addModel("model", ModelSize)
 		f(t, c)
 	})
 }
 
-// AddModel writes and lists a file of which every node owns some chunks.
-func (c *HostsFixture) AddModel(prefix string, size int) kvd.Item {
+// addModel writes and lists a file of which every node owns some chunks.
+func (c *HostsFixture) addModel(prefix string, size int) kvd.Item {
 	for i := 0; ; i++ {
 		key := fmt.Sprint(prefix, i)
 		if c.OwnedChunks(key, size, 1) > 0 && c.OwnedChunks(key, size, 2) > 0 && c.OwnedChunks(key, size, 3) > 0 {

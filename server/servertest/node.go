@@ -31,9 +31,6 @@ func (n *Node) Replica(number uint32) *replica.Replica { return n.Store.Replicas
 // Replicas returns all of the node's replicas of shards.
 func (n *Node) Replicas() []*replica.Replica { return n.Store.Replicas.All() }
 
-// KeysRead returns how many keys of its replicated state a server has read from its engine.
-func (n *Node) KeysRead() int { return int(n.Store.Engine.Metrics().KeysRead) }
-
 // LogEntries returns how many entries of all Raft logs a server has applied.
 func (n *Node) LogEntries() int {
 	entries := n.Cluster.Meta.Group.Status().Applied

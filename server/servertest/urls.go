@@ -66,7 +66,7 @@ func (u URLFixture) Open(path string, writable bool, grants ...string) (*core.Cl
 		cfg.Token = token
 		cfg.TokenFile = ""
 	}
-	return u.OpenWith(cfg, path, writable)
+	return u.openWith(cfg, path, writable)
 }
 
 // MustOpen opens a path for reading, as an operator.
@@ -77,8 +77,8 @@ func (u URLFixture) MustOpen(path string) *core.Client {
 	return c
 }
 
-// OpenWith connects to a path with the credentials in cfg.
-func (u URLFixture) OpenWith(cfg core.Config, path string, writable bool) (*core.Client, error) {
+// openWith connects to a path with the credentials in cfg.
+func (u URLFixture) openWith(cfg core.Config, path string, writable bool) (*core.Client, error) {
 	cfg.Namespace = "file://" + u.Root + "/" + path
 	cfg.Writable = writable
 	c, err := core.Dial(u.Ctx, cfg)
@@ -95,7 +95,7 @@ func (u URLFixture) OpenAs(path string, writable bool, grants ...admin.Grant) (*
 	cfg := u.ClientConfig
 	cfg.Token = token
 	cfg.TokenFile = ""
-	return u.OpenWith(cfg, path, writable)
+	return u.openWith(cfg, path, writable)
 }
 
 // OpenAsTeam opens a path with a new token that may read and write the granted one.

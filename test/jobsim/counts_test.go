@@ -183,7 +183,7 @@ func (m *meter) read(h *host) counts {
 	if h.isServer {
 		c[serverRequests] = requests
 		c[serverBytes] = int(h.traffic.sent.Load()) - excludedBytes
-		c[serverKeys] = h.node.Load().KeysRead()
+		c[serverKeys] = int(h.node.Load().Store.Engine.Metrics().KeysRead)
 		c[logEntries] = h.node.Load().LogEntries()
 	}
 	return c
