@@ -68,20 +68,16 @@ func (a *Client) Report(ctx context.Context) (ClusterReport, error) {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return ClusterReport{}, context.Canceled
 	}
-	statuses := statusesOf(byAddr)
-	if err := a.checkEndpoints(statuses); err != nil {
+	if err := a.checkEndpoints(byAddr); err != nil {
 		return ClusterReport{}, err
 	}
-	merged, allFailed := a.mergeStatus(statuses)
-	s := ClusterReport{}
-	var failures []error
-	for _, m := range merged {
-		n := byAddr[m.Address]
-		n.NodeID = m.NodeID
-		s.Nodes = append(s.Nodes, n)
-		failures = append(failures, n.Err)
-	}
+	nodes, allFailed := a.mergeReports(byAddr)
+	s := ClusterReport{Nodes: nodes}
 	if allFailed != nil {
+		var failures []error
+		for _, n := range nodes {
+			failures = append(failures, n.Err)
+		}
 		if err := retriesExhausted(ctx, failures); !errors.Is(err, client.ErrUnavailable) {
 			return ClusterReport{}, fmt.Errorf("collect cluster report: %w", err)
 		}
@@ -163,14 +159,6 @@ func (a *Client) collectReports(ctx context.Context, fill func(context.Context, 
 		}
 	}
 	return byAddr
-}
-
-func statusesOf(byAddr map[string]NodeReport) map[string]NodeStatus {
-	statuses := make(map[string]NodeStatus, len(byAddr))
-	for addr, n := range byAddr {
-		statuses[addr] = NodeStatus{NodeID: n.NodeID, Address: addr, Status: n.Status, Err: n.Err}
-	}
-	return statuses
 }
 
 // fillReport fetches a responsive node's replicas and gossip view.

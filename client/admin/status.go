@@ -27,7 +27,7 @@ type NodeStatus struct {
 func (a *Client) Status(ctx context.Context) ([]NodeStatus, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	byAddr := statusesOf(a.collectReports(ctx, func(context.Context, *NodeReport) {}))
+	byAddr := a.collectReports(ctx, func(context.Context, *NodeReport) {})
 	if err := a.checkEndpoints(byAddr); err != nil {
 		return nil, err
 	}
@@ -35,15 +35,20 @@ func (a *Client) Status(ctx context.Context) ([]NodeStatus, error) {
 		// If another cluster has taken over a member's address, report only that member as failed.
 		// The caller's configuration is not at fault.
 		if err := a.pool.Bind(s.Status.GetClusterId()); err != nil {
-			byAddr[addr] = NodeStatus{Address: addr, Err: fmt.Errorf("node at %s: %w", addr, err)}
+			byAddr[addr] = NodeReport{Address: addr, Err: fmt.Errorf("node at %s: %w", addr, err)}
 		}
 	}
-	return a.mergeStatus(byAddr)
+	nodes, err := a.mergeReports(byAddr)
+	var statuses []NodeStatus
+	for _, n := range nodes {
+		statuses = append(statuses, NodeStatus{NodeID: n.NodeID, Address: n.Address, Status: n.Status, Err: n.Err})
+	}
+	return statuses, err
 }
 
 // checkEndpoints verifies that all responding endpoints belong to one cluster and binds the Client
 // to it.
-func (a *Client) checkEndpoints(byAddr map[string]NodeStatus) error {
+func (a *Client) checkEndpoints(byAddr map[string]NodeReport) error {
 	clusters := map[string][]string{}
 	var wrong []error
 	for _, addr := range a.cfg.Endpoints {
@@ -78,7 +83,7 @@ func (a *Client) fetchStatus(ctx context.Context, addr string) (*kvdv1.StatusRes
 }
 
 // forgetDeparted drops the members that no node lists anymore.
-func (a *Client) forgetDeparted(byAddr map[string]NodeStatus) {
+func (a *Client) forgetDeparted(byAddr map[string]NodeReport) {
 	listed := map[uint64]bool{}
 	for _, s := range byAddr {
 		for _, m := range s.Status.GetMembers() {
@@ -93,9 +98,9 @@ func (a *Client) forgetDeparted(byAddr map[string]NodeStatus) {
 	maps.DeleteFunc(a.mu.members, func(id uint64, _ string) bool { return !listed[id] })
 }
 
-// mergeStatus returns one entry per node, since a node may be reachable at several addresses. It
+// mergeReports returns one entry per node, since a node may be reachable at several addresses. It
 // also returns an error if no node responded.
-func (a *Client) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error) {
+func (a *Client) mergeReports(byAddr map[string]NodeReport) ([]NodeReport, error) {
 	a.forgetDeparted(byAddr)
 	a.mu.Lock()
 	idOf := make(map[string]uint64)
@@ -104,11 +109,11 @@ func (a *Client) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error)
 	}
 	a.mu.Unlock()
 	responded := make(map[uint64]bool)
-	var list []NodeStatus
+	var list []NodeReport
 	var failures []error
 	for _, addr := range a.addresses() {
 		s, ok := byAddr[addr]
-		sameNode := func(o NodeStatus) bool {
+		sameNode := func(o NodeReport) bool {
 			// Nodes that have not joined all have ID 0 and differ only in their advertised address.
 			return o.NodeID == s.NodeID && (s.NodeID != 0 || o.Status.GetAddress() == s.Status.GetAddress())
 		}
@@ -128,7 +133,7 @@ func (a *Client) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error)
 			failures = append(failures, s.Err)
 		}
 	}
-	slices.SortStableFunc(list, func(x, y NodeStatus) int { return cmp.Compare(x.NodeID-1, y.NodeID-1) })
+	slices.SortStableFunc(list, func(x, y NodeReport) int { return cmp.Compare(x.NodeID-1, y.NodeID-1) })
 	if len(responded) == 0 {
 		return list, conn.Join(failures)
 	}
