@@ -11,13 +11,13 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
+	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -79,7 +79,7 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	a.OnWait((&waitReporter{out: cmd.ErrOrStderr(), command: cmd.Name()}).report)
+	a.OnWait(s.waits.report)
 	// Fail immediately if no node is reachable, because the requests in f would keep retrying. This
 	// check shares a timeout with the first request so that it does not extend the total wait.
 	first, cancel := context.WithTimeout(cmd.Context(), cfg.CallTimeout)
@@ -97,19 +97,18 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 
 // waitReporter periodically prints what a blocked request is waiting for.
 type waitReporter struct {
-	out       io.Writer
-	command   string
-	mu        sync.Mutex
-	lastPrint time.Time
+	out      io.Writer
+	command  string
+	printing rate.Sometimes
 }
 
 func (t *waitReporter) report(w admin.WaitInfo) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if w.Elapsed < minReportedWait || time.Since(t.lastPrint) < progressInterval {
-		return
+	if w.Elapsed >= minReportedWait {
+		t.printing.Do(func() { t.print(w) })
 	}
-	t.lastPrint = time.Now()
+}
+
+func (t *waitReporter) print(w admin.WaitInfo) {
 	group := fmt.Sprintf("shard %d", w.Shard)
 	if w.Shard == 0 {
 		group = "the meta group"

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -161,7 +162,13 @@ func (d *drainRun) awaitEmpty(cmd *cobra.Command, a *admin.Client) error {
 		Goal:        d.goal,
 		Timeout:     d.wait,
 		PollTimeout: d.s.timeout,
-		Observer:    &drainProgress{out: cmd.ErrOrStderr(), node: d.node, goal: d.goal},
+		Observer: &drainProgress{
+			out:     cmd.ErrOrStderr(),
+			node:    d.node,
+			goal:    d.goal,
+			waiting: rate.Sometimes{Interval: progressInterval},
+			failed:  rate.Sometimes{Interval: progressInterval},
+		},
 	})
 	if err != nil && cmd.Context().Err() != nil {
 		return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, d.node)
@@ -175,9 +182,8 @@ type drainProgress struct {
 	node uint64
 	goal drain.Goal
 
-	total       int // the most replicas or leaders that the node has had
-	lastPrint   time.Time
-	lastFailure time.Time
+	total           int // the most replicas or leaders that the node has had
+	waiting, failed rate.Sometimes
 }
 
 func (p *drainProgress) Waiting(left drain.Remaining) {
@@ -186,23 +192,15 @@ func (p *drainProgress) Waiting(left drain.Remaining) {
 		count, noun = left.Leaders, "leader"
 	}
 	p.total = max(p.total, count)
-	if time.Since(p.lastPrint) < progressInterval {
-		return
-	}
-	p.lastPrint = time.Now()
 	share := ""
 	if p.total > 0 {
 		share = fmt.Sprintf(" (%d of %s left)", count, plural(p.total, noun))
 	}
-	fmt.Fprintf(p.out, "node %d still has %s%s%s\n", p.node, left, share, left.Why())
+	p.waiting.Do(func() { fmt.Fprintf(p.out, "node %d still has %s%s%s\n", p.node, left, share, left.Why()) })
 }
 
 func (p *drainProgress) PollFailed(err error) {
-	if time.Since(p.lastFailure) < progressInterval {
-		return
-	}
-	p.lastFailure = time.Now()
-	fmt.Fprintf(p.out, "node %d: failed to check the progress of the drain: %v\n", p.node, err)
+	p.failed.Do(func() { fmt.Fprintf(p.out, "node %d: failed to check the progress of the drain: %v\n", p.node, err) })
 }
 
 // confirm prompts for confirmation unless the yes parameter (the --yes flag) is true. It fails if

@@ -197,6 +197,7 @@ Exit codes:
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			s.waits.out = cmd.ErrOrStderr()
 			s.waits.command = strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
+			s.waits.printing.Interval = progressInterval
 			s.command = cmd
 			if err := s.check(cmd.ErrOrStderr()); err != nil {
 				return err
