@@ -58,14 +58,10 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 				if err := a.Drain(ctx, d.node, admin.DrainOptions{LeadersOnly: leadersOnly, Undo: undo}); err != nil {
 					return err
 				}
-				if undo || d.noWait {
-					return s.printNodeState(cmd, d.node, map[bool]string{true: "active", false: "draining"}[undo])
+				if undo {
+					return s.printNodeState(cmd, d.node, "active")
 				}
-				if err := d.awaitEmpty(cmd, a); err != nil {
-					return err
-				}
-				s.warnOfBacklogs(cmd.Context(), cmd.ErrOrStderr(), a)
-				return s.printNodeState(cmd, d.node, "drained")
+				return d.finish(cmd, a, "draining", "drained")
 			})
 		},
 	}
@@ -103,14 +99,7 @@ under a new ID with an empty data directory.` + waitHelp,
 				if err := a.Decommission(ctx, d.node); err != nil {
 					return err
 				}
-				if d.noWait {
-					return s.printNodeState(cmd, d.node, "decommissioning")
-				}
-				if err := d.awaitEmpty(cmd, a); err != nil {
-					return err
-				}
-				s.warnOfBacklogs(cmd.Context(), cmd.ErrOrStderr(), a)
-				return s.printNodeState(cmd, d.node, "removed")
+				return d.finish(cmd, a, "decommissioning", "removed")
 			})
 		},
 	}
@@ -155,8 +144,12 @@ func (d *drainRun) parse(cmd *cobra.Command, node string) (err error) {
 	return nil
 }
 
-// awaitEmpty reports progress until the node is drained or the wait expires.
-func (d *drainRun) awaitEmpty(cmd *cobra.Command, a *admin.Client) error {
+// finish reports progress until the node is drained or the wait expires, and then prints the state done. With
+// --no-wait, it only prints the state started.
+func (d *drainRun) finish(cmd *cobra.Command, a *admin.Client, started, done string) error {
+	if d.noWait {
+		return d.s.printNodeState(cmd, d.node, started)
+	}
 	err := drain.Wait(cmd.Context(), a, drain.Options{
 		Node:        d.node,
 		Goal:        d.goal,
@@ -173,7 +166,11 @@ func (d *drainRun) awaitEmpty(cmd *cobra.Command, a *admin.Client) error {
 	if err != nil && cmd.Context().Err() != nil {
 		return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, d.node)
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	d.s.warnOfBacklogs(cmd.Context(), cmd.ErrOrStderr(), a)
+	return d.s.printNodeState(cmd, d.node, done)
 }
 
 // drainProgress is a [drain.Observer] that prints a line at most once per progressInterval.
