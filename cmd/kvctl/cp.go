@@ -93,7 +93,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 				if err != nil {
 					return fmt.Errorf("%s %q %q: %w", cmd.Name(), src, dst, err)
 				}
-				return s.printVersion(cmd.OutOrStdout(), dst, info.Version)
+				return s.printVersion(cmd, dst, info.Version)
 			})
 		}
 		if flags.Changed("if-version") || flags.Changed("if-source-version") {

@@ -66,7 +66,7 @@ with exit code 4 at a key that was rewritten meanwhile, because that may be a ma
 				if s.isLocal() {
 					return nil // a bucket gives a deletion no version
 				}
-				return s.printVersion(cmd.OutOrStdout(), args[0], v)
+				return s.printVersion(cmd, args[0], v)
 			})
 		},
 	}

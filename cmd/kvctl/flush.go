@@ -41,9 +41,6 @@ recovery or restore may have lost some. The error names the files and the kvctl 
 		if wait < 0 {
 			return usagef("--wait %v: must not be negative", wait)
 		}
-		if c.Origin() == "" {
-			return usagef("flush: %s has no bucket; name a URL", objecturl.Describe(s.namespace))
-		}
 		if wait > 0 {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithTimeout(ctx, wait)

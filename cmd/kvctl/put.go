@@ -67,7 +67,7 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
 				if err != nil {
 					return fmt.Errorf("put %q: %w", args[0], err)
 				}
-				return s.printVersion(cmd.OutOrStdout(), args[0], w.Info().Version)
+				return s.printVersion(cmd, args[0], w.Info().Version)
 			})
 		},
 	}
@@ -112,10 +112,6 @@ func openValue(cmd *cobra.Command, args []string, file string) (input, error) {
 	return in, err
 }
 
-func (s *settings) printVersion(w io.Writer, key string, version uint64) error {
-	if s.output == "json" {
-		return printJSON(w, map[string]any{"key": keyJSON(key), "version": version})
-	}
-	_, err := fmt.Fprintln(w, version)
-	return err
+func (s *settings) printVersion(cmd *cobra.Command, key string, version uint64) error {
+	return s.printResult(cmd, map[string]any{"key": keyJSON(key), "version": version}, "%d", version)
 }

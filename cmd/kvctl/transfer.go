@@ -57,17 +57,12 @@ func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *admin.Cl
 	if err != nil {
 		return err
 	}
-	if s.output == "json" {
-		return printJSON(cmd.OutOrStdout(),
-			map[string]uint64{"shard": uint64(shard), "from": before.Leader, "to": node, "term": after.Term})
-	}
+	result := map[string]uint64{"shard": uint64(shard), "from": before.Leader, "to": node, "term": after.Term}
 	if before.Leader == node {
-		_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d already leads shard %d\n", node, shard)
-		return err
+		return s.printResult(cmd, result, "node %d already leads shard %d", node, shard)
 	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d now leads shard %d in term %d (previous leader: node %d, took %v)\n",
+	return s.printResult(cmd, result, "node %d now leads shard %d in term %d (previous leader: node %d, took %v)",
 		node, shard, after.Term, before.Leader, time.Since(start).Round(time.Millisecond))
-	return err
 }
 
 // fetchShard returns the current state of a shard.

@@ -26,7 +26,7 @@ func newWait(s *settings) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return s.printVersion(cmd.OutOrStdout(), args[0], current)
+				return s.printVersion(cmd, args[0], current)
 			})
 		},
 	}
