@@ -12,11 +12,8 @@ import (
 
 // FormatShards formats shard IDs, such as "the meta group and shards 1-3, 5".
 func FormatShards(shards []uint32) string {
-	if len(shards) == 1 {
-		if shards[0] == 0 {
-			return "the meta group"
-		}
-		return fmt.Sprintf("shard %d", shards[0])
+	if slices.Equal(shards, []uint32{0}) {
+		return "the meta group"
 	}
 	var data []uint64
 	prefix := ""

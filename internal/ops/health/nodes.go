@@ -111,8 +111,8 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	}
 	// Stopping a fully drained node does not degrade the cluster.
 	state := m.GetNode().GetState()
-	if m != nil && isEmpty(m) && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
-		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
+	draining := state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING
+	if draining && isEmpty(m) && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() {
 		level = Info
 		remedy = fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, "+
 			"or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
@@ -122,8 +122,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	c.add(level, NodeUnreachable, nodes, text)
 	// Operators remove a lost node by decommissioning it, so even an unreachable node can have a
 	// drain in progress. Report that drain if it is blocked or overdue.
-	if level != Info &&
-		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
+	if level != Info && draining {
 		if reason, _ := c.drainBlocker(n.NodeID); reason != "" || c.overdue(m) {
 			c.checkLifecycle(n.NodeID)
 		}
@@ -197,7 +196,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	}
 	c.checkRoom(n, subject)
 	c.checkDrives(n, subject)
-	if n.NoGossip && n.ReplicasErr == nil && c.anyGossip() {
+	if n.NoGossip && n.ReplicasErr == nil && c.report.Gossiping > 0 {
 		c.add(Info, GossipDisabled, id, fmt.Sprintf(
 			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen", subject))
 	}
@@ -263,11 +262,6 @@ func (c *checker) seesByGossip(observer admin.NodeReport, node uint64) bool {
 		}
 		return l.GetNodeId() == node
 	})
-}
-
-// anyGossip reports whether any node has gossip enabled.
-func (c *checker) anyGossip() bool {
-	return slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool { return n.Gossip != nil })
 }
 
 // checkReadOnly reports a node that rejects writes. Only the shards that it leads are unavailable.
