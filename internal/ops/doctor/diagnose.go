@@ -33,18 +33,11 @@ func diagnose(r *Report, req Requirements) []Finding {
 	if r.Reads != nil {
 		out.reads(r.Reads)
 	}
-	slices.SortStableFunc(out, func(a, b Finding) int {
-		return rank(a.Level) - rank(b.Level)
-	})
+	slices.SortStableFunc(out, func(a, b Finding) int { return rank[a.Level] - rank[b.Level] })
 	return out
 }
 
-func rank(l Level) int {
-	if l == Problem {
-		return 0
-	}
-	return 1
-}
+var rank = map[Level]int{Problem: 0, Notice: 1}
 
 type findings []Finding
 
@@ -145,10 +138,8 @@ func (out *findings) deviceFiles(h Host, names string) bool {
 		}
 		return true
 	}
-	for _, f := range uverbs {
-		if f.Problem == "" {
-			return false // one accessible device is enough
-		}
+	if slices.ContainsFunc(uverbs, func(f DeviceFile) bool { return f.Problem == "" }) {
+		return false // one accessible device is enough
 	}
 	f := uverbs[0]
 	out.add(Problem, "devices", "grant user "+fmt.Sprint(h.UID)+
@@ -170,12 +161,7 @@ func deviceNames(h Host, v verbs.Report) []string {
 // builtWithVerbs reports whether the binary has verbs support. A binary without that support
 // reports every library as not found, with Problem set to v.Build.
 func builtWithVerbs(v verbs.Report) bool {
-	for _, l := range v.Libraries {
-		if l.Found || l.Problem != v.Build {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(v.Libraries, func(l verbs.Library) bool { return l.Found || l.Problem != v.Build })
 }
 
 // missing returns why a library could not be loaded, or "" if it was.
@@ -243,12 +229,7 @@ func (out *findings) unused(h Host, d verbs.Device) {
 
 // isRemoteNUMA reports whether the NUMA node exists and the process cannot run on its CPUs.
 func isRemoteNUMA(h Host, node int) bool {
-	for _, n := range h.NUMA {
-		if n.ID == node {
-			return !n.Allowed
-		}
-	}
-	return false
+	return slices.ContainsFunc(h.NUMA, func(n NUMANode) bool { return n.ID == node && !n.Allowed })
 }
 
 func (out *findings) ethernet(h Host, d verbs.Device, p verbs.Port) {

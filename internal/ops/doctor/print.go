@@ -189,7 +189,6 @@ func (p printer) rdma(r *Report) {
 	wrapColumns(devices, 10)
 	wrapColumns(ports, 9)
 	wrapColumns(gids, 9)
-	rows := 0
 	for _, d := range v.Devices {
 		numa := "unknown"
 		if d.NUMANode >= 0 {
@@ -207,13 +206,12 @@ func (p printer) rdma(r *Report) {
 				gids.AppendRow(table.Row{
 					d.Name, port.Number, g.Index, g.Address, g.Type, g.Netdev, g.Rank, yesNo(g.Used), g.Verdict,
 				})
-				rows++
 			}
 		}
 	}
 	devices.Render()
 	ports.Render()
-	if rows > 0 {
+	if gids.Length() > 0 {
 		gids.Render()
 	}
 }
@@ -348,7 +346,7 @@ func (r *Report) Log(log *slog.Logger) {
 	if len(r.RDMA.Devices) > 0 {
 		attrs = append(attrs, "memlock", r.RDMA.Memlock.Verdict)
 		for _, l := range r.RDMA.Libraries {
-			attrs = append(attrs, strings.SplitN(l.Name, ".", 2)[0], libraryText(l.Found, l.Version))
+			attrs = append(attrs, strings.SplitN(l.Name, ".", 2)[0], libraryText(l))
 		}
 	}
 	log.Info("RDMA devices", attrs...)
@@ -361,12 +359,9 @@ func (r *Report) Log(log *slog.Logger) {
 	}
 }
 
-func libraryText(found bool, version string) string {
-	switch {
-	case !found:
+func libraryText(l verbs.Library) string {
+	if !l.Found {
 		return "not found"
-	case version == "":
-		return "found"
 	}
-	return version
+	return cmp.Or(l.Version, "found")
 }

@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -151,8 +152,5 @@ type Path = core.ProbeResult
 // evaluate recomputes Findings and Healthy from the collected facts.
 func (r *Report) evaluate(req Requirements) {
 	r.Findings = orEmpty(diagnose(r, req))
-	r.Healthy = true
-	for _, f := range r.Findings {
-		r.Healthy = r.Healthy && f.Level != Problem
-	}
+	r.Healthy = !slices.ContainsFunc(r.Findings, func(f Finding) bool { return f.Level == Problem })
 }
