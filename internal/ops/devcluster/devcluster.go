@@ -27,6 +27,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/internal/base/ports"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // PortStride is the distance between the ports of consecutive nodes if Config.Port is set.
@@ -454,8 +455,6 @@ func (n *Node) AwaitServing(ctx context.Context) error {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
 	for {
 		call, cancel := context.WithTimeout(ctx, 2*time.Second)
 		r, err := healthpb.NewHealthClient(conn).Check(call, &healthpb.HealthCheckRequest{})
@@ -467,9 +466,7 @@ func (n *Node) AwaitServing(ctx context.Context) error {
 			return fmt.Errorf("devcluster: node %d exited: %w\n%s", n.ID, n.wait(), n.LogTail(10))
 		}
 		conn.ResetConnectBackoff()
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
+		if !syncutil.Sleep(ctx, 20*time.Millisecond) {
 			return fmt.Errorf("devcluster: node %d is not serving (%v): %w\n%s", n.ID, err, ctx.Err(), n.LogTail(10))
 		}
 	}
