@@ -56,7 +56,6 @@ func (fs *FS) NewDispatcher(conn *fuseconn.Conn) *fuseconn.Dispatcher {
 	return conn.NewDispatcher(restoredHandles{fs}, fuseconn.Options{
 		CacheSymlinks: fs.immutable,
 		ForwardLocks:  keepsLocks(fs.cfg),
-		Logger:        fs.cfg.Logger,
 	})
 }
 

@@ -2,7 +2,6 @@ package filesystem
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"math/rand/v2"
 	"syscall"
@@ -289,7 +288,7 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (kvd.Info, error) {
 			return current, nil
 		}
 	}
-	w, err := f.tree.create(context.Background(), key, true, core.IfUnchanged(current.Version))
+	w, err := f.tree.create(key, true, core.IfUnchanged(current.Version))
 	if err != nil {
 		return current, err
 	}

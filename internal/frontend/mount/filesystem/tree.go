@@ -350,7 +350,7 @@ func (t tree) reserve(key string) (*core.Reservation, error) {
 
 // writeSymlink stores a symbolic link under key. It returns kvd.ErrConflict if the key exists.
 func (t tree) writeSymlink(key, target string) (attr, error) {
-	w, err := t.create(context.Background(), key, false, core.IfUnchanged(0))
+	w, err := t.create(key, false, core.IfUnchanged(0))
 	if err != nil {
 		return attr{}, err
 	}
@@ -467,15 +467,14 @@ func (t tree) renameDirInOrder(from, to string) error {
 // copyItem copies a listed key to the key to, and preserves its modification time. It sets
 // item.Version to the version that it has copied, which is the only one that a rename may delete.
 // That need not be the listed one, because a listing can be older or newer than the cache.
-func (t tree) copyItem(item *kvd.Item, to string, opts ...core.WriteOption) error {
+func (t tree) copyItem(item *kvd.Item, to string) error {
 	if len(to) > kvd.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
 	defer cancel()
 	for {
-		source := []core.WriteOption{core.ModTime(item.ModTime), core.IfSourceVersion(item.Version)}
-		_, err := t.client.Copy(ctx, item.Key, []byte(to), append(source, opts...)...)
+		_, err := t.client.Copy(ctx, item.Key, []byte(to), core.ModTime(item.ModTime), core.IfSourceVersion(item.Version))
 		conflict, ok := errors.AsType[*kvd.ConflictError](err)
 		if !ok || !conflict.Source {
 			return err

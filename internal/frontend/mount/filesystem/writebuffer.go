@@ -1,7 +1,6 @@
 package filesystem
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -162,12 +161,11 @@ func (b *writeBuffer) begin(appending bool) error {
 		}
 		opts = append(opts, core.IfUnchanged(current.Version))
 	}
-	ctx := context.Background()
 	if b.rewindable {
 		opts = append(opts, core.Rewindable())
 	}
 	var err error
-	b.writer, err = b.tree.create(ctx, b.key, appending, opts...)
+	b.writer, err = b.tree.create(b.key, appending, opts...)
 	return b.translateError(err)
 }
 

@@ -16,12 +16,12 @@ type writer struct {
 }
 
 // create returns a writer for key, which starts with the current value if appending is set.
-func (t tree) create(ctx context.Context, key string, appending bool, opts ...core.WriteOption) (*writer, error) {
+func (t tree) create(key string, appending bool, opts ...core.WriteOption) (*writer, error) {
 	open := t.client.Create
 	if appending {
 		open = t.client.OpenAppend
 	}
-	ctx, cancel := context.WithCancelCause(ctx)
+	ctx, cancel := context.WithCancelCause(context.Background())
 	w := &writer{tree: t, cancel: cancel}
 	defer w.startTimeout().Stop()
 	var err error

@@ -264,7 +264,7 @@ func TestRead(t *testing.T) {
 	k := attach(t, newMemory(t))
 	serve := func(read func() fuse.ReadResult) {
 		fs := readFS{readOnlyFS: readOnlyFS{RawFileSystem: fuse.NewDefaultRawFileSystem()}, read: read}
-		k.conn.Serve(k.conn.NewDispatcher(fs, Options{Logger: slog.New(slog.DiscardHandler)}))
+		k.conn.Serve(k.conn.NewDispatcher(fs, Options{}))
 	}
 	serve(func() fuse.ReadResult { panic("a bug") })
 	failed := k.send(opRead)
@@ -285,7 +285,7 @@ func TestRead(t *testing.T) {
 func TestDispatcher(t *testing.T) {
 	k := attach(t, newMemory(t))
 	fs := readOnlyFS{RawFileSystem: fuse.NewDefaultRawFileSystem(), aborted: make(chan uint64, 1)}
-	k.conn.Serve(k.conn.NewDispatcher(fs, Options{Logger: slog.New(slog.DiscardHandler)}))
+	k.conn.Serve(k.conn.NewDispatcher(fs, Options{}))
 	write := k.send(opWrite)
 	require.Equal(t, reply{unique: write, errno: syscall.EROFS}, k.receive())
 	accepted := k.send(opOpen)

@@ -32,8 +32,6 @@ type Options struct {
 	CacheSymlinks bool
 	// ForwardLocks makes the kernel pass file locks to the FileSystem instead of keeping them.
 	ForwardLocks bool
-	// Logger receives go-fuse's warnings.
-	Logger *slog.Logger
 }
 
 // A Dispatcher decodes requests, passes them to a [FileSystem], and encodes the replies.
@@ -47,7 +45,7 @@ type Dispatcher struct {
 // already arrived, possibly in an earlier serving process, NewDispatcher replays it so that go-fuse
 // learns the negotiated protocol version.
 func (c *Conn) NewDispatcher(fs FileSystem, opts Options) *Dispatcher {
-	d := &Dispatcher{fs: fs, protocol: fuse.NewProtocolServer(fs, protocolOptions(opts)), log: opts.Logger}
+	d := &Dispatcher{fs: fs, protocol: fuse.NewProtocolServer(fs, protocolOptions(opts, c.log)), log: c.log}
 	init := c.initRequest()
 	if length := View[fuse.InHeader](init).Length; length > 0 {
 		d.handle(init[:length], make([]byte, 4096))
@@ -58,7 +56,7 @@ func (c *Conn) NewDispatcher(fs FileSystem, opts Options) *Dispatcher {
 // protocolOptions returns the capabilities to negotiate with the kernel. The negotiation happens
 // once for each mount and binds all later serving processes, so a change here must raise
 // compat.MountState.
-func protocolOptions(opts Options) *fuse.MountOptions {
+func protocolOptions(opts Options, log *slog.Logger) *fuse.MountOptions {
 	return &fuse.MountOptions{
 		Name:          Subtype,
 		MaxWrite:      MaxRequest,
@@ -73,7 +71,7 @@ func protocolOptions(opts Options) *fuse.MountOptions {
 		// be committed by itself and publish an empty file. DIRECT_IO_ALLOW_MMAP lets programs map
 		// files that are open for appending, which use direct I/O.
 		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_DIRECT_IO_ALLOW_MMAP,
-		Logger:            slog.NewLogLogger(opts.Logger.Handler(), slog.LevelWarn),
+		Logger:            slog.NewLogLogger(log.Handler(), slog.LevelWarn),
 	}
 }
 
