@@ -394,7 +394,7 @@ python-rdma: guest ## read from Python over Soft-RoCE (needs Debian's python3)
 
 test-rails: guest ## test pairing, striping and failover on four isolated Soft-RoCE rails
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON) --device none' -run '^TestRailsBy' $(TEST_FLAGS) ./test/e2e
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST) $(GUEST_PYTHON) --devices=false' -run '^TestRailsBy' $(TEST_FLAGS) ./test/e2e
 
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./test/e2e

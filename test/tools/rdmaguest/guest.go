@@ -179,10 +179,10 @@ func (j *job) network() error {
 	cmds := [][]string{
 		{"ip", "link", "set", "lo", "up"},
 		{"ip", "link", "add", "roce0", "type", "veth", "peer", "name", "roce1"},
-		{"ip", "link", "set", "roce0", "mtu", fmt.Sprint(j.MTU), "up"},
-		{"ip", "link", "set", "roce1", "mtu", fmt.Sprint(j.MTU), "up"},
+		{"ip", "link", "set", "roce0", "up"},
+		{"ip", "link", "set", "roce1", "up"},
 		{"ip", "link", "add", "iwarp0", "type", "dummy"},
-		{"ip", "link", "set", "iwarp0", "mtu", fmt.Sprint(j.MTU), "up"},
+		{"ip", "link", "set", "iwarp0", "up"},
 	}
 	for _, a := range addresses(rxeNet) {
 		cmds = append(cmds, []string{"ip", "addr", "add", a + "/24", "dev", "roce0"})
@@ -190,10 +190,8 @@ func (j *job) network() error {
 	for _, a := range addresses(siwNet) {
 		cmds = append(cmds, []string{"ip", "addr", "add", a + "/24", "dev", "iwarp0"})
 	}
-	if j.RXE {
+	if j.Devices {
 		cmds = append(cmds, []string{"rdma", "link", "add", "rxe0", "type", "rxe", "netdev", "roce0"})
-	}
-	if j.SIW {
 		cmds = append(cmds, []string{"rdma", "link", "add", "siw0", "type", "siw", "netdev", "iwarp0"})
 	}
 	for _, c := range cmds {
@@ -224,11 +222,9 @@ func (j *job) guestEnv() []string {
 		"PATH=" + guestPath, "HOME=/tmp", "TMPDIR=/tmp", "USER=root", "LANG=C", "TERM=dumb",
 		"KVD_GUEST=1",
 	}
-	if j.RXE {
+	if j.Devices {
 		env = append(env, "KVD_GUEST_RXE=rxe0",
 			"KVD_GUEST_RXE_NETDEV=roce0", "KVD_GUEST_RXE_ADDRS="+strings.Join(addresses(rxeNet), ","))
-	}
-	if j.SIW {
 		env = append(env, "KVD_GUEST_SIW=siw0",
 			"KVD_GUEST_SIW_NETDEV=iwarp0", "KVD_GUEST_SIW_ADDRS="+strings.Join(addresses(siwNet), ","))
 	}

@@ -27,22 +27,14 @@ type kernel struct {
 	Modules []string // module paths in load order
 }
 
-// cacheDir returns the kernel cache directory.
-func cacheDir() (string, error) {
-	if dir := os.Getenv("KVD_RDMAGUEST_CACHE"); dir != "" {
-		return filepath.Abs(dir)
-	}
-	dir, err := os.UserCacheDir()
-	return filepath.Join(dir, "kvd-rdmaguest"), err
-}
-
 // ensureKernel returns the cached kernel, building it from Debian packages if necessary. A file
 // lock serializes concurrent builds.
-func ensureKernel(ctx context.Context, logf func(format string, args ...any)) (*kernel, error) {
-	base, err := cacheDir()
+func ensureKernel(ctx context.Context) (*kernel, error) {
+	cache, err := os.UserCacheDir()
 	if err != nil {
 		return nil, err
 	}
+	base := filepath.Join(cache, "kvd-rdmaguest")
 	if err := os.MkdirAll(base, 0o755); err != nil {
 		return nil, err
 	}
@@ -68,7 +60,8 @@ func ensureKernel(ctx context.Context, logf func(format string, args ...any)) (*
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
-	logf("building guest modules for Debian kernel %s (%s); this takes about a minute and is cached",
+	fmt.Fprintf(os.Stderr,
+		"rdmaguest: building guest modules for Debian kernel %s (%s); this takes about a minute and is cached\n",
 		packages.release, packages.deps["linux-image-"+packages.release])
 	work, err := os.MkdirTemp(base, "building-")
 	if err != nil {

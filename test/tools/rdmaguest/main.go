@@ -28,7 +28,7 @@ func main() {
 		SilenceUsage:  true,
 		SilenceErrors: true,
 	}
-	root.AddCommand(runCommand(&code), buildCommand(), checkCommand())
+	root.AddCommand(runCommand(&code), buildCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "rdmaguest:", strings.TrimPrefix(err.Error(), "rdmaguest: "))
 		os.Exit(125) // env(1) and timeout(1) also use 125 for their own failures.
@@ -37,11 +37,8 @@ func main() {
 }
 
 func runCommand(code *int) *cobra.Command {
-	var (
-		c           guestConfig
-		device      string
-		copies, env []string
-	)
+	var c guestConfig
+	var copies []string
 	cmd := &cobra.Command{
 		Use:   "run [flags] PROGRAM [ARGS...]",
 		Short: "Boot a guest, run a program in it and exit with its exit code",
@@ -63,29 +60,9 @@ The program runs as root with unlimited locked memory and these devices:
 
 Its environment contains KVD_GUEST=1, KVD_GUEST_RXE, KVD_GUEST_RXE_NETDEV,
 KVD_GUEST_RXE_ADDRS (comma-separated), their SIW equivalents, and the host's KVD_*
-variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to rdmaguest.`,
+variables.`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if more := os.Getenv("KVD_RDMAGUEST_FLAGS"); more != "" {
-				if err := cmd.Flags().Parse(strings.Fields(more)); err != nil {
-					return fmt.Errorf("KVD_RDMAGUEST_FLAGS=%q: %w", more, err)
-				}
-			}
-			if c.Counted {
-				c.CPUs = 1
-				env = append(env, "KVD_GUEST_COUNTED=1")
-			}
-			switch device {
-			case "both":
-				c.RXE, c.SIW = true, true
-			case "rxe":
-				c.RXE = true
-			case "siw":
-				c.SIW = true
-			case "none":
-			default:
-				return fmt.Errorf("invalid --device %q: must be rxe, siw, both or none", device)
-			}
 			for _, s := range copies {
 				from, to, ok := strings.Cut(s, ":")
 				if !ok {
@@ -96,7 +73,10 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 			if err := c.setProgram(args); err != nil {
 				return err
 			}
-			c.Env = append(forwardedEnv(os.Environ()), env...)
+			c.Env = forwardedEnv(os.Environ())
+			if c.Counted {
+				c.Env = append(c.Env, "KVD_GUEST_COUNTED=1")
+			}
 			var err error
 			if c.Kernel, err = hostReady(cmd.Context()); err != nil {
 				return err
@@ -107,17 +87,13 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 	}
 	f := cmd.Flags()
 	f.SetInterspersed(false) // Flags after PROGRAM are passed to the program.
-	f.StringVar(&device, "device", "both", "RDMA devices to create: rxe, siw, both or none")
+	f.BoolVar(&c.Devices, "devices", true, "create rxe0 and siw0")
 	f.IntVar(&c.MemoryMiB, "mem", 2048, "memory in MiB")
-	f.IntVar(&c.CPUs, "cpus", 2, "number of CPUs")
 	f.BoolVar(&c.Counted, "counted", false,
 		"use one emulated CPU whose clock advances 2 ns per instruction, so timings are independent of host load")
-	f.IntVar(&c.MTU, "mtu", 1500, "network MTU in bytes (1500 gives an RDMA path MTU of 1024, 4200 gives 4096)")
 	f.DurationVar(&c.Timeout, "timeout", 5*time.Minute, "kill the program after this time")
-	f.StringVar(&c.Append, "append", "", "extra kernel command-line arguments")
 	f.StringArrayVar(&copies, "copy", nil,
 		"copy a host file or directory into the guest, as SRC[:DST] (default DST "+jobDir+"/NAME)")
-	f.StringArrayVar(&env, "env", nil, "set an environment variable, as NAME=VALUE")
 	return cmd
 }
 
@@ -136,31 +112,12 @@ func buildCommand() *cobra.Command {
 	}
 }
 
-func checkCommand() *cobra.Command {
-	return &cobra.Command{
-		Use:   "check",
-		Short: "Check that the required host packages are installed",
-		Args:  cobra.NoArgs,
-		RunE:  func(*cobra.Command, []string) error { return checkPackages() },
-	}
-}
-
-func checkPackages() error {
-	if missing := missingPackages(); len(missing) > 0 {
-		list := strings.Join(missing, " ")
-		return fmt.Errorf("missing packages %s; run apt-get install --no-install-recommends %s",
-			strings.Join(missing, ", "), list)
-	}
-	return nil
-}
-
 func hostReady(ctx context.Context) (*kernel, error) {
-	if err := checkPackages(); err != nil {
-		return nil, err
+	if missing := missingPackages(); len(missing) > 0 {
+		return nil, fmt.Errorf("missing packages %s; run apt-get install --no-install-recommends %s",
+			strings.Join(missing, ", "), strings.Join(missing, " "))
 	}
-	return ensureKernel(ctx, func(format string, args ...any) {
-		fmt.Fprintf(os.Stderr, "rdmaguest: "+format+"\n", args...)
-	})
+	return ensureKernel(ctx)
 }
 
 // setProgram sets the command to run. It arranges to copy the executable and ./testdata into the
@@ -186,9 +143,7 @@ func (c *guestConfig) setProgram(args []string) error {
 func forwardedEnv(env []string) []string {
 	var pass []string
 	for _, kv := range env {
-		name, _, _ := strings.Cut(kv, "=")
-		if strings.HasPrefix(name, "KVD_") && !strings.HasPrefix(name, "KVD_RDMAGUEST_") &&
-			!strings.HasPrefix(name, "KVD_GUEST") {
+		if strings.HasPrefix(kv, "KVD_") && !strings.HasPrefix(kv, "KVD_GUEST") {
 			pass = append(pass, kv)
 		}
 	}

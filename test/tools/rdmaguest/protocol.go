@@ -16,9 +16,7 @@ type job struct {
 	Env     []string
 	Dir     string
 	Modules []string // module paths in load order
-	RXE     bool
-	SIW     bool
-	MTU     int
+	Devices bool     // create rxe0 and siw0
 	Timeout time.Duration
 }
 

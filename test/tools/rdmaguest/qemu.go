@@ -24,10 +24,8 @@ import (
 type guestConfig struct {
 	job
 	MemoryMiB int
-	CPUs      int
 	Copies    []copySpec
 	Kernel    *kernel
-	Append    string // extra kernel command-line arguments
 	// Counted runs the guest on one emulated CPU and derives its clock from the number of
 	// instructions executed, so that timings do not depend on the host's load.
 	Counted bool
@@ -227,8 +225,10 @@ func (c *guestConfig) writeRootFile(name string) error {
 func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 	accel := accel()
 	cpu := "max"
+	cpus := "2"
 	counted := []string(nil)
 	if c.Counted {
+		cpus = "1"
 		// With sleep=off, an idle guest's clock jumps to the next timer.
 		accel = "tcg,thread=single"
 		counted = []string{"-icount", "shift=1,sleep=off,align=off"}
@@ -240,10 +240,10 @@ func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 	}
 	return append([]string{
 		"-machine", "q35", "-accel", accel, "-cpu", cpu,
-		"-smp", strconv.Itoa(c.CPUs), "-m", strconv.Itoa(c.MemoryMiB),
+		"-smp", cpus, "-m", strconv.Itoa(c.MemoryMiB),
 		"-nodefaults", "-display", "none", "-no-reboot",
 		"-kernel", c.Kernel.Image, "-initrd", initrd,
-		"-append", "console=ttyS0 quiet panic=-1 mitigations=off " + clockArgs() + c.Append,
+		"-append", "console=ttyS0 quiet panic=-1 mitigations=off " + clockArgs(),
 		"-serial", "file:" + console,
 		"-device", "virtio-serial-pci",
 		"-chardev", "socket,id=port,path=" + socket,

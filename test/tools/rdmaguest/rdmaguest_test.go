@@ -227,7 +227,7 @@ func TestReceiveErrors(t *testing.T) {
 }
 
 func TestForwardedEnv(t *testing.T) {
-	got := forwardedEnv([]string{"KVD_SEED=7", "HOME=/x", "KVD_RDMAGUEST_FLAGS=--mem 1", "KVD_GUEST=1", "AKVD_X=1"})
+	got := forwardedEnv([]string{"KVD_SEED=7", "HOME=/x", "KVD_GUEST=1", "AKVD_X=1"})
 	require.Equal(t, []string{"KVD_SEED=7"}, got)
 }
 
