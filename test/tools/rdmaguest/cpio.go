@@ -27,9 +27,6 @@ const (
 
 func newArchive(w io.Writer) *archive { return &archive{w: w, names: map[string]bool{}} }
 
-// has reports whether the archive contains an entry with the given path.
-func (a *archive) has(name string) bool { return a.names[strings.Trim(path.Clean(name), "/")] }
-
 func (a *archive) dir(name string) { a.entry(name, modeDir|0o755, 0, nil, 0, 0) }
 
 func (a *archive) symlink(name, target string) {

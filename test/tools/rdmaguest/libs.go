@@ -4,103 +4,48 @@ package main
 
 import (
 	"debug/elf"
-	"errors"
 	"fmt"
-	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 )
 
-// libDirs lists the host's default shared library directories.
-var libDirs = []string{
-	"/usr/lib/x86_64-linux-gnu", "/lib/x86_64-linux-gnu", "/usr/lib64", "/lib64", "/usr/lib", "/lib", "/usr/local/lib",
-}
-
 // guestLibDir is a directory that the guest's dynamic loader searches without ld.so.cache.
 const guestLibDir = "/usr/lib/x86_64-linux-gnu"
 
-// isELF reports whether file starts with the ELF magic number.
-func isELF(file string) (bool, error) {
-	f, err := os.Open(file)
-	if err != nil {
-		return false, err
-	}
-	defer func() { _ = f.Close() }()
-	var magic [4]byte
-	_, err = io.ReadFull(f, magic[:])
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return false, nil
-	}
-	return err == nil && string(magic[:]) == elf.ELFMAG, err
-}
-
-// elfDeps returns the shared libraries and the dynamic loader, if any, that the given file
-// requires.
-func elfDeps(file string) (libs []string, loader string, err error) {
+// isDynamic reports whether file is an ELF file that may need shared libraries.
+func isDynamic(file string) bool {
 	f, err := elf.Open(file)
 	if err != nil {
-		return nil, "", fmt.Errorf("%s: %w", file, err)
+		return false
 	}
 	defer func() { _ = f.Close() }()
-	for _, p := range f.Progs {
-		if p.Type == elf.PT_INTERP {
-			b, err := io.ReadAll(p.Open())
-			if err != nil {
-				return nil, "", fmt.Errorf("%s: %w", file, err)
-			}
-			loader = strings.TrimRight(string(b), "\x00")
-		}
-	}
-	if f.Section(".dynamic") == nil {
-		return nil, loader, nil
-	}
-	libs, err = f.ImportedLibraries()
-	if err != nil {
-		return nil, "", fmt.Errorf("%s: %w", file, err)
-	}
-	return libs, loader, nil
+	return f.Section(".dynamic") != nil
 }
 
 // addWithLibs adds a host file to the archive under the given name, along with any shared libraries
 // it requires.
 func addWithLibs(a *archive, file, name string) error {
-	if err := addFile(a, file, name); err != nil {
+	if err := addFile(a, file, name); err != nil || !isDynamic(file) {
 		return err
 	}
-	ok, err := isELF(file)
-	if err != nil || !ok {
-		return err
-	}
-	libs, loader, err := elfDeps(file)
+	libs, err := exec.Command("ldd", file).Output()
 	if err != nil {
-		return err
+		return fmt.Errorf("ldd %s: %w", file, err)
 	}
-	if loader != "" && !a.has(loader) && !a.has("/usr"+loader) {
-		if err := addFile(a, loader, "/usr"+strings.TrimPrefix(loader, "/usr")); err != nil {
-			return err
+	for line := range strings.Lines(string(libs)) {
+		lib, _, _ := strings.Cut(strings.TrimSpace(line), " (0x") // without its address
+		if soname, path, ok := strings.Cut(lib, " => "); ok {
+			err = addFile(a, path, filepath.Join(guestLibDir, soname))
+		} else if filepath.IsAbs(lib) { // the dynamic loader
+			err = addFile(a, lib, "/usr"+strings.TrimPrefix(lib, "/usr"))
 		}
-	}
-	for _, lib := range libs {
-		if err := addLib(a, lib); err != nil {
-			return fmt.Errorf("%s: %w", file, err)
+		if err != nil {
+			return fmt.Errorf("add a library of %s: %s: %w", file, lib, err)
 		}
 	}
 	return nil
-}
-
-func addLib(a *archive, lib string) error {
-	name := filepath.Join(guestLibDir, lib)
-	if a.has(name) {
-		return nil
-	}
-	for _, dir := range libDirs {
-		file := filepath.Join(dir, lib)
-		if _, err := os.Stat(file); err == nil {
-			return addWithLibs(a, file, name)
-		}
-	}
-	return fmt.Errorf("library %s not found in %s", lib, strings.Join(libDirs, ", "))
 }
 
 // addFile adds a host file to the archive under the given name, following symbolic links.

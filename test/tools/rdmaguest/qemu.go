@@ -111,7 +111,8 @@ func (c *guestConfig) addTools(a *archive) error {
 		}
 	}
 	for _, lib := range openedLibs {
-		if err := addLib(a, lib); err != nil {
+		file := filepath.Join(guestLibDir, lib)
+		if err := addWithLibs(a, file, file); err != nil {
 			return err
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -56,8 +57,8 @@ func TestArchive(t *testing.T) {
 		a.text("pad/"+strings.Repeat("n", n+1), 0o644, strings.Repeat("c", n))
 	}
 	require.NoError(t, a.close())
-	require.True(t, a.has("/usr/bin/prog"))
-	require.False(t, a.has("/usr/bin/other"))
+	require.True(t, a.names["usr/bin/prog"])
+	require.False(t, a.names["usr/bin/other"])
 	got := parseArchive(t, b.Bytes())
 	require.Equal(t, "100755 code", got["usr/bin/prog"])
 	require.Equal(t, "120777 usr/bin", got["bin"])
@@ -234,29 +235,19 @@ func TestForwardedEnv(t *testing.T) {
 func TestAddWithLibs(t *testing.T) {
 	sh, err := exec.LookPath("sh")
 	require.NoError(t, err)
-	elf, err := isELF(sh)
-	require.NoError(t, err)
-	if !elf {
-		require.Fail(t, "sh is not an ELF file on this host")
-	}
-	libs, loader, err := elfDeps(sh)
-	require.NoError(t, err)
-	var b bytes.Buffer
-	a := newArchive(&b)
+	a := newArchive(io.Discard)
 	require.NoError(t, addWithLibs(a, sh, "/usr/bin/sh"))
-	require.NoError(t, a.close())
-	require.True(t, a.has("/usr/bin/sh"))
-	for _, l := range libs {
-		require.True(t, a.has(filepath.Join(guestLibDir, l)), l)
+	require.True(t, a.names["usr/bin/sh"])
+	require.True(t, a.names["usr/lib/x86_64-linux-gnu/libc.so.6"])
+	if runtime.GOARCH == "amd64" {
+		require.True(t, a.names["usr/lib64/ld-linux-x86-64.so.2"])
 	}
-	require.True(t, loader == "" || a.has("/usr"+strings.TrimPrefix(loader, "/usr")), loader)
-	require.ErrorContains(t, addLib(a, "libnothing.so.9"), "libnothing.so.9")
 
 	text := filepath.Join(t.TempDir(), "text")
 	require.NoError(t, os.WriteFile(text, []byte("x"), 0o644))
-	elf, err = isELF(text)
-	require.NoError(t, err)
-	require.False(t, elf)
+	require.NoError(t, addWithLibs(a, text, "/text"))
+	require.True(t, a.names["text"])
+	require.NoError(t, a.close())
 }
 
 func TestFind(t *testing.T) {
