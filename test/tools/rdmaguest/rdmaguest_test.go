@@ -4,7 +4,6 @@ package main
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -166,36 +165,19 @@ func TestParseDepends(t *testing.T) {
 	require.Empty(t, parseDepends(nil))
 }
 
-func TestKernelPayload(t *testing.T) {
-	image := func(change func(b []byte)) []byte {
-		b := make([]byte, 4096)
-		b[setupSectors] = 1
-		copy(b[bootMagic:], "HdrS")
-		binary.LittleEndian.PutUint16(b[bootProtocol:], 0x20f)
-		binary.LittleEndian.PutUint32(b[payloadOffset:], 0x10)
-		binary.LittleEndian.PutUint32(b[payloadLength:], 100)
-		copy(b[1024+0x10:], "\xfd7zXZ\x00rest")
-		if change != nil {
-			change(b)
-		}
-		return b
-	}
-	got, err := kernelPayload(image(nil))
+func TestUnpackKernel(t *testing.T) {
+	dir := t.TempDir()
+	image := filepath.Join(dir, "vmlinuz")
+	kernel := filepath.Join(dir, "vmlinux")
+	require.NoError(t, os.WriteFile(image, []byte("setup code"), 0o644))
+	require.ErrorIs(t, unpackKernel(t.Context(), image, kernel), errNotXZ)
+
+	const build = `{ printf 'setup code'; printf kernel | xz; printf decompressor; } >"$0"`
+	require.NoError(t, exec.Command("sh", "-c", build, image).Run())
+	require.NoError(t, unpackKernel(t.Context(), image, kernel))
+	got, err := os.ReadFile(kernel)
 	require.NoError(t, err)
-	require.Len(t, got, 100)
-	require.True(t, bytes.HasPrefix(got, []byte("\xfd7zXZ\x00rest")))
-	for want, change := range map[string]func([]byte){
-		"HdrS":           func(b []byte) { b[bootMagic] = 0 },
-		"0x207":          func(b []byte) { b[bootProtocol] = 7; b[bootProtocol+1] = 2 },
-		"image size":     func(b []byte) { binary.LittleEndian.PutUint32(b[payloadLength:], 1<<31) },
-		errNotXZ.Error(): func(b []byte) { b[1024+0x10] = 'x' },
-		"xz":             func(b []byte) { binary.LittleEndian.PutUint32(b[payloadLength:], 2) },
-	} {
-		_, err := kernelPayload(image(change))
-		require.ErrorContains(t, err, want)
-	}
-	_, err = kernelPayload(nil)
-	require.Error(t, err)
+	require.Equal(t, "kernel", string(got))
 }
 
 func TestFrames(t *testing.T) {
