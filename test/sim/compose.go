@@ -73,7 +73,7 @@ func (s *sim) try(a *actor, op *history.Op) *history.Op {
 // sweepAll sweeps on every node and lets half of the grace period pass.
 func (s *sim) sweepAll() {
 	for _, n := range s.live() {
-		s.sweepOn(n)
+		s.startTask(n, sweepChunksTask)
 		s.settle()
 	}
 	for start := s.clock.Now(); s.clock.Now().Sub(start) < largeGrace/2; {

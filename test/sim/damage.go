@@ -195,7 +195,7 @@ func fileType(name string) string {
 
 func must[T any](v T, err error) T {
 	if err != nil {
-		panic(fmt.Sprintf("sim: %v", err)) // bug: the in-memory file system does not fail
+		panic(fmt.Sprintf("sim: %v", err)) // bug: memory does not fail, and the simulator's own input is valid
 	}
 	return v
 }
@@ -281,10 +281,7 @@ func (s *sim) tickUntil(ticks int, until func() bool) bool {
 		if len(s.res.Violations) > 0 {
 			break
 		}
-		s.advance(tickInterval + time.Duration(s.rnd.IntN(1000)))
-		s.settle()
-		s.ticks()
-		s.drain()
+		s.runFor(tickInterval + time.Duration(s.rnd.IntN(1000)))
 	}
 	return false
 }

@@ -67,7 +67,9 @@ func (s *sim) step() bool {
 		s.settle()
 		s.ticks()
 	case r < 950 && s.run.Large:
-		s.sweep()
+		if n, ok := pick(s, s.live()); ok {
+			s.startTask(n, sweepChunksTask)
+		}
 	case r >= 980 && r < 986 && s.opt.moves:
 		s.placement()
 	case r < 986:
@@ -231,10 +233,7 @@ func (s *sim) victim() *node {
 	}
 	shard := raft.GroupID(1 + s.rnd.IntN(s.opt.shards))
 	for _, o := range s.nodes {
-		if o.boot == nil {
-			continue
-		}
-		if g := o.boot.core.Host().Group(shard); g != nil && g.Status().Leading {
+		if o.status(shard).Leading {
 			return o
 		}
 	}
@@ -328,10 +327,7 @@ func (s *sim) healNetwork() {
 // passed as "except".
 func (s *sim) leader(shard raft.GroupID, except *node) *node {
 	for _, n := range s.live() {
-		if n == except {
-			continue
-		}
-		if g := n.boot.core.Host().Group(shard); g != nil && g.Status().Leading {
+		if n != except && n.status(shard).Leading {
 			return n
 		}
 	}
@@ -342,7 +338,7 @@ func (s *sim) leader(shard raft.GroupID, except *node) *node {
 func (s *sim) ledBy(n *node) raft.GroupID {
 	for i := range s.opt.shards {
 		shard := raft.GroupID(1 + (i+s.steps)%s.opt.shards)
-		if g := n.boot.core.Host().Group(shard); g != nil && g.Status().Leading {
+		if n.status(shard).Leading {
 			return shard
 		}
 	}
@@ -388,10 +384,7 @@ func (s *sim) grow(n *node) {
 	g := n.boot.core.Host().Group(shard)
 	for range bulkBatch {
 		put := &kvdv1.PutOp{NamespaceId: 1, Key: s.bulkKey(uint32(shard)), Value: []byte("bulk")}
-		data, err := proto.Marshal(&kvdv1.Command{LeaderUnixMs: n.clock.Now().UnixMilli(), Op: &kvdv1.Command_Put{Put: put}})
-		if err != nil {
-			panic(fmt.Sprintf("sim: encode a command: %v", err)) // bug: the command is always valid
-		}
+		data := must(proto.Marshal(&kvdv1.Command{LeaderUnixMs: n.clock.Now().UnixMilli(), Op: &kvdv1.Command_Put{Put: put}}))
 		go func() {
 			ctx, cancel := context.WithTimeout(b.ctx, 50*time.Millisecond)
 			defer cancel()

@@ -95,20 +95,14 @@ func (s *sim) isolatedWrite(n *node) {
 func (s *sim) hiddenGrowth(n *node) {
 	s.fresh++
 	key := fmt.Sprintf("fresh-%d", s.fresh)
-	read := func() {
-		for a := range s.idleInTurn() {
-			s.call(a, &history.Op{Kind: history.Get, Key: key})
-			s.finish(a)
-		}
-	}
-	read() // makes clients cache the location of the old hash index
+	s.readWithEachClient(key) // makes clients cache the location of the old hash index
 	s.clientsBlocked, s.scripted = true, true
 	defer func() { s.clientsBlocked, s.scripted = false, false }()
 	s.grow(n)
 	s.settle()
 	s.drain()
 	if s.write(n, key, 64) {
-		read()
+		s.readWithEachClient(key)
 	}
 }
 

@@ -1,6 +1,10 @@
 package sim
 
-import "time"
+import (
+	"time"
+
+	"github.com/kvd-io/kvd/server"
+)
 
 const (
 	// largeChunkSize is the chunk size in bytes when Options.Large is set. Values then have up to
@@ -11,21 +15,4 @@ const (
 	largeGrace = 41 * time.Millisecond
 )
 
-// sweep starts garbage-collecting chunks on a random node, unless it is already doing so.
-func (s *sim) sweep() {
-	if n, ok := pick(s, s.live()); ok {
-		s.sweepOn(n)
-	}
-}
-
-func (s *sim) sweepOn(n *node) {
-	if n.boot.sweeping.Swap(true) {
-		return
-	}
-	s.trace("node %d: sweep chunks", n.id)
-	b := n.boot
-	go func() {
-		defer b.sweeping.Store(false)
-		_ = b.core.Sweep(b.ctx) // errors are expected while faults are injected
-	}()
-}
+var sweepChunksTask = task{"sweep chunks", (*server.Core).Sweep}

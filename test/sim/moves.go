@@ -7,7 +7,6 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -182,10 +181,7 @@ func (s *sim) staleQuorum(n *node) {
 	s.recordFault("stale quorum", "shard %d of node %d, away from node %d", shard, n.id, lost.id)
 	s.healNetwork()
 	key := keys[s.rnd.IntN(len(keys))]
-	for a := range s.idleInTurn() {
-		s.call(a, &history.Op{Kind: history.Get, Key: key})
-		s.finish(a)
-	}
+	s.readWithEachClient(key)
 	s.cutInbound(lost)
 	s.setDesired(uint32(shard), desired)
 	for range 300 {
@@ -194,10 +190,7 @@ func (s *sim) staleQuorum(n *node) {
 		}
 		n.move(uint32(shard))
 		s.settle()
-		s.advance(time.Duration(1 + s.rnd.IntN(400_000)))
-		s.settle()
-		s.ticks()
-		s.drain()
+		s.runFor(time.Duration(1 + s.rnd.IntN(400_000)))
 	}
 	if n.boot == nil || to.boot == nil || s.leader(shard, nil) != n || !s.placed(uint32(shard)) {
 		return
@@ -213,10 +206,7 @@ func (s *sim) staleQuorum(n *node) {
 	s.write(to, key, 64)
 	s.count("stale quorum formed")
 	s.laggard = &laggard{n: n, shard: shard}
-	for a := range s.idleInTurn() {
-		s.call(a, &history.Op{Kind: history.Get, Key: key})
-		s.finish(a)
-	}
+	s.readWithEachClient(key)
 }
 
 // recreateReplica checks that an empty replica cannot help to elect an outdated leader. While one
@@ -257,10 +247,7 @@ func (s *sim) recreateReplica(n *node) {
 		}
 	}
 	s.rejoin(away, nil)
-	for a := range s.idleInTurn() {
-		s.call(a, &history.Op{Kind: history.Get, Key: key})
-		s.finish(a)
-	}
+	s.readWithEachClient(key)
 }
 
 // makeUnavailable partitions, pauses or crashes n.
@@ -355,10 +342,7 @@ func (s *sim) driveMove(shard raft.GroupID, away *node, voters []uint64) *node {
 				return o
 			}
 		}
-		s.advance(time.Duration(1 + s.rnd.IntN(400_000)))
-		s.settle()
-		s.ticks()
-		s.drain()
+		s.runFor(time.Duration(1 + s.rnd.IntN(400_000)))
 	}
 	return nil
 }
@@ -384,10 +368,7 @@ func (s *sim) rejoinWithEmpty(shard raft.GroupID, away, recreated *node, key str
 		if away.boot == nil || away.serves(shard) || len(s.res.Violations) > 0 {
 			break
 		}
-		s.advance(time.Duration(1 + s.rnd.IntN(1_000_000)))
-		s.settle()
-		s.ticks()
-		s.drain()
+		s.runFor(time.Duration(1 + s.rnd.IntN(1_000_000)))
 	}
 	if away.boot != nil && away.serves(shard) {
 		s.write(away, key, 64)

@@ -62,7 +62,6 @@ type boot struct {
 	reading     bool                            // a read RPC is in flight; see isRead
 	doneReading atomic.Bool
 	moving      []atomic.Bool // per shard, whether a reconciler step is running
-	sweeping    atomic.Bool   // whether garbage collection of chunks is running
 	tasks       sync.Map      // the names of the tasks that are running; see sim.startTask
 	placing     atomic.Bool   // a replica is being created or removed; see node.move
 }
@@ -70,6 +69,18 @@ type boot struct {
 func (n *node) host() string { return fmt.Sprintf("n%d", n.id) }
 
 func (n *node) isCache() bool { return n.role == kvdv1.Role_ROLE_CACHE }
+
+// status returns that of the node's replica of shard, or the zero value if it is down or has none.
+func (n *node) status(shard raft.GroupID) raft.Status {
+	if n.boot == nil {
+		return raft.Status{}
+	}
+	g := n.boot.core.Host().Group(shard)
+	if g == nil {
+		return raft.Status{}
+	}
+	return g.Status()
+}
 
 func (s *sim) node(id int) *node { return s.nodes[id-1] }
 

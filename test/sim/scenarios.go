@@ -138,6 +138,22 @@ func (s *sim) evictOne(a *actor) bool {
 	return true
 }
 
+// readWithEachClient has one idle client after another get the key.
+func (s *sim) readWithEachClient(key string) {
+	for a := range s.idleInTurn() {
+		s.call(a, &history.Op{Kind: history.Get, Key: key})
+		s.finish(a)
+	}
+}
+
+// runFor lets d pass, delivers the Raft ticks that are due, and runs the cluster until it is idle.
+func (s *sim) runFor(d time.Duration) {
+	s.advance(d)
+	s.settle()
+	s.ticks()
+	s.drain()
+}
+
 // finish runs the cluster briefly and reports whether the client's operation completed.
 func (s *sim) finish(a *actor) bool {
 	for range 60 {
@@ -164,48 +180,24 @@ func (s *sim) catchUp(b *laggard) {
 		if !s.write(l, b.fresh, 64) {
 			break
 		}
-		written = l.applied(shard)
+		written = l.status(shard).Applied
 	}
 	s.truncatePeerLogs(b.n)
 	s.healNetwork()
 	s.tickUntil(4*electionTicks, func() bool {
 		l := s.leader(shard, b.n)
-		return l == nil || b.n.applied(shard) >= l.applied(shard)
+		return l == nil || b.n.status(shard).Applied >= l.status(shard).Applied
 	})
 	s.count("caught up")
 
 	// A stale read may go to any replica, so it must find the key only if all of them have it.
-	behind := func(n *node) bool { return n.boot.core.Host().Group(shard) != nil && n.applied(shard) < written }
+	behind := func(n *node) bool { return n.boot.core.Host().Group(shard) != nil && n.status(shard).Applied < written }
 	mustFind := written != 0 && !s.usesTTL(b.fresh) && !slices.ContainsFunc(s.live(), behind)
 	for _, read := range s.readFrom(b.n, b.fresh) {
 		if mustFind && read.Outcome == history.Absent {
 			s.violation("%s missed %s after node %d had caught up", read.Client, b.fresh, b.n.id)
 		}
 	}
-}
-
-// term returns the node's Raft term for shard, or 0 if it is down or has no replica.
-func (n *node) term(shard raft.GroupID) uint64 {
-	if n.boot == nil {
-		return 0
-	}
-	g := n.boot.core.Host().Group(shard)
-	if g == nil {
-		return 0
-	}
-	return g.Status().Term
-}
-
-// applied returns the node's applied index for shard, or 0 if it is down or has no replica.
-func (n *node) applied(shard raft.GroupID) uint64 {
-	if n.boot == nil {
-		return 0
-	}
-	g := n.boot.core.Host().Group(shard)
-	if g == nil {
-		return 0
-	}
-	return g.Status().Applied
 }
 
 // cutInbound blocks all messages from other nodes to n.
@@ -423,17 +415,14 @@ func (s *sim) hiddenElection() {
 	if !n.serves(shard) || !s.write(n, key, 64) {
 		return
 	}
-	for a := range s.idleInTurn() { // make each client cache the value's location
-		s.call(a, &history.Op{Kind: history.Get, Key: key})
-		s.finish(a)
-	}
+	s.readWithEachClient(key) // make each client cache the value's location
 	s.clientsBlocked = true
 	defer func() { s.clientsBlocked = false }()
 	defer s.healNetwork()
-	term := n.term(shard)
+	term := n.status(shard).Term
 	s.transferLeadership(n, shard, to)
 	s.settle()
-	if !s.runUntil(func() bool { return to.term(shard) > term }) {
+	if !s.runUntil(func() bool { return to.status(shard).Term > term }) {
 		return
 	}
 	s.cutInbound(n) // the target has started its election and no longer needs n
@@ -467,14 +456,7 @@ func (s *sim) keysOf(shard raft.GroupID) (list []string) {
 
 // serves reports whether the node leads shard and has applied its whole log.
 func (n *node) serves(shard raft.GroupID) bool {
-	if n.boot == nil {
-		return false
-	}
-	g := n.boot.core.Host().Group(shard)
-	if g == nil {
-		return false
-	}
-	st := g.Status()
+	st := n.status(shard)
 	return st.Leading && st.Applied == st.LastIndex
 }
 
@@ -596,10 +578,7 @@ func (s *sim) hiddenRestart() {
 		if (l != nil && l.serves(shard)) || len(s.res.Violations) > 0 {
 			break
 		}
-		s.advance(time.Duration(1 + s.rnd.IntN(500_000)))
-		s.settle()
-		s.ticks()
-		s.drain()
+		s.runFor(time.Duration(1 + s.rnd.IntN(500_000)))
 	}
 	if l == nil || a.busy != nil || !s.write(l, key, 64) {
 		return

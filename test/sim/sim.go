@@ -320,10 +320,10 @@ func (s *sim) skew() time.Duration {
 	return time.Duration(s.rnd.IntN(2000)-1000) * time.Millisecond
 }
 
-func (s *sim) addActor(id int) {
-	tear := []int{0, 1, 2, 8}[s.rnd.IntN(4)]
+// fabricConfig draws the settings that the fabrics of clients and nodes have in common.
+func (s *sim) fabricConfig() simnic.Config {
 	pause := time.Duration(1+s.rnd.IntN(300)) * time.Microsecond
-	cfg := simnic.Config{
+	return simnic.Config{
 		Seed:    s.rnd.Uint64(),
 		Clock:   s.clock,
 		Stepped: true,
@@ -332,18 +332,20 @@ func (s *sim) addActor(id int) {
 		Gap:           simnic.Range{Max: pause},
 		Return:        simnic.Range{Max: pause},
 		Pause:         simnic.Range{Max: pause},
-		TearOneIn:     tear,
 		LoseOneIn:     300,
-		RevokeOneIn:   400,
 		Timeout:       8 * time.Millisecond,
 		AcceptTimeout: time.Second,
 	}
+}
+
+func (s *sim) addActor(id int) {
+	tear := []int{0, 1, 2, 8}[s.rnd.IntN(4)]
+	cfg := s.fabricConfig()
+	cfg.TearOneIn = tear
+	cfg.RevokeOneIn = 400
 	cfg.Mapped = s.opt.mapped
 	cfg.Ended = simnic.Range{Max: maxDisconnectDelay}
-	f, err := simnic.New(cfg)
-	if err != nil {
-		panic(fmt.Sprintf("sim: %v", err)) // bug: the configuration above is invalid
-	}
+	f := must(simnic.New(cfg))
 	s.fabrics = append(s.fabrics, f)
 	s.clients = append(s.clients, &actor{
 		s:        s,

@@ -40,20 +40,9 @@ const (
 
 // newPeerFabric returns the network over which nodes READ from each other.
 func (s *sim) newPeerFabric() *simnic.Fabric {
-	pause := time.Duration(1+s.rnd.IntN(300)) * time.Microsecond
-	return must(simnic.New(simnic.Config{
-		Seed:          s.rnd.Uint64(),
-		Clock:         s.clock,
-		Stepped:       true,
-		Delay:         simnic.Range{Min: time.Microsecond, Max: time.Microsecond},
-		Gap:           simnic.Range{Max: pause},
-		Return:        simnic.Range{Max: pause},
-		Pause:         simnic.Range{Max: pause},
-		TearOneIn:     8,
-		LoseOneIn:     300,
-		Timeout:       8 * time.Millisecond,
-		AcceptTimeout: time.Second,
-	}))
+	cfg := s.fabricConfig()
+	cfg.TearOneIn = 8
+	return must(simnic.New(cfg))
 }
 
 // targetOnly keeps a node from issuing READs over a client's fabric.
@@ -202,7 +191,7 @@ func (s *sim) runTasks() {
 			s.settle()
 		}
 		if n.boot != nil {
-			s.sweepOn(n)
+			s.startTask(n, sweepChunksTask)
 			s.settle()
 		}
 	}
