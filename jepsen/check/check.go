@@ -2,18 +2,18 @@ package check
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"io"
 	"runtime"
-	"runtime/debug"
 	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -142,37 +142,22 @@ func Analyze(h *history.History, opt Options) *Report {
 // linearizable checks all keys in parallel.
 func (x *keyedHistory) linearizable(timeout time.Duration) []result {
 	results := make([]result, len(x.names))
-	next := make(chan int)
-	var wg sync.WaitGroup
-	var panicked atomic.Pointer[string]
-	for range max(1, runtime.GOMAXPROCS(0)) {
-		wg.Go(func() {
-			defer func() {
-				if r := recover(); r != nil {
-					text := fmt.Sprintf("%v\n%s", r, debug.Stack())
-					panicked.Store(&text)
-					for range next {
-						continue // drain, so that the sender does not block
-					}
-				}
-			}()
-			for i := range next {
-				k := x.keys[x.names[i]]
-				began := time.Now()
-				r := result{k: k, ops: operations(k.strong, k.valueOf)}
-				r.res = porcupine.CheckOperationsTimeout(model, reduce(r.ops), timeout)
-				r.spent = time.Since(began)
-				results[i] = r
-			}
-		})
+	var checks errgroup.Group
+	checks.SetLimit(runtime.GOMAXPROCS(0))
+	for i, name := range x.names {
+		check := func() error {
+			k := x.keys[name]
+			began := time.Now()
+			r := result{k: k, ops: operations(k.strong, k.valueOf)}
+			r.res = porcupine.CheckOperationsTimeout(model, reduce(r.ops), timeout)
+			r.spent = time.Since(began)
+			results[i] = r
+			return nil
+		}
+		checks.Go(func() error { return syncutil.Catch(check) })
 	}
-	for i := range x.names {
-		next <- i
-	}
-	close(next)
-	wg.Wait()
-	if text := panicked.Load(); text != nil {
-		panic("check: " + *text) // bug: propagate the panic to the caller
+	if p, ok := errors.AsType[*syncutil.PanicError](checks.Wait()); ok {
+		panic(fmt.Sprintf("check: %v\n%s", p.Value, p.Stack)) // bug: propagate the panic to the caller
 	}
 	return results
 }

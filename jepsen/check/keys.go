@@ -2,6 +2,7 @@ package check
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -62,11 +63,7 @@ func groupByKey(h *history.History) *keyedHistory {
 	for _, op := range ops {
 		x.add(op)
 	}
-	x.names = make([]string, 0, len(x.keys))
-	for name := range x.keys {
-		x.names = append(x.names, name)
-	}
-	slices.Sort(x.names)
+	x.names = slices.Sorted(maps.Keys(x.keys))
 	x.sanity()
 	x.buildMilestones()
 	x.resolve()
@@ -98,26 +95,33 @@ func (x *keyedHistory) add(op *history.Op) {
 			if op.Outcome != history.OK || it.Failed {
 				continue
 			}
-			one := *op
-			one.Kind = history.Get
-			one.Key = it.Key
-			one.Keys = nil
-			one.Items = nil
-			one.Got = it.Got
-			one.Version = it.Version
-			one.Corruption = it.Corruption
-			one.Shard = it.Shard
+			one := asGet(op, it)
 			if it.Got == 0 && it.Corruption == "" {
 				one.Outcome = history.Absent
 			}
 			if i >= len(op.Keys) || op.Keys[i] != it.Key {
 				x.report(KindSanity, op, it.Key, "GetMany result %d is for the wrong key", i)
 			}
-			x.place(&one)
+			x.place(one)
 		}
 	default:
 		x.place(op)
 	}
+}
+
+// asGet returns one result of a List or a Many as a get that lasts as long as the whole call.
+func asGet(op *history.Op, it history.Item) *history.Op {
+	get := *op
+	get.Kind = history.Get
+	get.Key = it.Key
+	get.Keys = nil
+	get.Items = nil
+	get.After = ""
+	get.Got = it.Got
+	get.Version = it.Version
+	get.Corruption = it.Corruption
+	get.Shard = it.Shard
+	return &get
 }
 
 func (x *keyedHistory) place(op *history.Op) {
@@ -147,16 +151,7 @@ func (x *keyedHistory) addList(op *history.Op) {
 		}
 		last = it.Key
 		seen[it.Key] = true
-		one := *op
-		one.Kind = history.Get
-		one.Key = it.Key
-		one.Items = nil
-		one.After = ""
-		one.Got = it.Got
-		one.Version = it.Version
-		one.Corruption = it.Corruption
-		one.Shard = it.Shard
-		x.place(&one)
+		x.place(asGet(op, it))
 	}
 	if op.Limit > 0 && len(op.Items) > op.Limit {
 		x.report(KindList, op, op.Key, "list of %q returned %d keys, exceeding the limit of %d",
@@ -168,14 +163,9 @@ func (x *keyedHistory) addList(op *history.Op) {
 		if !inRange || seen[name] || k.first > op.Return {
 			continue
 		}
-		one := *op
-		one.Kind = history.Get
-		one.Key = name
-		one.Items = nil
-		one.After = ""
+		one := asGet(op, history.Item{Key: name, Shard: k.shard})
 		one.Outcome = history.Absent
-		one.Shard = k.shard
-		x.place(&one)
+		x.place(one)
 	}
 }
 
