@@ -106,7 +106,6 @@ type flags struct {
 	upgradeFrom string
 	artifacts   string
 	dataDir     string
-	keepData    bool
 
 	analyze      string
 	checkTimeout time.Duration
@@ -174,7 +173,6 @@ func newCommand() *cobra.Command {
 	fs.StringVar(&f.artifacts, "artifacts", filepath.Join("artifacts", "jepsen"),
 		"parent directory for each run's history, logs and reports")
 	fs.StringVar(&f.dataDir, "data-dir", "", "parent directory for node data (default: the temporary directory)")
-	fs.BoolVar(&f.keepData, "keep-data", false, "do not remove the nodes' data")
 	fs.StringVar(&f.analyze, "analyze", "", "check a saved history file instead of running a cluster")
 	fs.DurationVar(&f.checkTimeout, "check-timeout", 60*time.Second,
 		"time limit for checking one key; exceeding it gives the verdict UNKNOWN")

@@ -210,11 +210,7 @@ func (r *run) makeDirs() error {
 	}
 	parent := cmp.Or(r.f.dataDir, os.TempDir())
 	env.RemoveLeftovers(parent)
-	name := fmt.Sprintf("kvdj%d-", os.Getpid())
-	if r.f.keepData {
-		name = "kvdj-kept-" // RemoveLeftovers ignores this prefix
-	}
-	r.data, err = os.MkdirTemp(parent, name)
+	r.data, err = os.MkdirTemp(parent, fmt.Sprintf("kvdj%d-", os.Getpid()))
 	return err
 }
 
@@ -677,12 +673,6 @@ func (r *run) collectStats(end *history.End) {
 		for what, k := range st.Counts {
 			end.Counts[what] += k
 		}
-		for why, k := range st.Fallbacks {
-			end.Counts["fallback: "+why] += k
-		}
-		for why, k := range st.Retries {
-			end.Counts["retry: "+why] += k
-		}
 	}
 }
 
@@ -700,7 +690,7 @@ func (r *run) close() error {
 	for _, s := range r.origins {
 		s.Close()
 	}
-	if r.data != "" && !r.f.keepData {
+	if r.data != "" {
 		errs = append(errs, os.RemoveAll(r.data))
 	}
 	return errors.Join(errs...)

@@ -67,8 +67,7 @@ type Member struct {
 	Node     uint64
 	Address  string
 	State    string // joining, active, draining, decommissioning or removed
-	Live     bool
-	Replicas int // includes replicas being added or removed
+	Replicas int    // includes replicas being added or removed
 }
 
 // Drain is a request to move all replicas off a node.
@@ -118,10 +117,8 @@ type Status struct {
 
 // Stats holds the combined counters of a worker's clients.
 type Stats struct {
-	Gets      map[string]uint64 // completed gets by transport
-	Fallbacks map[string]uint64
-	Retries   map[string]uint64
-	Counts    map[string]uint64
+	Gets   map[string]uint64 // completed gets by transport
+	Counts map[string]uint64
 }
 
 // Response is a message from a worker.

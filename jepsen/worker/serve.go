@@ -339,7 +339,7 @@ func (s *server) members(ctx context.Context) ([]Member, error) {
 	var out []Member
 	for _, m := range list {
 		state := strings.ToLower(strings.TrimPrefix(m.GetNode().GetState().String(), "NODE_STATE_"))
-		out = append(out, Member{m.GetNode().GetNodeId(), m.GetNode().GetAddress(), state, m.GetLive(), int(m.GetReplicas())})
+		out = append(out, Member{m.GetNode().GetNodeId(), m.GetNode().GetAddress(), state, int(m.GetReplicas())})
 	}
 	return out, err
 }
@@ -365,22 +365,17 @@ func (s *server) moving(ctx context.Context) (int, error) {
 }
 
 func (s *server) stats() *Stats {
-	st := &Stats{
-		Gets:      map[string]uint64{},
-		Fallbacks: map[string]uint64{},
-		Retries:   map[string]uint64{},
-		Counts:    map[string]uint64{},
-	}
+	st := &Stats{Gets: map[string]uint64{}, Counts: map[string]uint64{}}
 	for _, c := range slices.Concat(s.clients, s.caches) {
 		one := c.Stats()
 		for _, g := range one.Gets {
 			st.Gets[g.Transport] += g.Count
 		}
 		for why, n := range one.Fallbacks {
-			st.Fallbacks[why] += n
+			st.Counts["fallback: "+why] += n
 		}
 		for why, n := range one.Retries {
-			st.Retries[why] += n
+			st.Counts["retry: "+why] += n
 		}
 		st.Counts["object READs"] += one.ObjectReads
 		st.Counts["bucket READs"] += one.BucketReads
