@@ -3,7 +3,6 @@ package simnic
 import (
 	"cmp"
 	"fmt"
-	"log/slog"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/clock"
@@ -45,19 +44,12 @@ type Config struct {
 	Timeout time.Duration
 	// AcceptTimeout is how long a client has to connect after Accept. The default is 5s.
 	AcceptTimeout time.Duration
-	// QueueDepth limits the READs in flight on a connection. A batch that would exceed it fails
-	// with rdma.ErrExhausted. Zero means no limit.
-	QueueDepth int
-
-	// Logger, if set, receives a debug message for each injected failure.
-	Logger *slog.Logger
 }
 
 func (c Config) withDefaults() Config {
 	c.Clock = cmp.Or(c.Clock, clock.System)
 	c.Timeout = cmp.Or(c.Timeout, 500*time.Millisecond)
 	c.AcceptTimeout = cmp.Or(c.AcceptTimeout, 5*time.Second)
-	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 
@@ -73,7 +65,7 @@ func (c Config) Validate() error {
 		}
 	}
 	for name, n := range map[string]int{
-		"TearOneIn": c.TearOneIn, "LoseOneIn": c.LoseOneIn, "RevokeOneIn": c.RevokeOneIn, "QueueDepth": c.QueueDepth,
+		"TearOneIn": c.TearOneIn, "LoseOneIn": c.LoseOneIn, "RevokeOneIn": c.RevokeOneIn,
 	} {
 		if n < 0 {
 			return fmt.Errorf("simnic: %s (%d) must not be negative", name, n)

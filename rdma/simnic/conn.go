@@ -24,7 +24,6 @@ type conn struct {
 	keys     map[rdma.RegionID]remoteRegion
 	queue    []request
 	executed int
-	reads    int // number of READs in the queued batches
 	at       progress
 	order    []int // execution order of the current batch, as indexes into Batch.Reads
 	held     bool  // paused by Fabric.Suspend
@@ -55,7 +54,6 @@ func newConn(i *initiator, t *target, ep *endpoint, id uint64) *conn {
 	c.execute.run = c.executeLocked
 	c.deliver.run = c.deliverLocked
 	c.timeout.run = func() {
-		c.f.cfg.Logger.Debug("simnic: retransmission timeout", "from", c.ini.host, "to", c.t.host)
 		c.finishLocked(fmt.Errorf("%w: %q did not respond within %v", rdma.ErrConnLost, c.t.host, c.f.cfg.Timeout))
 	}
 	c.ended.run = func() { c.loseLocked("target process exited") }
@@ -68,7 +66,7 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, attr []byte) error {
 	if _, ok := c.keys[id]; ok {
 		return nil
 	}
-	key, err := decodeAttr(attr)
+	key, err := decodeWord(kindAttr, attr)
 	if err != nil {
 		return fmt.Errorf("add region %d: %w", id, err)
 	}
@@ -108,7 +106,6 @@ func (c *conn) Post(b *rdma.Batch) {
 	}
 	delay := c.f.drawLocked(c.f.cfg.Delay)
 	c.queue = append(c.queue, request{b: b, started: c.f.cfg.Clock.Now().Add(delay)})
-	c.reads += len(b.Reads)
 	if len(c.queue) == c.executed+1 && !c.stalled {
 		c.f.scheduleLocked(&c.execute, delay)
 	}
@@ -122,10 +119,6 @@ func (c *conn) validateLocked(b *rdma.Batch) error {
 	}
 	if len(b.Reads) == 0 {
 		return fmt.Errorf("%w: empty batch", rdma.ErrAccess)
-	}
-	if depth := c.f.cfg.QueueDepth; depth > 0 && c.reads+len(b.Reads) > depth {
-		return fmt.Errorf("%w: %d outstanding and %d new READs exceed queue depth %d",
-			rdma.ErrExhausted, c.reads, len(b.Reads), depth)
 	}
 	for i := range b.Reads {
 		r := &b.Reads[i]
@@ -164,7 +157,6 @@ func (c *conn) finishLocked(err error) {
 	}
 	c.queue = nil
 	c.executed = 0
-	c.reads = 0
 	close(c.done)
 	if !c.ep.ended {
 		c.ep.notifyClosedLocked()
@@ -172,7 +164,6 @@ func (c *conn) finishLocked(err error) {
 }
 
 func (c *conn) loseLocked(why string) {
-	c.f.cfg.Logger.Debug("simnic: connection lost", "from", c.ini.host, "to", c.t.host, "reason", why)
 	c.finishLocked(fmt.Errorf("%w: target %q: %s", rdma.ErrConnLost, c.t.host, why))
 }
 

@@ -93,7 +93,6 @@ func (c *conn) beginLocked(r *rdma.Read) bool {
 		c.loseLocked("random fault")
 		return false
 	case c.f.oneInLocked(cfg.RevokeOneIn):
-		cfg.Logger.Debug("simnic: injected random revocation", "from", c.ini.host, "to", c.t.host)
 		c.ep.endLocked()
 		return false
 	}
@@ -210,7 +209,6 @@ func (c *conn) deliverLocked() {
 func (c *conn) popLocked(err error) {
 	b := c.queue[0].b
 	c.f.mu.notified++
-	c.reads -= len(b.Reads)
 	n := copy(c.queue, c.queue[1:])
 	c.queue[n] = request{}
 	c.queue = c.queue[:n]

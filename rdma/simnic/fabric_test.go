@@ -287,7 +287,6 @@ func TestConfigValidate(t *testing.T) {
 		{TearOneIn: -1},
 		{LoseOneIn: -1},
 		{RevokeOneIn: -1},
-		{QueueDepth: -1},
 		{Timeout: -1},
 		{AcceptTimeout: -1},
 		{Delay: Range{Min: -1}},

@@ -54,7 +54,7 @@ type dial struct {
 	used  bool // guarded by the fabric's lock
 }
 
-func (d *dial) Offer() []byte { return encodeOffer(d.nonce) }
+func (d *dial) Offer() []byte { return encodeWord(kindOffer, d.nonce) }
 
 func (d *dial) Abort() {
 	d.ini.f.mu.Lock()

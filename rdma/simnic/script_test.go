@@ -152,7 +152,6 @@ func (s *script) new(d *datadriven.TestData) {
 	d.MaybeScanArgs(s.t, "tear", &cfg.TearOneIn)
 	d.MaybeScanArgs(s.t, "lose", &cfg.LoseOneIn)
 	d.MaybeScanArgs(s.t, "revoke", &cfg.RevokeOneIn)
-	d.MaybeScanArgs(s.t, "depth", &cfg.QueueDepth)
 	span("delay", &cfg.Delay)
 	span("gap", &cfg.Gap)
 	span("return", &cfg.Return)

@@ -133,7 +133,7 @@ func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 		r.key = f.mu.rnd.Uint64()
 	}
 	d.regions[id], d.t.keys[r.key] = r, r
-	return encodeAttr(r.key), nil
+	return encodeWord(kindAttr, r.key), nil
 }
 
 func (d *domain) Deregister(id rdma.RegionID) error {
@@ -154,7 +154,7 @@ func (d *domain) deregisterLocked(id rdma.RegionID, r *region) {
 }
 
 func (d *domain) Accept(ctx context.Context, _ rdma.Peer, offer []byte) ([]byte, rdma.Endpoint, error) {
-	nonce, err := decodeOffer(offer)
+	nonce, err := decodeWord(kindOffer, offer)
 	if err != nil {
 		return nil, nil, err
 	}

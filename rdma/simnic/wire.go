@@ -17,6 +17,9 @@ const (
 	magic       = "knic"
 	wireVersion = 1
 	headerLen   = len(magic) + 2
+
+	kindOffer = 'O'
+	kindAttr  = 'R'
 )
 
 func header(kind byte) []byte { return append([]byte(magic), kind, wireVersion) }
@@ -31,17 +34,18 @@ func body(kind byte, msg []byte) ([]byte, error) {
 	return msg[headerLen:], nil
 }
 
-func encodeOffer(nonce uint64) []byte {
-	return binary.BigEndian.AppendUint64(header('O'), nonce)
+// encodeWord returns an offer or an attr, whose body is one number.
+func encodeWord(kind byte, word uint64) []byte {
+	return binary.BigEndian.AppendUint64(header(kind), word)
 }
 
-func decodeOffer(msg []byte) (nonce uint64, err error) {
-	b, err := body('O', msg)
+func decodeWord(kind byte, msg []byte) (uint64, error) {
+	b, err := body(kind, msg)
 	if err != nil {
 		return 0, err
 	}
 	if len(b) != 8 {
-		return 0, fmt.Errorf("%w: simnic offer with a body of %d bytes, want 8", rdma.ErrHandshake, len(b))
+		return 0, fmt.Errorf("%w: simnic message of kind %c with a body of %d bytes, want 8", rdma.ErrHandshake, kind, len(b))
 	}
 	return binary.BigEndian.Uint64(b), nil
 }
@@ -74,19 +78,4 @@ func decodeAnswer(msg []byte) (answer, error) {
 		token:  binary.BigEndian.Uint64(b[16:]),
 		target: string(b[25:]),
 	}, nil
-}
-
-func encodeAttr(key uint64) []byte {
-	return binary.BigEndian.AppendUint64(header('R'), key)
-}
-
-func decodeAttr(msg []byte) (key uint64, err error) {
-	b, err := body('R', msg)
-	if err != nil {
-		return 0, err
-	}
-	if len(b) != 8 {
-		return 0, fmt.Errorf("%w: simnic region key of %d bytes, want 8", rdma.ErrHandshake, len(b))
-	}
-	return binary.BigEndian.Uint64(b), nil
 }
