@@ -16,8 +16,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"golang.org/x/time/rate"
 )
 
 // Faults describe how a server misbehaves. The zero value is a healthy server without delays.
@@ -30,9 +28,6 @@ type Faults struct {
 	CompletionBlanks time.Duration
 	// BytesPerSecond limits the rate of each request and response, and thus of each connection.
 	BytesPerSecond int64
-	// RequestsPerSecond refuses the requests beyond that rate with 503 SlowDown. It allows bursts of
-	// a tenth of a second.
-	RequestsPerSecond int
 	// AccessKey denies the requests that are not signed with that access key ID.
 	AccessKey string
 
@@ -89,8 +84,6 @@ const (
 	Denied         Failure = "denied"          // 403 AccessDenied
 	Expired        Failure = "expired"         // 400 ExpiredToken
 	UnknownKey     Failure = "unknown-key"     // 403 InvalidAccessKeyId
-	WrongSecret    Failure = "wrong-secret"    // 403 SignatureDoesNotMatch
-	ClockSkew      Failure = "clock-skew"      // 403 RequestTimeTooSkewed
 	NoRoute        Failure = "no-route"        // 404 from a reverse proxy that has lost the store
 	Reset          Failure = "reset"           // the connection is reset instead of a response
 	Stall          Failure = "stall"           // no response until the faults are replaced
@@ -113,7 +106,6 @@ const afterEffect = "-after"
 // An injector applies one setting of the faults.
 type injector struct {
 	Faults
-	limiter  *rate.Limiter
 	requests atomic.Int64
 	replaced chan struct{} // closed when other faults are set
 
@@ -180,15 +172,8 @@ func readBody(r *http.Request) ([]byte, error) {
 }
 
 func newInjector(f Faults) *injector {
-	return &injector{
-		Faults:   f,
-		limiter:  rate.NewLimiter(rate.Limit(f.RequestsPerSecond), max(f.RequestsPerSecond/10, 1)),
-		sent:     map[string]int{},
-		replaced: make(chan struct{}),
-	}
+	return &injector{Faults: f, sent: map[string]int{}, replaced: make(chan struct{})}
 }
-
-func (in *injector) admit() bool { return in.RequestsPerSecond == 0 || in.limiter.Allow() }
 
 // pick returns the failure of the next request, or "".
 func (in *injector) pick(r *http.Request) Failure {
@@ -274,10 +259,6 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		writeError(w, http.StatusBadRequest, "ExpiredToken")
 	case UnknownKey:
 		writeError(w, http.StatusForbidden, "InvalidAccessKeyId")
-	case WrongSecret:
-		writeError(w, http.StatusForbidden, "SignatureDoesNotMatch")
-	case ClockSkew:
-		writeError(w, http.StatusForbidden, "RequestTimeTooSkewed")
 	case NoRoute:
 		http.NotFound(w, r)
 	case Malformed:

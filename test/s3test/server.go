@@ -34,11 +34,8 @@ type Counts struct {
 	Parts, Copies      int64 // parts that were sent, and that were copied
 	Uploads, Aborts    int64
 	BytesIn            int64 // in the bodies of requests
-	Refused            int64 // requests over Faults.RequestsPerSecond
 	Failed             int64 // requests that suffered Faults.Failure, ReadOnly or Full
 	Bytes              int64 // object data in the responses that were sent completely
-	InFlight           int64 // requests being served now
-	MaxInFlight        int64
 }
 
 // Requests returns the number of requests received.
@@ -104,7 +101,6 @@ func (s *Server) add(counter *int64, n int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	*counter += n
-	s.counts.MaxInFlight = max(s.counts.MaxInFlight, s.counts.InFlight)
 }
 
 // counter returns the count that a request belongs to.
@@ -139,13 +135,10 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	s.add(s.counter(r, key), 1)
-	s.add(&s.counts.InFlight, 1)
-	defer s.add(&s.counts.InFlight, -1)
 
 	s.mu.Lock()
 	faults := s.faults
 	s.mu.Unlock()
-	admitted := faults.admit()
 	failure := faults.pick(r)
 	isWrite := r.Method != http.MethodGet && r.Method != http.MethodHead
 	var body []byte
@@ -159,11 +152,6 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		latency = max(latency, faults.CompletionLatency)
 	}
 	faults.wait(r.Context(), latency)
-	if !admitted {
-		s.add(&s.counts.Refused, 1)
-		writeError(w, http.StatusServiceUnavailable, "SlowDown")
-		return
-	}
 	if !isWrite && (failure == LostResponse || failure == Late) {
 		failure = ""
 	}
