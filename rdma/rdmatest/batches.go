@@ -73,9 +73,7 @@ func testCompletesWithoutWaiter(t *testing.T, f Factory) {
 	l := newFixture(t, f, 64<<10)
 	for _, b := range l.post(50) {
 		testutil.Eventually(t, "batch complete", b.Completed)
-		if b.Err() != nil {
-			t.Fatalf("batch failed: %v", b.Err())
-		}
+		require.NoError(t, b.Err(), "batch failed")
 		mustMatch(t, b.Reads[0].Dst, 7, b.Reads[0].Offset)
 		mustMatch(t, b.Reads[1].Dst, 7, b.Reads[1].Offset)
 	}
@@ -93,9 +91,7 @@ func testBacklog(t *testing.T, f Factory) {
 	})
 	for _, b := range batches {
 		await(t, b)
-		if b.Err() != nil {
-			t.Fatalf("a queued batch failed: %v", b.Err())
-		}
+		require.NoError(t, b.Err(), "a queued batch failed")
 		mustMatch(t, b.Reads[0].Dst[:4096], 7, b.Reads[0].Offset)
 	}
 }
@@ -234,9 +230,7 @@ func testWaitTimeout(t *testing.T, f Factory) {
 	release()
 	for _, b := range batches {
 		await(t, b)
-		if b.Err() != nil {
-			t.Fatalf("batch failed after an earlier Wait timed out: %v", b.Err())
-		}
+		require.NoError(t, b.Err(), "batch failed after an earlier Wait timed out")
 		mustMatch(t, b.Reads[0].Dst, 7, b.Reads[0].Offset)
 		if !b.Wait(gone, 0) {
 			t.Fatal("Wait with a canceled context returned false for a completed batch")

@@ -27,12 +27,6 @@ type Factory struct {
 	// Otherwise Reads and Bytes must stay zero.
 	TargetServes bool
 
-	// LastingMappings allows READs to succeed indefinitely after Deregister and briefly after
-	// revocation, because the client still has the memory mapped.
-	LastingMappings bool
-
-	// MaxConns limits concurrent connections. Zero means no limit.
-	MaxConns int
 	// RefusalIsLoss makes the suite accept ErrConnLost in place of ErrAccess, for devices that
 	// report a rejected READ as a connection failure.
 	RefusalIsLoss bool

@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/test/testutil"
 )
@@ -54,9 +56,7 @@ func (s *env) close() {
 func (s *env) domain(name string) rdma.Domain {
 	s.tb.Helper()
 	d, err := s.rig.Target.NewDomain(name)
-	if err != nil {
-		s.tb.Fatalf("new domain %s: %v", name, err)
-	}
+	require.NoError(s.tb, err, "new domain %s", name)
 	return d
 }
 
@@ -65,9 +65,7 @@ func (s *env) domain(name string) rdma.Domain {
 func (s *env) memory(salt uint64, size int) *rdma.Memory {
 	s.tb.Helper()
 	m, err := rdma.AllocMemory(fmt.Sprintf("rdmatest-%d", salt), uint64(size), rdma.MemoryOptions{Shareable: true})
-	if err != nil {
-		s.tb.Fatalf("allocate %d bytes: %v", size, err)
-	}
+	require.NoError(s.tb, err, "allocate %d bytes", size)
 	s.mem = append(s.mem, m)
 	fill(m.Bytes(), salt)
 	return m
@@ -76,9 +74,7 @@ func (s *env) memory(salt uint64, size int) *rdma.Memory {
 func (s *env) register(d rdma.Domain, id rdma.RegionID, m *rdma.Memory) []byte {
 	s.tb.Helper()
 	attr, err := d.Register(id, m)
-	if err != nil {
-		s.tb.Fatalf("register region %d: %v", id, err)
-	}
+	require.NoError(s.tb, err, "register region %d", id)
 	return attr
 }
 
@@ -92,9 +88,7 @@ type connPair struct {
 func (s *env) connect(d rdma.Domain) *connPair {
 	s.tb.Helper()
 	l, err := s.tryConnect(d)
-	if err != nil {
-		s.tb.Fatalf("connect: %v", err)
-	}
+	require.NoError(s.tb, err, "connect")
 	return l
 }
 
@@ -216,9 +210,7 @@ func await(tb testing.TB, b *rdma.Batch) {
 func (l *connPair) mustRead(id rdma.RegionID, salt, offset uint64, n int) {
 	l.tb.Helper()
 	got, err := l.read(id, offset, n)
-	if err != nil {
-		l.tb.Fatalf("READ region %d [%d,+%d): %v", id, offset, n, err)
-	}
+	require.NoError(l.tb, err, "READ region %d [%d,+%d)", id, offset, n)
 	mustMatch(l.tb, got, salt, offset)
 }
 

@@ -25,9 +25,7 @@ func within(t *testing.T, what string, fn func()) {
 func (s *env) prepare(d rdma.Domain) rdma.Dial {
 	s.tb.Helper()
 	dial, err := s.rig.Initiator.Prepare(context.Background())
-	if err != nil {
-		s.tb.Fatalf("prepare: %v", err)
-	}
+	require.NoError(s.tb, err, "prepare")
 	return bind(dial, d)
 }
 
@@ -36,9 +34,7 @@ func (s *env) accept(d rdma.Domain) (rdma.Dial, []byte, rdma.Endpoint) {
 	s.tb.Helper()
 	dial := s.prepare(d)
 	answer, ep, err := d.Accept(context.Background(), peer(), dial.Offer())
-	if err != nil {
-		s.tb.Fatalf("accept: %v", err)
-	}
+	require.NoError(s.tb, err, "accept")
 	return dial, answer, ep
 }
 
@@ -152,9 +148,7 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 	dial, answer, ep := s.accept(d)
 	answer = bytes.Clone(answer)
 	conn, err := dial.Connect(context.Background(), answer)
-	if err != nil {
-		t.Fatalf("connect: %v", err)
-	}
+	require.NoError(t, err, "connect")
 	l := &connPair{env: s, conn: conn, ep: ep}
 	l.addRegion(7, m, attr)
 	s.mustReject(t, d, "replayed answer", answer)

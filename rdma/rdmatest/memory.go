@@ -45,10 +45,7 @@ func writeUntil(fn func(round uint64)) (stop func()) {
 // testAtomicWords reads 64-byte records over many connections during concurrent writes and checks
 // that no word is torn. Longer READs may be torn but must not overrun Dst.
 func testAtomicWords(t *testing.T, f Factory) {
-	conns := 50
-	if f.MaxConns > 0 {
-		conns = min(conns, f.MaxConns)
-	}
+	const conns = 50
 	const records = 256
 	s := newEnv(t, f)
 	d := s.domain("d")
@@ -171,9 +168,7 @@ func testReadsAreFresh(t *testing.T, f Factory) {
 	b := newBatch(rdma.Read{Region: 7, Offset: 128, Dst: make([]byte, 8)})
 	for k := range uint64(scaled(2000)) {
 		atomic.StoreUint64(wordAt(l.m, 128), k)
-		if err := l.run(b); err != nil {
-			t.Fatal(err)
-		}
+		require.NoError(t, l.run(b))
 		if got := binary.LittleEndian.Uint64(b.Reads[0].Dst); got != k {
 			t.Fatalf("READ saw %d, but %d was stored before it was posted", got, k)
 		}

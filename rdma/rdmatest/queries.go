@@ -6,6 +6,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -59,9 +61,7 @@ func (a *queryConn) mustQuery() {
 	for _, size := range []int{len(a.ex.Want), len(a.ex.Want) + 100} {
 		b := a.post(a.ex.Query, size)
 		await(a.tb, b)
-		if b.Err() != nil {
-			a.tb.Fatalf("query: %v", b.Err())
-		}
+		require.NoError(a.tb, b.Err(), "query")
 		r := b.Reads[0]
 		if r.N != len(a.ex.Want) || !bytes.Equal(r.Dst[:r.N], a.ex.Want) {
 			a.tb.Fatalf("query: got %d-byte response %x, want %x", r.N, r.Dst[:min(r.N, len(r.Dst))], a.ex.Want)

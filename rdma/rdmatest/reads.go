@@ -8,6 +8,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -67,9 +69,7 @@ func testReadRandomChains(t *testing.T, f Factory) {
 			reads[i] = rdma.Read{Region: id, Offset: rnd.Uint64N(uint64(sizes[id]-n) + 1), Dst: make([]byte, n)}
 		}
 		b := newBatch(reads...)
-		if err := l.run(b); err != nil {
-			t.Fatalf("batch of %d READs failed: %v", len(reads), err)
-		}
+		require.NoError(t, l.run(b), "batch of %d READs failed", len(reads))
 		for i := range b.Reads {
 			mustMatch(t, b.Reads[i].Dst, uint64(b.Reads[i].Region), b.Reads[i].Offset)
 			if b.Reads[i].N != len(b.Reads[i].Dst) {
@@ -90,9 +90,7 @@ func testReadLongChain(t *testing.T, f Factory) {
 		reads[i] = rdma.Read{Region: 7, Offset: uint64(i*1048) % (1<<20 - uint64(n) + 1), Dst: make([]byte, n)}
 	}
 	b := newBatch(reads...)
-	if err := l.run(b); err != nil {
-		t.Fatalf("chain of %d READs: %v", len(reads), err)
-	}
+	require.NoError(t, l.run(b), "chain of %d READs", len(reads))
 	for i := range b.Reads {
 		mustMatch(t, b.Reads[i].Dst, 7, b.Reads[i].Offset)
 	}

@@ -222,13 +222,11 @@ func testDeregister(t *testing.T, f Factory) {
 	l.addRegion(8, kept, attrKept)
 	l.mustRead(7, 7, 0, 64)
 	require.NoError(t, l.d.Deregister(7), "deregister")
-	if !f.LastingMappings {
-		_, err := l.read(7, 0, 64)
-		mustFail(t, "READ of a deregistered region", err, f.accessErrors()...)
-	}
-	// On every transport, new connections cannot read the deregistered region.
+	_, err := l.read(7, 0, 64)
+	mustFail(t, "READ of a deregistered region", err, f.accessErrors()...)
+	// New connections cannot read the deregistered region either.
 	late := l.env.connect(l.d)
-	_, err := late.addAndRead(7, l.m.Size(), l.attr, 0, 64)
+	_, err = late.addAndRead(7, l.m.Size(), l.attr, 0, 64)
 	mustFail(t, "READ of a deregistered region by a later connection", err, f.accessErrors()...)
 	// Other regions are unaffected.
 	fresh := l.env.connect(l.d)

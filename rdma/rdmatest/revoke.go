@@ -12,10 +12,8 @@ import (
 // mustBeRevoked checks that the connection reports its revocation and fails all READs.
 func (l *connPair) mustBeRevoked() {
 	l.tb.Helper()
-	if !l.f.LastingMappings {
-		_, err := l.read(7, 0, 64)
-		mustFail(l.tb, "READ posted after the target's Close returned", err, disconnectErrors...)
-	}
+	_, err := l.read(7, 0, 64)
+	mustFail(l.tb, "READ posted after the target's Close returned", err, disconnectErrors...)
 	awaitDone(l.tb, "conn", l.conn.Done())
 	awaitDone(l.tb, "endpoint", l.ep.Done())
 	mustFail(l.tb, "Err of a revoked connection", l.conn.Err(), disconnectErrors...)
@@ -25,7 +23,7 @@ func (l *connPair) mustBeRevoked() {
 	}
 	require.NoError(l.tb, l.conn.Close(), "Close of a revoked connection")
 	mustFail(l.tb, "Err after closing a revoked connection", l.conn.Err(), disconnectErrors...)
-	_, err := l.read(7, 0, 64)
+	_, err = l.read(7, 0, 64)
 	mustFail(l.tb, "READ posted after Close", err, append(disconnectErrors, rdma.ErrClosed)...)
 	l.noConnections()
 }
