@@ -124,6 +124,15 @@ func (c *CacheCall) RunJob(req *kvdv1.RunJobRequest, progress func(*kvdv1.Job)) 
 	})
 }
 
+// StartJob is like RunJob, but returns once the node has accepted the request.
+func (c *CacheCall) StartJob(req *kvdv1.RunJobRequest) error {
+	stream, err := c.revisions.RunJob(c.ctx, req)
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	return err
+}
+
 // Revisions makes a unary request to the node's Revisions service.
 func (c *CacheCall) Revisions(rpc func(context.Context, kvdv1.RevisionsClient) error) error {
 	return rpc(c.ctx, c.revisions)

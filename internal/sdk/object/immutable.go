@@ -47,12 +47,16 @@ func (o *immutableOrigin) listed(ctx context.Context) *revisionFinder {
 			return o.finder.Load()
 		}
 	}
+	// The client may be closed right after this read, so the request cannot be left to the background. If it
+	// fails, the read does not need it, and list repeats it.
+	_ = o.revisions.StartListing(ctx)
 	if !o.requested.Swap(true) {
 		o.layers.Cluster.Go(o.list)
 	}
 	return nil
 }
 
+// list waits for the listing, and makes reads use its revision.
 func (o *immutableOrigin) list() {
 	quiet := func(revision.Progress) {}
 	snapshot, err := o.revisions.List(o.layers.Cluster.Context(), "", read.Newest, quiet)

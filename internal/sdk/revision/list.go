@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
 
@@ -54,6 +56,14 @@ func (s *Store) List(
 	}
 	snapshot.Hold()
 	return snapshot.Narrow(ctx, prefix)
+}
+
+// StartListing returns once a node has accepted the request for a listing of the whole origin, which then
+// outlives the client. It waits for neither uploads nor a quorum.
+func (s *Store) StartListing(ctx context.Context) error {
+	job := &kvdv1.Job{Id: rand.Uint64() | 1, Kind: kvdv1.Job_KIND_LIST}
+	req := &kvdv1.RunJobRequest{NamespaceId: s.cluster.Namespace().ID, Job: job}
+	return owner.Call(ctx, s.cluster, "list", job.Prefix, func(call *conn.CacheCall) error { return call.StartJob(req) })
 }
 
 // A lister holds the state of one call of List.

@@ -42,7 +42,9 @@ func (s *Service) awaitListing(
 		dryRun:    req.GetDryRun(),
 	}
 	if objecturl.IsImmutable(ns.GetOrigin()) {
-		key.prefix = "" // one listing serves all prefixes for good
+		// One listing serves all prefixes for good, whenever it began.
+		key.prefix = ""
+		asked = time.Time{}
 	}
 	list := func(ctx context.Context, report func(*kvdv1.Job)) (*kvdv1.Job, error) {
 		return s.runListing(origin.WithRequester(ctx, key.requester), ns, key, report)

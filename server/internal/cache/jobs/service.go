@@ -155,6 +155,10 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 	if err := checkJob(want); err != nil {
 		return err
 	}
+	// The first response says that the request is accepted. A listing now begins even if its client leaves.
+	if err := stream.Send(&kvdv1.RunJobResponse{}); err != nil {
+		return err
+	}
 	var mu sync.Mutex
 	var latest *kvdv1.Job
 	heartbeat := func() *kvdv1.RunJobResponse {
