@@ -42,6 +42,7 @@ type fakeNode struct {
 	hangStatus  bool
 	hangShards  bool
 	hangMembers bool
+	unsaved     *kvdv1.NamespaceInfo // created by a request whose response is lost, and never saved
 	shardsCalls atomic.Int64
 	hanging     *gauge // counts hung Status calls; shared between nodes
 }
@@ -117,8 +118,13 @@ func ctxFor(t testing.TB, d time.Duration) context.Context {
 func (n *fakeNode) CreateNamespace(
 	_ context.Context, req *kvdv1.CreateNamespaceRequest,
 ) (*kvdv1.CreateNamespaceResponse, error) {
-	n.calls.Add(1)
-	if n.status.GetNodeId() != 2 {
+	isFirst := n.calls.Add(1) == 1
+	switch {
+	case n.unsaved != nil && isFirst:
+		return nil, failWith(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
+	case n.unsaved != nil:
+		return nil, failWith(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_ALREADY_EXISTS})
+	case n.status.GetNodeId() != 2:
 		return nil, failWith(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER, LeaderNode: 2})
 	}
 	ns := &kvdv1.NamespaceInfo{Id: 2, Name: req.GetName(), OneSided: !req.GetTwoSidedOnly(), Immutable: req.GetImmutable()}
@@ -129,7 +135,16 @@ func (n *fakeNode) ListNamespaces(
 	context.Context, *kvdv1.ListNamespacesRequest,
 ) (*kvdv1.ListNamespacesResponse, error) {
 	n.calls.Add(1)
+	if n.unsaved != nil {
+		return &kvdv1.ListNamespacesResponse{Namespaces: []*kvdv1.NamespaceInfo{n.unsaved}}, nil
+	}
 	return &kvdv1.ListNamespacesResponse{}, nil
+}
+
+func (n *fakeNode) UpdateNamespace(
+	context.Context, *kvdv1.UpdateNamespaceRequest,
+) (*kvdv1.UpdateNamespaceResponse, error) {
+	return nil, failWith(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_SAVED})
 }
 
 func (n *fakeNode) TransferLeader(
@@ -217,6 +232,15 @@ func TestCreateNamespace(t *testing.T) {
 		require.Equal(t, want, ns)
 		_, err = a.CreateNamespace(t.Context(), NamespaceSpec{})
 		require.ErrorIs(t, err, client.ErrInvalid)
+	})
+}
+
+func TestRetriedCreationSucceedsOnlyIfItIsSaved(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		node := &fakeNode{unsaved: &kvdv1.NamespaceInfo{Id: 2, Name: "train", Origin: "s3://bucket/", OneSided: true}}
+		a := dial(t, client.Config{Endpoints: []string{serve(t, "c", node).addr}})
+		_, err := a.CreateNamespace(t.Context(), NamespaceSpec{Name: "train", Origin: "s3://bucket"})
+		require.ErrorIs(t, err, client.ErrNotSaved)
 	})
 }
 

@@ -138,7 +138,10 @@ func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec,
 			n.Writable == spec.Writable && n.DirtyLimit == spec.DirtyLimit &&
 			n.RollbackAfter == spec.RollbackAfter.Truncate(time.Millisecond) &&
 			n.RequireTLS == spec.RequireTLS && n.PlaintextReads == spec.PlaintextReads {
-			return n, nil
+			if n.Origin == "" {
+				return n, nil
+			}
+			return a.UpdateNamespace(ctx, n.Name, NamespaceUpdate{}) // that attempt may not have saved it
 		}
 	}
 	return Namespace{}, exists
@@ -194,7 +197,9 @@ type NamespaceUpdate struct {
 	RollbackAfter             *time.Duration
 }
 
-// UpdateNamespace changes a namespace's settings and returns the result.
+// UpdateNamespace changes a namespace's settings and returns the result. An empty update only waits until the
+// saved cluster state, if there is one, has all earlier changes of namespaces and tokens, or returns
+// [client.ErrNotSaved].
 func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUpdate) (Namespace, error) {
 	req := &kvdv1.UpdateNamespaceRequest{
 		MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota, DirtyLimitBytes: u.DirtyLimit,

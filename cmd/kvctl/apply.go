@@ -33,7 +33,8 @@ service accounts. The Helm chart runs this command with its values.
 
 No namespace is dropped, and the exit code is 4 if one exists with another origin or writable.
 The optional rollbackAfter sets --rollback-after, also in an existing namespace; 0s turns it off.
-If the file has "grants", all other grants of service accounts are revoked.`,
+If the file has "grants", all other grants of service accounts are revoked.
+In a cluster with --state, the command succeeds only once the result is saved there.`,
 		Example: `  kvctl apply setup.yaml`,
 		Args:    exactArgs("FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -54,6 +55,10 @@ If the file has "grants", all other grants of service accounts are revoked.`,
 				// A wrong namespace must not delay a revocation.
 				if err := errors.Join(want.createNamespaces(ctx, a), want.setGrants(ctx, a)); err != nil {
 					return err
+				}
+				// What already matched may come from an earlier run that failed to save it.
+				if _, err := a.UpdateNamespace(ctx, defaultNamespace, admin.NamespaceUpdate{}); err != nil {
+					return fmt.Errorf("confirm that the cluster's state is saved: %w", err)
 				}
 				return s.printResult(cmd, map[string]any{"applied": true}, "the cluster matches the file")
 			})

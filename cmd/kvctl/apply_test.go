@@ -1,12 +1,16 @@
 package main
 
 import (
+	"context"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
 
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
@@ -49,5 +53,22 @@ func TestApplyRejectsBadFiles(t *testing.T) {
 	} {
 		_, err := readSetup(strings.NewReader(file))
 		require.ErrorAs(t, err, new(cliflags.UsageError), file)
+	}
+}
+
+// UpdateNamespace plays a cluster that cannot save its state.
+func (n *fakeNode) UpdateNamespace(
+	context.Context, *kvdv1.UpdateNamespaceRequest,
+) (*kvdv1.UpdateNamespaceResponse, error) {
+	return nil, injectedError(codes.FailedPrecondition, kvdv1.ErrorDetail_REASON_NOT_SAVED)
+}
+
+// An earlier run has created the namespace or revoked the grants, but could not save that.
+func TestRepeatedApplySucceedsOnlyIfItIsSaved(t *testing.T) {
+	n := newFakeNode(t)
+	n.namespaces = []*kvdv1.NamespaceInfo{{Id: 1, Name: defaultNamespace}, {Id: 2, Name: "a", Origin: "s3://bucket/"}}
+	for _, file := range []string{`namespaces: {a: {origin: "s3://bucket"}}`, `grants: {}`} {
+		_, _, err := n.run(t, []byte(file), "apply", "-")
+		require.ErrorIs(t, err, kvd.ErrNotSaved, file)
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -241,10 +243,14 @@ func (s *Server) AcquirePrefix(ctx context.Context, ns *kvdv1.NamespaceInfo, dir
 	return s.backend().Ownership.Acquire(ctx, ns, dir)
 }
 
+// UpdateNamespace treats a request without settings as a barrier, which waits until all earlier changes of
+// namespaces and tokens are saved. A client needs one if it finds that its change is already in effect.
 func (s clusterService) UpdateNamespace(
 	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
 ) (*kvdv1.UpdateNamespaceResponse, error) {
-	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, s.backend().Meta.UpdateNamespace)
+	isBarrier := proto.Equal(req, &kvdv1.UpdateNamespaceRequest{NamespaceId: req.GetNamespaceId()})
+	saved := isBarrier || s.isSavedInState(req.GetNamespaceId())
+	return applyChange(ctx, s.Server, saved, req, s.backend().Meta.UpdateNamespace)
 }
 
 func (s clusterService) DropNamespace(

@@ -309,6 +309,8 @@ func TestUnreachableState(t *testing.T) {
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), kvd.ErrNotSaved, "a repeated revocation")
 				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "s3://files/data/train"})
 				require.ErrorIs(t, err, kvd.ErrNotSaved)
+				_, err = c.admin.UpdateNamespace(c.ctx, "default", admin.NamespaceUpdate{})
+				require.ErrorIs(t, err, kvd.ErrNotSaved, "an empty update waits for the earlier changes")
 				c.awaitReasons(health.StateFailing)
 
 				c.kill()
