@@ -23,10 +23,7 @@ import (
 const (
 	// backlogTimeout limits the question whether there is anything to flush.
 	backlogTimeout = 10 * time.Second
-	// flushStallTimeout is how long a flush before stopping waits for an origin that makes no progress. It
-	// exceeds the minute for which one unanswered request can hold up the uploads.
-	flushStallTimeout = 90 * time.Second
-	// flushReportInterval is the time between its messages.
+	// flushReportInterval is the time between the messages of a flush.
 	flushReportInterval = 5 * time.Second
 	// echoTime is how long signals count as copies of the first, such as those that a wrapper forwards.
 	echoTime = 500 * time.Millisecond
@@ -85,15 +82,8 @@ func flushCluster(running context.Context, cfg core.Config, out io.Writer) error
 func flushNamespace(
 	ctx context.Context, cfg core.Config, left kvd.Backlog, out io.Writer,
 ) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	stalled := time.AfterFunc(flushStallTimeout, func() { cancel(fmt.Errorf("no progress for %v", flushStallTimeout)) })
-	defer stalled.Stop()
 	var reported time.Time
 	progress := func(b kvd.Backlog) {
-		if b.Changes < left.Changes || b.SentBytes > left.SentBytes {
-			stalled.Reset(flushStallTimeout)
-		}
 		left = b
 		if b.Changes > 0 && time.Since(reported) >= flushReportInterval {
 			reported = time.Now()
@@ -107,9 +97,12 @@ func flushNamespace(
 	c, err := core.Dial(ctx, cfg)
 	if err == nil {
 		defer func() { _ = c.Close() }()
-		err = c.Flush(ctx, nil, progress)
+		err = c.FlushTarget(ctx, "", core.DefaultFlushTimeout, progress)
 	}
-	if err == nil || left.Changes == 0 { // the error is a possible loss
+	if err == nil {
+		return errors.Join(left.Err, left.Loss) // FlushTarget ignores a possible loss
+	}
+	if left.Changes == 0 {
 		return err
 	}
 	if ctx.Err() != nil {

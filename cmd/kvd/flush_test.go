@@ -7,14 +7,19 @@ import (
 	"os/signal"
 	"path/filepath"
 	"runtime/debug"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/servertest"
+	"github.com/kvd-io/kvd/test/s3test"
 )
 
 func TestSecondSignalEndsTheFlush(t *testing.T) {
@@ -30,6 +35,44 @@ func TestSecondSignalEndsTheFlush(t *testing.T) {
 		time.Sleep(echoTime)
 	}
 	require.ErrorIs(t, context.Cause(ctx), errInterrupted)
+}
+
+func TestUploadThatKeepsRestartingIsNoProgress(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
+		// The bucket takes the first part of each upload, and then forgets the upload.
+		bucket := &s3test.Memory{}
+		store := bucket.Store("lab", func(_ context.Context, r s3test.Request, serve func() error) error {
+			if r.Op != s3test.OpPutPart {
+				return serve()
+			}
+			time.Sleep(time.Duration(r.Part) * 5 * time.Second)
+			if r.Part > 1 {
+				return origin.ErrNoUpload
+			}
+			return serve()
+		})
+		cfg := servertest.StartWithStore(t, 1, store)
+		cfg.Namespace = store.URL
+		writable := cfg
+		writable.Writable = true
+		writer, err := core.Dial(t.Context(), writable)
+		require.NoError(t, err)
+		defer writer.Close()
+		_, err = writer.Put(t.Context(), []byte("model"), make([]byte, 2*origin.PartSize(0)+1))
+		require.NoError(t, err)
+
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		defer time.AfterFunc(3*core.DefaultFlushTimeout, cancel).Stop() // a deadline would change how calls wait
+		var out strings.Builder
+		require.ErrorIs(t, flushNamespace(ctx, cfg, kvd.Backlog{Changes: 1}, &out), kvd.ErrUnavailable)
+		require.NoError(t, ctx.Err(), "the flush ends by itself")
+		require.Contains(t, out.String(), "the upload is failing")
+
+		_, err = writer.At(ctx, "")
+		require.Error(t, err)
+		require.NoError(t, ctx.Err(), "a new revision stops waiting for the upload too")
+	})
 }
 
 func TestStopOfANodeThatIsNotServing(t *testing.T) {

@@ -120,6 +120,7 @@ func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes in
 	began := time.Now()
 	progressed := began
 	var last *kvdv1.Backlog
+	var mostSent int64 // since a change last finished; an upload that starts again makes no progress
 	for {
 		elapsed := time.Since(began)
 		b, err := l.getBacklog(ctx, &kvdv1.BacklogRequest{Overlap: q.overlap, Through: q.through, Wait: true})
@@ -131,7 +132,10 @@ func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes in
 		}
 		report(b.GetChanges())
 		failure := conn.BacklogOf(b).Err
-		advanced := b.GetChanges() < last.GetChanges() || b.GetSentBytes() > last.GetSentBytes()
+		advanced := b.GetChanges() < last.GetChanges() || b.GetSentBytes() > mostSent
+		if advanced {
+			mostSent = b.GetSentBytes()
+		}
 		isCurrent := b.GetErrorAgeMs() < elapsed.Milliseconds() // an earlier error may have been remedied
 		switch {
 		case failure != nil && isCurrent && !conn.Retryable(failure):
