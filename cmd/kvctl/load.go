@@ -45,6 +45,7 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
 				return err
 			}
 			defer func() { _ = in.Close() }()
+			s.noteKeyPrefix(cmd, prefix)
 			return s.runJob(cmd, "loaded", func(j *job) error {
 				l := &loader{job: j, prefix: prefix}
 				if in.isDir {

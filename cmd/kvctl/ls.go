@@ -28,7 +28,9 @@ func newLs(s *settings) *cobra.Command {
 		Long: `List the keys that start with PREFIX in byte order. With -o json, print one object per line.
 
 The listing includes every write that completed before it began, but it is not a snapshot:
-concurrent writes may or may not appear.`,
+concurrent writes may or may not appear.
+
+The exit code is 3 if a URL has no objects, unless it is a whole bucket or --start-after is set.`,
 		Example: `  kvctl ls s3://bucket/imagenet/train
   kvctl ls -l checkpoints/
   kvctl ls train/ --limit 100 --start-after train/000099
@@ -69,6 +71,14 @@ concurrent writes may or may not appear.`,
 					if err := p.item(it); err != nil {
 						return err
 					}
+				}
+				foundNothing := p.n == 0 && skipped.Count == 0 && after == ""
+				if foundNothing && namesDirectory(s.namespace) {
+					return fmt.Errorf("ls: %w: %s%s%s has no objects; check the spelling",
+						kvd.ErrNotFound, c.Origin(), c.Prefix(), prefix)
+				}
+				if foundNothing {
+					s.noteKeyPrefix(cmd, prefix)
 				}
 				err := p.flush()
 				warnSkipped(cmd, skipped.Count, skipped.Example)

@@ -200,6 +200,23 @@ func commonDir(a, b objecturl.URL) (objecturl.URL, bool) {
 // default namespace, such a mistake would let a put succeed without reaching the bucket.
 func meansURL(arg string) bool { return objecturl.Is(arg) || objecturl.CheckScheme(arg) != nil }
 
+// namesDirectory reports whether a namespace is given as the URL of less than a whole bucket. An object store
+// refuses the name of a missing bucket, but lists a missing directory as empty.
+func namesDirectory(namespace string) bool {
+	u, err := objecturl.Parse(namespace)
+	_, name := u.Split()
+	return err == nil && name != ""
+}
+
+// noteKeyPrefix says what a prefix means if it could also be a URL that lacks its scheme. It cannot be
+// refused, because train/cats is as good a prefix of keys as bucket/cats.
+func (s *settings) noteKeyPrefix(cmd *cobra.Command, prefix string) {
+	if !s.selectsNamespace(cmd) && strings.Contains(prefix, "/") {
+		fmt.Fprintf(cmd.ErrOrStderr(), "note: %q is a prefix of keys in the cluster's key-value store; "+
+			"for a bucket, give a URL such as s3://bucket/prefix\n", prefix)
+	}
+}
+
 func parseObjectURL(cmd *cobra.Command, arg string) (objecturl.URL, error) {
 	u, err := objecturl.Parse(arg)
 	if err != nil {

@@ -90,10 +90,19 @@ def kvctl(*args, stdin=b""):
 class Kvctl:
     def __init__(self, url, *_):
         self.read = lambda name: kvctl("get", f"{url}/{name}")
-        self.list = lambda: [row.split()[0] for row in kvctl("ls", url).decode().splitlines()[1:]]
+        self.url = url
         self.save = lambda name, data: kvctl("put", f"{url}/{name}", "-", stdin=data)
         self.rename = lambda old, new: kvctl("mv", f"{url}/{old}", f"{url}/{new}")
         self.delete = lambda name: kvctl("del", f"{url}/{name}")
+
+    def list(self):
+        try:
+            rows = kvctl("ls", self.url).decode().splitlines()
+        except subprocess.CalledProcessError as error:
+            if error.returncode == 3:  # there are no objects
+                return []
+            raise
+        return [row.split()[0] for row in rows[1:]]
 
 
 class Mount:

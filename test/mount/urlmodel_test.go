@@ -139,7 +139,8 @@ func (s kvctlSession) run(ctx context.Context, command, key string, args ...stri
 	args = append([]string{command, url, "--token-file", s.tokenFile}, args...)
 	out, err := exec.CommandContext(ctx, kvctlBin, args...).Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-		return nil, frontEndError(string(exit.Stderr), command == "get" && exit.ExitCode() == exitNotFound)
+		reads := command == "get" || command == "ls"
+		return nil, frontEndError(string(exit.Stderr), reads && exit.ExitCode() == exitNotFound)
 	}
 	return out, err
 }
@@ -164,10 +165,19 @@ func (s kvctlSession) List(ctx context.Context, tag string) (map[string]int, err
 		args = append(args, "--revision", tag)
 	}
 	out, err := s.run(ctx, "ls", "", args...)
-	if err != nil {
+	sizes := map[string]int{}
+	switch notFound := errors.Is(err, kvd.ErrNotFound); {
+	case notFound && tag == "":
+		return sizes, nil
+	case notFound:
+		// The exit code is the same for an unknown tag and for one that has no objects here.
+		if tagged, tagErr := s.Session.List(ctx, tag); tagErr == nil && len(tagged) == 0 {
+			return sizes, nil
+		}
+		return nil, frontEndError(err.Error(), false)
+	case err != nil:
 		return nil, err
 	}
-	sizes := map[string]int{}
 	for line := range bytes.Lines(out) {
 		var item struct {
 			Key  string
