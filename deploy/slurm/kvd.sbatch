@@ -64,11 +64,14 @@ commas() { (IFS=, && echo "$*"); }
 serve() {
 	trap '' TERM USR1 USR2
 	(trap - INT && exec kvd "$@" --ignore-sigterm </dev/null) &
-	local pid=$!
+	local pid=$! part status
+	order=
 	while kill -0 "$pid" 2>/dev/null; do
-		read -r -t 1 order
-		# A higher status means that the read timed out.
-		if (($? <= 128)); then
+		# A status above 128 means that the read timed out. It may still have taken some or all of the line.
+		read -r -t 1 part
+		status=$?
+		order+=$part
+		if ((status <= 128)) || [[ $order == keep || $order == delete ]]; then
 			kill -INT "$pid"
 			break
 		fi
