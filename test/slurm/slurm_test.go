@@ -226,8 +226,9 @@ func TestTrainer(t *testing.T) {
 	u.origin.SetFaults(s3test.Faults{ReadOnly: true})
 	u.run("touch", "continue")
 	j.awaitFile("step-10")
-	j.preemptDuringOutage()
+	j.requeue() // a mount can save only while the bucket answers its lookups
 
+	u.origin.SetFaults(paused)
 	j.release("gpu[1-3]")
 	u.await("the mount's warning", func() bool {
 		return strings.Contains(u.run("sh", "-c", "cat kvd-*-checkpoints.log"), "waiting for a listing")
