@@ -372,7 +372,9 @@ func TestOriginOutage(t *testing.T) {
 		requireRetryable(t, "ServiceUnavailable", err)
 	}
 
-	// Only the first chunk is cached, so this read fails after the headers.
+	// The origin confirms the object's version, as a new connection demands, but delivers next to nothing. Only
+	// the first chunk is cached, so this read fails after the headers.
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Trickle})
 	testutil.Eventually(t, "a response to be interrupted", func() bool {
 		got, err := e.get("cache", "large")
 		require.Error(t, err)
