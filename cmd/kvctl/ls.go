@@ -128,6 +128,7 @@ func (p *listPrinter) row(key, size, version, modified, etag, expires, uploaded 
 }
 
 func (p *listPrinter) item(it kvd.Item) error {
+	p.n++
 	switch j := itemJSON(it, p.writesBack); {
 	case p.json != nil:
 		return p.json.Encode(j)
@@ -137,7 +138,6 @@ func (p *listPrinter) item(it kvd.Item) error {
 		p.row(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), fmt.Sprint(it.Version), j.Modified,
 			j.ETag, j.Expires, j.uploadedText())
 	}
-	p.n++
 	if p.n%listPage == 0 {
 		return p.tab.Flush()
 	}

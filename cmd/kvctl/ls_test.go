@@ -43,6 +43,7 @@ func TestLsOfAMistypedURLFails(t *testing.T) {
 		for line, want := range map[string]int{
 			"ls s3://full/data":                 0,
 			"ls s3://full/data --start-after a": 0,
+			"ls s3://full/data -o json":         0,
 			"ls s3://empty":                     0,
 			"ls keys/":                          0,
 			"ls s3://full/typo":                 exitNotFound,
