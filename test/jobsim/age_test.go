@@ -14,6 +14,9 @@ func TestJobSimulationDoesNotAge(t *testing.T) {
 	testutil.Slow(t)
 	sc := newPlainScenario(1)
 	sc.versioned = true
+	// Eager pruning adds an invalidation to the namespace's head for each checkpoint. Their size is
+	// limited, but this test is too short to reach the limit, and would take them for a leak.
+	sc.eagerPruning = false
 	simulate(t, sc, "go test ./test/jobsim -run TestJobSimulationDoesNotAge", func(s *simulation) {
 		const warmUp, period = 2 * time.Minute, 3 * time.Minute
 		time.Sleep(warmUp)

@@ -99,7 +99,7 @@ func newFleet(t *testing.T, sc scenario, b *bucket, l *ledger, tl *timeline) *fl
 		cfg.Zone, cfg.Host, cfg.HostID = h.zone, h.name, h.name
 		cfg.MaxInlineBytes, cfg.PieceChunks = inlineBytes, sc.pieceChunks
 		cfg.State = stateName
-		cfg.EagerPruning = sc.seed%2 == 1
+		cfg.EagerPruning = sc.eagerPruning
 		cfg.OriginRequestLifetime = 10 * time.Second // No request to this bucket takes longer.
 		cfg.FS = h.drive
 		cfg.Logger = cfg.Logger.With("host", h.name)

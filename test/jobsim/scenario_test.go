@@ -39,6 +39,8 @@ type scenario struct {
 	pieceChunks int
 	// troubled says that most rounds have an event that is aimed at one job.
 	troubled bool
+	// eagerPruning sets server.Config.EagerPruning.
+	eagerPruning bool
 }
 
 // A hostSpec describes a server, or a GPU host with a cache node.
@@ -116,7 +118,7 @@ func newScenario(seed uint64) scenario {
 
 // newPlainScenario returns a scenario in which two jobs open whole namespaces.
 func newPlainScenario(seed uint64) scenario {
-	sc := scenario{seed: seed}
+	sc := scenario{seed: seed, eagerPruning: seed%2 == 1}
 	r := sc.stream(fleetStream)
 	for i, zone := range oneOf(r, []string{"a", "a", "a"}, []string{"a", "b", "c"}, []string{"c", "c", "c"}) {
 		sc.hostSpecs = append(sc.hostSpecs, hostSpec{name: fmt.Sprint("server-", i+1), zone: zone, isServer: true})
