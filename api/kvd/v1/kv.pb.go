@@ -2064,8 +2064,10 @@ type ErrorDetail struct {
 	// The origin has rejected the credentials as expired or unknown, or there are none. The reason says whether they
 	// have worked before.
 	OriginCredentials bool `protobuf:"varint,4,opt,name=origin_credentials,json=originCredentials,proto3" json:"origin_credentials,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The cause is that an origin which has served this node is unavailable, so waiting is likely to help.
+	OriginOutage  bool `protobuf:"varint,5,opt,name=origin_outage,json=originOutage,proto3" json:"origin_outage,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ErrorDetail) Reset() {
@@ -2122,6 +2124,13 @@ func (x *ErrorDetail) GetRetryAfterMs() uint32 {
 func (x *ErrorDetail) GetOriginCredentials() bool {
 	if x != nil {
 		return x.OriginCredentials
+	}
+	return false
+}
+
+func (x *ErrorDetail) GetOriginOutage() bool {
+	if x != nil {
+		return x.OriginOutage
 	}
 	return false
 }
@@ -2536,13 +2545,14 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"N\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1b\n" +
-	"\topened_at\x18\x02 \x01(\x04R\bopenedAt\"\xd0\t\n" +
+	"\topened_at\x18\x02 \x01(\x04R\bopenedAt\"\xf5\t\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
 	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\x12-\n" +
-	"\x12origin_credentials\x18\x04 \x01(\bR\x11originCredentials\"\x96\b\n" +
+	"\x12origin_credentials\x18\x04 \x01(\bR\x11originCredentials\x12#\n" +
+	"\rorigin_outage\x18\x05 \x01(\bR\foriginOutage\"\x96\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
