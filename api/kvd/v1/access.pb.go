@@ -318,8 +318,10 @@ type SessionOpened struct {
 	ClusterCreatedUnixMs int64     `protobuf:"varint,52,opt,name=cluster_created_unix_ms,json=clusterCreatedUnixMs,proto3" json:"cluster_created_unix_ms,omitempty"`
 	Timeline             *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`  // That of the request. If it has none and writable is set, the current one.
 	Protocol             uint32    `protobuf:"varint,61,opt,name=protocol,proto3" json:"protocol,omitempty"` // The newest protocol version that the node supports.
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The URL of the service at which the node reaches the origin. It is empty for a provider's public one.
+	OriginEndpoint string `protobuf:"bytes,62,opt,name=origin_endpoint,json=originEndpoint,proto3" json:"origin_endpoint,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SessionOpened) Reset() {
@@ -553,6 +555,13 @@ func (x *SessionOpened) GetProtocol() uint32 {
 		return x.Protocol
 	}
 	return 0
+}
+
+func (x *SessionOpened) GetOriginEndpoint() string {
+	if x != nil {
+		return x.OriginEndpoint
+	}
+	return ""
 }
 
 // Topology carries the changes since the session opened or since the previous Topology event. The
@@ -1959,7 +1968,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xe0\a\n" +
+	"\x05event\"\x89\b\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -2000,7 +2009,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"generation\x125\n" +
 	"\x17cluster_created_unix_ms\x184 \x01(\x03R\x14clusterCreatedUnixMs\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1a\n" +
-	"\bprotocol\x18= \x01(\rR\bprotocol\"\x84\x01\n" +
+	"\bprotocol\x18= \x01(\rR\bprotocol\x12'\n" +
+	"\x0forigin_endpoint\x18> \x01(\tR\x0eoriginEndpoint\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +

@@ -89,6 +89,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_INCOMPLETE WriteOutcome = 42
 	// The namespace was rolled back after the client was opened. The client gets REASON_CLIENT_FENCED.
 	WriteOutcome_WRITE_OUTCOME_ROLLED_BACK WriteOutcome = 60
+	// The put would give a file and a directory the same name. The client gets REASON_INVALID_KEY.
+	WriteOutcome_WRITE_OUTCOME_PATH_CONFLICT WriteOutcome = 61
 )
 
 // Enum value maps for WriteOutcome.
@@ -106,6 +108,7 @@ var (
 		41: "WRITE_OUTCOME_FENCED",
 		42: "WRITE_OUTCOME_INCOMPLETE",
 		60: "WRITE_OUTCOME_ROLLED_BACK",
+		61: "WRITE_OUTCOME_PATH_CONFLICT",
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":    0,
@@ -120,6 +123,7 @@ var (
 		"WRITE_OUTCOME_FENCED":         41,
 		"WRITE_OUTCOME_INCOMPLETE":     42,
 		"WRITE_OUTCOME_ROLLED_BACK":    60,
+		"WRITE_OUTCOME_PATH_CONFLICT":  61,
 	}
 )
 
@@ -2599,7 +2603,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\xf2\x02\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\x93\x03\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
@@ -2612,7 +2616,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
 	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_INCOMPLETE\x10*\x12\x1d\n" +
-	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<2\xae\x04\n" +
+	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<\x12\x1f\n" +
+	"\x1bWRITE_OUTCOME_PATH_CONFLICT\x10=2\xae\x04\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x12:\n" +
 	"\aGetMany\x12\x16.kvd.v1.GetManyRequest\x1a\x17.kvd.v1.GetManyResponse\x120\n" +

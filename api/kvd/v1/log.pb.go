@@ -369,10 +369,11 @@ type PutOp struct {
 	Source         *CopySource            `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
 	// For a layout.WriteBackKey. The put has no effect if a later rollback has fenced its directory.
 	LastRollback  uint64 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`
-	Gateway       bool   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`       // See Timeline.gateway.
-	Generation    uint64 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"` // See Change.generation.
-	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`    // See PutRequest.directory.
-	Opened        uint64 `protobuf:"varint,71,opt,name=opened,proto3" json:"opened,omitempty"`         // See Change.opened.
+	Gateway       bool   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`           // See Timeline.gateway.
+	Generation    uint64 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"`     // See Change.generation.
+	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`        // See PutRequest.directory.
+	Opened        uint64 `protobuf:"varint,71,opt,name=opened,proto3" json:"opened,omitempty"`             // See Change.opened.
+	Hierarchical  bool   `protobuf:"varint,72,opt,name=hierarchical,proto3" json:"hierarchical,omitempty"` // The origin is a file system, where a file and a directory cannot share a name.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -566,6 +567,13 @@ func (x *PutOp) GetOpened() uint64 {
 		return x.Opened
 	}
 	return 0
+}
+
+func (x *PutOp) GetHierarchical() bool {
+	if x != nil {
+		return x.Hierarchical
+	}
+	return false
 }
 
 type DeleteOp struct {
@@ -1750,7 +1758,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
 	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\x87\x06\n" +
+	"\x02op\"\xab\x06\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1781,7 +1789,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"generation\x18= \x01(\x04R\n" +
 	"generation\x12\x1c\n" +
 	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x16\n" +
-	"\x06opened\x18G \x01(\x04R\x06opened\"\x9f\x03\n" +
+	"\x06opened\x18G \x01(\x04R\x06opened\x12\"\n" +
+	"\fhierarchical\x18H \x01(\bR\fhierarchical\"\x9f\x03\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +

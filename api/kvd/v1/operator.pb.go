@@ -301,14 +301,17 @@ func (x *ShardReplica) GetDivergence() string {
 
 // ReplicaProgress is the leader's view of a follower's replication progress.
 type ReplicaProgress struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Match         uint64                 `protobuf:"varint,2,opt,name=match,proto3" json:"match,omitempty"` // Highest log index known to be replicated to the follower.
-	Learner       bool                   `protobuf:"varint,3,opt,name=learner,proto3" json:"learner,omitempty"`
-	Active        bool                   `protobuf:"varint,4,opt,name=active,proto3" json:"active,omitempty"`     // Whether the follower responded recently.
-	Snapshot      bool                   `protobuf:"varint,5,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // Whether the follower is receiving a snapshot.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	NodeId   uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Match    uint64                 `protobuf:"varint,2,opt,name=match,proto3" json:"match,omitempty"` // Highest log index known to be replicated to the follower.
+	Learner  bool                   `protobuf:"varint,3,opt,name=learner,proto3" json:"learner,omitempty"`
+	Active   bool                   `protobuf:"varint,4,opt,name=active,proto3" json:"active,omitempty"`     // Whether the follower responded recently.
+	Snapshot bool                   `protobuf:"varint,5,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // Whether the follower is receiving a snapshot.
+	// Whether the log that follows a snapshot was truncated before the follower had caught up, so that it
+	// needs another snapshot.
+	SnapshotRepeated bool `protobuf:"varint,6,opt,name=snapshot_repeated,json=snapshotRepeated,proto3" json:"snapshot_repeated,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ReplicaProgress) Reset() {
@@ -376,6 +379,13 @@ func (x *ReplicaProgress) GetSnapshot() bool {
 	return false
 }
 
+func (x *ReplicaProgress) GetSnapshotRepeated() bool {
+	if x != nil {
+		return x.SnapshotRepeated
+	}
+	return false
+}
+
 var File_kvd_v1_operator_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_operator_proto_rawDesc = "" +
@@ -411,13 +421,14 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\rconfig_age_ms\x18\x12 \x01(\x04R\vconfigAgeMs\x12\x1e\n" +
 	"\n" +
 	"divergence\x18\x13 \x01(\tR\n" +
-	"divergence\"\x8e\x01\n" +
+	"divergence\"\xbb\x01\n" +
 	"\x0fReplicaProgress\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05match\x18\x02 \x01(\x04R\x05match\x12\x18\n" +
 	"\alearner\x18\x03 \x01(\bR\alearner\x12\x16\n" +
 	"\x06active\x18\x04 \x01(\bR\x06active\x12\x1a\n" +
-	"\bsnapshot\x18\x05 \x01(\bR\bsnapshot2C\n" +
+	"\bsnapshot\x18\x05 \x01(\bR\bsnapshot\x12+\n" +
+	"\x11snapshot_repeated\x18\x06 \x01(\bR\x10snapshotRepeated2C\n" +
 	"\bOperator\x127\n" +
 	"\x06Shards\x12\x15.kvd.v1.ShardsRequest\x1a\x16.kvd.v1.ShardsResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
