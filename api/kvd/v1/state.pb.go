@@ -134,6 +134,7 @@ type PermitResponse struct {
 	Error string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	// If not zero, the permit does not cover deletes. See StateRecord.delete_wait_ms.
 	DeleteWaitMs  int64 `protobuf:"varint,3,opt,name=delete_wait_ms,json=deleteWaitMs,proto3" json:"delete_wait_ms,omitempty"`
+	OriginOutage  bool  `protobuf:"varint,4,opt,name=origin_outage,json=originOutage,proto3" json:"origin_outage,omitempty"` // As in ErrorDetail.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -187,6 +188,13 @@ func (x *PermitResponse) GetDeleteWaitMs() int64 {
 		return x.DeleteWaitMs
 	}
 	return 0
+}
+
+func (x *PermitResponse) GetOriginOutage() bool {
+	if x != nil {
+		return x.OriginOutage
+	}
+	return false
 }
 
 type RecallRequest struct {
@@ -1069,12 +1077,13 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\x12kvd/v1/state.proto\x12\x06kvd.v1\"K\n" +
 	"\rPermitRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
-	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"m\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x92\x01\n" +
 	"\x0ePermitResponse\x12\x1f\n" +
 	"\vduration_ms\x18\x01 \x01(\x03R\n" +
 	"durationMs\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12$\n" +
-	"\x0edelete_wait_ms\x18\x03 \x01(\x03R\fdeleteWaitMs\"2\n" +
+	"\x0edelete_wait_ms\x18\x03 \x01(\x03R\fdeleteWaitMs\x12#\n" +
+	"\rorigin_outage\x18\x04 \x01(\bR\foriginOutage\"2\n" +
 	"\rRecallRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x10\n" +
 	"\x0eRecallResponse\"5\n" +
