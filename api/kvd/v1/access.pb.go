@@ -304,8 +304,7 @@ type SessionOpened struct {
 	Namespace      string                 `protobuf:"bytes,18,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"` // Of the keys under the request's URL, if it has one.
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"` // See NamespaceInfo.origin.
-	// If the request has a URL, the directories inside the origin at which another namespace may begin to serve
-	// the caller's URLs.
+	// If the request has a URL, the directories inside the origin that other namespaces serve, as sorted URLs.
 	NestedUrls   []string    `protobuf:"bytes,32,rep,name=nested_urls,json=nestedUrls,proto3" json:"nested_urls,omitempty"`
 	Writable     bool        `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // The request or NamespaceInfo has writable set, and there is an origin.
 	MaxNameBytes uint32      `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
@@ -1765,8 +1764,10 @@ type NamespaceInfo struct {
 	RollbackAfterMs uint64          `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
 	Ownership       *WriteOwnership `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`                             // Unset until the namespace first acquires a prefix.
 	CollectionId    uint64          `protobuf:"fixed64,91,opt,name=collection_id,json=collectionId,proto3" json:"collection_id,omitempty"` // The collection in progress, or zero.
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// This is a bucket's default namespace, which serves the URLs outside all boundaries. Any other origin is a boundary.
+	BucketDefault bool `protobuf:"varint,92,opt,name=bucket_default,json=bucketDefault,proto3" json:"bucket_default,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NamespaceInfo) Reset() {
@@ -1946,6 +1947,13 @@ func (x *NamespaceInfo) GetCollectionId() uint64 {
 	return 0
 }
 
+func (x *NamespaceInfo) GetBucketDefault() bool {
+	if x != nil {
+		return x.BucketDefault
+	}
+	return false
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
@@ -2106,7 +2114,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xd9\x05\n" +
+	"intervalMs\"\x80\x06\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2131,7 +2139,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\brestored\x18Q \x01(\bR\brestored\x12*\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x124\n" +
 	"\townership\x18Z \x01(\v2\x16.kvd.v1.WriteOwnershipR\townership\x12#\n" +
-	"\rcollection_id\x18[ \x01(\x06R\fcollectionId*'\n" +
+	"\rcollection_id\x18[ \x01(\x06R\fcollectionId\x12%\n" +
+	"\x0ebucket_default\x18\\ \x01(\bR\rbucketDefault*'\n" +
 	"\x04Role\x12\x0f\n" +
 	"\vROLE_SERVER\x10\x00\x12\x0e\n" +
 	"\n" +

@@ -248,7 +248,7 @@ type Head struct {
 	Edition uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
 	// The directories in which keys may have write-back records, as a dirset.Set.
 	Written []string `protobuf:"bytes,90,rep,name=written,proto3" json:"written,omitempty"`
-	// The directories that other namespaces write to, in the same form. Only the origin knows their objects.
+	// The directories that other namespaces write to, in the same form. A reader waits for their uploads.
 	External      []string        `protobuf:"bytes,91,rep,name=external,proto3" json:"external,omitempty"`
 	Invalidations []*Invalidation `protobuf:"bytes,92,rep,name=invalidations,proto3" json:"invalidations,omitempty"` // Oldest first. The first may stand for all earlier ones too.
 	unknownFields protoimpl.UnknownFields

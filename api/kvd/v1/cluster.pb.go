@@ -1825,6 +1825,7 @@ type CreateNamespaceRequest struct {
 	RollbackAfterMs   uint64                 `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
 	// The caller has checked the part of the origin that it needs, and may have no access to the rest.
 	OriginChecked bool `protobuf:"varint,90,opt,name=origin_checked,json=originChecked,proto3" json:"origin_checked,omitempty"`
+	BucketDefault bool `protobuf:"varint,91,opt,name=bucket_default,json=bucketDefault,proto3" json:"bucket_default,omitempty"` // See NamespaceInfo.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1953,6 +1954,13 @@ func (x *CreateNamespaceRequest) GetRollbackAfterMs() uint64 {
 func (x *CreateNamespaceRequest) GetOriginChecked() bool {
 	if x != nil {
 		return x.OriginChecked
+	}
+	return false
+}
+
+func (x *CreateNamespaceRequest) GetBucketDefault() bool {
+	if x != nil {
+		return x.BucketDefault
 	}
 	return false
 }
@@ -2663,6 +2671,7 @@ func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
 type ListNamespacesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespaces    []*NamespaceInfo       `protobuf:"bytes,1,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
+	AppliedIndex  uint64                 `protobuf:"varint,2,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"` // A log index of the meta group that covers all changes from before the request.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2702,6 +2711,13 @@ func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
 		return x.Namespaces
 	}
 	return nil
+}
+
+func (x *ListNamespacesResponse) GetAppliedIndex() uint64 {
+	if x != nil {
+		return x.AppliedIndex
+	}
+	return 0
 }
 
 type TransferLeaderRequest struct {
@@ -3702,7 +3718,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vindex_bytes\x18\x05 \x01(\x04R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x06 \x01(\x04R\aobjects\x12\x1c\n" +
-	"\tevictions\x18\a \x01(\x04R\tevictions\"\x87\x04\n" +
+	"\tevictions\x18\a \x01(\x04R\tevictions\"\xae\x04\n" +
 	"\x16CreateNamespaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x02 \x01(\bR\timmutable\x12$\n" +
@@ -3719,7 +3735,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12*\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x12%\n" +
-	"\x0eorigin_checked\x18Z \x01(\bR\roriginChecked\"N\n" +
+	"\x0eorigin_checked\x18Z \x01(\bR\roriginChecked\x12%\n" +
+	"\x0ebucket_default\x18[ \x01(\bR\rbucketDefault\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
 	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\x97\x04\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
@@ -3785,11 +3802,12 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\x12)\n" +
 	"\abacklog\x18\x1a \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\x12%\n" +
 	"\x0efenced_clients\x18< \x03(\tR\rfencedClients\"\x17\n" +
-	"\x15ListNamespacesRequest\"O\n" +
+	"\x15ListNamespacesRequest\"t\n" +
 	"\x16ListNamespacesResponse\x125\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x15.kvd.v1.NamespaceInfoR\n" +
-	"namespaces\"F\n" +
+	"namespaces\x12#\n" +
+	"\rapplied_index\x18\x02 \x01(\x04R\fappliedIndex\"F\n" +
 	"\x15TransferLeaderRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x17\n" +
 	"\ato_node\x18\x02 \x01(\x04R\x06toNode\"\x18\n" +

@@ -818,18 +818,15 @@ func (x *ExpireOp) GetEvict() bool {
 
 // NamespaceOp changes the set of namespaces. Exactly one field is set.
 type NamespaceOp struct {
-	state     protoimpl.MessageState  `protogen:"open.v1"`
-	Create    *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
-	Update    *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
-	Drop      uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
-	ShardLoss *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
-	// If set, the creation has no effect if a writable namespace has a higher ID. The proposer has checked
-	// only the others for overlaps, which takes a node's stores and so cannot be done when applying.
-	CheckedThrough uint32        `protobuf:"varint,5,opt,name=checked_through,json=checkedThrough,proto3" json:"checked_through,omitempty"`
-	Ownership      *OwnershipOp  `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`
-	Collection     *CollectionOp `protobuf:"bytes,91,opt,name=collection,proto3" json:"collection,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Create        *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
+	Update        *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
+	Drop          uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
+	ShardLoss     *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
+	Ownership     *OwnershipOp            `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`
+	Collection    *CollectionOp           `protobuf:"bytes,91,opt,name=collection,proto3" json:"collection,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NamespaceOp) Reset() {
@@ -888,13 +885,6 @@ func (x *NamespaceOp) GetShardLoss() *ShardLoss {
 		return x.ShardLoss
 	}
 	return nil
-}
-
-func (x *NamespaceOp) GetCheckedThrough() uint32 {
-	if x != nil {
-		return x.CheckedThrough
-	}
-	return 0
 }
 
 func (x *NamespaceOp) GetOwnership() *OwnershipOp {
@@ -1198,9 +1188,9 @@ func (x *TokenRecord) GetSecretSha256() []byte {
 	return nil
 }
 
+// TokenExpiry deletes the tokens that have expired by the entry's time.
 type TokenExpiry struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ids           []string               `protobuf:"bytes,1,rep,name=ids,proto3" json:"ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1233,13 +1223,6 @@ func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
 // Deprecated: Use TokenExpiry.ProtoReflect.Descriptor instead.
 func (*TokenExpiry) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *TokenExpiry) GetIds() []string {
-	if x != nil {
-		return x.Ids
-	}
-	return nil
 }
 
 // NodeOp changes the node registry.
@@ -1815,14 +1798,13 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x03Key\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"\xcc\x02\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\xa3\x02\n" +
 	"\vNamespaceOp\x12-\n" +
 	"\x06create\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\x06create\x126\n" +
 	"\x06update\x18\x02 \x01(\v2\x1e.kvd.v1.UpdateNamespaceRequestR\x06update\x12\x12\n" +
 	"\x04drop\x18\x03 \x01(\rR\x04drop\x120\n" +
 	"\n" +
-	"shard_loss\x18\x04 \x01(\v2\x11.kvd.v1.ShardLossR\tshardLoss\x12'\n" +
-	"\x0fchecked_through\x18\x05 \x01(\rR\x0echeckedThrough\x121\n" +
+	"shard_loss\x18\x04 \x01(\v2\x11.kvd.v1.ShardLossR\tshardLoss\x121\n" +
 	"\townership\x18Z \x01(\v2\x13.kvd.v1.OwnershipOpR\townership\x124\n" +
 	"\n" +
 	"collection\x18[ \x01(\v2\x14.kvd.v1.CollectionOpR\n" +
@@ -1850,9 +1832,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05grant\x18\x04 \x01(\v2\x1b.kvd.v1.GrantAccountRequestR\x05grant\"Y\n" +
 	"\vTokenRecord\x12%\n" +
 	"\x04info\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x04info\x12#\n" +
-	"\rsecret_sha256\x18\x02 \x01(\fR\fsecretSha256\"\x1f\n" +
-	"\vTokenExpiry\x12\x10\n" +
-	"\x03ids\x18\x01 \x03(\tR\x03ids\"\xc2\x01\n" +
+	"\rsecret_sha256\x18\x02 \x01(\fR\fsecretSha256\"\r\n" +
+	"\vTokenExpiry\"\xc2\x01\n" +
 	"\x06NodeOp\x12(\n" +
 	"\x04join\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x04join\x12,\n" +
 	"\x06update\x18\x02 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x06update\x12<\n" +

@@ -25,7 +25,7 @@ type OwnershipOp_Action int32
 
 const (
 	OwnershipOp_ACTION_UNSPECIFIED    OwnershipOp_Action = 0
-	OwnershipOp_ACTION_ACQUIRE        OwnershipOp_Action = 1 // Fails if another namespace owns a key with the prefix.
+	OwnershipOp_ACTION_ACQUIRE        OwnershipOp_Action = 1 // Fails if another namespace serves the prefix.
 	OwnershipOp_ACTION_BEGIN_RELEASE  OwnershipOp_Action = 2
 	OwnershipOp_ACTION_FINISH_RELEASE OwnershipOp_Action = 3 // Fails if a part of the prefix was acquired since the release began.
 )
@@ -73,13 +73,71 @@ func (OwnershipOp_Action) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{1, 0}
 }
 
-// WriteOwnership says where a cache namespace may write. All prefixes are empty or end in a slash.
+type PrefixUse_Kind int32
+
+const (
+	PrefixUse_KIND_NONE           PrefixUse_Kind = 0
+	PrefixUse_KIND_WRITER         PrefixUse_Kind = 1
+	PrefixUse_KIND_LOCK           PrefixUse_Kind = 2
+	PrefixUse_KIND_UPLOAD         PrefixUse_Kind = 3 // Ends without anyone's action.
+	PrefixUse_KIND_BLOCKED_UPLOAD PrefixUse_Kind = 4
+	PrefixUse_KIND_LOSS           PrefixUse_Kind = 5 // One that has not been acknowledged.
+)
+
+// Enum value maps for PrefixUse_Kind.
+var (
+	PrefixUse_Kind_name = map[int32]string{
+		0: "KIND_NONE",
+		1: "KIND_WRITER",
+		2: "KIND_LOCK",
+		3: "KIND_UPLOAD",
+		4: "KIND_BLOCKED_UPLOAD",
+		5: "KIND_LOSS",
+	}
+	PrefixUse_Kind_value = map[string]int32{
+		"KIND_NONE":           0,
+		"KIND_WRITER":         1,
+		"KIND_LOCK":           2,
+		"KIND_UPLOAD":         3,
+		"KIND_BLOCKED_UPLOAD": 4,
+		"KIND_LOSS":           5,
+	}
+)
+
+func (x PrefixUse_Kind) Enum() *PrefixUse_Kind {
+	p := new(PrefixUse_Kind)
+	*p = x
+	return p
+}
+
+func (x PrefixUse_Kind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (PrefixUse_Kind) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_ownership_proto_enumTypes[1].Descriptor()
+}
+
+func (PrefixUse_Kind) Type() protoreflect.EnumType {
+	return &file_kvd_v1_ownership_proto_enumTypes[1]
+}
+
+func (x PrefixUse_Kind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use PrefixUse_Kind.Descriptor instead.
+func (PrefixUse_Kind) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4, 0}
+}
+
+// WriteOwnership says which keys a cache namespace owns: those under a marked directory, except those under
+// a released one. All directories are empty or end in a slash.
 type WriteOwnership struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The longest prefix of a key in this map says whether the namespace owns the key.
-	Prefixes map[string]bool `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// The directories of the origin that have the namespace's mark. They contain all owned keys.
-	Marked []string `protobuf:"bytes,2,rep,name=marked,proto3" json:"marked,omitempty"`
+	// The directories of the origin that have the namespace's mark.
+	Marked   []string `protobuf:"bytes,2,rep,name=marked,proto3" json:"marked,omitempty"`
+	Released []string `protobuf:"bytes,5,rep,name=released,proto3" json:"released,omitempty"` // Sorted.
 	// The release in progress, if release_id is not zero.
 	ReleasePrefix string `protobuf:"bytes,3,opt,name=release_prefix,json=releasePrefix,proto3" json:"release_prefix,omitempty"`
 	ReleaseId     uint64 `protobuf:"fixed64,4,opt,name=release_id,json=releaseId,proto3" json:"release_id,omitempty"`
@@ -117,16 +175,16 @@ func (*WriteOwnership) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *WriteOwnership) GetPrefixes() map[string]bool {
+func (x *WriteOwnership) GetMarked() []string {
 	if x != nil {
-		return x.Prefixes
+		return x.Marked
 	}
 	return nil
 }
 
-func (x *WriteOwnership) GetMarked() []string {
+func (x *WriteOwnership) GetReleased() []string {
 	if x != nil {
-		return x.Marked
+		return x.Released
 	}
 	return nil
 }
@@ -265,7 +323,7 @@ func (x *ChangeOwnershipResponse) GetApplied() bool {
 	return false
 }
 
-type NamespacePrefix struct {
+type ReleaseRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Prefix        string                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
@@ -273,64 +331,9 @@ type NamespacePrefix struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *NamespacePrefix) Reset() {
-	*x = NamespacePrefix{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *NamespacePrefix) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*NamespacePrefix) ProtoMessage() {}
-
-func (x *NamespacePrefix) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use NamespacePrefix.ProtoReflect.Descriptor instead.
-func (*NamespacePrefix) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *NamespacePrefix) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *NamespacePrefix) GetPrefix() string {
-	if x != nil {
-		return x.Prefix
-	}
-	return ""
-}
-
-type ReleaseRequest struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Prefix      string                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// Only the writers that have opened this directory, or one inside it, keep the prefix. It is where the namespace
-	// that asks begins, or empty if that is wider.
-	Scope         string `protobuf:"bytes,3,opt,name=scope,proto3" json:"scope,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -342,7 +345,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -355,7 +358,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ReleaseRequest) GetNamespaceId() uint32 {
@@ -372,24 +375,18 @@ func (x *ReleaseRequest) GetPrefix() string {
 	return ""
 }
 
-func (x *ReleaseRequest) GetScope() string {
-	if x != nil {
-		return x.Scope
-	}
-	return ""
-}
-
+// PrefixUse says what keeps a namespace from releasing a prefix.
 type PrefixUse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	InUse         bool                   `protobuf:"varint,1,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
-	Ending        bool                   `protobuf:"varint,2,opt,name=ending,proto3" json:"ending,omitempty"` // The use may end without anyone's action, as when it is only that of uploads.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Kind            PrefixUse_Kind         `protobuf:"varint,1,opt,name=kind,proto3,enum=kvd.v1.PrefixUse_Kind" json:"kind,omitempty"`
+	WriterDirectory string                 `protobuf:"bytes,2,opt,name=writer_directory,json=writerDirectory,proto3" json:"writer_directory,omitempty"` // The one that the writer has opened.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PrefixUse) Reset() {
 	*x = PrefixUse{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -401,7 +398,7 @@ func (x *PrefixUse) String() string {
 func (*PrefixUse) ProtoMessage() {}
 
 func (x *PrefixUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -414,37 +411,34 @@ func (x *PrefixUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixUse.ProtoReflect.Descriptor instead.
 func (*PrefixUse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *PrefixUse) GetInUse() bool {
+func (x *PrefixUse) GetKind() PrefixUse_Kind {
 	if x != nil {
-		return x.InUse
+		return x.Kind
 	}
-	return false
+	return PrefixUse_KIND_NONE
 }
 
-func (x *PrefixUse) GetEnding() bool {
+func (x *PrefixUse) GetWriterDirectory() string {
 	if x != nil {
-		return x.Ending
+		return x.WriterDirectory
 	}
-	return false
+	return ""
 }
 
 var File_kvd_v1_ownership_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/ownership.proto\x12\x06kvd.v1\"\xed\x01\n" +
-	"\x0eWriteOwnership\x12@\n" +
-	"\bprefixes\x18\x01 \x03(\v2$.kvd.v1.WriteOwnership.PrefixesEntryR\bprefixes\x12\x16\n" +
-	"\x06marked\x18\x02 \x03(\tR\x06marked\x12%\n" +
+	"\x16kvd/v1/ownership.proto\x12\x06kvd.v1\"\x90\x01\n" +
+	"\x0eWriteOwnership\x12\x16\n" +
+	"\x06marked\x18\x02 \x03(\tR\x06marked\x12\x1a\n" +
+	"\breleased\x18\x05 \x03(\tR\breleased\x12%\n" +
 	"\x0erelease_prefix\x18\x03 \x01(\tR\rreleasePrefix\x12\x1d\n" +
 	"\n" +
-	"release_id\x18\x04 \x01(\x06R\treleaseId\x1a;\n" +
-	"\rPrefixesEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\x9e\x02\n" +
+	"release_id\x18\x04 \x01(\x06R\treleaseIdJ\x04\b\x01\x10\x02\"\x9e\x02\n" +
 	"\vOwnershipOp\x122\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x1a.kvd.v1.OwnershipOp.ActionR\x06action\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\rR\vnamespaceId\x12\x16\n" +
@@ -458,17 +452,20 @@ const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\x14ACTION_BEGIN_RELEASE\x10\x02\x12\x19\n" +
 	"\x15ACTION_FINISH_RELEASE\x10\x03\"3\n" +
 	"\x17ChangeOwnershipResponse\x12\x18\n" +
-	"\aapplied\x18\x01 \x01(\bR\aapplied\"L\n" +
-	"\x0fNamespacePrefix\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"a\n" +
+	"\aapplied\x18\x01 \x01(\bR\aapplied\"K\n" +
 	"\x0eReleaseRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x14\n" +
-	"\x05scope\x18\x03 \x01(\tR\x05scope\":\n" +
-	"\tPrefixUse\x12\x15\n" +
-	"\x06in_use\x18\x01 \x01(\bR\x05inUse\x12\x16\n" +
-	"\x06ending\x18\x02 \x01(\bR\x06ending2\xbb\x01\n" +
+	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"\xd2\x01\n" +
+	"\tPrefixUse\x12*\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x16.kvd.v1.PrefixUse.KindR\x04kind\x12)\n" +
+	"\x10writer_directory\x18\x02 \x01(\tR\x0fwriterDirectory\"n\n" +
+	"\x04Kind\x12\r\n" +
+	"\tKIND_NONE\x10\x00\x12\x0f\n" +
+	"\vKIND_WRITER\x10\x01\x12\r\n" +
+	"\tKIND_LOCK\x10\x02\x12\x0f\n" +
+	"\vKIND_UPLOAD\x10\x03\x12\x17\n" +
+	"\x13KIND_BLOCKED_UPLOAD\x10\x04\x12\r\n" +
+	"\tKIND_LOSS\x10\x052\xbb\x01\n" +
 	"\tOwnership\x12>\n" +
 	"\x06Change\x12\x13.kvd.v1.OwnershipOp\x1a\x1f.kvd.v1.ChangeOwnershipResponse\x124\n" +
 	"\aRelease\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUse\x128\n" +
@@ -486,25 +483,24 @@ func file_kvd_v1_ownership_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_ownership_proto_rawDescData
 }
 
-var file_kvd_v1_ownership_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_kvd_v1_ownership_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_kvd_v1_ownership_proto_goTypes = []any{
 	(OwnershipOp_Action)(0),         // 0: kvd.v1.OwnershipOp.Action
-	(*WriteOwnership)(nil),          // 1: kvd.v1.WriteOwnership
-	(*OwnershipOp)(nil),             // 2: kvd.v1.OwnershipOp
-	(*ChangeOwnershipResponse)(nil), // 3: kvd.v1.ChangeOwnershipResponse
-	(*NamespacePrefix)(nil),         // 4: kvd.v1.NamespacePrefix
+	(PrefixUse_Kind)(0),             // 1: kvd.v1.PrefixUse.Kind
+	(*WriteOwnership)(nil),          // 2: kvd.v1.WriteOwnership
+	(*OwnershipOp)(nil),             // 3: kvd.v1.OwnershipOp
+	(*ChangeOwnershipResponse)(nil), // 4: kvd.v1.ChangeOwnershipResponse
 	(*ReleaseRequest)(nil),          // 5: kvd.v1.ReleaseRequest
 	(*PrefixUse)(nil),               // 6: kvd.v1.PrefixUse
-	nil,                             // 7: kvd.v1.WriteOwnership.PrefixesEntry
 }
 var file_kvd_v1_ownership_proto_depIdxs = []int32{
-	7, // 0: kvd.v1.WriteOwnership.prefixes:type_name -> kvd.v1.WriteOwnership.PrefixesEntry
-	0, // 1: kvd.v1.OwnershipOp.action:type_name -> kvd.v1.OwnershipOp.Action
-	2, // 2: kvd.v1.Ownership.Change:input_type -> kvd.v1.OwnershipOp
+	0, // 0: kvd.v1.OwnershipOp.action:type_name -> kvd.v1.OwnershipOp.Action
+	1, // 1: kvd.v1.PrefixUse.kind:type_name -> kvd.v1.PrefixUse.Kind
+	3, // 2: kvd.v1.Ownership.Change:input_type -> kvd.v1.OwnershipOp
 	5, // 3: kvd.v1.Ownership.Release:input_type -> kvd.v1.ReleaseRequest
 	5, // 4: kvd.v1.Ownership.FindWriters:input_type -> kvd.v1.ReleaseRequest
-	3, // 5: kvd.v1.Ownership.Change:output_type -> kvd.v1.ChangeOwnershipResponse
+	4, // 5: kvd.v1.Ownership.Change:output_type -> kvd.v1.ChangeOwnershipResponse
 	6, // 6: kvd.v1.Ownership.Release:output_type -> kvd.v1.PrefixUse
 	6, // 7: kvd.v1.Ownership.FindWriters:output_type -> kvd.v1.PrefixUse
 	5, // [5:8] is the sub-list for method output_type
@@ -524,8 +520,8 @@ func file_kvd_v1_ownership_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_ownership_proto_rawDesc), len(file_kvd_v1_ownership_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   7,
+			NumEnums:      2,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

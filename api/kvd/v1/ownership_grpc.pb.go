@@ -28,15 +28,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Ownership decides which of several overlapping cache namespaces may write under a prefix. Only
-// nodes may call it.
+// Ownership records where cache namespaces write. Only nodes may call it.
 type OwnershipClient interface {
 	// Change commits an operation in the meta group.
 	Change(ctx context.Context, in *OwnershipOp, opts ...grpc.CallOption) (*ChangeOwnershipResponse, error)
 	// Release makes a namespace give up a prefix, unless that is in use. The leader of the namespace's
 	// upload queue serves it.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error)
-	// FindWriters reports whether a client that keeps a prefix from being released has a session with the node.
+	// FindWriters reports whether a client that can write under a prefix has a session with the node.
 	FindWriters(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error)
 }
 
@@ -82,15 +81,14 @@ func (c *ownershipClient) FindWriters(ctx context.Context, in *ReleaseRequest, o
 // All implementations must embed UnimplementedOwnershipServer
 // for forward compatibility.
 //
-// Ownership decides which of several overlapping cache namespaces may write under a prefix. Only
-// nodes may call it.
+// Ownership records where cache namespaces write. Only nodes may call it.
 type OwnershipServer interface {
 	// Change commits an operation in the meta group.
 	Change(context.Context, *OwnershipOp) (*ChangeOwnershipResponse, error)
 	// Release makes a namespace give up a prefix, unless that is in use. The leader of the namespace's
 	// upload queue serves it.
 	Release(context.Context, *ReleaseRequest) (*PrefixUse, error)
-	// FindWriters reports whether a client that keeps a prefix from being released has a session with the node.
+	// FindWriters reports whether a client that can write under a prefix has a session with the node.
 	FindWriters(context.Context, *ReleaseRequest) (*PrefixUse, error)
 	mustEmbedUnimplementedOwnershipServer()
 }

@@ -30,6 +30,7 @@ import (
 //   - The time at which the client learned of the directory's latest invalidation. Records have been
 //     removed there, and an earlier answer may predate their uploads (see space.go in package writeback).
 //   - In a written directory, the time at which the client moved to the cluster's successor.
+//   - In an external directory, which another namespace writes, the end of the call's wait for the uploads there.
 //
 // An answer also ends when a direct writer on this host changes its key.
 //
@@ -165,6 +166,7 @@ type freshness struct {
 	start         instant
 	opened        stamp
 	moved         instant
+	uploaded      instant // when the wait for other namespaces ended, or zero if there was none
 	invalidations []datedInvalidation
 }
 
@@ -172,13 +174,12 @@ type freshness struct {
 //
 // MaxAge does not apply to listings and absences, because a program often looks for a file just
 // before another host writes it. Nor does it where checkpoints are read, which must not be a mix of
-// old and new files: in a writer, and in a directory that another namespace writes.
-func (f freshness) maxAge(name string, p purpose) time.Duration {
-	checkpoints := f.writer || f.head.External.Contains(name)
+// old and new files: in a writer.
+func (f freshness) maxAge(p purpose) time.Duration {
 	switch {
-	case checkpoints && p == forRead:
+	case f.writer && p == forRead:
 		return 0
-	case checkpoints, p == forList:
+	case f.writer, p == forList:
 		return min(f.ages.listing, f.ages.ttl)
 	}
 	return f.ages.ttl
@@ -186,7 +187,7 @@ func (f freshness) maxAge(name string, p purpose) time.Duration {
 
 // cutoff returns the time of the oldest answer about a key or prefix that the call may use.
 func (f freshness) cutoff(name string, p purpose) instant {
-	return max(f.opened.sent, f.start-instant(f.maxAge(name, p)), f.validFrom(name))
+	return max(f.opened.sent, f.start-instant(f.maxAge(p)), f.validFrom(name))
 }
 
 // absenceCutoff is like cutoff for the answer that a key does not exist.
@@ -205,11 +206,15 @@ func (f freshness) cutoffOf(name string, d layout.Description, p purpose) instan
 	return f.absenceCutoff(name)
 }
 
-// validFrom returns the time before which an answer may contradict a record that has been removed.
+// validFrom returns the time before which an answer may contradict a record that the client cannot read, because
+// it has been removed or is in another namespace.
 func (f freshness) validFrom(name string) instant {
 	from := instant(math.MinInt64)
 	if f.moved != 0 && f.head.Written.Overlaps(name) {
 		from = f.moved
+	}
+	if f.uploaded != 0 && f.head.External.Overlaps(name) {
+		from = max(from, f.uploaded)
 	}
 	for _, i := range f.invalidations {
 		if dirset.Set(i.Directories).Overlaps(name) {

@@ -136,8 +136,7 @@ func (f *liveFinder) findValid(ctx context.Context, all []lookup, opts read.Opti
 		return err
 	}
 	if head != nil {
-		f.origin.find(ctx, f.freshness(head, start), all, p)
-		return nil
+		return f.findInOrigin(ctx, f.freshness(head, start), all, p)
 	}
 
 	opts.Consistency = forRecords(opts.Consistency)
@@ -167,7 +166,42 @@ func (f *liveFinder) findValid(ctx context.Context, all []lookup, opts read.Opti
 	if err != nil {
 		return err
 	}
-	f.origin.find(ctx, f.freshness(head, start), unwritten, p)
+	return f.findInOrigin(ctx, f.freshness(head, start), unwritten, p)
+}
+
+// findInOrigin sets the results of lookups whose keys have no record in this namespace.
+func (f *liveFinder) findInOrigin(ctx context.Context, rules freshness, lookups []lookup, p purpose) error {
+	prefixes := map[string]string{} // what to wait for in each external directory: its only key, or all of it
+	for _, l := range lookups {
+		if !rules.head.External.Contains(l.name) {
+			continue
+		}
+		dir := dirset.Dir(l.name)
+		if _, hasOther := prefixes[dir]; hasOther {
+			prefixes[dir] = dir
+		} else {
+			prefixes[dir] = layout.ExactPrefix(l.name)
+		}
+	}
+	for _, prefix := range prefixes {
+		if err := f.awaitExternal(ctx, &rules, prefix); err != nil {
+			return err
+		}
+	}
+	f.origin.find(ctx, rules, lookups, p)
+	return nil
+}
+
+// awaitExternal waits until the origin has what other namespaces have written under a prefix, and makes the rules
+// refuse earlier answers there.
+func (f *liveFinder) awaitExternal(ctx context.Context, rules *freshness, prefix string) error {
+	if !rules.head.External.Overlaps(prefix) {
+		return nil
+	}
+	if err := f.revisions.AwaitExternal(ctx, prefix); err != nil {
+		return err
+	}
+	rules.uploaded = f.origin.horizon.now().sent
 	return nil
 }
 

@@ -68,7 +68,11 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		return err
 	}
 	if head != nil {
-		return f.origin.list(ctx, f.freshness(head, start), q, yield)
+		rules := f.freshness(head, start)
+		if err := f.awaitExternal(ctx, &rules, string(q.Prefix)); err != nil {
+			return err
+		}
+		return f.origin.list(ctx, rules, q, yield)
 	}
 	q.Consistency = forRecords(q.Consistency)
 	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: yield}
@@ -81,7 +85,11 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		if err != nil {
 			return err
 		}
-		if err := m.merge(ctx, f.freshness(head, start)); err != nil {
+		rules := f.freshness(head, start)
+		if err := f.awaitExternal(ctx, &rules, string(q.Prefix)); err != nil {
+			return err
+		}
+		if err := m.merge(ctx, rules); err != nil {
 			return err
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -160,7 +161,10 @@ func (l *lister) noticeIsDue() bool {
 	return true
 }
 
-func (l *lister) url() string { return l.store.origin() + l.prefix }
+func (l *lister) url() string {
+	name, _ := layout.CutExactPrefix(l.prefix)
+	return l.store.origin() + name
+}
 
 func (l *lister) warn(message string, args ...any) {
 	args = append([]any{"url", l.url()}, args...)

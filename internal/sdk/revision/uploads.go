@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -24,6 +25,8 @@ import (
 //
 // All indexes are fixed before the wait, so a writer that keeps writing cannot delay the revision. Each
 // client waits by itself, because a shared wait would include the writes that precede its last member.
+//
+// A live client above a boundary takes the first two steps too, since it cannot read the records inside.
 
 // quorumTimeout outlasts an election. If the upload queues do not answer within it, the client checks whether
 // it may do without them.
@@ -52,6 +55,18 @@ func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error)
 		return false, err
 	}
 	return true, l.awaitUploads(ctx, queues)
+}
+
+// AwaitExternal waits until the origin has the changes under a prefix that other namespaces have acknowledged. It
+// fails if one of those needs an operator.
+func (s *Store) AwaitExternal(ctx context.Context, prefix string) error {
+	l := &lister{store: s, prefix: prefix}
+	queues, err := l.findUploads(ctx)
+	if err != nil {
+		return err
+	}
+	isOwn := func(q queue) bool { return q.overlap == 0 }
+	return l.awaitUploads(ctx, slices.DeleteFunc(queues, isOwn))
 }
 
 func (l *lister) isWritten(head *Head) bool {
@@ -107,7 +122,7 @@ func (l *lister) awaitUploads(ctx context.Context, queues []queue) error {
 		remaining -= q.changes
 		report := func(changes int64) { l.reportUploads(remaining + changes) }
 		if err := l.awaitQueue(ctx, q, report); err != nil {
-			return fmt.Errorf("list %s, which must include writes that the bucket lacks: %w", l.url(), err)
+			return fmt.Errorf("read %s, which has writes that the bucket lacks: %w", l.url(), err)
 		}
 	}
 	return nil

@@ -122,11 +122,10 @@ func (a *Access) OpenSessions(cfg SessionsConfig) {
 		Namespaces:     c.Meta,
 		Timelines:      cfg.Timelines,
 		URLs: &locate.Finder{
-			Stores:     cfg.Stores,
-			Namespaces: c.Meta,
-			Grants:     c.Tokens,
-			State:      cfg.State,
-			Creator:    cfg.Creator,
+			Stores:  cfg.Stores,
+			Meta:    c.Meta,
+			State:   cfg.State,
+			Creator: cfg.Creator,
 		},
 		Exporter: a.Exporter,
 		Topology: a.Topology,
@@ -153,10 +152,11 @@ func (a *Access) RevokeDropped() { a.Sessions.CloseDropped(a.cfg.Cluster.Namespa
 
 // Tick limits how long access tokens stay usable on a node that cannot learn of their revocation.
 // It records when the node was last able to, and ends the sessions opened with tokens once that was
-// too long ago (see auth.Trust). It also maintains the audit log. Call it every second. It never
-// waits for another node.
+// too long ago (see auth.Trust). It also maintains the audit log, and ends the sessions inside new
+// boundaries. Call it every second. It never waits for another node.
 func (a *Access) Tick() {
 	a.Audit.Tick()
+	a.Sessions.CloseMoved()
 	if a.cfg.Auth.Mode != auth.ModeTokens {
 		return
 	}

@@ -2,6 +2,8 @@ package access_test
 
 import (
 	"context"
+	"crypto/rand"
+	"fmt"
 	"net"
 	"os"
 	"sync"
@@ -30,7 +32,7 @@ func writeKey(u servertest.URLFixture, c *core.Client, key, value string) {
 
 func TestReadersSeeWritesInsideTheirURL(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-		readers := []*core.Client{u.OpenAsTeam("out", "out", false), u.OpenAsTeam("", "out", false)}
+		readers := []*core.Client{u.OpenAsTeam("out", "out", false), u.MustOpen("out")}
 		for _, c := range readers {
 			require.Equal(t, []string{"a/0", "b/0"}, u.Names(c))
 		}
@@ -47,7 +49,6 @@ func TestReadersSeeWritesInsideTheirURL(t *testing.T) {
 				require.Equal(t, want[:n], u.Names(c, dirs, core.Limit(n)))
 				require.ElementsMatch(t, want[n:], u.Names(c, dirs, core.StartAfter([]byte(want[n-1]))))
 			}
-			require.NoError(t, readers[1].Flush(u.Ctx, nil, nil), "the other team waits for the bucket")
 		}
 	})
 }
@@ -93,86 +94,113 @@ func requireDenied(u servertest.URLFixture, c *core.Client, key string) {
 	require.ErrorIs(u.T, err, kvd.ErrDenied, key)
 }
 
-func TestTeamWritesAroundItsJobs(t *testing.T) {
-	for name, teamIsFirst := range map[string]bool{"team first": true, "job first": false} {
-		t.Run(name, func(t *testing.T) {
-			servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-				var team *core.Client
-				if teamIsFirst {
-					team = u.OpenAsTeam("out", "out", true)
-					// The upload of a log waits until someone needs it.
-					_, err := team.Put(u.Ctx, []byte("a/config"), []byte("rate"), core.AsLog(true))
-					require.NoError(t, err)
-				}
-				job := u.OpenAsTeam("out/a", "out/a", true)
-				writeKey(u, job, "model", "weights")
-				if teamIsFirst {
-					require.Equal(t, "rate", u.Read(job, "config"))
-				} else {
-					team = u.OpenAsTeam("out", "out", true)
-				}
-				root, err := u.Open("out", true)
-				require.NoError(t, err)
-				for _, c := range []*core.Client{team, root} {
-					writeKey(u, c, "README", "text")
-					writeKey(u, c, "b/README", "text")
-					requireDenied(u, c, "a/model")
-					requireDenied(u, c, "a/logs/0")
-				}
-				writeKey(u, job, "model", "newer")
-				require.NoError(t, team.Flush(u.Ctx, nil, nil))
-				require.Equal(t, "newer", u.Read(team, "a/model"))
-
-				require.NoError(t, job.Close())
-				writeKey(u, team, "a/report", "final")
-				require.Equal(t, "final", u.Read(u.OpenAsTeam("out/a", "out/a", true), "report"))
-			})
-		})
+// writeLog writes a value whose upload waits until someone needs it.
+func writeLog(u servertest.URLFixture, c *core.Client, key, value string) {
+	u.T.Helper()
+	for _, data := range []string{"", value} {
+		_, err := c.Put(u.Ctx, []byte(key), []byte(data), core.AsLog(true))
+		require.NoError(u.T, err)
 	}
 }
 
-func TestWiderTokenJoinsAJob(t *testing.T) {
-	for _, opened := range []string{"out/a", "out/a/rank-1"} {
-		t.Run(opened, func(t *testing.T) {
-			servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-				running := u.OpenAsTeam("out/a", opened, true)
-				_, err := running.Put(u.Ctx, []byte("log"), []byte("step 1"), core.AsLog(true))
-				require.NoError(t, err)
-				restarted := u.OpenAsTeam("out", "out/a", true)
-				require.Equal(t, running.Namespace(), restarted.Namespace())
-				writeKey(u, restarted, "done", "")
-				require.Equal(t, "step 1", u.Read(u.OpenAsTeam("out", opened, false), "log"))
-				writeKey(u, running, "model", "weights")
-			})
-		})
-	}
+func openWriter(u servertest.URLFixture, path string) *core.Client {
+	u.T.Helper()
+	c, err := u.Open(path, true)
+	require.NoError(u.T, err)
+	return c
 }
 
-func TestNarrowerTokenWaitsForAWriterInsideItsGrant(t *testing.T) {
+// addGrant creates a token that may read and write a path.
+func addGrant(u servertest.URLFixture, path string) error {
+	_, _, err := u.Admin.CreateToken(u.Ctx, admin.TokenSpec{Name: rand.Text(), Grants: []admin.Grant{u.ReadWrite(path)}})
+	return err
+}
+
+func TestClientAboveABoundary(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-		wider := u.OpenAsTeam("out", "out/a/rank-1", true)
-		_, err := u.OpenAs("out/a", true, u.ReadWrite("out/a"))
-		require.ErrorIs(t, err, kvd.ErrDenied)
-		require.NoError(t, wider.Close())
-		writeKey(u, u.OpenAsTeam("out/a", "out/a", true), "rank-1/model", "weights")
+		job := u.OpenAsTeam("out/a", "out/a", true)
+		writeLog(u, job, "early", "before the default namespace exists")
+		reader := u.MustOpen("out")
+		require.Equal(t, []string{"a/0", "a/early", "b/0"}, u.Names(reader))
+
+		writer := openWriter(u, "out")
+		writeKey(u, writer, "README", "text")
+		requireDenied(u, writer, "a/model")
+		requireDenied(u, writer, "a/logs/0")
+		require.ErrorIs(t, writer.SetLock(u.Ctx, []byte("a/lock"), core.Exclusive), kvd.ErrDenied)
+
+		for i, c := range []*core.Client{reader, writer, reader} {
+			step := fmt.Sprint("step-", i)
+			writeLog(u, job, "log", step)
+			require.Equal(t, step, u.Read(c, "a/log"))
+			writeLog(u, job, step+"/log", "")
+			require.Contains(t, u.Names(c), "a/"+step+"/log")
+		}
 	})
 }
 
-func TestMoreRightsNeverGiveLess(t *testing.T) {
+func TestNewBoundary(t *testing.T) {
+	for name, add := range map[string]func(servertest.URLFixture) error{
+		"token":     func(u servertest.URLFixture) error { return addGrant(u, "out/a") },
+		"namespace": func(u servertest.URLFixture) error { return u.Define("a", "out/a", false) },
+		"service account": func(u servertest.URLFixture) error {
+			_, err := u.Admin.GrantAccount(u.Ctx, "team/job", u.ReadWrite("out/a"))
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
+				reader := u.MustOpen("out/a")
+				tagged, err := reader.Tag(u.Ctx, "v1", "")
+				require.NoError(t, err)
+				beside := openWriter(u, "out/b")
+				for _, path := range []string{"out", "out/a/rank-1", "out/a"} {
+					writer := openWriter(u, path)
+					err := add(u)
+					require.ErrorIs(t, err, kvd.ErrConflict)
+					require.ErrorContains(t, err, u.URL(path)+" open for writing")
+					writeLog(u, writer, "log", "step 1")
+					require.NoError(t, writer.Close())
+				}
+
+				require.NoError(t, add(u))
+				writeKey(u, beside, "model", "weights")
+				writer := openWriter(u, "out/a")
+				require.Equal(t, u.URL("out/a"), writer.Origin())
+				require.Equal(t, "step 1", u.Read(writer, "log"))
+				writeLog(u, writer, "log", "step 2")
+				require.Equal(t, "step 2", u.Read(reader, "log"))
+				time.Sleep(5 * time.Second)
+				require.Equal(t, "step 2", u.Read(reader, "log"))
+				require.Equal(t, writer.Namespace(), reader.Namespace(), "the reader has moved")
+				view, err := reader.At(u.Ctx, "v1")
+				require.NoError(t, err)
+				require.Equal(t, tagged, view.Revision())
+				require.NoError(t, addGrant(u, "out/a"), "the boundary is no longer new")
+			})
+		})
+	}
+}
+
+func TestBoundaryLastsUntilItsNamespaceIsDropped(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-		writeKey(u, u.OpenAsTeam("out", "out", true), "README", "text") // The wider namespace owns everything.
-		writeAllReadSome := []admin.Grant{{Namespace: u.URL("out"), Write: true}, {Namespace: u.URL("out/a"), Read: true}}
-		readAllWriteSome := []admin.Grant{{Namespace: u.URL("out"), Read: true}, {Namespace: u.URL("out/b"), Write: true}}
-		for dir, grants := range map[string][]admin.Grant{"out/a": writeAllReadSome, "out/b": readAllWriteSome} {
-			reader, err := u.OpenAs(dir, false, grants...)
-			require.NoError(t, err)
-			require.Equal(t, dir+"/0", u.Read(reader, "0"))
-			writer, err := u.OpenAs(dir, true, grants...)
-			require.NoError(t, err)
-			_, err = writer.Put(u.Ctx, []byte("log"), []byte("step 1"), core.AsLog(true))
-			require.NoError(t, err)
-			require.Equal(t, "step 1", u.Read(reader, "log"))
+		writeLog(u, u.OpenAsTeam("out/a", "out/a", true), "log", "step 1")
+		tokens, err := u.Admin.Tokens(u.Ctx)
+		require.NoError(t, err)
+		for _, token := range tokens {
+			require.NoError(t, u.Admin.RevokeToken(u.Ctx, token.ID))
 		}
+		inside := u.MustOpen("out/a")
+		require.Equal(t, "step 1", u.Read(inside, "log"))
+		for _, path := range []string{"out", "out/a/rank-1"} {
+			require.ErrorContains(t, addGrant(u, path), "kvctl namespace drop")
+		}
+
+		require.NoError(t, inside.Flush(u.Ctx, nil, nil))
+		require.NoError(t, u.Admin.DropNamespace(u.Ctx, u.URL("out/a")))
+		writeKey(u, u.OpenAsTeam("out", "out", true), "a/log", "step 2")
+		time.Sleep(5 * time.Second)
+		require.Equal(t, "step 2", u.Read(inside, "log"))
 	})
 }
 
@@ -208,12 +236,12 @@ func (l *breakableLink) setDown(down bool) {
 	l.conns = nil
 }
 
-func TestFileLockHasOneHolderUnderNestedGrants(t *testing.T) {
+func TestFileLockHasOneHolderAcrossANewBoundary(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
 		var link breakableLink
 		dialer := u.ClientConfig.Dialer
 		u.ClientConfig.Dialer = link.dial
-		first := u.OpenAsTeam("out", "out", true)
+		first := openWriter(u, "out")
 		u.ClientConfig.Dialer = dialer
 		_, err := first.Lock(u.Ctx, []byte("a/lock"))
 		require.ErrorIs(t, err, kvd.ErrInvalid, "the fencing tokens of two namespaces have no order")
@@ -225,8 +253,7 @@ func TestFileLockHasOneHolderUnderNestedGrants(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		unlocked := u.OpenAsTeam("out/c", "out/c", true)
 		for _, path := range []string{"out/a", "out/b"} {
-			_, err = u.OpenAs(path, true, u.ReadWrite(path))
-			require.ErrorIs(t, err, kvd.ErrDenied, path)
+			require.ErrorIs(t, addGrant(u, path), kvd.ErrConflict, path)
 		}
 
 		time.Sleep(u.Nodes[0].Config.LockTTL + 2*time.Second)
@@ -236,11 +263,9 @@ func TestFileLockHasOneHolderUnderNestedGrants(t *testing.T) {
 		require.NoError(t, unlocked.SetLock(u.Ctx, []byte("lock"), core.Exclusive))
 
 		link.setDown(false)
-		_, err = first.Put(u.Ctx, []byte("a/0"), []byte("stale"))
-		require.ErrorIs(t, err, kvd.ErrLockLost)
+		requireDenied(u, first, "a/0")
 		require.ErrorIs(t, first.SetLock(u.Ctx, []byte("a/lock"), core.Unlocked), kvd.ErrLockLost)
 		require.ErrorIs(t, first.SetLock(u.Ctx, []byte("c/lock"), core.Exclusive), kvd.ErrDenied)
-		require.NoError(t, first.SetLock(u.Ctx, []byte("a/lock"), core.Exclusive))
 	})
 }
 

@@ -31,26 +31,24 @@ func placeOf(u servertest.URLFixture, path string, grants ...string) string {
 
 func TestURLChoosesItsNamespace(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-		require.NoError(t, u.Define("everything", "", false))
 		require.NoError(t, u.Define("train", "data/train", false))
-		require.NoError(t, u.Define("narrow", "out/a", false))
 		require.NoError(t, u.Define("out", "out", true))
 
-		require.Equal(t, "everything:data/", placeOf(u, "data"))
-		require.Equal(t, "everything:data2/", placeOf(u, "data2/"))
+		require.Equal(t, u.URL("")+":data/", placeOf(u, "data"))
+		require.Equal(t, u.URL("")+":data2/", placeOf(u, "data2/"))
 		require.Equal(t, "train:", placeOf(u, "data/train"))
 		require.Equal(t, "train:cats/", placeOf(u, "data//train/./cats/"))
-		require.Equal(t, "everything:data/train/", placeOf(u, "data/train", "everything"))
+		require.Equal(t, "train:", placeOf(u, "data/train", u.URL("data/train")))
 		require.Equal(t, "out:a/", placeOf(u, "out/a"))
 
-		require.Equal(t, "everything:", placeOf(u, ""))
+		require.Equal(t, u.URL("")+":", placeOf(u, ""))
 		_, err := u.Open("..", false)
 		require.ErrorContains(t, err, "not set up to reach this URL")
 		_, err = u.Open("out/a", true, "out")
 		require.ErrorIs(t, err, kvd.ErrDenied, "the token can only read")
 		_, err = u.Open("data", false, "train")
 		require.ErrorIs(t, err, kvd.ErrDenied)
-		require.ErrorIs(t, u.Define("inside", "out/b", true), kvd.ErrInvalid)
+		require.ErrorIs(t, u.Define("inside", "out/b", false), kvd.ErrInvalid)
 		require.ErrorIs(t, u.Define("around", "", true), kvd.ErrInvalid)
 	})
 }
@@ -98,7 +96,6 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 		require.Equal(t, u.URL("out/new"), writer.Origin()+writer.Prefix())
 		writeKey(u, writer, "model", "weights")
 
-		require.NoError(t, u.Define("everything", "", false))
 		require.Equal(t, writer.Namespace()+":new/1/", placeOf(u, "link/new/1"))
 		require.Equal(t, "weights", u.Read(u.MustOpen("link"), "new/model"))
 	})
@@ -120,7 +117,7 @@ func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
 		} {
 			err := u.Define("new", name, true)
 			require.ErrorIs(t, err, kvd.ErrInvalid, name)
-			require.Regexp(t, "(of writable namespace|has the name) "+other, err, name)
+			require.Regexp(t, "(of writable namespace|has the name|of namespace) "+other, err, name)
 		}
 		require.NoError(t, u.Define("beside", "to-out/b", true))
 
@@ -277,19 +274,7 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 		require.NoError(t, u.Define("secret-data", "data2", false))
 		require.Equal(t, unused, denial())
 
-		require.NoError(t, u.Define("secret-runs", "out/secret", true))
-		require.NoError(t, u.Define("out", "out", false))
-		u.Dial("secret-runs")
-		_, err := u.OpenAsTeam("out", "out", true).Put(u.Ctx, []byte("secret/model"), nil)
-		require.ErrorIs(t, err, kvd.ErrDenied)
-		require.NotContains(t, err.Error(), "secret-runs")
-		reader, err := u.OpenAs("out", false, admin.Grant{Namespace: "out", Read: true})
-		require.NoError(t, err)
-		_, err = reader.Get(u.Ctx, []byte("secret/model"))
-		require.ErrorIs(t, err, kvd.ErrNotFound)
-		require.NotContains(t, err.Error(), "secret-runs")
-
-		require.NoError(t, u.Define("secret-all", "", false))
+		u.MustOpen("")
 		u.OpenAsTeam("data", "data", false)
 		evicted, err := u.EvictAs(u.URL("data"), u.ReadWrite("data"))
 		require.NoError(t, err)
@@ -341,13 +326,7 @@ func TestURLTakesThePlaceOfAName(t *testing.T) {
 
 func TestNestedURLs(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-		_, err := u.OpenAs("out/b", true, admin.Grant{Namespace: u.URL("out/b"), Read: true, Write: true})
-		require.NoError(t, err)
-		reader, err := u.OpenAs("out", false,
-			admin.Grant{Namespace: u.URL("out"), Read: true},
-			admin.Grant{Namespace: u.URL("out/a"), Read: true, Write: true})
-		require.NoError(t, err)
-		require.Equal(t, []string{u.URL("out/a"), u.URL("out/b")}, reader.NestedURLs())
+		require.NoError(t, addGrant(u, "out/b"))
 		require.Empty(t, u.OpenAsTeam("out/a", "out/a", false).NestedURLs())
 		require.Equal(t, []string{u.URL("out/a"), u.URL("out/b")}, u.MustOpen("out").NestedURLs())
 	})

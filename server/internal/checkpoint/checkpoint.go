@@ -27,9 +27,6 @@ import (
 // another cluster.
 const leftoverInterval = time.Minute
 
-// reconcileInterval is how often a node checks that overlapping namespaces know of each other's writes.
-const reconcileInterval = 5 * time.Second
-
 // Config configures Components. All fields except WriteBufferBytes are required.
 type Config struct {
 	Cluster *cluster.Cluster
@@ -99,7 +96,6 @@ func Open(cfg Config) *Components {
 		Origins:  cfg.Cache.ReadThrough,
 		Sessions: cfg.Access.Sessions,
 		State:    cfg.State,
-		Logger:   cfg.Logger,
 	})
 	c.openCleanup()
 	return c
@@ -229,9 +225,6 @@ func (c *Components) Start() {
 	if len(c.cfg.Stores) > 0 {
 		c.cfg.Life.Go(c.Cleanup.Run)
 	}
-	c.cfg.Life.Go(func(ctx context.Context) {
-		clock.Every(ctx, c.cfg.Clock, reconcileInterval, func() { c.Ownership.Reconcile(ctx) })
-	})
 }
 
 // Tick performs the periodic tasks that never wait for another node. Call it every second.

@@ -10,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/locate"
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
@@ -108,15 +109,15 @@ func (b *Backend) limits(nodes int) []*kvdv1.FixedLimit {
 func (s clusterService) ListNamespaces(
 	ctx context.Context, _ *kvdv1.ListNamespacesRequest,
 ) (*kvdv1.ListNamespacesResponse, error) {
-	all, err := s.backend().Meta.ListNamespaces(ctx)
+	resp, err := s.backend().Meta.ReadNamespaces(ctx)
 	if err != nil {
 		return nil, err
 	}
 	p := auth.FromContext(ctx)
-	visible := slices.DeleteFunc(all, func(ns *kvdv1.NamespaceInfo) bool {
+	resp.Namespaces = slices.DeleteFunc(resp.Namespaces, func(ns *kvdv1.NamespaceInfo) bool {
 		return !p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns)
 	})
-	return &kvdv1.ListNamespacesResponse{Namespaces: visible}, nil
+	return resp, nil
 }
 
 // Usage returns usage statistics for the namespaces in which the caller has any permission.
@@ -214,28 +215,29 @@ func (s clusterService) CreateNamespace(
 ) (*kvdv1.CreateNamespaceResponse, error) {
 	origins := newOrigins{backend: s.backend()}
 	create := func(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
-		resp, err := s.backend().Meta.CreateNamespace(ctx, req, origins)
-		if err == nil && !meta.IsForwarded(ctx) {
-			s.backend().Ownership.Inherit(ctx, resp.GetNamespace())
-		}
-		return resp, err
+		return s.backend().Meta.CreateNamespace(ctx, req, origins, s.backend().Ownership)
 	}
 	return applyChange(ctx, s.Server, req.GetOrigin() != "", req, create)
 }
 
 // CreateNamespace implements locate.Creator. It creates a namespace while another request is being
 // served, and does not check that the caller is an operator.
-func (s *Server) CreateNamespace(ctx context.Context, root, url string, writable bool) error {
-	if err := s.backend().State.CheckOrigin(&kvdv1.NamespaceInfo{Origin: root}); err != nil {
+func (s *Server) CreateNamespace(ctx context.Context, root locate.Root, url string, writable bool) error {
+	if err := s.backend().State.CheckOrigin(&kvdv1.NamespaceInfo{Origin: root.URL}); err != nil {
 		return err
 	}
-	if err := s.backend().Cache.CheckURL(ctx, root, url, writable); err != nil {
+	if err := s.backend().Cache.CheckURL(ctx, root.URL, url, writable); err != nil {
 		return err
 	}
-	req := &kvdv1.CreateNamespaceRequest{Origin: root, OriginChecked: true}
+	req := &kvdv1.CreateNamespaceRequest{Origin: root.URL, BucketDefault: root.IsDefault, OriginChecked: true}
 	_, err := clusterService{Server: s}.CreateNamespace(ctx, req)
 	s.audit(ctx, auth.FromContext(ctx), kvdv1.Cluster_CreateNamespace_FullMethodName, req, err)
 	return err
+}
+
+// Inherit implements clientsession.Ownership.
+func (s *Server) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
+	return s.backend().Ownership.Inherit(ctx, ns, dir)
 }
 
 // AcquirePrefix implements clientsession.Ownership.
@@ -271,7 +273,10 @@ func (s clusterService) EvictURL(ctx context.Context, req *kvdv1.EvictURLRequest
 func (s clusterService) CreateToken(
 	ctx context.Context, req *kvdv1.CreateTokenRequest,
 ) (*kvdv1.CreateTokenResponse, error) {
-	return applyChange(ctx, s.Server, true, req, s.backend().Meta.CreateToken)
+	create := func(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
+		return s.backend().Meta.CreateToken(ctx, req, s.backend().Ownership)
+	}
+	return applyChange(ctx, s.Server, true, req, create)
 }
 
 func (s clusterService) ListTokens(
@@ -283,7 +288,10 @@ func (s clusterService) ListTokens(
 func (s clusterService) GrantAccount(
 	ctx context.Context, req *kvdv1.GrantAccountRequest,
 ) (*kvdv1.GrantAccountResponse, error) {
-	return applyChange(ctx, s.Server, true, req, s.backend().Meta.GrantAccount)
+	grant := func(ctx context.Context, req *kvdv1.GrantAccountRequest) (*kvdv1.GrantAccountResponse, error) {
+		return s.backend().Meta.GrantAccount(ctx, req, s.backend().Ownership)
+	}
+	return applyChange(ctx, s.Server, true, req, grant)
 }
 
 func (s clusterService) RotateKeys(

@@ -5,6 +5,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // newOrigins implements meta.Origins. It checks that the origin of a new namespace is usable and
@@ -33,7 +34,9 @@ func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	}
 	alias, err := o.backend.Cache.FindAlias(ctx, ns, all)
 	if alias != nil {
-		return meta.OverlapError(ns, alias)
+		return rpcerr.Invalid("%s overlaps %s of writable namespace %s, and neither would see the other's writes; "+
+			"write inside that URL or beside it, or flush and drop that namespace",
+			ns.GetOrigin(), alias.GetOrigin(), meta.PreferredName(alias))
 	}
 	return err
 }

@@ -225,7 +225,7 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 		// still uploading. The load just before the takeover (final) therefore uses a higher order,
 		// which discards that outdated listing even if the snapshot is unchanged.
 		order := 2 * r.GetSnapshotNumber()
-		if final && meta.IsOwned(namespaces, ns, "") {
+		if final && meta.IsOwned(namespaces, ns) {
 			order = 2*r.GetNumber() + 1
 		}
 		if err := t.restoreCatalog(ctx, snapshot, ns, order); err != nil {

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
@@ -99,38 +99,20 @@ func (s *Service) NewTimeline(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kv
 	return timeline, nil
 }
 
-// ContinueTimeline returns the timeline of a client that opens a directory of ns with the timeline t of an earlier
-// client. If the grants have changed, t counts the rollbacks of another namespace. The result is then fenced if t
-// was, and also by every loss that ns has in the directory, because nothing orders those with t.
-func (s *Service) ContinueTimeline(
-	ctx context.Context, t *kvdv1.Timeline, ns *kvdv1.NamespaceInfo, directory string,
-) (*kvdv1.Timeline, error) {
-	if t.GetNamespaceId() == 0 { // that of a gateway
-		next := proto.CloneOf(t)
-		next.NamespaceId = ns.GetId()
-		return next, nil
-	}
-	previous := s.cfg.Meta.Namespaces.ByID(t.GetNamespaceId())
-	if previous.GetOrigin() == "" || previous.GetId() == ns.GetId() {
-		return t, nil
-	}
-	prefix, overlaps := objecturl.Intersect(ns.GetOrigin()+directory, previous.GetOrigin())
-	if !overlaps {
-		return t, nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, lastRollbackTimeout)
-	defer cancel()
-	losses, err := s.cfg.Queues.Losses(ctx, previous.GetId())
-	if err != nil {
-		return nil, err
-	}
+// ContinueTimeline returns the timeline of a client that opens ns with the timeline t of an earlier client. If a
+// boundary has since given the client's URL to ns, t counts the rollbacks of another namespace, and the result is
+// fenced.
+func (s *Service) ContinueTimeline(t *kvdv1.Timeline, ns *kvdv1.NamespaceInfo) *kvdv1.Timeline {
 	next := proto.CloneOf(t)
-	next.NamespaceId = ns.GetId()
-	next.LastRollback = 0
-	if t.GetLastRollback() > losses.GetLastRollback() || len(losses.Since(t.GetLastRollback(), []byte(prefix))) > 0 {
+	previous := s.cfg.Meta.Namespaces.ByID(t.GetNamespaceId())
+	switch {
+	case t.GetNamespaceId() == 0: // that of a gateway
+		next.NamespaceId = ns.GetId()
+	case meta.Overrides(ns, previous):
+		next.NamespaceId = ns.GetId()
 		next.LastRollback = math.MaxUint64 // a namespace fences the clients of a rollback that it does not know
 	}
-	return next, nil
+	return next
 }
 
 // CheckTimeline returns a status error if a change of clusters or a drop has fenced a timeline's clients, if that

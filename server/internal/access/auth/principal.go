@@ -97,7 +97,7 @@ func (p Principal) MayWriteBack(ns *kvdv1.NamespaceInfo) bool {
 	if ns.GetWritable() {
 		return p.Allows(meta.RightWrite, ns)
 	}
-	return p.IsOperator() || p.Token.GrantedURL(meta.RightWrite, ns.GetOrigin()) != ""
+	return p.IsOperator() || p.Token.GrantsURL(meta.RightWrite, ns.GetOrigin())
 }
 
 // RequireWriteBack is like MayWriteBack, but fails with REASON_DENIED.

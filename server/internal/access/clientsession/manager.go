@@ -4,8 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"slices"
-	"strings"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -37,6 +36,8 @@ type Cache interface {
 
 // Ownership decides which namespace may write where. grpcapi.Server implements it.
 type Ownership interface {
+	// Inherit returns nil once the readers of a directory know where other namespaces write in it.
+	Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error
 	// AcquirePrefix makes a namespace the owner of a directory, or returns a status error.
 	AcquirePrefix(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error
 }
@@ -44,6 +45,8 @@ type Ownership interface {
 // Namespaces looks up namespaces, and keeps those that are opened. meta.Client implements it.
 type Namespaces interface {
 	auth.Namespaces
+	Boundaries() meta.Boundaries
+	LatestBoundaries(context.Context) (b meta.Boundaries, confirmed bool)
 	CancelKnownCollection(ctx context.Context, namespace uint32) error
 }
 
@@ -53,8 +56,8 @@ type Timelines interface {
 	NewTimeline(context.Context, *kvdv1.NamespaceInfo) (*kvdv1.Timeline, error)
 	// CheckTimeline returns a status error if a timeline's clients are fenced in all directories, or may be.
 	CheckTimeline(*kvdv1.Timeline) error
-	// ContinueTimeline returns the timeline for a client that opens a directory with an earlier client's timeline.
-	ContinueTimeline(_ context.Context, _ *kvdv1.Timeline, _ *kvdv1.NamespaceInfo, dir string) (*kvdv1.Timeline, error)
+	// ContinueTimeline returns the timeline for a client that opens a namespace with an earlier client's timeline.
+	ContinueTimeline(*kvdv1.Timeline, *kvdv1.NamespaceInfo) *kvdv1.Timeline
 	// FencedTimelines returns a function that reports whether a client is fenced.
 	FencedTimelines(context.Context, *kvdv1.NamespaceInfo) func(t *kvdv1.Timeline, directory string) bool
 }
@@ -108,13 +111,57 @@ func (m *Manager) Count() int { return m.sessions.count() }
 // session.
 func (m *Manager) OpenNamespaces() []uint32 { return m.sessions.openNamespaces() }
 
-// HasWriter reports whether a client has opened a directory for writing that overlaps the request's prefix, and
-// lies within its scope.
-func (m *Manager) HasWriter(req *kvdv1.ReleaseRequest) bool {
-	return slices.ContainsFunc(m.sessions.all(), func(s *session) bool {
+// FindWriter reports whether a client has opened a directory for writing that overlaps the request's prefix.
+func (m *Manager) FindWriter(req *kvdv1.ReleaseRequest) *kvdv1.PrefixUse {
+	for _, s := range m.sessions.all() {
 		isWriter := s.namespace.GetId() == req.GetNamespaceId() && s.writer.Load()
-		return isWriter && objecturl.Overlap(s.directory, req.GetPrefix()) && strings.HasPrefix(s.directory, req.GetScope())
-	})
+		if isWriter && objecturl.Overlap(s.directory, req.GetPrefix()) {
+			return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_WRITER, WriterDirectory: s.directory}
+		}
+	}
+	return &kvdv1.PrefixUse{}
+}
+
+// CloseMoved ends the sessions whose URLs a new boundary has given to another namespace. No result depends on how
+// soon that happens. Until then, their clients read as those above the boundary do, and cannot write.
+func (m *Manager) CloseMoved() {
+	bounds := sync.OnceValue(m.cfg.Namespaces.Boundaries)
+	for _, s := range m.sessions.all() {
+		if s.namespace.GetBucketDefault() && bounds().Moved(s.namespace, s.directory) {
+			s.evict("another namespace now serves the URL")
+		}
+	}
+}
+
+// checkNotMoved refuses a session that CloseMoved would end. Its client then acts as after a drop.
+func (m *Manager) checkNotMoved(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
+	if !ns.GetBucketDefault() || !m.cfg.Namespaces.Boundaries().Moved(ns, dir) {
+		return nil
+	}
+	// This node may not have heard yet that the boundary has ended.
+	if latest, _ := m.cfg.Namespaces.LatestBoundaries(ctx); !latest.Moved(ns, dir) {
+		return nil
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE,
+		"another namespace now serves %s%s; open the URL again", ns.GetOrigin(), dir)
+}
+
+// openURL prepares a directory for the first session of a client, which is the only one that names a URL. It returns
+// the URLs inside the namespace that others serve.
+func (m *Manager) openURL(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string, writes bool) ([]string, error) {
+	if writes {
+		if err := m.cfg.Ownership.AcquirePrefix(ctx, ns, dir); err != nil {
+			return nil, err
+		}
+	}
+	if !ns.GetBucketDefault() {
+		return nil, nil
+	}
+	var nested []string
+	for _, excluded := range m.cfg.Namespaces.Boundaries().Excluded(ns) {
+		nested = append(nested, ns.GetOrigin()+excluded)
+	}
+	return nested, m.cfg.Ownership.Inherit(ctx, ns, dir)
 }
 
 // EvictAll ends all sessions and sends the given reason to their clients. It does not wait for them
@@ -174,7 +221,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	err := m.openSession(req, stream)
 	if req.GetUrl() != "" && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 10*time.Millisecond,
-			"the URL's namespace has just been dropped; the next attempt creates another")
+			"the URL's namespace has just changed; the next attempt finds the new one")
 	}
 	return err
 }
@@ -207,6 +254,9 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if err != nil {
 		return err
 	}
+	if err := m.checkNotMoved(ctx, ns, location.Prefix); err != nil {
+		return err
+	}
 	asksToWrite := req.GetWritable() && ns.GetOrigin() != ""
 	if asksToWrite {
 		if err := p.RequireWriteBack(ns); err != nil {
@@ -215,18 +265,20 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	}
 	writable := asksToWrite || ns.GetWritable()
 	timeline := req.GetTimeline()
+	if timeline != nil && writable {
+		timeline = m.cfg.Timelines.ContinueTimeline(timeline, ns)
+	}
 	// Another node opens a session only to read this one's memory.
 	if timeline == nil && writable && !auth.ClaimsPeer(ctx) {
 		if timeline, err = m.cfg.Timelines.NewTimeline(ctx, ns); err != nil {
 			return err
 		}
 	}
-	s, err := m.sessions.open(req.GetClientName(), p, ns)
+	s, err := m.sessions.open(req.GetClientName(), p, ns, location.Prefix)
 	if err != nil {
 		return err
 	}
 	defer m.sessions.close(s)
-	s.directory = location.Prefix
 	isFenced := rpcerr.ReasonOf(m.cfg.Timelines.CheckTimeline(timeline)) == kvdv1.ErrorDetail_REASON_CLIENT_FENCED
 	s.writer.Store(writable && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns))
 	s.timeline.Store(timeline)
@@ -234,19 +286,12 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if err := m.cfg.Namespaces.CancelKnownCollection(ctx, ns.GetId()); err != nil {
 		return err
 	}
-	// The session must count as a writer first, or another namespace could take the prefix back at once. Later
-	// sessions name no URL, so that a client that has lost its prefix can still read. So can one that is fenced.
-	if asksToWrite && req.GetUrl() != "" && !isFenced {
-		if err := m.cfg.Ownership.AcquirePrefix(ctx, ns, location.Prefix); err != nil {
+	// The session must count as a writer first, or a new boundary could take its directory at once.
+	var nested []string
+	if req.GetUrl() != "" {
+		if nested, err = m.openURL(ctx, ns, location.Prefix, asksToWrite && !isFenced); err != nil {
 			return err
 		}
-	}
-	// Only now can the namespace that had the prefix before lose no more writes there.
-	if writable && req.GetTimeline() != nil {
-		if timeline, err = m.cfg.Timelines.ContinueTimeline(ctx, timeline, ns, location.Prefix); err != nil {
-			return err
-		}
-		s.timeline.Store(timeline)
 	}
 	// If another process is running with this node's identity, no session may stay open. Detecting
 	// such a process ends the sessions in m.sessions (see EvictAll), so this check must come after
@@ -286,7 +331,7 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		MembersVersion: version,
 	}
 	opened.Timeline = timeline
-	opened.NestedUrls = location.Nested
+	opened.NestedUrls = nested
 	opened.Unconfined = origin.IsUnconfined(m.cfg.Stores, ns.GetOrigin())
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()

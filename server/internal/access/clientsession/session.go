@@ -30,7 +30,7 @@ type session struct {
 	writer atomic.Bool
 	// timeline is that of the client, if the namespace is writable and has an origin.
 	timeline atomic.Pointer[kvdv1.Timeline]
-	// directory is that of the client's URL. It is set before timeline.
+	// directory is that of the client's URL.
 	directory string
 
 	// evicted is closed when the node ends the session, after evictReason has been set.
@@ -177,7 +177,7 @@ func newSessionTable() *sessionTable {
 	return t
 }
 
-func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.NamespaceInfo) (*session, error) {
+func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.NamespaceInfo, dir string) (*session, error) {
 	var id [16]byte
 	_, _ = rand.Read(id[:]) // never fails
 	s := &session{
@@ -186,6 +186,7 @@ func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.Namespace
 		owner:     p.Owner(),
 		tokenID:   p.ID(),
 		namespace: ns,
+		directory: dir,
 		canRead:   p.Allows(meta.RightRead, ns),
 		evicted:   make(chan struct{}),
 	}

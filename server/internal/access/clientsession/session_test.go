@@ -45,7 +45,7 @@ func (e *blockingEndpoint) Close() error {
 // Connections are closed in parallel, and awaitToken waits for all of them.
 func TestAwaitToken(t *testing.T) {
 	table := newSessionTable()
-	s, err := table.open("x", unrestricted, &kvdv1.NamespaceInfo{})
+	s, err := table.open("x", unrestricted, &kvdv1.NamespaceInfo{}, "")
 	require.NoError(t, err)
 	var closing sync.WaitGroup
 	release := make(chan struct{})
@@ -79,7 +79,7 @@ func TestAwaitToken(t *testing.T) {
 // session while the first is still closing connections.
 func TestConcurrentClose(t *testing.T) {
 	table := newSessionTable()
-	s, err := table.open("x", unrestricted, &kvdv1.NamespaceInfo{})
+	s, err := table.open("x", unrestricted, &kvdv1.NamespaceInfo{}, "")
 	require.NoError(t, err)
 	var closing sync.WaitGroup
 	closing.Add(1)
@@ -101,7 +101,7 @@ func TestConcurrentClose(t *testing.T) {
 
 func TestLimits(t *testing.T) {
 	table := newSessionTable()
-	s, err := table.open("x", unrestricted, &kvdv1.NamespaceInfo{})
+	s, err := table.open("x", unrestricted, &kvdv1.NamespaceInfo{}, "")
 	require.NoError(t, err)
 	for range maxSessionConnections {
 		require.NoError(t, s.reserve())
@@ -110,15 +110,15 @@ func TestLimits(t *testing.T) {
 	s.unreserve()
 	require.NoError(t, s.reserve())
 	for range maxSessions - 1 {
-		_, err := table.open("x", unrestricted, s.namespace)
+		_, err := table.open("x", unrestricted, s.namespace, "")
 		require.NoError(t, err)
 	}
-	_, err = table.open("x", unrestricted, s.namespace)
+	_, err = table.open("x", unrestricted, s.namespace, "")
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
 	table.close(s)
 	requireReason(t, s.reserve(), kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	require.False(t, s.add(nil))
-	_, err = table.open("x", unrestricted, s.namespace)
+	_, err = table.open("x", unrestricted, s.namespace, "")
 	require.NoError(t, err)
 }
 
@@ -127,19 +127,19 @@ func TestPerTokenLimit(t *testing.T) {
 	ns := &kvdv1.NamespaceInfo{Name: "default"}
 	var some []*session
 	for range maxSessionsPerToken {
-		s, err := table.open("x", hog, ns)
+		s, err := table.open("x", hog, ns, "")
 		require.NoError(t, err)
 		some = append(some, s)
 	}
-	_, err := table.open("x", hog, ns)
+	_, err := table.open("x", hog, ns, "")
 	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
 	require.ErrorContains(t, err, "token hog")
-	_, err = table.open("x", testToken("other"), ns)
+	_, err = table.open("x", testToken("other"), ns, "")
 	require.NoError(t, err)
 	table.close(some[0])
 	table.close(some[0]) // closing a session twice must not free a second session slot
-	_, err = table.open("x", hog, ns)
+	_, err = table.open("x", hog, ns, "")
 	require.NoError(t, err)
-	_, err = table.open("x", hog, ns)
+	_, err = table.open("x", hog, ns, "")
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED)
 }

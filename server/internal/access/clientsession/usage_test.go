@@ -15,7 +15,7 @@ import (
 )
 
 func openReporter(t *testing.T, m *Manager, name string, first *kvdv1.ClientUsage) *session {
-	s, err := m.sessions.open(name, auth.Principal{Unrestricted: true}, &kvdv1.NamespaceInfo{Name: "train"})
+	s, err := m.sessions.open(name, auth.Principal{Unrestricted: true}, &kvdv1.NamespaceInfo{Name: "train"}, "")
 	require.NoError(t, err)
 	m.recordUsage(s, first)
 	return s

@@ -1,9 +1,9 @@
 package locate
 
 import (
+	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -31,20 +31,18 @@ const (
 type Location struct {
 	Namespace string
 	Prefix    string // empty or ends in a slash
-	// Nested has the URLs inside the namespace's origin at which Find may begin to give the caller another
-	// namespace. A client that reads many URLs can share a session among those that none of these separates.
-	Nested []string
 }
 
-// Namespaces lists the cluster's namespaces. meta.Client implements it.
-type Namespaces interface {
-	// ConfirmedList returns all namespaces in order of creation, and whether a quorum has confirmed them.
-	ConfirmedList(context.Context) ([]*kvdv1.NamespaceInfo, bool)
+// A Root is the origin of the namespace that serves a URL.
+type Root struct {
+	URL       string
+	IsDefault bool // whether that is a bucket's default namespace
 }
 
-// Grants lists the URLs in the cluster's grants. meta.Tokens implements it.
-type Grants interface {
-	GrantedURLs(meta.Right) []string
+// Meta knows the cluster's namespaces and grants. meta.Client implements it.
+type Meta interface {
+	// LatestBoundaries also reports whether a quorum has confirmed its result.
+	LatestBoundaries(context.Context) (b meta.Boundaries, confirmed bool)
 }
 
 // State protects the cluster's saved state. state.Service implements it.
@@ -56,17 +54,16 @@ type State interface {
 // A Creator creates namespaces on behalf of the principal in the context. grpcapi.Server implements it.
 type Creator interface {
 	// CreateNamespace creates the namespace at root for a client that opens url, and accesses nothing above that.
-	CreateNamespace(ctx context.Context, root, url string, writable bool) error
+	CreateNamespace(ctx context.Context, root Root, url string, writable bool) error
 }
 
 // A Finder resolves URLs to namespaces. It is safe for concurrent use. Its errors are gRPC status
 // errors.
 type Finder struct {
-	Stores     []origin.Store
-	Namespaces Namespaces
-	Grants     Grants
-	State      State
-	Creator    Creator
+	Stores  []origin.Store
+	Meta    Meta
+	State   State
+	Creator Creator
 
 	creating  singleflight.Group // merges concurrent creations of a namespace, by URL
 	resolving singleflight.Group // merges concurrent resolutions of symbolic links, by URL
@@ -86,121 +83,85 @@ func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Locati
 	if err := origin.CheckInStores(f.Stores, url); err != nil {
 		return Location{}, rpcerr.Invalid("%v", err)
 	}
-	all, confirmed := f.Namespaces.ConfirmedList(ctx)
-	r := request{caller: auth.FromContext(ctx), writable: writable, all: all}
+	bounds, confirmed := f.Meta.LatestBoundaries(ctx)
+	r := request{caller: auth.FromContext(ctx), writable: writable, bounds: bounds}
 	url, err = f.resolveLinks(ctx, r, url)
 	if err != nil {
 		return Location{}, err
 	}
-	root := f.root(ctx, r, url)
-	if root == "" {
+	root := f.root(ctx, bounds, url)
+	if !r.mayUse(root) {
 		return Location{}, r.errNoGrant(url)
 	}
-	// A reader is better served by a wider namespace than by waiting for a quorum to create its own.
-	ns := r.choose(url, root)
-	if ns.GetOrigin() == root || (ns != nil && !confirmed && !writable) {
-		return f.location(r, ns.GetName(), ns.GetOrigin(), url), nil
+	ns := bounds.Namespace(url)
+	// Default namespaces can nest, as in a repository. A reader is better served by a wider one than by waiting
+	// for a quorum to create its own.
+	acceptsWider := !confirmed && !writable && bounds.Containing(url) == ""
+	if ns.GetOrigin() == root.URL || (ns != nil && acceptsWider) {
+		return locationIn(ns, url), nil
 	}
 	return f.create(ctx, r, root, url)
 }
 
-// location returns the location of url in the namespace whose origin is root.
-func (f *Finder) location(r request, namespace, root, url string) Location {
-	var nested []string
-	for _, dir := range f.decisiveURLs(r) {
-		if dir != root && strings.HasPrefix(dir, root) {
-			nested = append(nested, dir)
-		}
-	}
-	slices.Sort(nested)
-	return Location{Namespace: namespace, Prefix: url[len(root):], Nested: slices.Compact(nested)}
-}
-
-// decisiveURLs returns the URLs of the grants, namespaces and owned directories that can decide the root of one
-// of the caller's URLs.
-func (f *Finder) decisiveURLs(r request) (urls []string) {
-	for _, granted := range f.Grants.GrantedURLs(meta.RightRead | meta.RightWrite) {
-		if r.caller.IsOperator() || r.grantedURL(granted) == granted {
-			urls = append(urls, granted)
-		}
-	}
-	var candidates []*kvdv1.NamespaceInfo
-	for _, ns := range r.all {
-		if r.suits(ns, ns.GetOrigin()) {
-			candidates = append(candidates, ns)
-			urls = append(urls, ns.GetOrigin())
-		}
-	}
-	// An owner takes precedence only over the narrower roots inside its origin.
-	isRoot := map[string]bool{}
-	for _, url := range urls {
-		isRoot[url] = true
-	}
-	for _, ns := range candidates {
-		isNarrowerRoot := func(dir string) bool { return dir != "" && isRoot[ns.GetOrigin()+dir] }
-		for dir := range ns.GetOwnership().GetPrefixes() {
-			if slices.ContainsFunc(dirset.Ancestors(dir), isNarrowerRoot) {
-				urls = append(urls, ns.GetOrigin()+dir)
-			}
-		}
-	}
-	return urls
+func locationIn(ns *kvdv1.NamespaceInfo, url string) Location {
+	return Location{Namespace: ns.GetName(), Prefix: url[len(ns.GetOrigin()):]}
 }
 
 // A request says who looks for a namespace, what for, and among which.
 type request struct {
 	caller   auth.Principal
 	writable bool
-	all      []*kvdv1.NamespaceInfo
+	bounds   meta.Boundaries
 }
 
-// mayUse reports whether the caller has the rights that it needs in ns. Checking the right to write at once
-// keeps a job from failing only at its first checkpoint.
-func (r request) mayUse(ns *kvdv1.NamespaceInfo) bool {
+// mayUse reports whether the caller has the rights that it needs in the namespace at root, or will have them once
+// that is created. Checking the right to write at once keeps a job from failing only at its first checkpoint.
+func (r request) mayUse(root Root) bool {
+	ns := r.bounds.Namespace(root.URL)
+	if ns.GetOrigin() != root.URL {
+		ns = &kvdv1.NamespaceInfo{Name: root.URL, Origin: root.URL}
+	}
 	if r.writable {
 		return r.caller.MayWriteBack(ns)
 	}
 	return r.caller.Allows(meta.RightRead|meta.RightWrite, ns)
 }
 
-// grantedURL returns the widest URL at which the caller's grants give it all the rights that they give it at url,
-// or "" if those are too few.
-func (r request) grantedURL(url string) string {
-	toWrite := r.caller.Token.GrantedURL(meta.RightWrite, url)
-	if r.writable && toWrite == "" {
-		return ""
+// errNoGrant advises a grant that the cluster would accept, unless that would reveal another tenant's boundary.
+func (r request) errNoGrant(url string) error {
+	verb, rights := "read", "read"
+	if r.writable {
+		verb, rights = "write to", "read,write"
 	}
-	return narrower(toWrite, r.caller.Token.GrantedURL(meta.RightRead, url))
+	scope := url
+	if r.caller.Token.GrantsURL(meta.RightRead, url) {
+		scope = cmp.Or(r.bounds.Containing(url), url)
+	}
+	remedy := fmt.Sprintf("ask an operator for the grant %s:%s", scope, rights)
+	if inside := r.caller.Token.GrantedInside(url); len(inside) > 0 {
+		remedy = "open one of its grants instead, such as " + inside[0]
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v may not %s %s; %s", r.caller, verb, url, remedy)
 }
 
-// root returns the origin of the namespace that serves url, which may not exist yet, or "" if the caller has no
-// right to any. A tenant never chooses where a namespace begins. It could otherwise use up the cluster's
-// namespaces, or begin one at a directory that it then replaces with a link to another tenant's.
-func (f *Finder) root(ctx context.Context, r request, url string) string {
-	granted := r.grantedURL(url)
-	if r.caller.IsOperator() {
-		granted = f.narrowestGrant(url)
-	} else if granted == "" {
-		return r.choose(url, "").GetOrigin()
+// root returns the root of url, whose namespace may not exist yet. A tenant never chooses where a namespace begins.
+// It could otherwise use up the cluster's namespaces, or begin one at a directory that it then replaces with a link
+// to another tenant's.
+func (f *Finder) root(ctx context.Context, bounds meta.Boundaries, url string) Root {
+	existing := bounds.Namespace(url)
+	if existing != nil && !existing.GetBucketDefault() {
+		return Root{URL: existing.GetOrigin()}
 	}
-	root := granted
-	if !f.canBeginAt(granted) {
-		root = narrower(granted, f.defaultRoot(ctx, url))
+	boundary := bounds.Containing(url)
+	widest := boundary
+	if !f.canBeginAt(boundary) {
+		widest = f.defaultRoot(ctx, url)
+	} else if boundary != f.defaultRoot(ctx, boundary) {
+		return Root{URL: boundary}
 	}
-	ns := r.choose(url, root)
-	if ns != nil && (ns == r.owner(url) || len(ns.GetOrigin()) >= len(root) || (granted == "" && isConfigured(ns))) {
-		return ns.GetOrigin()
-	}
-	return root
-}
-
-func (f *Finder) narrowestGrant(url string) (narrowest string) {
-	for _, granted := range f.Grants.GrantedURLs(meta.RightRead | meta.RightWrite) {
-		if strings.HasPrefix(url, granted) {
-			narrowest = narrower(narrowest, granted)
-		}
-	}
-	return narrowest
+	// A grant on a whole bucket also uses the default namespace, which the bucket keeps after a revocation. These
+	// are all prefixes of url, so the greatest is the narrowest.
+	return Root{URL: max(boundary, widest, existing.GetOrigin()), IsDefault: true}
 }
 
 // canBeginAt reports whether a URL lies within one bucket and store, and apart from the cluster's state.
@@ -221,74 +182,12 @@ func (f *Finder) defaultRoot(ctx context.Context, url string) string {
 	return url // its creation reports the overlap
 }
 
-// narrower returns the narrower of two URLs of which one contains the other. Either may be empty.
-func narrower(a, b string) string { return max(a, b) }
-
-// choose returns the existing namespace that suits url best, or nil. own is the root that the caller's rights
-// give to url, if any.
-func (r request) choose(url, own string) *kvdv1.NamespaceInfo {
-	if owner := r.owner(url); owner != nil {
-		return owner
-	}
-	var best *kvdv1.NamespaceInfo
-	for _, ns := range r.all {
-		isTenant := own != "" && !r.caller.IsOperator()
-		servesOtherGrant := isTenant && ns.GetOrigin() != own && !isConfigured(ns)
-		if r.suits(ns, url) && !servesOtherGrant && len(ns.GetOrigin()) > len(best.GetOrigin()) {
-			best = ns
-		}
-	}
-	return best
-}
-
-// owner returns the namespace through which url is written, or nil if there is none that suits the caller. Failing
-// that, a writer gets the widest that owns a part of url, since its changes must follow those that are made there.
-func (r request) owner(url string) (widest *kvdv1.NamespaceInfo) {
-	for _, ns := range r.all {
-		switch {
-		case !r.suits(ns, url):
-		case meta.OwnsURL(ns, url):
-			return ns
-		case !r.writable || !meta.OwnsAny(ns, url[len(ns.GetOrigin()):]):
-		case widest == nil || len(ns.GetOrigin()) < len(widest.GetOrigin()):
-			widest = ns
-		}
-	}
-	return widest
-}
-
-// suits reports whether ns contains url, and leaves the caller all the rights that it has there.
-func (r request) suits(ns *kvdv1.NamespaceInfo, url string) bool {
-	keeps := func(right meta.Right) bool {
-		return r.caller.Allows(right, ns) || r.caller.Token.GrantedURL(right, url) == ""
-	}
-	return contains(ns, url) && r.mayUse(ns) && keeps(meta.RightRead) && keeps(meta.RightWrite)
-}
-
-// isConfigured reports whether ns has a name or a setting that only an operator's creation gives.
-func isConfigured(ns *kvdv1.NamespaceInfo) bool {
-	return !meta.IsUnnamed(ns) || ns.GetWritable() || ns.GetRequireTls() || !ns.GetOneSided()
-}
-
-func (r request) errNoGrant(url string) error {
-	verb, rights := "read", "read"
-	if r.writable {
-		verb, rights = "write to", "read,write"
-	}
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-		"%v may not %s %s; ask an operator for the grant %[3]s:%s", r.caller, verb, url, rights)
-}
-
-func contains(ns *kvdv1.NamespaceInfo, url string) bool {
-	return ns.GetOrigin() != "" && strings.HasPrefix(url, ns.GetOrigin())
-}
-
 // resolveLinks returns the target of url's symbolic links, so that all paths to a directory mean the same. It
 // returns url if the caller has no right to the target, or if a grant or a namespace has chosen that spelling.
 func (f *Finder) resolveLinks(ctx context.Context, r request, url string) (string, error) {
-	root := f.root(ctx, r, url)
+	root := f.root(ctx, r.bounds, url)
 	var timeout <-chan time.Time
-	if !r.writable && r.choose(url, root) != nil {
+	if !r.writable && r.bounds.Namespace(url) != nil {
 		timeout = time.After(linkTimeout)
 	}
 	var target string
@@ -300,8 +199,8 @@ func (f *Finder) resolveLinks(ctx context.Context, r request, url string) (strin
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}
-	isChosen := !strings.HasPrefix(target, root) && root != f.defaultRoot(ctx, url)
-	if target == url || isChosen || f.root(ctx, r, target) == "" {
+	isChosen := !strings.HasPrefix(target, root.URL) && root.URL != f.defaultRoot(ctx, url)
+	if target == url || isChosen || !r.mayUse(f.root(ctx, r.bounds, target)) {
 		return url, nil
 	}
 	return target, nil
@@ -309,7 +208,7 @@ func (f *Finder) resolveLinks(ctx context.Context, r request, url string) (strin
 
 // create creates the namespace whose origin is root, unless another client has just done so, and returns the
 // location of url in it.
-func (f *Finder) create(ctx context.Context, r request, root, url string) (Location, error) {
+func (f *Finder) create(ctx context.Context, r request, root Root, url string) (Location, error) {
 	// A creation checks the URL with its requester's credentials, so others cannot share its outcome.
 	key := fmt.Sprintln(root, url, r.writable, origin.RequesterOf(ctx).ID())
 	result := f.creating.DoChan(key, func() (any, error) {
@@ -325,13 +224,15 @@ func (f *Finder) create(ctx context.Context, r request, root, url string) (Locat
 		return Location{}, ctx.Err()
 	}
 	if err == nil {
-		return f.location(r, root, root, url), nil
+		return Location{Namespace: root.URL, Prefix: url[len(root.URL):]}, nil
 	}
-	all, _ := f.Namespaces.ConfirmedList(ctx)
-	for _, ns := range all {
-		if ns.GetOrigin() == root {
-			return f.location(r, ns.GetName(), root, url), nil
-		}
+	bounds, _ := f.Meta.LatestBoundaries(ctx)
+	if ns := bounds.Namespace(url); ns.GetOrigin() == root.URL {
+		return locationIn(ns, url), nil
+	}
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS || f.root(ctx, bounds, url) != root {
+		return Location{}, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 10*time.Millisecond,
+			"the URL's namespace has just changed; the next attempt finds the new one")
 	}
 	return Location{}, err
 }

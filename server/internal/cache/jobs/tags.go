@@ -16,13 +16,14 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
-// A tag belongs to a URL, but several namespaces can contain that URL, and which of them serves a client
-// depends on its grants. A tag is stored in the catalog of its creator's namespace, next to its revision.
-// Every request about tags therefore consults all namespaces that contain its URL. It needs rights only
-// in the caller's own, which are rights on that URL.
+// A tag belongs to a URL, and is stored next to its revision, in the catalog of the namespace that served the URL
+// at the time. A boundary can be added later, or lie inside the tag's URL. So that it hides no tag, every request
+// about tags consults all namespaces that contain its URL. It needs rights only in the caller's own, which are
+// rights on that URL.
 //
-// Two catalogs cannot change atomically. If two tenants create the same tag at once for different
-// revisions, both succeed, and readers get an error until someone deletes the tag, which removes both.
+// Two catalogs cannot change atomically. If two clients create the same tag for different revisions while a
+// boundary is being added, both may succeed. Readers then get an error until someone deletes the tag, which
+// removes both.
 
 // A namespaceCatalog is a catalog together with its namespace.
 type namespaceCatalog struct {

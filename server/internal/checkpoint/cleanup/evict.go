@@ -74,7 +74,7 @@ func (s *Service) authorize(ctx context.Context, target string) (string, error) 
 	covers := func(ns *kvdv1.NamespaceInfo) bool {
 		return ns.GetOrigin() != "" && strings.HasPrefix(url, ns.GetOrigin()) && caller.Allows(meta.RightWrite, ns)
 	}
-	isGranted := caller.IsOperator() || caller.Token.GrantedURL(meta.RightWrite, url) != ""
+	isGranted := caller.IsOperator() || caller.Token.GrantsURL(meta.RightWrite, url)
 	if !isGranted && !slices.ContainsFunc(s.cfg.Meta.Namespaces.List(), covers) {
 		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v may not evict %s; ask an operator", caller, url)
 	}

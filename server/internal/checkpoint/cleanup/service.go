@@ -130,7 +130,7 @@ func (s *Service) Trim(ctx context.Context, req *kvdv1.TrimRequest) (*kvdv1.Trim
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.TrimResponse{Released: !use.GetInUse()}, nil
+	return &kvdv1.TrimResponse{Released: use.GetKind() == kvdv1.PrefixUse_KIND_NONE}, nil
 }
 
 // queueRoute leads to the leader of a namespace's upload queue. One attempt may take all the time.

@@ -2,15 +2,10 @@ package ownership
 
 import (
 	"context"
-	"errors"
 	"slices"
-	"strings"
-
-	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
-	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
@@ -33,13 +28,6 @@ func (r *recordedDirs) contains(keys []string) bool {
 	return !slices.ContainsFunc(keys, func(key string) bool { return !r.written.Contains(key) })
 }
 
-// mayWrite reports whether ns owns a key, or the keys directly in a directory, and is not releasing them.
-func mayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
-	o := ns.GetOwnership()
-	isReleasing := o.GetReleaseId() != 0 && strings.HasPrefix(key, o.GetReleasePrefix())
-	return meta.OwnsKey(ns, key) && !isReleasing
-}
-
 // Admit returns once this node may propose a change of a key. The caller calls done when the proposal has ended.
 func (s *Service) Admit(ctx context.Context, ns *kvdv1.NamespaceInfo, key string) (done func(), err error) {
 	keys := []string{key}
@@ -59,7 +47,7 @@ type needs struct {
 
 func (s *Service) admit(ctx context.Context, ns *kvdv1.NamespaceInfo, n needs) (done func(), err error) {
 	g := s.gateOf(ns.GetId())
-	isMissing := func(key string) bool { return !mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) }
+	isMissing := func(key string) bool { return !meta.MayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) }
 	isReady := func() bool {
 		return g.recorded.Load().contains(n.written) && !slices.ContainsFunc(n.owned, isMissing)
 	}
@@ -96,18 +84,8 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	if term == 0 {
 		return rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	for _, key := range n.owned {
-		if mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
-			continue
-		}
-		// A change must not wait for the other namespace's uploads, because its client has not seen them.
-		use, err := s.tryAcquire(ctx, ns, dirset.Dir(key))
-		if err != nil {
-			return err
-		}
-		if use.GetInUse() {
-			return errInUse(ns, dirset.Dir(key))
-		}
+	if err := s.acquireKeys(ctx, ns, n.owned); err != nil {
+		return err
 	}
 	if err := g.recording.Acquire(ctx, 1); err != nil {
 		return err
@@ -138,11 +116,12 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	if err != nil {
 		return err
 	}
-	// A namespace that is too new for this list finds the directory in Inherit.
-	all := s.cfg.Meta.LatestList(ctx)
-	if !proto.Equal(current(all, ns).GetOwnership(), s.cfg.Meta.Namespaces.ByID(ns.GetId()).GetOwnership()) {
-		return errChanging
+	// This node must know of every release that an earlier leader has begun, and of every namespace whose Inherit
+	// may have read the catalog before the update above.
+	if err := s.cfg.Meta.CatchUp(ctx); err != nil {
+		return err
 	}
+	all := s.cfg.Meta.Namespaces.List()
 	if err := s.announce(ctx, all, ns, dirs, s.writeExternal); err != nil {
 		return err
 	}
@@ -157,18 +136,31 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	return nil
 }
 
-func overlap(a, b *kvdv1.NamespaceInfo) bool {
-	areCaches := a.GetOrigin() != "" && b.GetOrigin() != ""
-	return areCaches && a.GetId() != b.GetId() && objecturl.Overlap(a.GetOrigin(), b.GetOrigin())
+// acquireKeys acquires the directories of the keys that ns does not own. It refuses those inside a boundary.
+func (s *Service) acquireKeys(ctx context.Context, ns *kvdv1.NamespaceInfo, keys []string) error {
+	for _, key := range keys {
+		if meta.MayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
+			continue
+		}
+		bounds, _ := s.cfg.Meta.LatestBoundaries(ctx)
+		if dir, isExcluded := bounds.ExcludedDir(ns, key); isExcluded {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+				"%s%s has its own namespace; to write there, open that URL or one inside it", ns.GetOrigin(), dir)
+		}
+		if err := s.Acquire(ctx, ns, dirset.Dir(key)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
-// announce makes the written directories of ns external in the namespaces that overlap it.
+// announce makes the written directories of ns external in the namespaces that it overrides.
 func (s *Service) announce(
 	ctx context.Context, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, written dirset.Set,
 	add func(ctx context.Context, namespace uint32, dirs dirset.Set) error,
 ) error {
 	for _, other := range all {
-		if !overlap(ns, other) {
+		if !meta.Overrides(ns, other) {
 			continue
 		}
 		dirs := written.Rebase(ns.GetOrigin(), other.GetOrigin())
@@ -205,37 +197,25 @@ func (s *Service) writeExternal(ctx context.Context, namespace uint32, dirs dirs
 	return err
 }
 
-// Inherit gives a new namespace its external directories. If that fails, Reconcile does it later. A writable
-// namespace also takes over its origin if that is idle, so that its settings apply to the next writer.
-func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo) {
-	for _, other := range s.cfg.Meta.Namespaces.List() {
-		if !overlap(ns, other) || !other.HasQueue() {
-			continue
-		}
-		c, err := s.cfg.Catalogs.Read(ctx, other.GetId())
-		if err == nil {
-			err = s.announce(ctx, []*kvdv1.NamespaceInfo{ns}, other, c.Head.Written, s.addExternal)
-		}
-		s.logUnannounced(other, err)
-	}
-	if ns.GetWritable() && !mayWrite(ns, "") {
-		_ = s.Acquire(ctx, ns, "") // its first writer tries again, and reports a failure
-	}
-}
-
-// Reconcile repeats the announcement of the written directories of the namespaces that this node leads. Call it
-// periodically.
-func (s *Service) Reconcile(ctx context.Context) {
+// Inherit must succeed before a client reads a directory of ns. It makes the directories external that other
+// namespaces had written before ns was created, and so could not announce to it. It needs a quorum only for this
+// node's first client above such a namespace.
+func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
 	all := s.cfg.Meta.Namespaces.List()
-	for _, ns := range all {
-		if c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId()); ok && ns.HasQueue() && s.cfg.Catalogs.Leads(ns.GetId()) {
-			s.logUnannounced(ns, s.announce(ctx, all, ns, c.GetHead().GetWritten(), s.addExternal))
-		}
+	if len(meta.OtherOwners(all, ns, dir)) == 0 {
+		return nil
 	}
-}
-
-func (s *Service) logUnannounced(ns *kvdv1.NamespaceInfo, err error) {
-	if err != nil && !errors.Is(err, context.Canceled) {
-		s.cfg.Logger.Info("failed to announce written directories; will retry", "namespace", ns.GetName(), "err", err)
+	g := s.gateOf(ns.GetId())
+	if g.inherited.Load() {
+		return nil
 	}
+	dirs, err := writtenInside(ctx, all, ns, s.cfg.Catalogs.Read)
+	if err != nil {
+		return err
+	}
+	if err := s.addExternal(ctx, ns.GetId(), dirs); err != nil {
+		return notProposed(err)
+	}
+	g.inherited.Store(true)
+	return nil
 }

@@ -1,5 +1,5 @@
 // Package ownership lets clients write to a part of a cache namespace without affecting the readers of the
-// rest, and keeps namespaces with overlapping origins from writing the same objects.
+// rest, and keeps a bucket's default namespace from writing inside a boundary. Package meta defines those terms.
 //
 // # Written directories
 //
@@ -8,41 +8,42 @@
 // and readers consult records only there. The leader of the upload queue adds a directory before it proposes the
 // first write in it ([Service.Admit]).
 //
-// Nested grants need two namespaces over the same objects, because a client can read all the memory of its
-// namespace. The readers of one cannot see the records of the other. The leader therefore also adds the directory
-// to the heads of the overlapping namespaces, as an external directory. Their readers ask the origin there, and
-// so see a write as soon as it has been uploaded.
+// A client whose URL lies above a boundary uses the default namespace, and cannot see the records of the
+// boundary's namespace. The leader therefore also adds the directory to the head of the default namespace, as an
+// external directory. Before a client reads there, it waits for the uploads of the other namespace, and then it
+// asks the origin.
 //
 // A directory leaves both sets after its last record has been removed (trim.go).
 //
 // # Ownership
 //
-// Two upload queues could not order their changes of one object, so only the namespace that owns a key may
-// write it. The meta group records the owned prefixes. A namespace acquires a directory when a client opens it for
-// writing ([Service.Acquire]) or changes a key in it, except for what narrower namespaces own inside. It keeps the
-// directory until another namespace asks for a part of it. The leader of the owner's queue then takes these steps
+// A namespace writes only the keys that it owns, as the meta group records. It acquires a directory when a client
+// opens that for writing ([Service.Acquire]) or changes a key in it, but never what lies inside another namespace's
+// boundary. It releases a directory for two reasons: an operator is adding a boundary there ([Service.ReleaseDir]),
+// or the whole namespace is idle and about to be dropped. The leader of its queue then takes these steps
 // ([Service.Release]):
 //
 //  1. It records in the meta group that the release has begun. From then on, a client that opens or writes
-//     the prefix acquires it again, which cancels the release.
+//     the directory acquires it again, which cancels the release.
 //  2. It waits for the writes and locks that it had already admitted.
-//  3. It refuses if the prefix has a writer on any node, a dirty change, an unacknowledged loss, or a lock or
-//     reservation whose lease has not expired. It revokes expired leases, which fences their clients' writes.
-//     A writer does not count if it has opened a directory above the namespace that asks, or a team's mount
-//     would keep all of the team's jobs from starting.
-//  4. It makes the written directories under the prefix external, and removes their records, which would
-//     otherwise hide the next owner's writes.
+//  3. It refuses if any node has a writer in or above the directory, or if that has a dirty change, an
+//     unacknowledged loss, or a lock or reservation whose lease has not expired. It revokes expired leases, which
+//     fences their clients' writes.
+//  4. It removes the directory's records, which would otherwise hide the next owner's writes.
 //  5. It finishes the release in the meta group, unless that was canceled.
 //
-// Suppose that a writer is cut off from all nodes, and that another namespace takes its prefix. Nothing is lost,
-// because the prefix had no dirty change. The writer's next change tries to acquire its directory again, and is
-// refused while the new owner uses that.
+// The meta group accepts the boundary only if the directory is still released. A failure at any step thus leaves
+// nothing to undo: either the boundary exists, or the next writer acquires the directory again.
+//
+// Suppose that a writer is cut off from all nodes while an operator grants its directory to a team. Nothing is lost,
+// because the directory had no dirty change. When the writer returns, its changes are refused.
 //
 // # Invariants
 //
-//  1. A key with a record lies in a written directory.
+//  1. A key with a record lies in a written directory, which is external in any default namespace that has a client
+//     above it.
 //  2. No two namespaces own the same object.
 //  3. A namespace owns the keys of its dirty changes, so a flush need only ask the owners under its URL.
-//  4. A namespace owns the keys that its clients have locked or reserved ([Service.AdmitLocks]), so a file lock
-//     excludes the clients of other namespaces too.
+//  4. A namespace owns the keys that its clients have locked or reserved ([Service.AdmitLocks]), so a new boundary
+//     cannot give a file lock a second holder.
 package ownership

@@ -2,7 +2,6 @@ package ownership
 
 import (
 	"context"
-	"log/slog"
 	"maps"
 	"math"
 	"sync"
@@ -54,8 +53,8 @@ type Origins interface {
 
 // Sessions knows this node's clients. clientsession.Manager implements it.
 type Sessions interface {
-	// HasWriter reports whether a client keeps a prefix from being released.
-	HasWriter(*kvdv1.ReleaseRequest) bool
+	// FindWriter reports whether a client can write under a prefix.
+	FindWriter(*kvdv1.ReleaseRequest) *kvdv1.PrefixUse
 }
 
 // State saves namespaces for the cluster's successor. state.Service implements it.
@@ -83,7 +82,6 @@ type Config struct {
 	Origins  Origins
 	Sessions Sessions
 	State    State
-	Logger   *slog.Logger
 }
 
 // A Service implements kvdv1.OwnershipServer. It is safe for concurrent use, and returns status errors.
@@ -105,6 +103,7 @@ type gate struct {
 	releasing *semaphore.Weighted // held during a release
 	recording *semaphore.Weighted // held while recorded is being replaced
 	recorded  atomic.Pointer[recordedDirs]
+	inherited atomic.Bool // whether Inherit has succeeded on this node
 }
 
 // New returns a Service.
@@ -131,14 +130,4 @@ func (s *Service) shardOf(namespace uint32) uint32 {
 // Change implements kvdv1.OwnershipServer.
 func (s *Service) Change(ctx context.Context, op *kvdv1.OwnershipOp) (*kvdv1.ChangeOwnershipResponse, error) {
 	return s.cfg.Meta.ChangeOwnership(ctx, op)
-}
-
-// current returns the version of ns that is in a list, or ns itself if it has been dropped.
-func current(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
-	for _, listed := range all {
-		if listed.GetId() == ns.GetId() {
-			return listed
-		}
-	}
-	return ns
 }

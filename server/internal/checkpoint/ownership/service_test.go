@@ -23,24 +23,25 @@ import (
 
 const (
 	reasonDenied   = kvdv1.ErrorDetail_REASON_DENIED
+	reasonInUse    = kvdv1.ErrorDetail_REASON_DIRTY
 	reasonNotReady = kvdv1.ErrorDetail_REASON_NOT_READY
 	reasonNotSaved = kvdv1.ErrorDetail_REASON_NOT_SAVED
 	reasonReplaced = kvdv1.ErrorDetail_REASON_REPLACED
 
-	// innerDir is the directory of the outer namespace that is the origin of the inner one.
+	// innerDir is the directory of the outer namespace at which the tests add a boundary.
 	innerDir  = "job/"
 	sharedKey = innerDir + "step-1/shard"
 )
 
-// A fixture has a Service, a second node, and two namespaces with nested origins. The outer one has
+// A fixture has a Service, a second node, and a bucket's default namespace, the outer one, which has
 // written sharedKey. The fixture also implements the Service's dependencies.
 type fixture struct {
 	*Service
-	t            *testing.T
-	cluster      *clustertest.Cluster
-	peer         *clustertest.Node
-	replica      *replica.Replica
-	outer, inner *kvdv1.NamespaceInfo
+	t       *testing.T
+	cluster *clustertest.Cluster
+	peer    *clustertest.Node
+	replica *replica.Replica
+	outer   *kvdv1.NamespaceInfo
 
 	localWriter, remoteWriter writer
 	dirty, locked             atomic.Bool
@@ -52,7 +53,12 @@ type fixture struct {
 // A writer is a client that has opened everything, or nothing.
 type writer struct{ open atomic.Bool }
 
-func (w *writer) HasWriter(*kvdv1.ReleaseRequest) bool { return w.open.Load() }
+func (w *writer) FindWriter(*kvdv1.ReleaseRequest) *kvdv1.PrefixUse {
+	if w.open.Load() {
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_WRITER}
+	}
+	return &kvdv1.PrefixUse{}
+}
 
 func newFixture(t *testing.T) *fixture {
 	const self, peer, nodes = 1, 2, 2
@@ -62,8 +68,7 @@ func newFixture(t *testing.T) *fixture {
 		cluster:  c,
 		peer:     c.StartNode(peer),
 		replica:  clustertest.StartReplica(t),
-		outer:    c.CreateNamespace(&kvdv1.NamespaceInfo{Name: "outer", Origin: "s3://runs/"}),
-		inner:    c.CreateNamespace(&kvdv1.NamespaceInfo{Name: "inner", Origin: "s3://runs/" + innerDir}),
+		outer:    c.CreateNamespace(&kvdv1.NamespaceInfo{Name: "outer", Origin: "s3://runs/", BucketDefault: true}),
 		onForget: func() bool { return true },
 	}
 	kvdv1.RegisterOwnershipServer(f.peer, New(Config{Sessions: &f.remoteWriter}))
@@ -79,7 +84,6 @@ func newFixture(t *testing.T) *fixture {
 		Origins:  f,
 		Sessions: &f.localWriter,
 		State:    f,
-		Logger:   n.Logger,
 	})
 	require.NoError(t, f.write(sharedKey))
 	return f
@@ -92,7 +96,10 @@ func (f *fixture) CheckChange() error                                        { r
 func (f *fixture) AwaitSaved(context.Context, uint32) error                  { return f.saveErr }
 
 func (f *fixture) FindChanges(context.Context, *kvdv1.NamespaceInfo, string) (*kvdv1.PrefixUse, error) {
-	return &kvdv1.PrefixUse{InUse: f.dirty.Load()}, f.queueErr
+	if f.dirty.Load() {
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_BLOCKED_UPLOAD}, nil
+	}
+	return &kvdv1.PrefixUse{}, f.queueErr
 }
 
 func (f *fixture) RevokeLocks(context.Context, uint32, string) (bool, error) {
@@ -117,16 +124,30 @@ func (f *fixture) PrepareDir(context.Context, *kvdv1.NamespaceInfo, string, []*k
 }
 
 // write returns nil if a change of the outer namespace is admitted.
-func (f *fixture) write(key string) error {
-	done, err := f.Admit(f.t.Context(), f.outer, key)
+func (f *fixture) write(key string) error { return f.writeIn(f.outer, key) }
+
+func (f *fixture) writeIn(ns *kvdv1.NamespaceInfo, key string) error {
+	done, err := f.Admit(f.t.Context(), ns, key)
 	if err == nil {
 		done()
 	}
 	return err
 }
 
-// transfer has the inner namespace ask for its whole origin.
-func (f *fixture) transfer() error { return f.Acquire(f.t.Context(), f.inner, "") }
+func (f *fixture) releaseInner() error { return f.ReleaseDir(f.t.Context(), f.outer, innerDir) }
+
+// createInner returns a new namespace at innerDir, or nil if the meta group refuses it.
+func (f *fixture) createInner() *kvdv1.NamespaceInfo {
+	return f.cluster.CreateNamespace(&kvdv1.NamespaceInfo{Name: "inner", Origin: "s3://runs/" + innerDir, Writable: true})
+}
+
+// writeInner adds the boundary, and writes the object of sharedKey there.
+func (f *fixture) writeInner() *kvdv1.NamespaceInfo {
+	require.NoError(f.t, f.releaseInner())
+	inner := f.createInner()
+	require.NoError(f.t, f.writeIn(inner, sharedKeyIn(inner)))
+	return inner
+}
 
 func sharedKeyIn(ns *kvdv1.NamespaceInfo) string {
 	return strings.TrimPrefix("s3://runs/"+sharedKey, ns.GetOrigin())
@@ -135,7 +156,7 @@ func sharedKeyIn(ns *kvdv1.NamespaceInfo) string {
 // owners returns the names of the namespaces that own sharedKey.
 func (f *fixture) owners() (names []string) {
 	for _, ns := range f.cluster.Meta.Namespaces.List() {
-		if meta.OwnsKey(ns, sharedKeyIn(ns)) {
+		if meta.OwnsAny(ns, sharedKeyIn(ns)) {
 			names = append(names, ns.GetName())
 		}
 	}
@@ -157,8 +178,16 @@ func TestReadersKnowOfADirectoryBeforeItsFirstWrite(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
 		require.True(t, dirset.Set(f.catalog(f.outer).Head.Written).Contains(sharedKey))
-		require.True(t, f.isExternal(f.inner))
 		require.False(t, f.isExternal(f.outer))
+		inner := f.writeInner()
+		require.True(t, f.isExternal(f.outer))
+		require.False(t, f.isExternal(inner))
+
+		for _, isWritten := range []bool{true, false} {
+			require.NoError(t, f.TrimExternal(t.Context(), f.outer))
+			require.Equal(t, isWritten, f.isExternal(f.outer))
+			require.NoError(t, f.TrimWritten(t.Context(), inner, nil))
+		}
 	})
 }
 
@@ -169,7 +198,7 @@ func TestLockAcquiresADirectoryWithoutMakingItWritten(t *testing.T) {
 		done, err := f.AdmitLocks(t.Context(), f.outer, []string{key})
 		require.NoError(t, err)
 		done()
-		require.True(t, meta.OwnsKey(f.cluster.Meta.Namespaces.ByID(f.outer.GetId()), key))
+		require.True(t, meta.OwnsAny(f.cluster.Meta.Namespaces.ByID(f.outer.GetId()), key))
 		require.False(t, dirset.Set(f.catalog(f.outer).Head.Written).Contains(key))
 	})
 }
@@ -212,7 +241,7 @@ func TestFaultsStopOnlyTheWritesToNewDirectories(t *testing.T) {
 	})
 }
 
-func TestIdlePrefixIsTransferred(t *testing.T) {
+func TestIdlePrefixIsReleased(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*fixture){
 		"no writer": func(*fixture) {},
 		"writer that is closing": func(f *fixture) {
@@ -226,11 +255,9 @@ func TestIdlePrefixIsTransferred(t *testing.T) {
 	}, func(t *testing.T, prepare func(*fixture)) {
 		f := newFixture(t)
 		prepare(f)
-		require.NoError(t, f.transfer())
+		f.writeInner()
 		require.Equal(t, []string{"inner"}, f.owners())
 		require.True(t, f.isExternal(f.outer))
-
-		f.localWriter.open.Store(true) // the new owner's
 		clustertest.RequireReason(t, reasonDenied, f.write(sharedKey))
 	})
 }
@@ -259,7 +286,8 @@ func TestPrefixInUseKeepsItsOwner(t *testing.T) {
 	}, func(t *testing.T, use func(*fixture)) {
 		f := newFixture(t)
 		use(f)
-		clustertest.RequireReason(t, reasonDenied, f.transfer())
+		clustertest.RequireReason(t, reasonInUse, f.releaseInner())
+		require.Nil(t, f.createInner())
 		require.Equal(t, []string{"outer"}, f.owners())
 		require.NoError(t, f.write(sharedKey))
 	})
@@ -277,36 +305,53 @@ func TestFailedReleaseKeepsTheOwner(t *testing.T) {
 	}, func(t *testing.T, inject func(*fixture)) {
 		f := newFixture(t)
 		inject(f)
-		clustertest.RequireReason(t, reasonNotReady, f.transfer())
+		clustertest.RequireReason(t, reasonNotReady, f.releaseInner())
+		require.Nil(t, f.createInner())
 		require.Equal(t, []string{"outer"}, f.owners())
 	})
 }
 
-func TestNewNamespaceLearnsOfWrittenDirectories(t *testing.T) {
-	clustertest.RunCases(t, map[string]error{
-		"at once":         nil,
-		"after an outage": clustertest.ErrNoQuorum,
-	}, func(t *testing.T, outage error) {
+func TestUseAfterAReleaseKeepsTheBoundaryOut(t *testing.T) {
+	clustertest.RunCases(t, map[string]func(*fixture) error{
+		"write":         func(f *fixture) error { return f.write(sharedKey) },
+		"writer inside": func(f *fixture) error { return f.Acquire(f.t.Context(), f.outer, innerDir+"step-2/") },
+		"writer above":  func(f *fixture) error { return f.Acquire(f.t.Context(), f.outer, "") },
+	}, func(t *testing.T, use func(*fixture) error) {
 		f := newFixture(t)
-		ns := f.cluster.CreateNamespace(&kvdv1.NamespaceInfo{Name: "new", Origin: f.outer.GetOrigin()})
-		f.cluster.Shard.SetError(outage)
-		f.Inherit(t.Context(), ns)
-		f.cluster.Shard.SetError(nil)
-		require.Equal(t, outage == nil, f.isExternal(ns))
-		f.Reconcile(t.Context())
-		require.True(t, f.isExternal(ns))
+		require.NoError(t, f.Acquire(t.Context(), f.outer, ""))
+		require.NoError(t, f.releaseInner())
+		require.NoError(t, use(f))
+		require.Nil(t, f.createInner())
 	})
 }
 
-func TestManyPrefixesAreReplacedByTheirAncestor(t *testing.T) {
+func TestNewNamespaceLearnsOfWrittenDirectories(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
-		for i := range maxPrefixes {
+		f.writeInner()
+		f.cluster.ChangeNamespace(&kvdv1.NamespaceOp{Drop: f.outer.GetId()})
+		ns := f.cluster.CreateNamespace(f.outer)
+
+		f.cluster.Shard.SetError(clustertest.ErrNoQuorum)
+		require.NoError(t, f.Inherit(t.Context(), ns, "beside/"))
+		clustertest.RequireReason(t, reasonNotReady, f.Inherit(t.Context(), ns, ""))
+		f.cluster.Shard.SetError(nil)
+		require.NoError(t, f.Inherit(t.Context(), ns, ""))
+		require.True(t, f.isExternal(ns))
+		f.cluster.Shard.SetError(clustertest.ErrNoQuorum)
+		require.NoError(t, f.Inherit(t.Context(), ns, ""))
+	})
+}
+
+func TestManyMarksAreReplacedByTheirAncestor(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		for i := range maxMarks {
 			require.NoError(t, f.Acquire(t.Context(), f.outer, fmt.Sprintf("sweep/%d/", i)))
 		}
 		outer := f.cluster.Meta.Namespaces.ByID(f.outer.GetId())
-		require.True(t, meta.OwnsAll(outer, "sweep/"))
-		require.False(t, meta.OwnsAll(outer, ""))
+		require.True(t, meta.MayWriteAll(outer, "sweep/", nil))
+		require.False(t, meta.MayWriteAll(outer, "", nil))
 	})
 }
 
@@ -321,12 +366,9 @@ func TestTrimWaitsForAnAdmittedWrite(t *testing.T) {
 			done()
 		})
 		require.NoError(t, f.TrimWritten(t.Context(), f.outer, nil))
-		require.NoError(t, f.TrimExternal(t.Context(), f.inner))
 		require.Equal(t, stored, isWritten())
-		require.Equal(t, stored, f.isExternal(f.inner))
 
 		require.NoError(t, f.write(sharedKey))
 		require.True(t, isWritten())
-		require.True(t, f.isExternal(f.inner))
 	})
 }

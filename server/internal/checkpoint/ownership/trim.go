@@ -6,6 +6,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
 // # Trimming directories
@@ -114,14 +115,13 @@ func (s *Service) TrimExternal(ctx context.Context, ns *kvdv1.NamespaceInfo) err
 	return err
 }
 
-// writtenInside returns the directories of ns that are written in any namespace. Its own count, because a
-// release makes them external.
+// writtenInside returns the directories of ns that are written in the namespaces that override it.
 func writtenInside(
 	ctx context.Context, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo,
 	read func(context.Context, uint32) (catalog.Catalog, error),
 ) (dirs dirset.Set, err error) {
 	for _, other := range all {
-		if !other.HasQueue() || (other.GetId() != ns.GetId() && !overlap(ns, other)) {
+		if !other.HasQueue() || !meta.Overrides(other, ns) {
 			continue
 		}
 		c, err := read(ctx, other.GetId())

@@ -2,9 +2,7 @@ package writeback
 
 import (
 	"context"
-	"fmt"
 	"math"
-	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
@@ -16,7 +14,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// This file has what a queue does for the namespaces that overlap its own. See package ownership.
+// This file serves the clients above a boundary, whose URLs span several upload queues, and empties a directory for
+// a new boundary. See package ownership.
 
 // GetBacklog implements kvdv1.WriteBackServer. The first response to a flush, or for a revision, names the other
 // namespaces that own objects under its prefix, and the client then waits for each of those.
@@ -30,7 +29,7 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 		return nil, err
 	}
 	if req.GetOverlap() != 0 {
-		return s.overlapBacklog(ctx, ns, req)
+		return s.overlapBacklog(ctx, want, ns, req)
 	}
 	b, err := s.ownBacklog(ctx, ns, req)
 	isFirst := (req.GetFlush() || req.GetForRevision()) && !req.GetWait()
@@ -44,31 +43,31 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 func (s *Service) otherOwners(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) ([]uint32, error) {
 	all, confirmed := s.cfg.Meta.ConfirmedList(ctx)
 	// A job's flush of its own directory does not depend on the meta group's quorum.
-	if !confirmed && (!meta.OwnsAll(ns, prefix) || meta.IsReleasing(ns, prefix)) {
+	if !confirmed && !meta.MayWriteAll(ns, prefix, nil) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 			"find all writers of %s: the servers have no quorum; see kvctl cluster health", prefixURL(ns.GetOrigin(), prefix))
 	}
 	var ids []uint32
 	for _, owner := range meta.OtherOwners(all, ns, prefix) {
-		ids = append(ids, owner.GetNamespaceId())
+		ids = append(ids, owner.GetId())
 	}
 	return ids, nil
 }
 
 // overlapBacklog describes another namespace's changes of the objects that req selects in ns.
 func (s *Service) overlapBacklog(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
+	ctx context.Context, want meta.Right, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {
-	other, err := s.cfg.Meta.NamespaceByID(ctx, req.GetOverlap())
+	other, err := s.authorizeCache(ctx, want, req.GetOverlap())
 	if err != nil {
 		return nil, err
 	}
 	url := prefixURL(ns.GetOrigin(), string(req.GetPrefix()))
 	prefix, overlaps := objecturl.Intersect(ns.GetOrigin()+string(req.GetPrefix()), other.GetOrigin())
-	if !overlaps || other.GetOrigin() == "" {
+	if !overlaps {
 		return nil, rpcerr.Invalid("the namespace with ID %d does not overlap %s", other.GetId(), url)
 	}
-	b, err := s.ownBacklog(ctx, other, &kvdv1.BacklogRequest{
+	return s.ownBacklog(ctx, other, &kvdv1.BacklogRequest{
 		NamespaceId: other.GetId(),
 		Prefix:      []byte(prefix),
 		Through:     req.GetThrough(),
@@ -76,42 +75,6 @@ func (s *Service) overlapBacklog(
 		Flush:       req.GetFlush(),
 		ForRevision: req.GetForRevision(),
 	})
-	caller := auth.FromContext(ctx)
-	if err != nil || (mayResolve(caller, other) && caller.Allows(meta.RightRead, other)) {
-		return b, err
-	}
-	// The other fields, and the messages, can describe keys that the caller may not read, and remedies
-	// that it cannot apply.
-	problem := "cannot be uploaded at present"
-	blocked := other.GetOrigin() + string(b.GetBlockedKey())
-	if len(b.GetBlockedKey()) > 0 && strings.HasPrefix(blocked, ns.GetOrigin()) && caller.Allows(meta.RightRead, ns) {
-		problem += fmt.Sprintf(", beginning with %q", blocked)
-	}
-	return &kvdv1.Backlog{
-		Through:           b.GetThrough(),
-		Changes:           b.GetChanges(),
-		Bytes:             b.GetBytes(),
-		SentBytes:         b.GetSentBytes(),
-		AwaitsLateRequest: b.GetAwaitsLateRequest(),
-		ErrorAgeMs:        b.GetErrorAgeMs(),
-		Error:             redact(b.GetError(), url, problem),
-		Loss:              redact(b.GetLoss(), url, "may have been lost"),
-	}, nil
-}
-
-func redact(e *kvdv1.ItemError, url, problem string) *kvdv1.ItemError {
-	if e == nil {
-		return nil
-	}
-	return rpcerr.Item(rpcerr.New(e.GetDetail().GetReason(),
-		"changes that were made to %s under another grant %s; ask an operator to run kvctl flush on that URL",
-		url, problem))
-}
-
-// mayResolve reports whether a caller may end the conflicts and losses of an overlapping namespace. That
-// takes the right to write to all of it, because a rollback can discard any of its keys.
-func mayResolve(caller auth.Principal, other *kvdv1.NamespaceInfo) bool {
-	return caller.MayWriteBack(other) && caller.CheckTLS(other) == nil
 }
 
 // A queuePrefix selects the changes of one namespace that lie under a request's URL.
@@ -122,13 +85,11 @@ type queuePrefix struct {
 }
 
 // queuesUnder authorizes a writer of a namespace, and returns the queues that can have changes under a
-// prefix of it: those that the caller may change, beginning with its own, and the others.
-func (s *Service) queuesUnder(
-	ctx context.Context, namespace uint32, prefix []byte,
-) (allowed, denied []queuePrefix, err error) {
+// prefix of it, beginning with its own.
+func (s *Service) queuesUnder(ctx context.Context, namespace uint32, prefix []byte) (queues []queuePrefix, err error) {
 	ns, err := s.authorizeCache(ctx, meta.RightWrite, namespace)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if !ns.HasQueue() {
 		ns = s.cfg.Meta.Latest(ctx, ns)
@@ -137,32 +98,27 @@ func (s *Service) queuesUnder(
 	if !auth.ClaimsPeer(ctx) { // the node that forwards a request asks the other owners itself
 		owners, err = s.otherOwners(ctx, ns, string(prefix))
 		if err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 	}
 	if ns.HasQueue() {
-		allowed = append(allowed, queuePrefix{ns: ns, prefix: prefix})
+		queues = append(queues, queuePrefix{ns: ns, prefix: prefix})
 	} else if len(owners) == 0 && ns.GetPossibleLoss() == "" {
-		return nil, nil, rpcerr.Invalid("nothing has been written to %s through this cluster", ns.GetOrigin())
+		return nil, rpcerr.Invalid("nothing has been written to %s through this cluster", ns.GetOrigin())
 	}
 	caller := auth.FromContext(ctx)
 	if err := caller.RequireWriteBack(ns); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	for _, id := range owners {
-		other, err := s.cfg.Meta.NamespaceByID(ctx, id)
+		other, err := s.authorizeCache(ctx, meta.RightWrite, id)
 		if err != nil {
-			return nil, nil, err
+			return nil, err
 		}
 		theirs, _ := objecturl.Intersect(ns.GetOrigin()+string(prefix), other.GetOrigin())
-		q := queuePrefix{ns: other, prefix: []byte(theirs), isOverlap: true}
-		if mayResolve(caller, other) {
-			allowed = append(allowed, q)
-		} else {
-			denied = append(denied, q)
-		}
+		queues = append(queues, queuePrefix{ns: other, prefix: []byte(theirs), isOverlap: true})
 	}
-	return allowed, denied, nil
+	return queues, nil
 }
 
 // callQueue has the leader of a queue serve a request. A client finds that of its own namespace by itself.
@@ -178,23 +134,6 @@ func callQueue[Req, Resp any](
 	return router.Call(ctx, s.cfg.Router, route, method, req, local)
 }
 
-// checkDenied returns a status error if one of the queues that the caller may not change has something
-// left to resolve.
-func (s *Service) checkDenied(ctx context.Context, denied []queuePrefix) error {
-	for _, q := range denied {
-		req := &kvdv1.BacklogRequest{NamespaceId: q.ns.GetId(), Prefix: q.prefix}
-		b, err := callQueue(ctx, s, q, kvdv1.WriteBack_GetBacklog_FullMethodName, req, s.ownBacklog)
-		if err != nil {
-			return err
-		}
-		if b.GetLoss() != nil || needsOperator(b.GetError()) {
-			return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-				"changes that were made there under another grant are blocked or lost; ask an operator to resolve them")
-		}
-	}
-	return nil
-}
-
 // FindChanges implements ownership.Queues.
 func (s *Service) FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (*kvdv1.PrefixUse, error) {
 	b, err := s.ownBacklog(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: ns.GetId(), Prefix: []byte(prefix)})
@@ -202,14 +141,17 @@ func (s *Service) FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, pref
 	case err != nil:
 		return nil, err
 	case b.GetLoss() != nil:
-		return &kvdv1.PrefixUse{InUse: true}, nil
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_LOSS}, nil
 	case b.GetChanges() == 0:
 		return &kvdv1.PrefixUse{}, nil
 	}
 	if l := s.leaderOf(ns.GetId()); l != nil {
 		l.uploader.expedite(prefix, b.GetThrough())
 	}
-	return &kvdv1.PrefixUse{InUse: true, Ending: !needsOperator(b.GetError())}, nil
+	if needsOperator(b.GetError()) {
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_BLOCKED_UPLOAD}, nil
+	}
+	return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD}, nil
 }
 
 // Forget implements ownership.Queues.

@@ -18,18 +18,18 @@ import (
 // Resolve implements kvdv1.WriteBackServer. It ends a key's conflict with another program's change
 // in the origin, by either overwriting the origin's object or discarding the key's queued changes.
 func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
-	allowed, denied, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetKey())
+	queues, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetKey())
 	if err != nil {
 		return nil, err
 	}
-	for _, q := range allowed {
+	for _, q := range queues {
 		part := &kvdv1.ResolveRequest{NamespaceId: q.ns.GetId(), Key: q.prefix, Resolution: req.GetResolution()}
 		resp, err := callQueue(ctx, s, q, kvdv1.WriteBack_Resolve_FullMethodName, part, s.resolve)
 		if err != nil || resp.GetFound() {
 			return resp, err
 		}
 	}
-	return &kvdv1.ResolveResponse{}, s.checkDenied(ctx, denied)
+	return &kvdv1.ResolveResponse{}, nil
 }
 
 func (s *Service) resolve(
@@ -58,11 +58,11 @@ func (s *Service) resolve(
 // Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of the lost
 // changes under a prefix, and of their dependents. A plan covers the first queue that has any.
 func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
-	allowed, denied, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetPrefix())
+	queues, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetPrefix())
 	if err != nil {
 		return nil, err
 	}
-	for _, q := range allowed {
+	for _, q := range queues {
 		part := &kvdv1.RollbackRequest{
 			NamespaceId: q.ns.GetId(),
 			Prefix:      q.prefix,
@@ -74,7 +74,7 @@ func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kv
 			return plan, err
 		}
 	}
-	return &kvdv1.RollbackPlan{}, s.checkDenied(ctx, denied)
+	return &kvdv1.RollbackPlan{}, nil
 }
 
 func (s *Service) rollBack(
@@ -96,7 +96,7 @@ func (s *Service) rollBack(
 func (s *Service) AcknowledgeLoss(
 	ctx context.Context, req *kvdv1.AcknowledgeLossRequest,
 ) (*kvdv1.AcknowledgeLossResponse, error) {
-	allowed, denied, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetPrefix())
+	queues, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetPrefix())
 	if err != nil {
 		return nil, err
 	}
@@ -106,10 +106,10 @@ func (s *Service) AcknowledgeLoss(
 	}
 	// After a restore, even a namespace without a queue has a possible loss.
 	if !ns.HasQueue() && ns.GetPossibleLoss() != "" {
-		allowed = append(allowed, queuePrefix{ns: ns, prefix: req.GetPrefix()})
+		queues = append(queues, queuePrefix{ns: ns, prefix: req.GetPrefix()})
 	}
 	var firstErr error
-	for _, q := range allowed {
+	for _, q := range queues {
 		part := &kvdv1.AcknowledgeLossRequest{NamespaceId: q.ns.GetId(), Prefix: q.prefix}
 		_, err := callQueue(ctx, s, q, kvdv1.WriteBack_AcknowledgeLoss_FullMethodName, part, s.acknowledgeLoss)
 		firstErr = cmp.Or(firstErr, err)
@@ -117,7 +117,7 @@ func (s *Service) AcknowledgeLoss(
 	if firstErr != nil {
 		return nil, firstErr
 	}
-	return &kvdv1.AcknowledgeLossResponse{}, s.checkDenied(ctx, denied)
+	return &kvdv1.AcknowledgeLossResponse{}, nil
 }
 
 func (s *Service) acknowledgeLoss(

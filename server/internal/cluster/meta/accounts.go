@@ -75,13 +75,17 @@ func (t *Tokens) recordAfterGrant(req *kvdv1.GrantAccountRequest, now int64) *kv
 // GrantAccount changes the grants of a service account, and waits until this node has applied the
 // change.
 func (c *Client) GrantAccount(
-	ctx context.Context, req *kvdv1.GrantAccountRequest,
+	ctx context.Context, req *kvdv1.GrantAccountRequest, releaser Releaser,
 ) (*kvdv1.GrantAccountResponse, error) {
 	if !accountName.MatchString(req.GetAccount()) {
 		return nil, rpcerr.Invalid("invalid service account %q: use its Kubernetes namespace and name, as in team/default",
 			req.GetAccount())
 	}
 	if err := checkGrants(req.GetGrants()); err != nil {
+		return nil, err
+	}
+	change := func(b Boundaries) Boundaries { return b.withToken(c.Tokens.recordAfterGrant(req, 0).GetInfo()) }
+	if err := c.prepareBoundaries(ctx, releaser, change); err != nil {
 		return nil, err
 	}
 	resp, err := Serve(ctx, c, kvdv1.Cluster_GrantAccount_FullMethodName, req, c.grantAccount)

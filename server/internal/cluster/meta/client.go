@@ -3,7 +3,6 @@ package meta
 import (
 	"context"
 	"log/slog"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -22,6 +21,8 @@ import (
 const (
 	// Timeout bounds an operation that waits for the meta group.
 	Timeout = 5 * time.Second
+	// confirmTimeout bounds a read of the leader's state for which this node's own can stand in.
+	confirmTimeout = time.Second
 	// ForwardedKey is the metadata key that marks a forwarded request. Such a request is never
 	// forwarded again, which could loop between two nodes that each consider the other the leader.
 	ForwardedKey = "kvd-forwarded"
@@ -68,9 +69,6 @@ type Client struct {
 	// lastRead is the cluster's metadata as last read from Store to answer the polls of cache
 	// nodes.
 	lastRead atomic.Pointer[kvdv1.Metadata]
-	// creating serializes the creation of writable namespaces. Concurrent creations would
-	// invalidate each other's overlap checks, and have to start over.
-	creating sync.Mutex
 }
 
 // Barrier waits until this node, which must be the leader, has applied every change that was
@@ -81,6 +79,15 @@ func (c *Client) Barrier(ctx context.Context) error {
 		err = c.Machine.WaitApplied(ctx, index)
 	}
 	return rpcerr.FromRaft(err, 0, c.Group)
+}
+
+// CatchUp is like Barrier, but works on any node.
+func (c *Client) CatchUp(ctx context.Context) error {
+	resp, err := c.ReadNamespaces(ctx)
+	if err != nil {
+		return err
+	}
+	return c.Await(ctx, func() bool { return c.Machine.AppliedIndex() >= resp.GetAppliedIndex() })
 }
 
 // Propose commits cmd and returns its result. This node must be the leader. If this node installed
@@ -153,7 +160,7 @@ func (c *Client) Await(ctx context.Context, done func() bool) error {
 		}
 		if err := c.Machine.WaitApplied(ctx, next); err != nil {
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
-				"the change is committed, but this node has not applied it yet")
+				"this node has not applied the latest changes of the cluster's metadata yet")
 		}
 	}
 }

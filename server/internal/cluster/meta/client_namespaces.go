@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -29,7 +28,7 @@ type Origins interface {
 // CreateNamespace creates a namespace, or names the unnamed one that has the same origin. It waits
 // until this node has applied the change.
 func (c *Client) CreateNamespace(
-	ctx context.Context, req *kvdv1.CreateNamespaceRequest, origins Origins,
+	ctx context.Context, req *kvdv1.CreateNamespaceRequest, origins Origins, releaser Releaser,
 ) (*kvdv1.CreateNamespaceResponse, error) {
 	ns := &kvdv1.NamespaceInfo{
 		Name:              req.GetName(),
@@ -45,6 +44,7 @@ func (c *Client) CreateNamespace(
 		DirtyLimitBytes:   req.GetDirtyLimitBytes(),
 		RequireTls:        req.GetRequireTls(),
 		PlaintextReads:    req.GetPlaintextReads(),
+		BucketDefault:     req.GetBucketDefault(),
 	}
 	if ns.GetOrigin() != "" {
 		url, err := objecturl.ParseDir(ns.GetOrigin())
@@ -56,6 +56,12 @@ func (c *Client) CreateNamespace(
 	}
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
+	}
+	if ns.GetOrigin() != "" && c.Namespaces.ByName(ns.GetName()) == nil {
+		change := func(b Boundaries) Boundaries { return b.withNamespace(ns) }
+		if err := c.prepareBoundaries(ctx, releaser, change); err != nil {
+			return nil, err
+		}
 	}
 	// Check that the origin of a new namespace is usable. The check is not part of validateNamespace,
 	// which also runs when a backup is restored and must then succeed even if the origin is
@@ -197,7 +203,7 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 	if ns.GetOrigin() != "" {
 		ns.CreatedUnixMs = c.Clock.Now().UnixMilli()
 	}
-	r, err := c.proposeCreation(ctx, ns)
+	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	if err != nil {
 		return nil, err
 	}
@@ -216,39 +222,21 @@ func errExists(have, want *kvdv1.NamespaceInfo) error {
 	case have.GetName() == want.GetName() || have.GetAlias() == want.GetName():
 		return rpcerr.New(reason, "namespace %s already exists (ID %d, immutable %t)",
 			want.GetName(), have.GetId(), have.GetImmutable())
+	case !IsUnnamed(have):
+		return rpcerr.Invalid("%s already has the name %s; use that, or the URL", want.GetOrigin(), PreferredName(have))
 	}
 	return rpcerr.New(reason, "%s is already cached with other settings for TLS or one-sided reads, which cannot "+
 		"change; omit those, or first discard its cache and tags with kvctl namespace drop %s",
 		have.GetOrigin(), shellword.Quote(have.GetName()))
 }
 
-// proposeCreation proposes the creation of ns. It first checks that the origin of ns does not
-// conflict with that of another namespace. If a writable namespace is committed between the check and
-// the proposal, the proposal has no effect and proposeCreation starts over.
-func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
-	if ns.GetOrigin() == "" {
-		return c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
-	}
-	c.creating.Lock()
-	defer c.creating.Unlock()
-	for {
-		if err := c.Barrier(ctx); err != nil {
-			return NamespaceResult{}, err
-		}
-		all := c.Namespaces.List()
-		if err := checkApart(all, ns); err != nil {
-			return NamespaceResult{}, err
-		}
-		r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns, CheckedThrough: highestID(all)})
-		if err != nil || !r.Unchecked {
-			return r, err
-		}
-	}
-}
-
 func (c *Client) proposeNamespace(ctx context.Context, op *kvdv1.NamespaceOp) (NamespaceResult, error) {
-	return Propose[NamespaceResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}},
+	r, err := Propose[NamespaceResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}},
 		"the namespace change may or may not have been applied; check kvctl namespace ls")
+	if r.conflict != nil {
+		return r, errConflict(r.conflict)
+	}
+	return r, err
 }
 
 func (c *Client) awaitNamespace(ctx context.Context, name string) error {
@@ -257,12 +245,17 @@ func (c *Client) awaitNamespace(ctx context.Context, name string) error {
 
 // ListNamespaces returns all namespaces with a linearizable read. The caller owns the slice.
 func (c *Client) ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error) {
-	resp, err := Serve(ctx, c, kvdv1.Cluster_ListNamespaces_FullMethodName, &kvdv1.ListNamespacesRequest{},
+	resp, err := c.ReadNamespaces(ctx)
+	return resp.GetNamespaces(), err
+}
+
+// ReadNamespaces is like ListNamespaces, but also returns the log index of the read.
+func (c *Client) ReadNamespaces(ctx context.Context) (*kvdv1.ListNamespacesResponse, error) {
+	return Serve(ctx, c, kvdv1.Cluster_ListNamespaces_FullMethodName, &kvdv1.ListNamespacesRequest{},
 		func(ctx context.Context, _ *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
 			err := c.Barrier(ctx)
-			return &kvdv1.ListNamespacesResponse{Namespaces: c.Namespaces.List()}, err
+			return &kvdv1.ListNamespacesResponse{Namespaces: c.Namespaces.List(), AppliedIndex: c.Machine.AppliedIndex()}, err
 		})
-	return resp.GetNamespaces(), err
 }
 
 // LatestList returns all namespaces as the meta group's leader knows them. If the leader does not
@@ -274,7 +267,7 @@ func (c *Client) LatestList(ctx context.Context) []*kvdv1.NamespaceInfo {
 
 // ConfirmedList is like LatestList, and reports whether the result is the leader's.
 func (c *Client) ConfirmedList(ctx context.Context) (all []*kvdv1.NamespaceInfo, confirmed bool) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 	all, err := c.ListNamespaces(ctx)
 	if err != nil {

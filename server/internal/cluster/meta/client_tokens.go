@@ -22,8 +22,14 @@ var errTooManyTokens = rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 // CreateToken creates a token and waits until this node has applied the change. The caller
 // generates the ID and the secret and sends only the secret's hash, so the request is idempotent
 // and never contains the secret.
-func (c *Client) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
+func (c *Client) CreateToken(
+	ctx context.Context, req *kvdv1.CreateTokenRequest, releaser Releaser,
+) (*kvdv1.CreateTokenResponse, error) {
 	if err := checkTokenRequest(req); err != nil {
+		return nil, err
+	}
+	info := &kvdv1.TokenInfo{Id: req.GetId(), Name: req.GetName(), Grants: req.GetGrants()}
+	if err := c.prepareBoundaries(ctx, releaser, func(b Boundaries) Boundaries { return b.withToken(info) }); err != nil {
 		return nil, err
 	}
 	resp, err := Serve(ctx, c, kvdv1.Cluster_CreateToken_FullMethodName, req, c.createToken)
@@ -121,8 +127,12 @@ func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest)
 }
 
 func (c *Client) proposeToken(ctx context.Context, op *kvdv1.TokenOp) (TokenResult, error) {
-	return Propose[TokenResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Token{Token: op}},
+	r, err := Propose[TokenResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Token{Token: op}},
 		"the token change may or may not have been applied; check kvctl token ls")
+	if r.conflict != nil {
+		return r, errConflict(r.conflict)
+	}
+	return r, err
 }
 
 // ListTokens returns all tokens with a linearizable read.
@@ -173,7 +183,7 @@ func (c *Client) ExpireTokens(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
 	defer cancel()
-	if _, err := c.proposeToken(ctx, &kvdv1.TokenOp{Expire: &kvdv1.TokenExpiry{Ids: ids}}); err != nil {
+	if _, err := c.proposeToken(ctx, &kvdv1.TokenOp{Expire: &kvdv1.TokenExpiry{}}); err != nil {
 		c.Logger.Info("failed to delete expired tokens; will retry", "tokens", len(ids), "err", err)
 		return
 	}

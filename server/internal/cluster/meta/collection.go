@@ -2,13 +2,11 @@ package meta
 
 import (
 	"context"
-	"maps"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -22,6 +20,7 @@ func IsImplicit(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) bool {
 		Name:          ns.GetOrigin(),
 		Origin:        ns.GetOrigin(),
 		OneSided:      true,
+		BucketDefault: ns.GetBucketDefault(),
 		CreatedUnixMs: ns.GetCreatedUnixMs(),
 		Ownership:     ns.GetOwnership(),
 		CollectionId:  ns.GetCollectionId(),
@@ -77,31 +76,8 @@ func (n *Namespaces) changeCollection(b *engine.Batch, op *kvdv1.CollectionOp) (
 	case kvdv1.CollectionOp_ACTION_FINISH:
 		isCurrent := have.GetCollectionId() != 0 && have.GetCollectionId() == op.GetCollectionId()
 		if isCurrent && IsImplicit(n.List(), have) && !OwnsAny(have, "") {
-			if err := n.returnPrefixes(b, have.GetOrigin()); err != nil {
-				return NamespaceResult{}, err
-			}
 			return n.drop(b, have.GetId())
 		}
 	}
 	return NamespaceResult{Info: ns}, n.store(b, ns)
-}
-
-// returnPrefixes gives the unowned prefixes that overlap a URL back to the namespaces that have released them
-// from a wider one. The record of such a namespace would otherwise grow with each job that has run inside it.
-func (n *Namespaces) returnPrefixes(b *engine.Batch, url string) error {
-	for _, ns := range n.List() {
-		prefixes := ns.GetOwnership().GetPrefixes()
-		for _, dir := range slices.Sorted(maps.Keys(prefixes)) {
-			isReleased := dir != "" && !prefixes[dir] && objecturl.Overlap(ns.GetOrigin()+dir, url)
-			if !isReleased || IsOwned(n.List(), ns, dir) {
-				continue
-			}
-			ns = proto.CloneOf(ns)
-			delete(ns.Ownership.Prefixes, dir)
-			if err := n.store(b, ns); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
 }

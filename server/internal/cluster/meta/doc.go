@@ -4,7 +4,7 @@
 // group 0), stores what they have in common:
 //
 //   - [Namespaces]: the named key spaces and their settings.
-//   - [Tokens]: the access tokens and their grants.
+//   - [Tokens]: the access tokens and their grants. Together with the namespaces, they make the [Boundaries].
 //   - [Registry]: the nodes, with their addresses and states.
 //   - [ShardMap]: where each shard's replicas should be, and where they were last observed.
 //   - The cluster's relation to the state that it saves in a bucket; see package state.

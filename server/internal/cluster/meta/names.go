@@ -51,6 +51,7 @@ func withName(have, want *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	proto.Merge(named, want)
 	named.Id = have.GetId()
 	named.Name = have.GetName()
+	named.BucketDefault = false
 	if !IsUnnamed(want) {
 		named.Alias = want.GetName()
 	}

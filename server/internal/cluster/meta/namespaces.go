@@ -169,22 +169,20 @@ func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
 type NamespaceResult struct {
 	Info    *kvdv1.NamespaceInfo // nil if the namespace does not exist afterwards
 	Existed bool
-	// Unchecked means that the namespace was not created, because another writable namespace was
-	// created after the proposer had checked for overlapping origins. The proposer must check
-	// again.
-	Unchecked bool
 	// Refused means that a change of ownership had no effect.
 	Refused bool
+
+	conflict *conflict // why the namespace was not created
 }
 
-func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) {
+func (n *Namespaces) apply(b *engine.Batch, bounds Boundaries, op *kvdv1.NamespaceOp) (any, error) {
 	switch {
 	case op.GetCreate() != nil:
-		return n.create(b, op)
+		return n.create(b, bounds, op.GetCreate())
 	case op.GetUpdate() != nil:
 		return n.update(b, op.GetUpdate())
 	case op.GetOwnership() != nil:
-		return n.changeOwnership(b, op.GetOwnership())
+		return n.changeOwnership(b, bounds, op.GetOwnership())
 	case op.GetCollection() != nil:
 		return n.changeCollection(b, op.GetCollection())
 	case op.GetDrop() != 0:
@@ -195,28 +193,26 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 	return nil, errUnsupported(op)
 }
 
-func (n *Namespaces) create(b *engine.Batch, op *kvdv1.NamespaceOp) (NamespaceResult, error) {
-	want := op.GetCreate()
+func (n *Namespaces) create(b *engine.Batch, bounds Boundaries, want *kvdv1.NamespaceInfo) (NamespaceResult, error) {
 	if have := n.ByName(want.GetName()); have != nil && !IsUnnamed(want) {
 		return NamespaceResult{Info: have, Existed: true}, nil
 	}
-	if have := n.withSameOrigin(want); have != nil && (IsUnnamed(have) || IsUnnamed(want)) {
-		if !canName(have, want) {
-			return NamespaceResult{Info: have, Existed: true}, nil
+	var info *kvdv1.NamespaceInfo
+	switch have := n.withSameOrigin(want); {
+	case have == nil:
+		info = proto.CloneOf(want)
+		info.Id = n.known.Load().lastID + 1
+		inheritRestore(n.List(), info)
+		if info.GetWritable() && info.Ownership == nil {
+			info.Ownership = &kvdv1.WriteOwnership{Marked: []string{""}}
 		}
-		info := withName(have, want)
-		return NamespaceResult{Info: info}, n.store(b, info)
+	case canName(have, want):
+		info = withName(have, want)
+	default:
+		return NamespaceResult{Info: have, Existed: true}, nil
 	}
-	checkedThrough := op.GetCheckedThrough()
-	unchecked := func(ns *kvdv1.NamespaceInfo) bool { return ns.GetWritable() && ns.GetId() > checkedThrough }
-	if checkedThrough > 0 && slices.ContainsFunc(n.List(), unchecked) {
-		return NamespaceResult{Unchecked: true}, nil
-	}
-	info := proto.CloneOf(want)
-	info.Id = n.known.Load().lastID + 1
-	inheritRestore(n.List(), info)
-	if info.GetWritable() && info.Ownership == nil {
-		info.Ownership = initialOwnership(n.List(), info)
+	if c := bounds.checkChange(bounds.withNamespace(info)); c != nil {
+		return NamespaceResult{conflict: c}, nil
 	}
 	return NamespaceResult{Info: info}, n.store(b, info)
 }

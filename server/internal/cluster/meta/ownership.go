@@ -2,7 +2,6 @@ package meta
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"strings"
 
@@ -14,80 +13,80 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// This file keeps the record of which namespace may write where. Package ownership has the protocol.
+// This file keeps the record of where each namespace may write. Package ownership has the protocol.
 
-// OwnsKey reports whether ns owns a key for writing.
-func OwnsKey(ns *kvdv1.NamespaceInfo, key string) bool {
-	for _, dir := range slices.Backward(dirset.Ancestors(key)) {
-		if owned, ok := ns.GetOwnership().GetPrefixes()[dir]; ok {
-			return owned
+// findAncestor returns the widest of some sorted directories that contains a key, if there is one.
+func findAncestor(sorted []string, key string) (string, bool) {
+	for _, dir := range dirset.Ancestors(key) {
+		if _, found := slices.BinarySearch(sorted, dir); found {
+			return dir, true
 		}
 	}
-	return false
+	return "", false
 }
 
-// OwnsURL is like OwnsKey for the URL of any object or directory.
-func OwnsURL(ns *kvdv1.NamespaceInfo, url string) bool {
-	key, contains := strings.CutPrefix(url, ns.GetOrigin())
-	return contains && OwnsKey(ns, key)
+// overlapping returns a function that reports whether a directory has any key with a prefix.
+func overlapping(prefix string) func(dir string) bool {
+	return func(dir string) bool { return objecturl.Overlap(dir, prefix) }
 }
 
-// OwnsAll reports whether ns owns all keys with a prefix.
-func OwnsAll(ns *kvdv1.NamespaceInfo, prefix string) bool { return !hasKey(ns, prefix, false) }
+// MarkedDir returns the directory that contains a key and has the namespace's mark, if there is one.
+func MarkedDir(ns *kvdv1.NamespaceInfo, key string) (string, bool) {
+	for _, dir := range ns.GetOwnership().GetMarked() {
+		if strings.HasPrefix(key, dir) {
+			return dir, true
+		}
+	}
+	return "", false
+}
+
+// MayWrite reports whether ns owns a key, and is not releasing it.
+func MayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
+	o := ns.GetOwnership()
+	_, isMarked := MarkedDir(ns, key)
+	_, isReleased := findAncestor(o.GetReleased(), key)
+	isReleasing := o.GetReleaseId() != 0 && strings.HasPrefix(key, o.GetReleasePrefix())
+	return isMarked && !isReleased && !isReleasing
+}
+
+// MayWriteAll is like MayWrite for all keys with a prefix, except those in some sorted directories inside it.
+func MayWriteAll(ns *kvdv1.NamespaceInfo, prefix string, except []string) bool {
+	o := ns.GetOwnership()
+	isNeeded := func(dir string) bool {
+		_, isException := findAncestor(except, dir)
+		return strings.HasPrefix(dir, prefix) && !isException
+	}
+	isReleasing := o.GetReleaseId() != 0 && isNeeded(o.GetReleasePrefix())
+	return MayWrite(ns, prefix) && !isReleasing && !slices.ContainsFunc(o.GetReleased(), isNeeded)
+}
 
 // OwnsAny reports whether ns owns any key with a prefix.
-func OwnsAny(ns *kvdv1.NamespaceInfo, prefix string) bool { return hasKey(ns, prefix, true) }
-
-// hasKey reports whether OwnsKey has the given result for some key with a prefix.
-func hasKey(ns *kvdv1.NamespaceInfo, prefix string, owned bool) bool {
-	for dir, dirOwned := range ns.GetOwnership().GetPrefixes() {
-		if dirOwned == owned && strings.HasPrefix(dir, prefix) {
-			return true
+func OwnsAny(ns *kvdv1.NamespaceInfo, prefix string) bool {
+	o := ns.GetOwnership()
+	return slices.ContainsFunc(o.GetMarked(), func(marked string) bool {
+		if !objecturl.Overlap(marked, prefix) {
+			return false
 		}
-	}
-	return OwnsKey(ns, prefix) == owned
+		narrower := max(marked, prefix)
+		_, isReleased := findAncestor(o.GetReleased(), narrower)
+		return !isReleased
+	})
 }
 
-// OtherOwners returns the namespaces other than ns that own any of the objects under a prefix of ns, each with
-// the prefix that those objects have there.
-func OtherOwners(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix string) []*kvdv1.NamespacePrefix {
-	var owners []*kvdv1.NamespacePrefix
+// OtherOwners returns the namespaces that override ns, and own any of the objects under a prefix of ns.
+func OtherOwners(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix string) (owners []*kvdv1.NamespaceInfo) {
 	for _, other := range all {
 		theirs, overlaps := objecturl.Intersect(ns.GetOrigin()+prefix, other.GetOrigin())
-		if overlaps && other.GetId() != ns.GetId() && OwnsAny(other, theirs) {
-			owners = append(owners, &kvdv1.NamespacePrefix{NamespaceId: other.GetId(), Prefix: theirs})
+		if overlaps && Overrides(other, ns) && OwnsAny(other, theirs) {
+			owners = append(owners, other)
 		}
 	}
 	return owners
 }
 
-// Rivals returns those of OtherOwners that must release their part of a directory before ns can acquire it. The
-// others are narrower namespaces, which keep the directories that they own inside it.
-func Rivals(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, dir string) []*kvdv1.NamespaceInfo {
-	url := ns.GetOrigin() + dir
-	var rivals []*kvdv1.NamespaceInfo
-	for _, other := range all {
-		theirs, contains := strings.CutPrefix(url, other.GetOrigin())
-		if !contains || other.GetId() == ns.GetId() {
-			continue
-		}
-		isNarrower := len(other.GetOrigin()) > len(ns.GetOrigin())
-		if OwnsKey(other, theirs) || (!isNarrower && OwnsAny(other, theirs)) {
-			rivals = append(rivals, other)
-		}
-	}
-	return rivals
-}
-
-// IsOwned reports whether any namespace owns any of the objects under a prefix of ns.
-func IsOwned(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix string) bool {
-	return OwnsAny(ns, prefix) || len(OtherOwners(all, ns, prefix)) > 0
-}
-
-// IsReleasing reports whether ns is about to give up any key with a prefix.
-func IsReleasing(ns *kvdv1.NamespaceInfo, prefix string) bool {
-	o := ns.GetOwnership()
-	return o.GetReleaseId() != 0 && objecturl.Overlap(o.GetReleasePrefix(), prefix)
+// IsOwned reports whether any namespace owns any of the objects of ns.
+func IsOwned(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) bool {
+	return OwnsAny(ns, "") || len(OtherOwners(all, ns, "")) > 0
 }
 
 // ChangeOwnership commits an operation, which can be repeated.
@@ -102,12 +101,12 @@ func (c *Client) ChangeOwnership(ctx context.Context, op *kvdv1.OwnershipOp) (*k
 		})
 }
 
-func (n *Namespaces) changeOwnership(b *engine.Batch, op *kvdv1.OwnershipOp) (NamespaceResult, error) {
+func (n *Namespaces) changeOwnership(b *engine.Batch, bounds Boundaries, op *kvdv1.OwnershipOp) (NamespaceResult, error) {
 	have := n.ByID(op.GetNamespaceId())
 	if have == nil {
 		return NamespaceResult{}, nil
 	}
-	ns := withOwnership(n.List(), have, op)
+	ns := withOwnership(have, bounds.Excluded(have), op)
 	if ns == nil {
 		return NamespaceResult{Info: have, Refused: true}, nil
 	}
@@ -115,24 +114,24 @@ func (n *Namespaces) changeOwnership(b *engine.Batch, op *kvdv1.OwnershipOp) (Na
 }
 
 // withOwnership returns a copy of ns with the effect of op, or nil if op is refused.
-func withOwnership(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, op *kvdv1.OwnershipOp) *kvdv1.NamespaceInfo {
-	o := &kvdv1.WriteOwnership{Prefixes: map[string]bool{}}
+func withOwnership(ns *kvdv1.NamespaceInfo, excluded []string, op *kvdv1.OwnershipOp) *kvdv1.NamespaceInfo {
+	o := &kvdv1.WriteOwnership{}
 	proto.Merge(o, ns.GetOwnership())
 	ns = proto.CloneOf(ns)
 	ns.Ownership = o
 	switch op.GetAction() {
 	case kvdv1.OwnershipOp_ACTION_ACQUIRE:
-		if len(Rivals(all, ns, op.GetPrefix())) > 0 {
+		if _, isExcluded := findAncestor(excluded, op.GetPrefix()); isExcluded {
 			return nil
 		}
-		if IsReleasing(ns, op.GetPrefix()) {
+		if objecturl.Overlap(o.ReleasePrefix, op.GetPrefix()) {
 			o.ReleaseId = 0
 		}
 		if _, ok := MarkedDir(ns, op.GetMarked()); !ok {
-			isInside := func(dir string) bool { return strings.HasPrefix(dir, op.GetMarked()) }
-			o.Marked = append(slices.DeleteFunc(o.Marked, isInside), op.GetMarked())
+			o.Marked = append(slices.DeleteFunc(o.Marked, overlapping(op.GetMarked())), op.GetMarked())
 		}
-		ownRest(all, ns, op.GetPrefix())
+		o.Released = slices.DeleteFunc(o.Released, overlapping(op.GetPrefix()))
+		addReleased(o, excluded...)
 	case kvdv1.OwnershipOp_ACTION_BEGIN_RELEASE:
 		o.ReleasePrefix = op.GetPrefix()
 		o.ReleaseId = op.GetReleaseId()
@@ -141,54 +140,44 @@ func withOwnership(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, op *kvdv
 			return nil
 		}
 		o.ReleaseId = 0
-		setOwned(ns, o.ReleasePrefix, false)
+		addReleased(o, o.ReleasePrefix)
 	default:
 		return nil
 	}
 	return ns
 }
 
-// ownRest makes ns own all keys under dir that no other namespace owns.
-func ownRest(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, dir string) {
-	others := slices.DeleteFunc(slices.Clone(all), func(other *kvdv1.NamespaceInfo) bool {
-		return other.GetId() == ns.GetId() || !objecturl.Overlap(other.GetOrigin(), ns.GetOrigin()+dir)
-	})
-	// The owner can change only at these directories.
-	boundaries := []string{dir}
-	for _, other := range others {
-		for prefix := range other.GetOwnership().GetPrefixes() {
-			if inside, ok := strings.CutPrefix(other.GetOrigin()+prefix, ns.GetOrigin()+dir); ok {
-				boundaries = append(boundaries, dir+inside)
-			}
+// addReleased records directories as released. It omits those outside the marked ones, which are not owned anyway.
+func addReleased(o *kvdv1.WriteOwnership, dirs ...string) {
+	for _, dir := range dirs {
+		if slices.ContainsFunc(o.Marked, overlapping(dir)) {
+			o.Released = append(o.Released, dir)
 		}
 	}
-	slices.Sort(boundaries) // A directory precedes those inside it.
-	for _, boundary := range boundaries {
-		isOwner := func(other *kvdv1.NamespaceInfo) bool { return OwnsURL(other, ns.GetOrigin()+boundary) }
-		setOwned(ns, boundary, !slices.ContainsFunc(others, isOwner))
-	}
+	slices.Sort(o.Released)
+	o.Released = slices.Compact(o.Released)
 }
 
-func setOwned(ns *kvdv1.NamespaceInfo, prefix string, owned bool) {
-	prefixes := ns.Ownership.Prefixes
-	maps.DeleteFunc(prefixes, func(dir string, _ bool) bool { return strings.HasPrefix(dir, prefix) })
-	if OwnsKey(ns, prefix) != owned {
-		prefixes[prefix] = owned
-	}
-}
-
-// MarkedDir returns the directory that contains a key and has the namespace's mark, if there is one.
-func MarkedDir(ns *kvdv1.NamespaceInfo, key string) (string, bool) {
-	for _, dir := range ns.GetOwnership().GetMarked() {
-		if strings.HasPrefix(key, dir) {
-			return dir, true
+// updateReleased makes the released directories follow a change of the boundaries. A default namespace gets back
+// those whose boundaries have ended, because its record would otherwise grow with each grant that has ever existed.
+func (n *Namespaces) updateReleased(b *engine.Batch, before, after Boundaries) error {
+	for _, have := range n.List() {
+		if !have.GetBucketDefault() || have.GetOwnership() == nil {
+			continue
+		}
+		ns := proto.CloneOf(have)
+		excludedBefore := before.Excluded(ns)
+		ns.Ownership.Released = slices.DeleteFunc(ns.Ownership.Released, func(dir string) bool {
+			_, found := slices.BinarySearch(excludedBefore, dir)
+			return found
+		})
+		addReleased(ns.Ownership, after.Excluded(ns)...)
+		if proto.Equal(ns, have) {
+			continue
+		}
+		if err := n.store(b, ns); err != nil {
+			return err
 		}
 	}
-	return "", false
-}
-
-// initialOwnership returns what a new writable namespace owns: its whole origin, unless another owns a part of that.
-func initialOwnership(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) *kvdv1.WriteOwnership {
-	isFree := len(OtherOwners(all, ns, "")) == 0
-	return &kvdv1.WriteOwnership{Prefixes: map[string]bool{"": isFree}, Marked: []string{""}}
+	return nil
 }

@@ -93,18 +93,36 @@ func (State) Validate(it engine.Item) (err error) {
 // depends only on the Raft log, never on the local clock.
 func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	switch op := cmd.GetOp().(type) {
-	case *kvdv1.Command_Namespace:
-		return s.Namespaces.apply(b, op.Namespace)
-	case *kvdv1.Command_Token:
-		r, err := s.Tokens.apply(b, cmd.GetLeaderUnixMs(), op.Token)
-		if op.Token.GetGrant() != nil {
-			r.Index = index
-		}
-		return r, err
 	case *kvdv1.Command_Node:
 		return s.Registry.apply(b, index, cmd.GetLeaderUnixMs(), op.Node)
 	case *kvdv1.Command_Shard:
 		return nil, s.Shards.apply(b, op.Shard)
+	}
+	// The other commands can change the boundaries, among which the grants of expired tokens must not count.
+	before := s.boundaries()
+	if err := s.Tokens.deleteExpired(b, cmd.GetLeaderUnixMs()); err != nil {
+		return nil, err
+	}
+	result, err := s.applyAccess(b, index, cmd)
+	if err != nil {
+		return nil, err
+	}
+	return result, s.Namespaces.updateReleased(b, before, s.boundaries())
+}
+
+func (s State) boundaries() Boundaries { return NewBoundaries(s.Namespaces.List(), s.Tokens.Infos()) }
+
+// applyAccess applies a command that changes namespaces or tokens.
+func (s State) applyAccess(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
+	switch op := cmd.GetOp().(type) {
+	case *kvdv1.Command_Namespace:
+		return s.Namespaces.apply(b, s.boundaries(), op.Namespace)
+	case *kvdv1.Command_Token:
+		r, err := s.Tokens.apply(b, s.boundaries(), cmd.GetLeaderUnixMs(), op.Token)
+		if op.Token.GetGrant() != nil {
+			r.Index = index
+		}
+		return r, err
 	case *kvdv1.Command_State:
 		return s.applyState(b, op.State)
 	}

@@ -109,22 +109,6 @@ func TestNamespaces(t *testing.T) {
 	require.EqualExportedValues(t, before, f.Namespaces.List())
 }
 
-// A proposal that has timed out can still be applied, between the check and the proposal of another.
-func TestCreationRequiresItsCheckToBeCurrent(t *testing.T) {
-	f := newFixture(t)
-	create := func(name string, writable bool, checkedThrough uint32) NamespaceResult {
-		ns := &kvdv1.NamespaceInfo{Name: name, Origin: "s3://b/", Writable: writable}
-		op := &kvdv1.NamespaceOp{Create: ns, CheckedThrough: checkedThrough}
-		return f.apply(&kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}})[0].(NamespaceResult)
-	}
-	create("read-only", false, 0)
-	first := create("first", true, defaultNamespaceID)
-	require.NotNil(t, first.Info, "only a writable namespace voids a check")
-	require.Equal(t, NamespaceResult{Unchecked: true}, create("second", true, defaultNamespaceID))
-	require.Nil(t, f.Namespaces.ByName("second"))
-	require.NotNil(t, create("second", true, first.Info.GetId()).Info)
-}
-
 func TestShardMap(t *testing.T) {
 	f := newFixture(t)
 	require.Equal(t, []uint64{2}, f.Shards.Observed(2).GetVoters(), "the initial placement is round-robin")

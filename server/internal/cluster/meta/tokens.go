@@ -128,10 +128,11 @@ func (t *Token) Allows(want Right, scope string) bool {
 	return false
 }
 
-// containsURL reports whether a granted scope is a URL that contains url. Only URLs end in a slash.
-func containsURL(granted, url string) bool {
-	return strings.HasSuffix(granted, "/") && strings.HasPrefix(url, granted)
-}
+// isURL reports whether a granted scope is a URL. Only URLs end in a slash.
+func isURL(scope string) bool { return strings.HasSuffix(scope, "/") }
+
+// containsURL reports whether a granted scope is a URL that contains url.
+func containsURL(granted, url string) bool { return isURL(granted) && strings.HasPrefix(url, granted) }
 
 // AllowsIn reports whether the token grants any of the given rights in a namespace, by one of its names
 // or by its origin.
@@ -140,21 +141,20 @@ func containsURL(granted, url string) bool {
 // opened a URL in it, which must not give others access to the whole bucket.
 func (t *Token) AllowsIn(want Right, ns *kvdv1.NamespaceInfo) bool {
 	if IsUnnamed(ns) {
-		return t.Allows(RightAdmin, AnyNamespace) || t.GrantedURL(want, ns.GetOrigin()) != ""
+		return t.Allows(RightAdmin, AnyNamespace) || t.GrantsURL(want, ns.GetOrigin())
 	}
 	return t.Allows(want, ns.GetName()) || t.Allows(want, ns.GetAlias()) || t.Allows(want, ns.GetOrigin())
 }
 
-// GrantedURL returns the widest URL that contains url and on which the token has a grant with any of
-// the given rights, or "". The token may be nil.
-func (t *Token) GrantedURL(want Right, url string) string {
-	widest := ""
-	for _, granted := range t.grantedURLs(want) {
-		if strings.HasPrefix(url, granted) && (widest == "" || len(granted) < len(widest)) {
-			widest = granted
-		}
-	}
-	return widest
+// GrantsURL reports whether the token, which may be nil, has any of the given rights on a URL that contains url.
+func (t *Token) GrantsURL(want Right, url string) bool {
+	return slices.ContainsFunc(t.grantedURLs(want), func(granted string) bool { return containsURL(granted, url) })
+}
+
+// GrantedInside returns the URLs of the token's grants that lie inside url, and differ from it. The token may be nil.
+func (t *Token) GrantedInside(url string) []string {
+	isOutside := func(granted string) bool { return granted == url || !containsURL(url, granted) }
+	return slices.DeleteFunc(t.grantedURLs(RightRead|RightWrite), isOutside)
 }
 
 func (t *Token) grantedURLs(want Right) (urls []string) {
@@ -162,7 +162,7 @@ func (t *Token) grantedURLs(want Right) (urls []string) {
 		return nil
 	}
 	for _, g := range t.Record.GetInfo().GetGrants() {
-		if strings.HasSuffix(g.GetNamespace(), "/") && rightsOf(g)&want != 0 {
+		if isURL(g.GetNamespace()) && rightsOf(g)&want != 0 {
 			urls = append(urls, g.GetNamespace())
 		}
 	}
@@ -350,11 +350,28 @@ type TokenResult struct {
 	Existed bool             // creation failed: another token has the same name or ID
 	Unknown bool             // the token to revoke does not exist
 	Index   uint64           // the log index of the change, if it changed a service account's grants
+
+	conflict *conflict // why the grants were refused
+}
+
+// deleteExpired deletes the tokens that have expired at a log entry's time.
+func (t *Tokens) deleteExpired(b *engine.Batch, now int64) error {
+	ids := t.Expired(time.UnixMilli(now))
+	if len(ids) == 0 {
+		return nil
+	}
+	for _, id := range ids {
+		if err := b.DeleteAux(auxToken, []byte(id)); err != nil {
+			return err
+		}
+	}
+	t.set(slices.DeleteFunc(t.Records(), func(rec *kvdv1.TokenRecord) bool { return (&Token{rec}).Expired(now) }))
+	return nil
 }
 
 // apply applies a token change, using the leader's timestamp from the log entry as the current
 // time. It cancels the streams and sessions of any token that it deletes.
-func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenResult, err error) {
+func (t *Tokens) apply(b *engine.Batch, bounds Boundaries, now int64, op *kvdv1.TokenOp) (r TokenResult, err error) {
 	recs := t.Records()
 	without := func(id string) []*kvdv1.TokenRecord {
 		return slices.DeleteFunc(recs, func(x *kvdv1.TokenRecord) bool { return x.GetInfo().GetId() == id })
@@ -387,6 +404,9 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 				return TokenResult{Info: have.GetInfo(), Existed: true}, nil
 			}
 		}
+		if c := bounds.checkChange(bounds.withToken(info)); c != nil {
+			return TokenResult{conflict: c}, nil
+		}
 		r.Info = info
 		if err := put(rec); err != nil {
 			return r, err
@@ -396,6 +416,9 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 		r.Info = rec.GetInfo()
 		if have := t.Find(r.Info.GetId()); have != nil && have.Name() != r.Info.GetName() {
 			return TokenResult{Info: have.Record.GetInfo(), Existed: true}, nil
+		}
+		if c := bounds.checkChange(bounds.withToken(r.Info)); c != nil {
+			return TokenResult{conflict: c}, nil
 		}
 		if len(r.Info.GetGrants()) == 0 {
 			err = drop(r.Info.GetId())
@@ -413,14 +436,7 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 			return r, err
 		}
 	case op.GetExpire() != nil:
-		for _, id := range op.GetExpire().GetIds() {
-			if x := (*t.known.Load())[id]; x == nil || !x.Expired(now) {
-				continue
-			}
-			if err := drop(id); err != nil {
-				return r, err
-			}
-		}
+		// State.ApplyCommand has already deleted the expired tokens.
 	default:
 		return r, errUnsupported(op)
 	}

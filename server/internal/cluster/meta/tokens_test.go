@@ -79,8 +79,8 @@ func TestTokens(t *testing.T) {
 		return f.apply(cmd)[0].(TokenResult)
 	}
 	create := func(x *kvdv1.TokenRecord) TokenResult { return apply(1, &kvdv1.TokenOp{Create: x}) }
-	expire := func(now int64, ids ...string) {
-		apply(now, &kvdv1.TokenOp{Expire: &kvdv1.TokenExpiry{Ids: ids}})
+	expire := func(now int64) {
+		apply(now, &kvdv1.TokenOp{Expire: &kvdv1.TokenExpiry{}})
 	}
 	a, c := rec("a", "one", 0), rec("c", "three", 100)
 	require.False(t, create(a).Existed)
@@ -91,11 +91,11 @@ func TestTokens(t *testing.T) {
 	require.False(t, create(c).Existed)
 	held := known.Find(c.GetInfo().GetId())
 	require.NotNil(t, held)
-	expire(99, c.GetInfo().GetId(), a.GetInfo().GetId(), "ffff")
+	expire(99)
 	require.Same(t, held, known.Find(c.GetInfo().GetId()), "an unexpired token keeps its identity")
 	require.True(t, known.Valid(held, time.UnixMilli(99)))
 	require.False(t, known.Valid(held, time.UnixMilli(100)))
-	expire(100, c.GetInfo().GetId(), a.GetInfo().GetId())
+	expire(100)
 	require.Nil(t, known.Find(c.GetInfo().GetId()))
 	require.NotNil(t, known.Find(a.GetInfo().GetId()), "a token without an expiry time remains")
 	require.True(t, apply(1, &kvdv1.TokenOp{Revoke: "ffff"}).Unknown)

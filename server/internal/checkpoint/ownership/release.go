@@ -1,0 +1,164 @@
+package ownership
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+)
+
+const (
+	// pollTimeout is how long a node may take to say whether it has writers.
+	pollTimeout = time.Second
+	// closeDelay is the time that nodes get to notice that a client has closed its sessions.
+	closeDelay = 250 * time.Millisecond
+	// uploadPollInterval is how often a client asks for a boundary under which changes are being uploaded.
+	uploadPollInterval = 250 * time.Millisecond
+)
+
+// ReleaseDir implements meta.Releaser. The client is told to try again while uploads remain.
+func (s *Service) ReleaseDir(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
+	req := &kvdv1.ReleaseRequest{NamespaceId: ns.GetId(), Prefix: dir}
+	route := router.Route{Shard: s.shardOf(ns.GetId())}
+	use, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Ownership_Release_FullMethodName, req, s.Release)
+	if err != nil {
+		return notProposed(err)
+	}
+	url := ns.GetOrigin() + dir
+	flush := "kvctl flush " + shellword.Quote(url)
+	var problem string
+	switch use.GetKind() {
+	case kvdv1.PrefixUse_KIND_NONE:
+		return nil
+	case kvdv1.PrefixUse_KIND_UPLOAD:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, uploadPollInterval,
+			"give %s its own namespace: earlier writes there await upload; try again once %s succeeds", url, flush)
+	case kvdv1.PrefixUse_KIND_WRITER:
+		problem = fmt.Sprintf("a client has %s%s open for writing; end that job or unmount it",
+			ns.GetOrigin(), use.GetWriterDirectory())
+	case kvdv1.PrefixUse_KIND_LOCK:
+		problem = "a client that has disconnected still holds a file lock there; wait for the lock to expire"
+	case kvdv1.PrefixUse_KIND_BLOCKED_UPLOAD:
+		problem = "an earlier write there cannot be uploaded; do what " + flush + " advises"
+	case kvdv1.PrefixUse_KIND_LOSS:
+		problem = "earlier writes there may have been lost; do what " + flush + " advises"
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY, "give %s its own namespace: %s, and try again", url, problem)
+}
+
+func inUse(use *kvdv1.PrefixUse) bool { return use.GetKind() != kvdv1.PrefixUse_KIND_NONE }
+
+// Release implements kvdv1.OwnershipServer.
+func (s *Service) Release(ctx context.Context, req *kvdv1.ReleaseRequest) (*kvdv1.PrefixUse, error) {
+	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
+	if isDropped(err) {
+		return &kvdv1.PrefixUse{}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	// Looking first keeps a request that will be refused from disturbing the prefix's writers.
+	if use, err := s.findUse(ctx, ns, req); err != nil || inUse(use) {
+		return use, err
+	}
+	return s.release(ctx, ns, req)
+}
+
+func (s *Service) release(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.ReleaseRequest,
+) (*kvdv1.PrefixUse, error) {
+	g := s.gateOf(ns.GetId())
+	if err := g.releasing.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer g.releasing.Release(1)
+	if !meta.OwnsAny(s.cfg.Meta.Latest(ctx, ns), req.GetPrefix()) {
+		return &kvdv1.PrefixUse{}, nil
+	}
+	op := &kvdv1.OwnershipOp{
+		Action:      kvdv1.OwnershipOp_ACTION_BEGIN_RELEASE,
+		NamespaceId: ns.GetId(),
+		Prefix:      req.GetPrefix(),
+		ReleaseId:   rand.Uint64() | 1,
+	}
+	if _, err := s.Change(ctx, op); err != nil {
+		return nil, err
+	}
+	if err := s.cfg.Meta.CatchUp(ctx); err != nil {
+		return nil, err
+	}
+	if err := g.writes.Acquire(ctx, allWrites); err != nil {
+		return nil, err
+	}
+	g.writes.Release(allWrites)
+	if use, err := s.findUse(ctx, ns, req); err != nil || inUse(use) {
+		return use, err
+	}
+	if unlocked, err := s.cfg.Shards.RevokeLocks(ctx, ns.GetId(), req.GetPrefix()); !unlocked {
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_LOCK}, err
+	}
+	if forgotten, err := s.cfg.Queues.Forget(ctx, ns, req.GetPrefix()); !forgotten {
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD}, err
+	}
+	resp, err := s.Change(ctx, &kvdv1.OwnershipOp{
+		Action:      kvdv1.OwnershipOp_ACTION_FINISH_RELEASE,
+		NamespaceId: ns.GetId(),
+		ReleaseId:   op.GetReleaseId(),
+	})
+	if !resp.GetApplied() {
+		// A client has canceled the release, as by writing. The next attempt finds out whether it is still there.
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD}, err
+	}
+	return &kvdv1.PrefixUse{}, nil
+}
+
+// findUse looks for the writers, dirty changes and unacknowledged losses that keep a prefix from being released.
+func (s *Service) findUse(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.ReleaseRequest,
+) (*kvdv1.PrefixUse, error) {
+	if inUse(s.findWriter(ctx, req)) {
+		if !syncutil.Sleep(ctx, closeDelay) {
+			return nil, ctx.Err()
+		}
+		if use := s.findWriter(ctx, req); inUse(use) {
+			return use, nil
+		}
+	}
+	return s.cfg.Queues.FindChanges(ctx, ns, req.GetPrefix())
+}
+
+// findWriter asks all live nodes. The clients of one that does not answer count as cut off.
+func (s *Service) findWriter(ctx context.Context, req *kvdv1.ReleaseRequest) *kvdv1.PrefixUse {
+	if use := s.cfg.Sessions.FindWriter(req); inUse(use) {
+		return use
+	}
+	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
+	defer cancel()
+	var found atomic.Pointer[kvdv1.PrefixUse]
+	var polls sync.WaitGroup
+	for _, node := range s.cfg.Members.LivePeers() {
+		polls.Go(func() {
+			conn := s.cfg.Dialer.ConnTo(node)
+			if use, _ := kvdv1.NewOwnershipClient(conn).FindWriters(ctx, req); inUse(use) {
+				found.Store(use)
+				cancel()
+			}
+		})
+	}
+	polls.Wait()
+	return found.Load()
+}
+
+// FindWriters implements kvdv1.OwnershipServer.
+func (s *Service) FindWriters(_ context.Context, req *kvdv1.ReleaseRequest) (*kvdv1.PrefixUse, error) {
+	return s.cfg.Sessions.FindWriter(req), nil
+}
