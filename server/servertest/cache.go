@@ -47,8 +47,9 @@ func StartCache(t *testing.T, nodes int, change ...func(*server.Config)) *CacheF
 	require.NoError(t, err)
 	c.Driver = &FaultyDriver{Driver: dir}
 	store := origin.Store{URL: "s3://files/", Open: func(string) (origin.Driver, error) { return c.Driver, nil }}
+	aliases := origin.Store{URL: "s3://aliases/", Open: store.Open}
 	c.Cluster = Start(t, nodes, CacheShards,
-		append(change, func(cfg *server.Config) { cfg.Stores = append(cfg.Stores, store) })...)
+		append(change, func(cfg *server.Config) { cfg.Stores = append(cfg.Stores, aliases, store) })...)
 	testutil.Eventually(t, "all shards have leaders", func() bool {
 		return c.AllShards(c.Configs[0].Shards, func([]uint64) bool { return true })
 	})
@@ -68,7 +69,7 @@ func StartCache(t *testing.T, nodes int, change ...func(*server.Config)) *CacheF
 	c.Admin, err = admin.Dial(c.ClientConfig.Config)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.Admin.Close()) })
-	c.Client = c.CreateCache("data")
+	c.Client = c.createCache("data", store.URL)
 	c.Driver.Requests.Store(0) // creating the namespace has checked the origin
 	return c
 }
@@ -85,9 +86,12 @@ func FilesStore(dir string) origin.Store {
 	return store
 }
 
-// CreateCache returns a client of a new cache of the fixture's directory, to which all URLs under s3://files lead.
+// CreateCache returns a client of a new cache of the fixture's directory, to which all URLs under s3://aliases lead.
 func (c *CacheFixture) CreateCache(namespace string) *core.Client {
-	url := "s3://files/" + strings.TrimPrefix(namespace, "data")
+	return c.createCache(namespace, "s3://aliases/"+namespace)
+}
+
+func (c *CacheFixture) createCache(namespace, url string) *core.Client {
 	_, err := c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: namespace, Origin: url})
 	require.NoError(c.T, err)
 	return c.Dial(namespace)

@@ -66,6 +66,12 @@ func WithWritable(t *testing.T, nodes int, dirtyLimit uint64, f func(*testing.T,
 	Virtual(t, func(t *testing.T) { f(t, StartWritable(t, nodes, dirtyLimit)) })
 }
 
+// DropRuns drops "runs", so that the directories of its bucket can have grants and namespaces of their own.
+func (w *WritableFixture) DropRuns() {
+	require.NoError(w.T, w.Runs.Close())
+	require.NoError(w.T, w.Admin.DropNamespace(w.Ctx, "runs"))
+}
+
 // Grant returns a new token that may read and write a URL, and its ID.
 func (w *WritableFixture) Grant(url string) (token, id string) {
 	token, info, err := w.Admin.CreateToken(w.Ctx, admin.TokenSpec{

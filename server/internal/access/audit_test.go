@@ -26,8 +26,8 @@ func TestAuditLog(t *testing.T) {
 		w := servertest.StartWritableWithConfig(t, 3, 0, func(cfg *server.Config) {
 			cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelError}))
 		})
-		require.NoError(t, w.Runs.Close()) // it may write everywhere
-		time.Sleep(time.Second)
+		w.DropRuns()
+		bucket := w.Dial("s3://writable/").Namespace()
 		const url = "s3://writable/alice/"
 		token, info, err := w.Admin.CreateToken(w.Ctx, admin.TokenSpec{
 			Name: "alice", Grants: []admin.Grant{{Namespace: url, Read: true, Write: true}},
@@ -61,7 +61,7 @@ func TestAuditLog(t *testing.T) {
 		_, err = core.Dial(w.Ctx, cfg)
 		require.ErrorIs(t, err, kvd.ErrDenied)
 		requireRecord("OpenSession", `PermissionDenied err="token alice`)
-		runs := w.Nodes[0].Cluster.Namespaces.ByName("runs").GetId()
+		runs := w.Nodes[0].Cluster.Namespaces.ByName(bucket).GetId()
 		put := &kvdv1.PutRequest{NamespaceId: runs, Key: layout.WriteBackKey(runs, []byte("bob/x")), Value: []byte("private")}
 		for range 300 {
 			_, err := w.KVClient(0).Put(servertest.WithToken(w.Ctx, token), put)

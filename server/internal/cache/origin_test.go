@@ -227,6 +227,7 @@ func TestCreateNamespaceChecksOrigin(t *testing.T) {
 			_, err := f.Admin.CreateNamespace(f.Ctx, admin.NamespaceSpec{Name: name, Origin: origin})
 			return err
 		}
+		require.NoError(t, f.Admin.DropNamespace(f.Ctx, "sick"))
 		require.NoError(t, create("train", "s3://sick/train"))
 		v, err := f.Dial("train").Get(f.Ctx, []byte("key"))
 		require.NoError(t, err)

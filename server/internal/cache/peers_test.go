@@ -325,7 +325,7 @@ func TestJoinersAskThePreviousOwners(t *testing.T) {
 		c.Client = c.Snapshot("")
 		require.EqualValues(t, 20, c.Epoch(c.Client, keys[:20]...).Origin, "no node has these")
 
-		_, err := c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "later", Origin: "s3://files/later"})
+		_, err := c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "later", Origin: "s3://aliases/later"})
 		require.NoError(t, err)
 		time.Sleep(time.Second)
 		joiner := c.Nodes[5]

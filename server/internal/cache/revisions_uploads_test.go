@@ -62,9 +62,9 @@ func (s *slowUploads) writer() *core.Client {
 	return c
 }
 
-// reader opens proj/data/ with a token that may only read a directory.
-func (s *slowUploads) reader(granted string) *core.Client {
-	grants := []admin.Grant{{Namespace: servertest.BucketURL + granted, Read: true}}
+// reader opens proj/data/ with a token that may only read.
+func (s *slowUploads) reader() *core.Client {
+	grants := []admin.Grant{{Namespace: servertest.BucketURL + "proj/", Read: true}}
 	token, _, err := s.Admin.CreateToken(s.Ctx, admin.TokenSpec{Name: "reader", Grants: grants})
 	require.NoError(s.T, err)
 	cfg := s.ClientConfig
@@ -76,17 +76,8 @@ func (s *slowUploads) reader(granted string) *core.Client {
 	return c
 }
 
-// underEachGrant runs f for a reader whose grant is the writer's, a narrower one and a wider one.
-func underEachGrant(t *testing.T, f func(t *testing.T, s *slowUploads, granted string)) {
-	for name, granted := range map[string]string{"same": "proj/", "narrower": "proj/data/", "wider": ""} {
-		t.Run(name, func(t *testing.T) {
-			withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) { f(t, s, granted) })
-		})
-	}
-}
-
 func TestRevisionHasAcknowledgedWrites(t *testing.T) {
-	underEachGrant(t, func(t *testing.T, s *slowUploads, granted string) {
+	withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) {
 		writer := s.writer()
 		for i := range 10 { // their uploads outlast CallTimeout
 			s.Save(writer, fmt.Sprint("data/", i), "sample")
@@ -98,16 +89,43 @@ func TestRevisionHasAcknowledgedWrites(t *testing.T) {
 
 		log := captureLog(s.CacheFixture)
 		began := time.Now()
-		servertest.RequireNames(t, servertest.MustAt(t, s.reader(granted), ""), "", "0 1 2 3 4 5 6 7 8 9 log")
+		servertest.RequireNames(t, servertest.MustAt(t, s.reader(), ""), "", "0 1 2 3 4 5 6 7 8 9 log")
 		require.Less(t, time.Since(began), 15*uploadTime, "the log's upload is not deferred")
 		require.Equal(t, 1, log.Count("waiting for earlier writes"))
+	})
+}
+
+func TestClientAboveABoundaryWaitsForUploads(t *testing.T) {
+	withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) {
+		writer := s.writer()
+		s.ClientConfig.MaxAge = time.Hour
+		root := s.Dial(servertest.BucketURL)
+		s.RequireFile(root, "proj/data/old", "sample")
+
+		s.Save(writer, "data/old", "replaced")
+		s.RequireFile(root, "proj/data/old", "replaced")
+		s.Save(writer, "data/a", "sample")
+		s.Save(writer, "data/b", "sample")
+		for _, r := range root.GetMany(s.Ctx, core.Items([]byte("proj/data/a"), []byte("proj/data/b")), nil) {
+			require.NoError(t, r.Err)
+		}
+		s.Save(writer, "new/a", "sample")
+		servertest.RequireNames(t, root, "proj/new/", "proj/new/a")
+		s.Save(writer, "new/b", "sample")
+		servertest.RequireNames(t, servertest.MustAt(t, root, ""), "proj/new/", "proj/new/a proj/new/b")
+
+		s.failures.Store("stuck", origin.ErrDenied)
+		s.Save(writer, "data/stuck", "sample")
+		_, err := root.Stat(s.Ctx, []byte("proj/data/stuck"))
+		require.ErrorIs(t, err, kvd.ErrOriginDenied)
+		s.RequireFile(root, "proj/data/a", "sample")
 	})
 }
 
 func TestWarmShowsTheUploadsThatItWaitsFor(t *testing.T) {
 	withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) {
 		writer := s.writer()
-		reader := s.reader("proj/data/")
+		reader := s.reader()
 		s.Save(writer, "data/a", "sample")
 		s.Save(writer, "data/b", "sample")
 		shown := map[int64]bool{}
@@ -120,9 +138,9 @@ func TestWarmShowsTheUploadsThatItWaitsFor(t *testing.T) {
 }
 
 func TestRevisionIgnoresLaterAndUnrelatedWrites(t *testing.T) {
-	underEachGrant(t, func(t *testing.T, s *slowUploads, granted string) {
+	withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) {
 		writer := s.writer()
-		reader := s.reader(granted)
+		reader := s.reader()
 		s.failures.Store("stuck", origin.ErrDenied)
 		_, err := writer.Put(s.Ctx, []byte("logs/stuck"), []byte("line"), core.AsLog(true))
 		require.NoError(t, err)
@@ -134,9 +152,9 @@ func TestRevisionIgnoresLaterAndUnrelatedWrites(t *testing.T) {
 }
 
 func TestRevisionFailsIfUploadsAreStuck(t *testing.T) {
-	underEachGrant(t, func(t *testing.T, s *slowUploads, granted string) {
+	withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) {
 		writer := s.writer()
-		reader := s.reader(granted)
+		reader := s.reader()
 		stored := servertest.MustAt(t, reader, "").Revision()
 		s.failures.Store("secret", origin.ErrDenied)
 		s.failures.Store("sample", origin.ErrUnavailable)
@@ -145,8 +163,7 @@ func TestRevisionFailsIfUploadsAreStuck(t *testing.T) {
 
 		_, err := reader.At(s.Ctx, "")
 		require.ErrorIs(t, err, kvd.ErrOriginDenied)
-		mayRead := granted != "proj/data/"
-		require.Equal(t, mayRead, strings.Contains(err.Error(), "private/secret"), err)
+		require.ErrorContains(t, err, "private/secret")
 		servertest.RequireNames(t, servertest.MustAt(t, reader, stored), "", "old")
 
 		s.failures.Delete("secret")
@@ -166,7 +183,7 @@ func TestRevisionFailsIfUploadsAreStuck(t *testing.T) {
 func TestRevisionOfAWrittenPrefixWithoutQuorum(t *testing.T) {
 	withSlowUploads(t, 3, func(t *testing.T, s *slowUploads) {
 		writer := s.writer()
-		reader := s.reader("proj/data/")
+		reader := s.reader()
 		s.Save(writer, "data/a", "sample")
 		stored := servertest.MustAt(t, reader, "").Revision()
 

@@ -517,7 +517,7 @@ func TestHungOriginHoldsNoSlots(t *testing.T) {
 
 func TestTwoSidedNamespaceIsNotStaged(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
-		spec := admin.NamespaceSpec{Name: "private", Origin: "s3://files/private", TwoSidedOnly: true}
+		spec := admin.NamespaceSpec{Name: "private", Origin: "s3://aliases/private", TwoSidedOnly: true}
 		_, err := c.Admin.CreateNamespace(c.Ctx, spec)
 		require.NoError(t, err)
 		c.WriteFile("key", slotSample)

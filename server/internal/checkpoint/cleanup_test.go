@@ -251,8 +251,7 @@ func TestClientReadsWithANarrowerTokenAfterADrop(t *testing.T) {
 	servertest.WithBucket(t, 1, func(t *testing.T, s *servertest.BucketFixture) {
 		s.Bucket.Put("team/job/sample", []byte("data"))
 		cfg, wideID := s.Grant("team/")
-		narrow, _ := s.Grant("team/job/")
-		cfg.Namespace = narrow.Namespace
+		cfg.Namespace += "job/"
 		cfg.TokenFile = filepath.Join(t.TempDir(), "token")
 		require.NoError(t, os.WriteFile(cfg.TokenFile, []byte(cfg.Token), 0o600))
 		cfg.Token = ""
@@ -261,6 +260,7 @@ func TestClientReadsWithANarrowerTokenAfterADrop(t *testing.T) {
 
 		require.NoError(t, s.Admin.RevokeToken(s.Ctx, wideID))
 		require.NoError(t, s.Admin.ForceDropNamespace(s.Ctx, servertest.BucketURL+"team/"))
+		narrow, _ := s.Grant("team/job/")
 		require.NoError(t, os.WriteFile(cfg.TokenFile, []byte(narrow.Token), 0o600))
 		time.Sleep(5 * time.Second)
 		require.NoError(t, errorOf(c.Get(s.Ctx, []byte("sample"))))
@@ -292,16 +292,16 @@ func TestCleanupSplitsWrittenDirectoriesAgain(t *testing.T) {
 	servertest.WithBucket(t, 1, func(t *testing.T, s *servertest.BucketFixture) {
 		s.Bucket.Put("team/proj/0/model", []byte("old"))
 		team, _ := s.Grant("team/proj/")
-		wide, _ := s.Grant("team/")
-		var readers []*core.Client
-		for _, cfg := range []core.Config{team, wide} {
-			cfg.Namespace = team.Namespace
+		root := s.ClientConfig
+		root.Namespace = servertest.BucketURL + "team/"
+		readers := map[string]*core.Client{} // by the path of the team's directory
+		for dir, cfg := range map[string]core.Config{"": team, "proj/": root} {
 			cfg.Writable = false
 			cfg.MaxAge = time.Hour
 			c := s.Open(cfg)
 			defer c.Close()
-			s.RequireFile(c, "0/model", "old")
-			readers = append(readers, c)
+			s.RequireFile(c, dir+"0/model", "old")
+			readers[dir] = c
 		}
 		in := func(dir string) core.Config {
 			cfg := team
@@ -320,12 +320,12 @@ func TestCleanupSplitsWrittenDirectoriesAgain(t *testing.T) {
 		awaitCleanup(s)
 		require.Equal(t, []string{"running/*"}, s.Head("team/proj/").Written)
 		require.Equal(t, []string{"proj/running/*"}, s.Head("team/").External)
-		for _, c := range readers {
-			s.RequireFile(c, "0/model", "new") // It has never seen that directory in a head.
+		for dir, c := range readers {
+			s.RequireFile(c, dir+"0/model", "new") // It has never seen that directory in a head.
 		}
 		s.Refused.Store(true)
 		s.RunJob(in("0/"), "stuck", "dirty")
-		s.RequireFile(readers[0], "0/stuck", "dirty")
+		s.RequireFile(readers[""], "0/stuck", "dirty")
 		s.Refused.Store(false)
 	})
 }

@@ -29,9 +29,9 @@ func (c directoryClient) causeConflict(key, file string) {
 	require.ErrorIs(c.t, c.flush(), kvd.ErrOriginConflict)
 }
 
-func TestWiderGrantResolvesConflicts(t *testing.T) {
+func TestClientAboveABoundaryResolvesConflicts(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-		outer := directoryClient{u.OpenAsTeam("out", "out", false), t}
+		outer := directoryClient{u.MustOpen("out"), t}
 		// The queues of several namespaces have different leaders.
 		for _, dir := range []string{"a", "b"} {
 			inner := directoryClient{u.OpenAsTeam("out/"+dir, "out/"+dir, true), t}
@@ -44,33 +44,26 @@ func TestWiderGrantResolvesConflicts(t *testing.T) {
 	})
 }
 
-func TestNarrowerGrantIsToldWhatItCannotResolve(t *testing.T) {
+func TestBlockedUploadKeepsABoundaryOut(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
-		outer := directoryClient{u.OpenAsTeam("out", "out", true), t}
-		inner := u.OpenAsTeam("out/a", "out/a", false)
-		require.NoError(t, inner.AcknowledgeLoss(u.Ctx))
-		outer.causeConflict("a/latest", u.Root+"/out/a/latest")
-		require.ErrorIs(t, inner.Resolve(u.Ctx, []byte("latest"), core.Discard), kvd.ErrDenied)
-		require.ErrorIs(t, outer.flush(), kvd.ErrOriginConflict)
+		writer, err := u.Open("out/a", true)
+		require.NoError(t, err)
+		directoryClient{writer, t}.causeConflict("latest", u.Root+"/out/a/latest")
+		require.NoError(t, writer.Close())
+		require.ErrorContains(t, u.Define("a", "out/a", true), "cannot be uploaded")
+		require.NoError(t, u.MustOpen("out/a").Resolve(u.Ctx, []byte("latest"), core.Discard))
+		require.NoError(t, u.Define("a", "out/a", true))
 	})
 }
 
-func TestWiderGrantResolvesLosses(t *testing.T) {
+func TestClientAboveABoundaryResolvesLosses(t *testing.T) {
 	testutil.Slow(t)
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
-		useGrant := func(name, directory string) {
-			grant := admin.Grant{Namespace: w.Runs.Origin() + directory, Read: true, Write: true}
-			token, _, err := w.Admin.CreateToken(w.Ctx, admin.TokenSpec{Name: name, Grants: []admin.Grant{grant}})
-			require.NoError(t, err)
-			w.ClientConfig.Token = token
-			w.ClientConfig.TokenFile = ""
-		}
 		w.Refusal.Store(nil)
 		require.NoError(t, os.MkdirAll(w.Dir+"/team/guest", 0o700))
-		require.NoError(t, w.Runs.Close()) // it is a writer of all directories
-		useGrant("inner", "team/guest/")
+		w.DropRuns()
+		w.Grant("s3://writable/team/guest/")
 		inner := w.openDirectory(1, "team/guest/job/", true)
-		useGrant("outer", "team/")
 		outer := w.openDirectory(0, "team/", false)
 		require.NotEqual(t, inner.Namespace(), outer.Namespace())
 		w.Refusal.Store(&origin.ErrUnavailable)
@@ -89,20 +82,21 @@ func TestWiderGrantResolvesLosses(t *testing.T) {
 	})
 }
 
-func TestOtherGrantsDoNotLiftAFence(t *testing.T) {
+func TestNewBoundaryHidesNoLoss(t *testing.T) {
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		w.Refusal.Store(nil)
+		w.DropRuns()
 		fenced := w.openDirectory(1, "a/", true)
+		w.Refusal.Store(&origin.ErrUnavailable)
 		require.NoError(t, fenced.put("model", servertest.RandomValue(smallPiece)))
 		w.loseHolders()
-		_, err := w.Admin.UpdateNamespace(w.Ctx, "runs", admin.NamespaceUpdate{RollbackAfter: new(time.Second)})
+		_, err := w.Admin.UpdateNamespace(w.Ctx, fenced.Namespace(), admin.NamespaceUpdate{RollbackAfter: new(time.Second)})
 		require.NoError(t, err)
 		w.awaitReason(health.PossibleLoss)
-		restarted := w.openDirectory(0, "a/", true)
-		require.NoError(t, restarted.Client.AcknowledgeLoss(w.Ctx))
-		for _, c := range []*core.Client{fenced.Client, restarted.Client, w.Runs} {
-			require.NoError(t, c.Close())
-		}
-		time.Sleep(time.Second)
+		require.NoError(t, fenced.Close())
+		_, err = w.Admin.GrantAccount(w.Ctx, "team/job", admin.Grant{Namespace: "s3://writable/a/", Read: true})
+		require.ErrorContains(t, err, "may have been lost")
+		require.NoError(t, w.openDirectory(0, "a/", false).Client.AcknowledgeLoss(w.Ctx))
 
 		token, _ := w.Grant(w.Runs.Origin() + "a/")
 		w.ClientConfig.TokenFile = servertest.SecretFile(t, token)
@@ -110,7 +104,7 @@ func TestOtherGrantsDoNotLiftAFence(t *testing.T) {
 		fenced = w.openDirectory(0, "a/", true)
 		require.ErrorIs(t, fenced.put("done", nil), kvd.ErrFenced)
 		require.ErrorIs(t, fenced.flush(), kvd.ErrFenced)
-		w.ClientConfig.Timeline = restarted.Client.Timeline()
+		w.ClientConfig.Timeline = ""
 		require.NoError(t, w.openDirectory(0, "a/", true).put("done", nil))
 	})
 }

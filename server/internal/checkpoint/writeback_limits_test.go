@@ -268,8 +268,11 @@ func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
 func TestRestoreReportsAPossibleLoss(t *testing.T) {
 	servertest.WithWritable(t, 1, 0, func(t *testing.T, w *servertest.WritableFixture) {
 		backup := &kvdv1.ImportClusterRequest{
-			Namespaces: []*kvdv1.NamespaceInfo{{Name: "restored", Origin: "s3://writable/", Writable: true}},
+			Namespaces: []*kvdv1.NamespaceInfo{{Name: "restored", Origin: "s3://writable/a/", Writable: true}},
 		}
+		_, err := w.Nodes[0].Cluster.Meta.Import(w.Ctx, backup)
+		require.ErrorContains(t, err, "restore into an empty cluster")
+		backup.Namespaces[0].Origin = "s3://aliases/"
 		for range 2 { // a restore can be repeated
 			_, err := w.Nodes[0].Cluster.Meta.Import(w.Ctx, backup)
 			require.NoError(t, err)

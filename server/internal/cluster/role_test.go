@@ -33,7 +33,7 @@ func TestCacheNodeServesClients(t *testing.T) {
 		operator, err := admin.Dial(cfg.Config)
 		require.NoError(t, err)
 		defer operator.Close()
-		_, err = operator.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "new", Origin: "s3://files/new"})
+		_, err = operator.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "new", Origin: "s3://aliases/new"})
 		require.NoError(t, err)
 		sdk := c.DialThrough(i, "new")
 		_, err = sdk.Warm(c.Ctx, nil, kvd.WarmOptions{})

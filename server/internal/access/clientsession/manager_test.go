@@ -20,7 +20,7 @@ import (
 
 // fakeCluster is a cluster with two shards, seen from a node that has no replicas.
 type fakeCluster struct {
-	auth.Namespaces
+	Namespaces
 	Timelines
 }
 

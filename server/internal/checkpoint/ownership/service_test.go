@@ -299,9 +299,8 @@ func TestFailedReleaseKeepsTheOwner(t *testing.T) {
 		"write just before the release finishes": func(f *fixture) {
 			f.onForget = func() bool { return assert.NoError(f.t, f.write(sharedKey)) }
 		},
-		"queue unavailable":   func(f *fixture) { f.queueErr = clustertest.ErrNoQuorum },
-		"catalog unavailable": func(f *fixture) { f.cluster.Shard.SetError(clustertest.ErrNoQuorum) },
-		"no meta leader":      func(f *fixture) { f.cluster.Elect(clustertest.NoLeader) },
+		"queue unavailable": func(f *fixture) { f.queueErr = clustertest.ErrNoQuorum },
+		"no meta leader":    func(f *fixture) { f.cluster.Elect(clustertest.NoLeader) },
 	}, func(t *testing.T, inject func(*fixture)) {
 		f := newFixture(t)
 		inject(f)

@@ -67,6 +67,9 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 	if err != nil {
 		return nil, err
 	}
+	if err := c.checkImportedBoundaries(namespaces, tokens); err != nil {
+		return nil, err
+	}
 	restored := &kvdv1.UpdateNamespaceRequest{NamespaceId: defaultNamespaceID, Restored: true}
 	if _, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: restored}); err != nil {
 		return nil, err
@@ -84,6 +87,31 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 		}
 	}
 	return &kvdv1.ImportClusterResponse{Namespaces: c.Namespaces.List()}, nil
+}
+
+// checkImportedBoundaries returns an error unless the boundaries of a backup fit among the cluster's.
+func (c *Client) checkImportedBoundaries(namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenRecord) error {
+	infos := c.Tokens.Infos()
+	for _, rec := range tokens {
+		infos = append(infos, rec.GetInfo())
+	}
+	all := c.Namespaces.List()
+	for _, ns := range namespaces {
+		ns = proto.CloneOf(ns)
+		ns.Ownership = nil // see importNamespace
+		all = append(all, ns)
+	}
+	conflict := c.Boundaries().checkChange(NewBoundaries(all, infos))
+	switch {
+	case conflict == nil:
+		return nil
+	case conflict.nesting != nil:
+		return rpcerr.Invalid("%v in the backup overlaps %v; restore into an empty cluster",
+			conflict.nesting.added, conflict.nesting.other)
+	}
+	owned := conflict.unreleased[0]
+	return rpcerr.Invalid("the backup gives %s%s its own namespace, but this cluster has written there; "+
+		"restore into an empty cluster", owned.namespace.GetOrigin(), owned.dir)
 }
 
 // restoreCause is the NamespaceInfo.PossibleLoss after a restore.

@@ -37,7 +37,7 @@ func TestCreateTokenRetriedBeforeItsCommit(t *testing.T) {
 				Name:         "job",
 				SecretSha256: hash[:],
 				Grants:       []*kvdv1.Grant{{Namespace: meta.AnyNamespace, Read: true}},
-			})
+			}, nil)
 			return err
 		}
 

@@ -40,7 +40,8 @@ func TestSuccessorHasTheState(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(3)
 		old.create(admin.NamespaceSpec{Name: "replicated"})
-		old.create(admin.NamespaceSpec{Name: "dropped", Origin: "s3://files/data/train"})
+		s.write("other/0", "sample")
+		old.create(admin.NamespaceSpec{Name: "dropped", Origin: "s3://files/other"})
 		require.NoError(t, old.admin.DropNamespace(old.ctx, "dropped"))
 		grants := []admin.Grant{{Namespace: "data", Read: true}}
 		reader, _, err := old.admin.CreateToken(old.ctx, admin.TokenSpec{Name: "reader", Grants: grants})
@@ -307,7 +308,8 @@ func TestUnreachableState(t *testing.T) {
 				require.ErrorIs(t, err, kvd.ErrNotSaved)
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), kvd.ErrNotSaved)
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), kvd.ErrNotSaved, "a repeated revocation")
-				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "s3://files/data/train"})
+				s.write("other/0", "sample")
+				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "s3://files/other"})
 				require.ErrorIs(t, err, kvd.ErrNotSaved)
 				_, err = c.admin.UpdateNamespace(c.ctx, "default", admin.NamespaceUpdate{})
 				require.ErrorIs(t, err, kvd.ErrNotSaved, "an empty update waits for the earlier changes")
