@@ -6,6 +6,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -80,11 +82,13 @@ func (c *copyCall) touches() bool {
 	return c.ontoItself() && c.ns.WritesBack() && !c.opts.setsAttributes()
 }
 
-// crossesDirectories reports whether the source lies outside the directory that the copy declares. Such a
-// copy is an ordinary write of the source's bytes. If it depended on the source's object or chunks, the
-// source's job and the destination's would wait for each other, and be rolled back together.
+// crossesDirectories reports whether the source lies outside the directory that the copy declares, or in
+// another namespace. Such a copy is an ordinary write of the source's bytes. If it depended on the source's object
+// or chunks, the source's job and the destination's would have to wait for each other, and be rolled back together.
 func (c *copyCall) crossesDirectories() bool {
-	return !layout.NameHasPrefix(c.src, c.ns.Info().DirectoryOf(c.dst))
+	ns := c.ns.Info()
+	containsSource := func(url string) bool { return strings.HasPrefix(ns.Origin+string(c.src), url) }
+	return !layout.NameHasPrefix(c.src, ns.DirectoryOf(c.dst)) || slices.ContainsFunc(ns.NestedURLs, containsSource)
 }
 
 func (c *copyCall) run(ctx context.Context) error {

@@ -84,7 +84,7 @@ func TestClustersAgreeOnRevisions(t *testing.T) {
 }
 
 func TestTagBelongsToItsURL(t *testing.T) {
-	for _, namespaces := range [][]string{{""}, {"", "data/train/"}} {
+	for _, namespaces := range [][]string{{""}, {"data/train/"}} {
 		servertest.Virtual(t, func(t *testing.T) {
 			ctx := t.Context()
 			b := newSharedBucket(t)
@@ -148,7 +148,7 @@ func TestTagNeedsObjects(t *testing.T) {
 
 func TestAmbiguousTags(t *testing.T) {
 	servertest.Virtual(t, func(t *testing.T) {
-		open := newSharedBucket(t).cluster("", "data/val/")
+		open := newSharedBucket(t).cluster("data/val/")
 		tag := func(dir, name string) (warnings []string) {
 			c := open(dir)
 			_, err := c.Tag(t.Context(), name, "")
@@ -181,7 +181,7 @@ func TestRevisionFileConcernsOnlyItsReader(t *testing.T) {
 		b.write(t, "data/train/added", 1)
 		b.retire(t, "data/val/a")
 
-		open := b.cluster("", "data/train/")
+		open := b.cluster("data/train/")
 		data := open("data")
 		view, err := data.AtFile(ctx, bytes.NewReader(file.Bytes()))
 		require.NoError(t, err)

@@ -122,6 +122,32 @@ func TestClientAboveABoundaryWaitsForUploads(t *testing.T) {
 	})
 }
 
+// A copy that is left to the bucket needs its source until its turn comes, but the source's queue does not know that.
+func TestCopyOutOfABoundarySurvivesItsSource(t *testing.T) {
+	for name, boundaryIsFirst := range map[string]bool{"existing boundary": true, "new boundary": false} {
+		t.Run(name, func(t *testing.T) {
+			withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) {
+				if boundaryIsFirst {
+					s.Grant("proj/")
+				}
+				s.ClientConfig.Writable = true
+				root := s.Dial(servertest.BucketURL)
+				for i := range 4 {
+					s.Save(root, fmt.Sprint("earlier/", i), "delays the copy")
+				}
+				_, err := root.Copy(s.Ctx, []byte("proj/data/old"), []byte("copy"))
+				require.NoError(t, err)
+				require.NoError(t, root.Close())
+
+				s.Save(s.writer(), "data/old", "replaced")
+				root = s.Dial(servertest.BucketURL)
+				require.NoError(t, root.Flush(s.Ctx, nil, nil))
+				s.RequireFile(root, "copy", "sample")
+			})
+		})
+	}
+}
+
 func TestWarmShowsTheUploadsThatItWaitsFor(t *testing.T) {
 	withSlowUploads(t, 1, func(t *testing.T, s *slowUploads) {
 		writer := s.writer()

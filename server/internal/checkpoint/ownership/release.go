@@ -34,7 +34,7 @@ func (s *Service) ReleaseDir(ctx context.Context, ns *kvdv1.NamespaceInfo, dir s
 		return notProposed(err)
 	}
 	url := ns.GetOrigin() + dir
-	flush := "kvctl flush " + shellword.Quote(url)
+	flush := "kvctl flush " + shellword.Quote(ns.GetOrigin()+use.GetWriterDirectory())
 	var problem string
 	switch use.GetKind() {
 	case kvdv1.PrefixUse_KIND_NONE:
@@ -107,7 +107,7 @@ func (s *Service) release(
 		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_LOCK}, err
 	}
 	if forgotten, err := s.cfg.Queues.Forget(ctx, ns, req.GetPrefix()); !forgotten {
-		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD}, err
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: req.GetPrefix()}, err
 	}
 	resp, err := s.Change(ctx, &kvdv1.OwnershipOp{
 		Action:      kvdv1.OwnershipOp_ACTION_FINISH_RELEASE,
@@ -116,7 +116,7 @@ func (s *Service) release(
 	})
 	if !resp.GetApplied() {
 		// A client has canceled the release, as by writing. The next attempt finds out whether it is still there.
-		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD}, err
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: req.GetPrefix()}, err
 	}
 	return &kvdv1.PrefixUse{}, nil
 }

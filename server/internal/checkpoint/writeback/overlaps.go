@@ -134,24 +134,33 @@ func callQueue[Req, Resp any](
 	return router.Call(ctx, s.cfg.Router, route, method, req, local)
 }
 
-// FindChanges implements ownership.Queues.
+// FindChanges implements ownership.Queues. It also counts the changes that a writer above the prefix has made
+// outside it, because those can be copies for which the origin has yet to read an object inside.
 func (s *Service) FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (*kvdv1.PrefixUse, error) {
-	b, err := s.ownBacklog(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: ns.GetId(), Prefix: []byte(prefix)})
+	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
+	if err != nil {
+		return nil, err
+	}
+	widest := prefix
+	for _, declared := range r.Queue(ns.GetId()).Directories(prefix, math.MaxUint64) {
+		widest = min(widest, declared.Name) // One of the two is a prefix of the other.
+	}
+	b, err := s.ownBacklog(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: ns.GetId(), Prefix: []byte(widest)})
 	switch {
 	case err != nil:
 		return nil, err
 	case b.GetLoss() != nil:
-		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_LOSS}, nil
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_LOSS, WriterDirectory: widest}, nil
 	case b.GetChanges() == 0:
 		return &kvdv1.PrefixUse{}, nil
 	}
 	if l := s.leaderOf(ns.GetId()); l != nil {
-		l.uploader.expedite(prefix, b.GetThrough())
+		l.uploader.expedite(widest, b.GetThrough())
 	}
 	if needsOperator(b.GetError()) {
-		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_BLOCKED_UPLOAD}, nil
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_BLOCKED_UPLOAD, WriterDirectory: widest}, nil
 	}
-	return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD}, nil
+	return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: widest}, nil
 }
 
 // Forget implements ownership.Queues.
