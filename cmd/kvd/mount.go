@@ -234,7 +234,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if s.local {
 		b, err = s.openLocal(ctx, source, point, &cfg, isNew)
 	} else {
-		b, err = s.openCluster(source, &cfg, p.requestRestart)
+		b, err = s.openCluster(source, &cfg)
 	}
 	if err != nil {
 		return err

@@ -22,8 +22,7 @@ type backend struct {
 
 // The following functions open a backend, and adapt the mount's configuration to it.
 
-// openCluster calls restart if the mount should get a new serving process once no program would notice.
-func (s *mountSettings) openCluster(source string, cfg *mount.Config, restart func()) (backend, error) {
+func (s *mountSettings) openCluster(source string, cfg *mount.Config) (backend, error) {
 	if err := s.credentials.Load(cfg.Logger); err != nil {
 		return backend{}, cliflags.Usagef("%w", err)
 	}
@@ -33,9 +32,8 @@ func (s *mountSettings) openCluster(source string, cfg *mount.Config, restart fu
 		if err != nil {
 			return nil, err
 		}
-		grants := c.WatchGrants()
-		context.AfterFunc(grants.Ending, restart)
-		context.AfterFunc(grants.Ended, func() { failed <- context.Cause(grants.Ended) })
+		dropped := c.WatchDrop()
+		context.AfterFunc(dropped, func() { failed <- context.Cause(dropped) })
 		return c, nil
 	}
 	b := backend{config: s.cluster, dial: dial, failed: failed, close: func() {}}

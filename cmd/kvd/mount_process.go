@@ -106,7 +106,7 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		return err
 	}
 	err = s.run(ctx, p, source, dir)
-	for attempt := 0; p.session.Resumed() && !p.started && mayResume(source, err); attempt++ {
+	for attempt := 0; p.session.Resumed() && !p.started && !isPermanent(err); attempt++ {
 		if attempt%60 == 0 {
 			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
 		}
@@ -127,21 +127,6 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		p.session.End(0, nil)
 	}
 	return nil
-}
-
-// requestRestart has the effect of SIGHUP.
-func (p *servingProcess) requestRestart() {
-	select {
-	case p.hangup <- syscall.SIGHUP:
-	default:
-	}
-}
-
-// mayResume reports whether a mount that is in use should try again after a failure to start. The denial of a URL
-// can end by itself, when what was written under the token's previous grant has been uploaded.
-func mayResume(source string, err error) bool {
-	awaitsUploads := core.IsURL(source) && errors.Is(err, kvd.ErrDenied)
-	return awaitsUploads || !isPermanent(err)
 }
 
 // isPermanent reports whether waiting would not cure a failure to start.

@@ -4,7 +4,6 @@ package mount
 
 import (
 	"fmt"
-	"io"
 	"os"
 	"syscall"
 	"testing"
@@ -106,79 +105,6 @@ func TestMountOutlastsItsNamespace(t *testing.T) {
 			require.ErrorIs(t, os.WriteFile(m.path("done"), nil, 0o600), syscall.EROFS)
 		})
 	}
-}
-
-// The old token is revoked at once, so the mount has no time for a planned restart.
-func TestMountFollowsANarrowerToken(t *testing.T) {
-	b := newBucket(t)
-	c := ownCluster(t, 1, "--store="+b.url(""))
-	operator := c.admin(t)
-	for _, mode := range []string{"read-only", "snapshot", "writable"} {
-		t.Run(mode, func(t *testing.T) {
-			for i := range 40 {
-				b.Put(fmt.Sprintf("%s/job/data/%d/%d", mode, i%4, i), []byte("x"))
-			}
-			grant := func(name, url string) (text, id string) {
-				text, token, err := operator.CreateToken(t.Context(), admin.TokenSpec{
-					Name: name + mode, Grants: []admin.Grant{{Namespace: url, Read: true, Write: mode == "writable"}},
-				})
-				require.NoError(t, err)
-				return text, token.ID
-			}
-			url := "s3://bucket/" + mode + "/job"
-			wide, id := grant("wide", "s3://bucket/"+mode)
-			narrow, _ := grant("narrow", url)
-			file := tokenFile(t, wide)
-			m := start(t, tempDir(t), nil, url, "--"+mode, "--token-file", file, "--endpoints", c.Endpoints()[0])
-			walk := startCounting(t, m)
-			switch mode {
-			case "snapshot":
-				b.Put(mode+"/job/data/later", []byte("x"))
-			case "writable":
-				writeFile(t, m.path("model"), "old")
-			}
-			f, err := os.Open(m.path("data/0/0"))
-			require.NoError(t, err)
-			defer func() { _ = f.Close() }()
-
-			writeFile(t, file, narrow)
-			require.NoError(t, operator.RevokeToken(t.Context(), id))
-			walk.resume()
-			require.Contains(t, walk.finish(), "40")
-			data, err := io.ReadAll(f)
-			require.NoError(t, err)
-			require.Equal(t, "x", string(data))
-			if mode == "writable" {
-				require.Equal(t, "old", readFile(t, m.path("model")))
-				writeFile(t, m.path("model"), "new")
-			}
-		})
-	}
-}
-
-// The namespace of the new token has other ETags for what was written through the old one.
-func TestOpenLogsOutlastANarrowerToken(t *testing.T) {
-	c := ownCluster(t, 1, "--store="+newBucket(t).url(""))
-	grant := func(name, url string) string {
-		text, _, err := c.admin(t).CreateToken(t.Context(), admin.TokenSpec{
-			Name: name, Grants: []admin.Grant{{Namespace: url, Read: true, Write: true}},
-		})
-		require.NoError(t, err)
-		return text
-	}
-	const url = "s3://bucket/team/job"
-	file := tokenFile(t, grant("wide", "s3://bucket/team"))
-	m := start(t, tempDir(t), nil, url,
-		"--writable", "--ttl", shortTTL.String(), "--token-file", file, "--endpoints", c.Endpoints()[0])
-	logger := startJob(t, m.dir, "sh", "-ec", `exec 3>>a 4>>b; echo 1 >&3; echo 1 >&4; echo; read _ || true
-		echo 2 >&3; cat b; echo 2 >&4`)
-	logger.awaitLines(1)
-	writeFile(t, file, grant("narrow", url))
-	m.awaitLog("msg=resumed")
-	logger.resume()
-	logger.finish()
-	require.Equal(t, "1\n2\n", readFile(t, m.path("a")))
-	require.Equal(t, "1\n2\n", readFile(t, m.path("b")))
 }
 
 func TestMountWaitsForNewBucketKeys(t *testing.T) {

@@ -6,7 +6,6 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/json"
-	"errors"
 	"log/slog"
 	"slices"
 	"strings"
@@ -14,7 +13,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -44,23 +42,12 @@ type settings struct {
 	AllowPlaintextReads bool          `json:"allow_plaintext_reads"`
 }
 
-const redialInterval = 250 * time.Millisecond
-
 func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*core.Client, error) {
 	cfg, err := s.config(name, log)
 	if err != nil {
 		return nil, err
 	}
-	// A writer that comes back with other grants is denied until its previous namespace has given the directory up.
-	isReturningWriter := s.Writable && s.Timeline != ""
-	deadline := time.Now().Add(s.Timeout)
-	for {
-		c, err := core.Dial(ctx, cfg)
-		mayEnd := isReturningWriter && errors.Is(err, kvd.ErrDenied) && !errors.Is(err, kvd.ErrUnauthenticated)
-		if !mayEnd || time.Now().After(deadline) || !syncutil.Sleep(ctx, redialInterval) {
-			return c, err
-		}
-	}
+	return core.Dial(ctx, cfg)
 }
 
 func (s settings) config(name string, log *slog.Logger) (_ core.Config, err error) {
@@ -189,7 +176,7 @@ func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err 
 	case s.Local:
 		b.ended = b.node.Lost()
 	default:
-		b.ended = b.client.WatchGrants().Ended
+		b.ended = b.client.WatchDrop()
 	}
 	b.key.Timeline = b.client.Timeline()
 	lifetime, cancel := context.WithCancel(context.Background())

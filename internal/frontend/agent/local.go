@@ -29,6 +29,6 @@ func (s settings) dialLocal(
 	return c, handle, nil
 }
 
-// lost reports whether the backend's node is gone for good, or its token needs another namespace. Its connections
+// lost reports whether the backend's node is gone for good, or its URL needs another namespace. Its connections
 // then end, and Python's clients connect to a new backend, as they do if the agent exits.
 func (b *backend) lost() bool { return b.ended.Err() != nil }

@@ -107,7 +107,7 @@ func (s *Session) Resumed() bool { return s.resumed }
 // the mount is new or does not show a revision.
 func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revision[:]) }
 
-// Timeline returns the timeline of the mount's last client, or "" if the mount is new. A later
+// Timeline returns the timeline of the mount's first client, or "" if the mount is new. A later
 // client must be dialed with it, or a restart would let a running job write on after a loss.
 func (s *Session) Timeline() kvd.Timeline {
 	return kvd.Timeline(unix.ByteSliceToString(s.state.timeline[:]))
@@ -138,10 +138,6 @@ func (s *Session) Unblock() { s.unblock.Do(s.conn.FailWaiting) }
 // attach mounts the file system unless it is mounted already, and records the settings of a new
 // mount in the state file for later serving processes.
 func (s *Session) attach(point Point, cfg Config) error {
-	// A later client has another timeline if the token's grants have led it to another namespace.
-	if err := s.state.setTimeline(cfg.Client.Timeline()); err != nil {
-		return err
-	}
 	if s.resumed {
 		return nil
 	}
@@ -155,6 +151,7 @@ func (s *Session) attach(point Point, cfg Config) error {
 	}
 	s.state.readOnly = cfg.ReadOnly
 	copy(s.state.revision[:], cfg.Client.Revision())
+	copy(s.state.timeline[:], cfg.Client.Timeline())
 	copy(s.state.point[:], point.path)
 	return nil
 }

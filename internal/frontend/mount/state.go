@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 
@@ -90,16 +89,6 @@ func openState(file *os.File) (*state, error) {
 	}
 	s.generation++
 	return s, nil
-}
-
-// setTimeline uses a system call, which a kill cannot interrupt halfway as it could a copy.
-func (s *state) setTimeline(t kvd.Timeline) error {
-	padded := make([]byte, len(s.timeline))
-	copy(padded, t)
-	if _, err := s.file.WriteAt(padded, int64(unsafe.Offsetof(stateHeader{}.timeline))); err != nil {
-		return fmt.Errorf("update the mount's state: %w", err)
-	}
-	return nil
 }
 
 // requests returns the part of the state file that holds the kernel's unanswered requests.

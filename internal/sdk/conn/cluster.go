@@ -85,7 +85,7 @@ func (c boundConn) withClusterID(ctx context.Context) context.Context {
 }
 
 func (c boundConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
-	token := c.bearer.token(TokenCheckInterval)
+	token := c.bearer.token(tokenCheckInterval)
 	err := c.cc.Invoke(c.withClusterID(ctx), method, req, resp, opts...)
 	return c.mark(ctx, token, err)
 }
@@ -93,7 +93,7 @@ func (c boundConn) Invoke(ctx context.Context, method string, req, resp any, opt
 func (c boundConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	token := c.bearer.token(TokenCheckInterval)
+	token := c.bearer.token(tokenCheckInterval)
 	stream, err := c.cc.NewStream(c.withClusterID(ctx), desc, method, opts...)
 	if err != nil {
 		return nil, c.mark(ctx, token, err)

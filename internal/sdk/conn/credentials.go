@@ -16,7 +16,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
 	"github.com/kvd-io/kvd/api/kvd"
@@ -134,8 +133,8 @@ func (c clientTLS) ClientHandshake(
 	return secured, info, err
 }
 
-// TokenCheckInterval is how often the token file is checked for changes.
-const TokenCheckInterval = time.Second
+// tokenCheckInterval is how often the token file is checked for changes.
+const tokenCheckInterval = time.Second
 
 // bearer sends the token with each call. It implements credentials.PerRPCCredentials.
 type bearer struct {
@@ -144,9 +143,7 @@ type bearer struct {
 	log    *slog.Logger
 	mu     struct {
 		sync.Mutex
-		token     string // sent with calls
-		latest    string // read from the file
-		held      bool   // see Pool.HoldToken
+		token     string
 		stamp     fileStamp
 		checkedAt time.Time
 		failed    bool // the last reload failed and was logged
@@ -216,10 +213,7 @@ func (b *bearer) readLocked() error {
 	if err := checkToken("file "+b.file, token); err != nil {
 		return err
 	}
-	b.mu.latest, b.mu.stamp = token, of
-	if !b.mu.held {
-		b.mu.token = token
-	}
+	b.mu.token, b.mu.stamp = token, of
 	return nil
 }
 
@@ -245,60 +239,9 @@ func (b *bearer) token(maxAge time.Duration) string {
 	return b.mu.token
 }
 
-// replace is called when a node has rejected a call that began with the given token. It switches to the file's
-// token, and reports whether that is another one.
-func (b *bearer) replace(rejected string) bool {
-	if b == nil || b.file == "" {
-		return false
-	}
-	b.token(0)
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.mu.token == rejected {
-		b.mu.token = b.mu.latest
-	}
-	return b.mu.token != rejected
-}
-
-// HoldToken makes a Pool with a token file keep each token until UseToken replaces it, or a node rejects it.
-func (p *Pool) HoldToken() {
-	p.bearer.mu.Lock()
-	defer p.bearer.mu.Unlock()
-	p.bearer.mu.held = true
-}
-
-// NextToken returns the token in the Pool's token file, or "" if that is in use or there is none.
-func (p *Pool) NextToken() string {
-	b := p.bearer
-	if b == nil {
-		return ""
-	}
-	b.token(0)
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.mu.latest == b.mu.token {
-		return ""
-	}
-	return b.mu.latest
-}
-
-// UseToken makes later calls send a result of NextToken.
-func (p *Pool) UseToken(token string) {
-	p.bearer.mu.Lock()
-	defer p.bearer.mu.Unlock()
-	p.bearer.mu.token = token
-}
-
-// WithToken returns an option with which a call sends a result of NextToken in place of the Pool's token.
-func (p *Pool) WithToken(token string) grpc.CallOption {
-	b := &bearer{secret: p.bearer.secret}
-	b.mu.token = token
-	return grpc.PerRPCCredentials(b)
-}
-
 // GetRequestMetadata implements credentials.PerRPCCredentials.
 func (b *bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	token := b.token(TokenCheckInterval)
+	token := b.token(tokenCheckInterval)
 	return map[string]string{"authorization": "Bearer " + token, kvdv1.ClientSecretHeader: b.secret}, nil
 }
 

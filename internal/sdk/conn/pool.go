@@ -86,7 +86,7 @@ type Remote struct {
 
 // FromResult is like FromRPC for the status of one request in a stream, which may be a denial to wait for.
 func (r *Remote) FromResult(ctx context.Context, err error) error {
-	return FromRPC(r.Addr, r.bound.mark(ctx, r.bound.bearer.token(TokenCheckInterval), err))
+	return FromRPC(r.Addr, r.bound.mark(ctx, r.bound.bearer.token(tokenCheckInterval), err))
 }
 
 // Ping makes a request that costs the node almost nothing, and reports whether it was answered.
@@ -233,8 +233,7 @@ func (p *Pool) options(addr string) []grpc.DialOption {
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes), grpc.MaxCallSendMsgSize(maxMessageBytes)),
 	}
 	if p.bearer != nil {
-		// As an option of calls, it can be overridden; see WithToken.
-		opts = append(opts, grpc.WithDefaultCallOptions(grpc.PerRPCCredentials(p.bearer)))
+		opts = append(opts, grpc.WithPerRPCCredentials(p.bearer))
 	}
 	if p.cfg.Requester != "" {
 		opts = append(opts, grpc.WithPerRPCCredentials(requester(p.cfg.Requester)))

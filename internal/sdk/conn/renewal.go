@@ -41,11 +41,11 @@ const (
 	Fence
 )
 
-// ErrDropped is the error of a client whose namespace was dropped, or is too wide for its new token. It matches
+// ErrDropped is the error of a client whose namespace was dropped, or no longer serves its URL. It matches
 // kvd.ErrFenced.
 var ErrDropped error = &Error{
 	Class: kvd.ErrFenced,
-	Message: "this client is fenced, because the cluster has dropped its cache or its grants have changed; " +
+	Message: "this client is fenced, because the cluster has dropped its cache or given its URL another; " +
 		"to read, open the file or revision again; " +
 		"to write, restart the job from its last complete checkpoint, with a new client, mount or kvd-s3",
 }
@@ -115,7 +115,7 @@ func (r *Renewal) mark(addr string, err error) error {
 func (c boundConn) mark(ctx context.Context, token string, err error) error {
 	switch code := status.Code(err); {
 	case code == codes.Unauthenticated:
-		if c.bearer.replace(token) {
+		if c.bearer.token(0) != token {
 			return awaitedError{err}
 		}
 	case code == codes.PermissionDenied, code == codes.NotFound && isUnknownNamespace(err):

@@ -9,7 +9,6 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 
 // LoadTLS builds a TLS configuration from files.
@@ -63,19 +62,6 @@ func FromEnv(cfg Config) (Config, error) {
 // [kvd.ErrOriginCredentials] like an outage: they log a warning, and wait until the credentials are renewed
 // or their time is up. Call it once the credentials have worked, so that a mistake still fails at once.
 func (c *Client) AwaitCredentials() { c.backend.awaitCredentials() }
-
-// A GrantWatch says when to replace a Client of a URL with a new one, because its token has other grants.
-type GrantWatch = session.GrantWatch
-
-// WatchGrants follows the grants of a Client of a cluster. With [Client.AwaitCredentials], its calls then also wait
-// while its token does not grant what it has opened. WatchGrants must be called at most once for a Client.
-func (c *Client) WatchGrants() GrantWatch {
-	layers, err := c.backend.layers()
-	if err != nil {
-		return GrantWatch{}
-	}
-	return layers.Cluster.WatchGrants()
-}
 
 // SecretFileWarning returns a warning if a token or private key file is accessible to other users,
 // and "" otherwise.

@@ -16,6 +16,17 @@ import (
 // and flushes are fenced, and its reads go to a replacement: a Client that opens the same URL, but not for writing.
 // Readers, Listings and the views of revisions have no replacement, because their versions and indexes are gone.
 
+// WatchDrop is for a front end that dials the next Client itself. The result is done once only another namespace can
+// serve the Client's URL, and calls then wait until the Client is closed. With [Client.AwaitCredentials], they also
+// wait while its token does not grant what it has opened.
+func (c *Client) WatchDrop() context.Context {
+	layers, err := c.backend.layers()
+	if err != nil {
+		return context.Background()
+	}
+	return layers.Cluster.WatchDrop()
+}
+
 // A replacement is dialed when it is first needed. It is safe for concurrent use.
 type replacement struct {
 	client  atomic.Pointer[Client]

@@ -76,7 +76,7 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 	routes := &Routes{env: env, members: members}
 	connector.members = members
 	connector.routes = routes
-	connector.grants = newGrantWatcher(connector)
+	connector.drops = newDropWatcher(connector)
 	c := &Cluster{Env: env, Members: members, Routes: routes, Transports: transports, connector: connector}
 	c.waitWarning.Interval = warningInterval
 	c.blockedWarning.Interval = warningInterval

@@ -7,8 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
@@ -23,7 +21,7 @@ type connector struct {
 	transports *Transports
 	members    memberList
 	routes     routeTable
-	grants     *grantWatcher
+	drops      *dropWatcher
 
 	lineage         lineage
 	verdicts        verdictBudget
@@ -54,7 +52,7 @@ type routeTable interface {
 func (c *connector) openSession(
 	ctx, lifetime context.Context, addr string, want uint64, timeout time.Duration,
 ) (*Session, error) {
-	if err := c.grants.endedError(); err != nil {
+	if err := c.drops.endedError(); err != nil {
 		return nil, err
 	}
 	r, err := c.pool.Get(addr)
@@ -114,8 +112,8 @@ func (c *connector) newSession(r *conn.Remote, st *stream) *Session {
 	return s
 }
 
-// sessionRequest has the first node resolve a URL. The client then stays in that namespace, even if a
-// narrower one is created.
+// sessionRequest has the first node resolve a URL. Later sessions name the resulting namespace, so that a
+// client never uses two.
 func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 	req := &kvdv1.OpenSessionRequest{LayoutVersion: layout.Version, ClientName: c.cfg.ClientName, Topology: true}
 	ns := c.Namespace()
@@ -139,7 +137,6 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 // startStream opens the session's stream and waits for its first event.
 func (c *connector) startStream(
 	ctx, lifetime context.Context, r *conn.Remote, access kvdv1.AccessClient, req *kvdv1.OpenSessionRequest,
-	opts ...grpc.CallOption,
 ) (*stream, error) {
 	streamCtx, stop := context.WithCancel(lifetime)
 	// ctx may cancel the stream only until the first event arrives.
@@ -153,7 +150,7 @@ func (c *connector) startStream(
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
-	in, err := access.OpenSession(streamCtx, req, opts...)
+	in, err := access.OpenSession(streamCtx, req)
 	if err != nil {
 		return fail(err)
 	}
@@ -227,8 +224,8 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	}
 	have := c.namespace.Load()
 	if replaces(o, have) {
-		c.grants.end(errNewNamespace)
-		return c.grants.endedError()
+		c.drops.end(errNewNamespace)
+		return c.drops.endedError()
 	}
 	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
 		have.Immutable != k.Immutable || have.Unconfined != k.Unconfined {

@@ -36,7 +36,7 @@ func Dial(ctx context.Context, cfg Config) (*Cluster, error) {
 		_ = c.Close() // the dial error is more useful
 		return nil, conn.WithContextError(fmt.Errorf("dial: %w", err), ctx.Err())
 	}
-	pool.Renewal.OnDenial(c.connector.grants.judge)
+	pool.Renewal.OnDenial(c.connector.drops.judge)
 	return c, nil
 }
 

@@ -171,7 +171,7 @@ func closeReader(r *core.Reader) {
 
 // loadLocked opens f.base unless it is already open or the file has uncommitted changes. It returns
 // errReplaced if the file was replaced or removed in the cluster. As an exception, it accepts a
-// version that starts with the contents that were hashed before a restart of the mount. It
+// longer version that starts with the contents that were hashed before a restart of the mount. It
 // leaves updating the inode's size to file.follow.
 func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
@@ -188,9 +188,6 @@ func (f *file) loadLocked() error {
 	if err := f.tree.checkVersion(r, n); err != nil {
 		_ = r.Close()
 		return err
-	}
-	if found := fileAttr(r.Info()); found.size == n.size && found.tag != n.tag {
-		f.inodes.setVersion(f.node, found)
 	}
 	f.base = r
 	return nil

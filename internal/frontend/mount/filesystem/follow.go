@@ -127,8 +127,7 @@ func (fs *FS) followAt(l dentry, found *attr) {
 		return
 	}
 	n := fs.inodes.copyOf(node)
-	mayContinue := n.size < found.size || (n.size == found.size && n.hasDigest())
-	if n.tag != found.tag && mayContinue {
+	if n.tag != found.tag && n.size < found.size {
 		// The error is ignored. If the existing inode cannot be extended, the lookup or listing
 		// treats the file as replaced and creates a new inode for the longer version.
 		_ = fs.follow(node, time.Now())

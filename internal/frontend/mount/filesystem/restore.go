@@ -45,8 +45,7 @@ import (
 // Other hosts may append to a log while the mount restarts, and the cluster then no longer has the
 // inode's version to compare the new one with. A planned restart therefore saves a hash of each
 // open log and of each small open file. The next process accepts a longer version whose leading
-// bytes match the hash. It also accepts the same bytes under another ETag, which a written file has
-// once a narrower token has moved the mount to another namespace.
+// bytes match the hash.
 //
 // For example, tail -f has read the 100 bytes of a log when the mount restarts, and another host
 // then appends 10 more. After a planned restart, the hash of the first 100 bytes matches, and tail
@@ -235,13 +234,13 @@ func (f *file) saveDigest() {
 	}
 }
 
-// checkVersion returns errReplaced unless r reads the version that n represents, or another one
+// checkVersion returns errReplaced unless r reads the version that n represents, or a longer one
 // whose first n.size bytes match the hash saved in n.digest.
 func (t tree) checkVersion(r *core.Reader, n inode) error {
 	if tagOf(r.Info().ETag) == n.tag {
 		return nil
 	}
-	if !n.hasDigest() || r.Size() < n.size {
+	if !n.hasDigest() || r.Size() <= n.size {
 		return errReplaced
 	}
 	sum, err := t.sum(r, n.size)
@@ -290,9 +289,6 @@ func (fs *FS) resumeFollowing(node *inode) error {
 	}
 	_ = r.Close()
 	if size <= n.size {
-		if size == n.size && n.hasDigest() {
-			_ = f.resume() // a file with other bytes counts as replaced, like a shorter one
-		}
 		fs.files.release(f)
 		return nil
 	}

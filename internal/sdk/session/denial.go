@@ -6,75 +6,53 @@ import (
 	"fmt"
 	"sync/atomic"
 
-	"google.golang.org/grpc"
-
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
-	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
-// A client cannot move to another namespace, because its keys, blobs and locks belong to the first. It has two
-// reasons to need one:
-//
-//   - Its namespace was dropped, perhaps while it was cut off or had no valid token.
-//   - Its new token is narrower. A client can read all the memory of its namespace, so its token must grant the
-//     whole of that.
+// A client cannot move to another namespace, because its keys, blobs and locks belong to the first. It needs
+// another if its own was dropped, or if a new grant or named namespace has taken its URL out of the bucket's default
+// namespace. To the client, both are a drop.
 //
 // A denial hides whether a namespace exists, so the client asks what its token can open now. A front end then
-// dials a new client, as it does after a crash, and a GrantWatch says when. Other callers learn of it from
+// dials a new client, as it does after a crash, and Cluster.WatchDrop says when. Other callers learn of it from
 // Cluster.Dropped.
 
-// A GrantWatch follows the changes of a client's grants.
-type GrantWatch struct {
-	// Ending is done once the token file has a token with which another namespace serves the client's URL. The
-	// client keeps using the previous token while that is valid, so that writes in progress can finish.
-	Ending context.Context
-	// Ended is done once only another namespace can serve the URL. The client's calls then wait until it is closed.
-	Ended context.Context
-}
+var errNewNamespace = errors.New("another namespace serves the URL now")
 
-var errNewNamespace = errors.New("the cluster has dropped its cache of the URL, or the token's grants have changed")
-
-// A grantWatcher decides about a client's denials.
-type grantWatcher struct {
+// A dropWatcher decides about a client's denials.
+type dropWatcher struct {
 	c *connector
 	// ended is done once the client needs another namespace.
 	ended   context.Context
 	end     context.CancelCauseFunc
 	watched atomic.Bool
-	warnEnd context.CancelFunc // cancels GrantWatch.Ending
 }
 
-func newGrantWatcher(c *connector) *grantWatcher {
+func newDropWatcher(c *connector) *dropWatcher {
 	ended, end := context.WithCancelCause(context.Background())
-	return &grantWatcher{c: c, ended: ended, end: end}
+	return &dropWatcher{c: c, ended: ended, end: end}
 }
 
-// WatchGrants starts to follow the client's grants, until it is closed. It must be called at most once.
-func (c *Cluster) WatchGrants() GrantWatch {
-	w := c.connector.grants
+// WatchDrop returns a context that is done once only another namespace can serve the client's URL. The client's
+// calls then wait until it is closed, instead of failing.
+func (c *Cluster) WatchDrop() context.Context {
+	w := c.connector.drops
 	w.watched.Store(true)
-	var ending context.Context
-	ending, w.warnEnd = context.WithCancel(context.Background())
-	if c.cfg.TokenFile != "" && objecturl.Is(c.cfg.Namespace) {
-		c.connector.pool.HoldToken()
-		c.tasks.Go(w.checkTokens)
-	}
-	return GrantWatch{Ending: ending, Ended: w.ended}
+	return w.ended
 }
 
 // Dropped reports whether only another namespace can serve the client's URL, so that its calls fail with
-// conn.ErrDropped. A new client can open that URL.
-// It is false for a client with a GrantWatch.
+// conn.ErrDropped. A new client can open that URL. It is false once WatchDrop has been called.
 func (c *Cluster) Dropped() bool {
-	w := c.connector.grants
+	w := c.connector.drops
 	return w.ended.Err() != nil && !w.watched.Load()
 }
 
 // endedError returns the error of an attempt to open a session once the client needs another namespace, or nil.
-func (w *grantWatcher) endedError() error {
+func (w *dropWatcher) endedError() error {
 	switch {
 	case w.ended.Err() == nil:
 		return nil
@@ -94,35 +72,8 @@ const (
 	accessNone
 )
 
-// checkTokens tries each new token in the token file before the client uses it.
-func (w *grantWatcher) checkTokens() {
-	c := w.c
-	refused := "" // the latest token that is known not to open the namespace
-	for turn := 0; syncutil.Sleep(c.ctx, conn.TokenCheckInterval); turn++ {
-		token := c.pool.NextToken()
-		if token == "" || token == refused {
-			continue
-		}
-		sessions := c.members.Sessions()
-		if len(sessions) == 0 {
-			continue
-		}
-		switch w.probe(c.ctx, sessions[turn%len(sessions)].remote.Addr, c.pool.WithToken(token)) {
-		case accessSameNamespace:
-			c.pool.UseToken(token)
-		case accessOtherNamespace:
-			refused = token
-			w.warnEnd()
-		case accessNone:
-			refused = token
-			c.cfg.Logger.Warn("the new token does not grant the URL; using the previous one while that is valid",
-				"file", c.cfg.TokenFile, "url", c.cfg.Namespace)
-		}
-	}
-}
-
 // judge is a conn.DenialFunc. It leaves a denial alone that concerns only the request, and not the whole client.
-func (w *grantWatcher) judge(ctx context.Context, addr string, denial error) conn.Verdict {
+func (w *dropWatcher) judge(ctx context.Context, addr string, denial error) conn.Verdict {
 	watched := w.watched.Load()
 	if !watched && w.c.Namespace().Origin == "" { // nothing can replace it
 		return conn.Fail
@@ -140,9 +91,7 @@ func (w *grantWatcher) judge(ctx context.Context, addr string, denial error) con
 	case found == accessSameNamespace, !watched:
 		return conn.Fail
 	case found == accessNone:
-		if next := w.c.pool.NextToken(); next != "" {
-			w.c.pool.UseToken(next)
-		} else if !errors.Is(denial, kvd.ErrDenied) || !w.c.pool.Renewal.AwaitsGrant(denial) {
+		if !errors.Is(denial, kvd.ErrDenied) || !w.c.pool.Renewal.AwaitsGrant(denial) {
 			return conn.Fail
 		}
 	default:
@@ -158,10 +107,10 @@ func replaces(opened *kvdv1.SessionOpened, ns *Namespace) bool {
 }
 
 // probe asks the node at addr what the token lets the client use.
-func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.CallOption) access {
+func (w *dropWatcher) probe(ctx context.Context, addr string) access {
 	ns := w.c.Namespace()
 	req := w.c.sessionRequest()
-	opened, err := w.trySession(ctx, addr, req, opts)
+	opened, err := w.trySession(ctx, addr, req)
 	lostReads := ns.OneSided && !opened.GetOneSided() // a grant to write opens a session too
 	switch {
 	case replaces(opened, ns):
@@ -175,13 +124,13 @@ func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.Call
 	case errors.Is(err, kvd.ErrUnknownNamespace):
 		return accessOtherNamespace
 	}
-	// A request to write would be refused, because this client's own sessions still use the directory.
+	// Even a writer asks only to read, which is all that it could do in another namespace.
 	req = &kvdv1.OpenSessionRequest{
 		Url:           w.c.cfg.Namespace,
 		LayoutVersion: req.GetLayoutVersion(),
 		ClientName:    req.GetClientName(),
 	}
-	opened, err = w.trySession(ctx, addr, req, opts)
+	opened, err = w.trySession(ctx, addr, req)
 	switch {
 	case replaces(opened, ns), err == nil && opened.GetOrigin() != ns.Origin:
 		return accessOtherNamespace
@@ -194,8 +143,8 @@ func (w *grantWatcher) probe(ctx context.Context, addr string, opts ...grpc.Call
 }
 
 // trySession opens a session and closes it. It bypasses the Renewal, which would probe again after a denial.
-func (w *grantWatcher) trySession(
-	ctx context.Context, addr string, req *kvdv1.OpenSessionRequest, opts []grpc.CallOption,
+func (w *dropWatcher) trySession(
+	ctx context.Context, addr string, req *kvdv1.OpenSessionRequest,
 ) (*kvdv1.SessionOpened, error) {
 	r, err := w.c.pool.Get(addr)
 	if err != nil {
@@ -205,7 +154,7 @@ func (w *grantWatcher) trySession(
 	defer cancel()
 	req.ClusterId = w.c.pool.ClusterID()
 	req.OmitMembers = true
-	st, err := w.c.startStream(ctx, ctx, r, r.AnyCluster(), req, opts...)
+	st, err := w.c.startStream(ctx, ctx, r, r.AnyCluster(), req)
 	if err != nil {
 		return nil, err
 	}
