@@ -111,6 +111,9 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		found := false
 		err = s.runJob(cmd, verb, func(j *job) error {
 			if j.client.WritesBack() {
+				if err := c.checkBoundaries(j.client, src, dst); err != nil {
+					return err
+				}
 				items, err := c.listSources(j, src)
 				if err != nil {
 					return err
@@ -167,6 +170,9 @@ func (c copier) copyAndFlush(ctx context.Context, sdk *core.Client, src, dst []b
 
 // renameUnordered is like Client.Rename, but deletes the source only once the bucket has the destination.
 func (c copier) renameUnordered(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
+	if err := sdk.CheckBoundary(src); err != nil {
+		return kvd.Info{}, err
+	}
 	source, err := sdk.Stat(ctx, src, core.WithConsistency(kvd.Linearizable))
 	if err != nil {
 		return kvd.Info{}, err
@@ -185,6 +191,14 @@ func (c copier) renameUnordered(ctx context.Context, sdk *core.Client, src, dst 
 		return kvd.Info{}, fmt.Errorf("%w (%v); delete the source or rename it again", kvd.ErrSourceRemains, err)
 	}
 	return info, nil
+}
+
+// checkBoundaries fails if a boundary would stop the copy or rename of a prefix halfway.
+func (c copier) checkBoundaries(sdk *core.Client, src, dst string) error {
+	if err := sdk.CheckBoundaries([]byte(dst)); err != nil || !c.rename {
+		return err
+	}
+	return sdk.CheckBoundaries([]byte(src))
 }
 
 // listSources lists the keys with a prefix in the order of their writes. A rename fails if that

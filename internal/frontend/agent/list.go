@@ -57,9 +57,13 @@ func (c *conn) list(ctx context.Context) error {
 
 // writeOrder responds with the items of some keys, from the oldest to the newest. The request's fields
 // are a common prefix and the keys, which are separated by zero bytes. No name in an origin has one.
+// The client is about to move or delete them all, so the request fails if a boundary protects any.
 func (c *conn) writeOrder(ctx context.Context) error {
 	wanted := map[string]bool{}
 	for key := range strings.SplitSeq(string(c.req.field(1)), "\x00") {
+		if err := c.client.CheckBoundary([]byte(key)); err != nil {
+			return err
+		}
 		wanted[key] = true
 	}
 	isWanted := func(key []byte) bool { return wanted[string(key)] }

@@ -2,6 +2,7 @@ package core
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/kvd-io/kvd/api/kvd"
 )
@@ -18,6 +19,9 @@ func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption)
 // Rename is like [Client.Copy], but also keeps the modification and expiry times, and then deletes src unless it has
 // been written to in the meantime, in the cluster or in its origin.
 func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOption) (kvd.Info, error) {
+	if err := c.CheckBoundary(src); err != nil {
+		return kvd.Info{}, fmt.Errorf("rename: %w", err)
+	}
 	return c.objects.Rename(ctx, c.fullKey(src), c.fullKey(dst), copyOptions(opts))
 }
 

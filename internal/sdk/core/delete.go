@@ -34,6 +34,9 @@ func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(kvd.
 	if !c.WritesBack() {
 		return kvd.Skipped{}, c.deleteInBatches(ctx, prefix, deleted)
 	}
+	if err := c.CheckBoundaries(prefix); err != nil {
+		return kvd.Skipped{}, err
+	}
 	items, skipped, err := c.ListInWriteOrder(ctx, prefix, nil)
 	if err != nil {
 		return skipped, err

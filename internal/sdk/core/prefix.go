@@ -76,10 +76,41 @@ func (c *Client) ownKey(key []byte) []byte { return bytes.TrimPrefix(key, c.pref
 // hasNoKey reports whether a listed item is the directory marker of the Client's prefix.
 func hasNoKey(it kvd.Item) bool { return len(it.Key) == 0 }
 
-// NestedURLs returns the directories inside the origin of a Client that was opened by URL, at which another
-// namespace may begin to serve its token's URLs. Only a Client of such a directory sees the dirty changes there.
+// NestedURLs returns the boundaries that were inside the Client's namespace when it was opened by URL. A boundary is
+// the URL of a grant or of a named namespace. It has a namespace of its own, through which alone it can be changed.
 // The caller must not modify the result.
 func (c *Client) NestedURLs() []string { return c.objects.Info().NestedURLs }
+
+// CheckBoundary returns [kvd.ErrDenied] if key lies inside one of [Client.NestedURLs]. A node would refuse to change
+// it, which is too late for a caller that buffers writes or makes several changes. It sends no request.
+func (c *Client) CheckBoundary(key []byte) error {
+	for _, boundary := range c.NestedURLs() {
+		if bytes.HasPrefix(c.fullPrefix(key), c.prefixOfURL(boundary)) {
+			return errBoundary(boundary)
+		}
+	}
+	return nil
+}
+
+// CheckBoundaries is like [Client.CheckBoundary] for all keys with a prefix, whether they exist or not.
+func (c *Client) CheckBoundaries(prefix []byte) error {
+	for _, boundary := range c.NestedURLs() {
+		if bytes.HasPrefix(c.prefixOfURL(boundary), c.fullPrefix(prefix)) {
+			return errBoundary(boundary)
+		}
+	}
+	return c.CheckBoundary(prefix)
+}
+
+// prefixOfURL returns the prefix of the namespace's keys under a URL inside its origin.
+func (c *Client) prefixOfURL(url string) []byte {
+	return []byte(strings.TrimPrefix(url, c.objects.Info().Origin))
+}
+
+func errBoundary(url string) error {
+	return fmt.Errorf("%w: %s has its own namespace, and cannot be changed from a URL above it; "+
+		"open or mount that URL, or one inside it", kvd.ErrDenied, url)
+}
 
 // SameLocation reports whether two Clients were opened in one namespace of one cluster, and have the same
 // [Client.Prefix] and [Client.NestedURLs].

@@ -90,7 +90,10 @@ func Reserved(r *Reservation) WriteOption {
 }
 
 // CheckKey returns the error with which a put of key would fail because of the key itself, such as
-// [kvd.ErrKeyTooLong] or [kvd.ErrInvalidKey], or because the namespace is read-only. It sends no request.
+// [kvd.ErrKeyTooLong] or [kvd.ErrInvalidKey], or because the Client cannot write there. It sends no request.
 func (c *Client) CheckKey(key []byte) error {
-	return c.objects.CheckPut(c.fullKey(key))
+	if err := c.objects.CheckPut(c.fullKey(key)); err != nil {
+		return err
+	}
+	return c.CheckBoundary(key)
 }

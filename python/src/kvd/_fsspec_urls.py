@@ -40,8 +40,8 @@ class Roots:
     That is the writable directory, or else the widest one that shares the path's cache, so that few
     clients are needed. At a `revision` it is the path's own, as a tag is unknown above its URL.
 
-    A root does not serve the directories *nested* in it, which may belong to other namespaces. Its
-    client would miss the files there that await upload. It is safe for concurrent use.
+    A root does not serve the directories *nested* in it, which have namespaces of their own. Its
+    client would cache their files again, and wait for their uploads. It is safe for concurrent use.
     """
 
     def __init__(

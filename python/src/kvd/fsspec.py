@@ -187,7 +187,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def invalidate_cache(self, path: str | None = None) -> None:
         """Ask the bucket about each file again, whatever `path` is. Unchanged bytes stay cached."""
-        # Other jobs may have begun to write directories through namespaces of their own.
+        # New grants may have given directories namespaces of their own.
         self._roots = Roots(self._probe, self._writable, self._options.get("revision"))
         for client in list(self._clients.values()):
             client._pool.reopen()

@@ -1,6 +1,7 @@
 package filesystem
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -343,14 +344,21 @@ func (fs *FS) renameDir(n *inode, from, to dentry) error {
 // the inode table.
 func (fs *FS) move(n *inode, from, to dentry, rename func(oldKey, newKey string) error) error {
 	oldKey := fs.inodes.key(n)
-	if from.parent != to.parent {
-		fs.preserveDir(from.parent, oldKey)
-	}
 	kind := fs.inodes.copyOf(n).attr
 	kind.isAlias = false
 	newKey := fs.keyOf(to, kind)
 	if kind.isDir && strings.HasPrefix(newKey, oldKey) {
 		return errIntoItself
+	}
+	check := fs.tree.client.CheckBoundary
+	if kind.isDir {
+		check = fs.tree.client.CheckBoundaries
+	}
+	if err := cmp.Or(check([]byte(oldKey)), check([]byte(newKey))); err != nil {
+		return err
+	}
+	if from.parent != to.parent {
+		fs.preserveDir(from.parent, oldKey)
 	}
 	replacedKey := fs.keyAt(to, kind)
 	if err := fs.locks.move(oldKey, newKey, func() error { return rename(oldKey, newKey) }); err != nil {

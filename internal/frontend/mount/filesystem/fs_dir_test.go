@@ -263,3 +263,40 @@ func TestDirectoryRenameStopsAtFirstFailure(t *testing.T) {
 		require.Len(t, s.all(), files+1)
 	})
 }
+
+func TestMountAboveABoundaryRefusesChangesAtOnce(t *testing.T) {
+	b := startBucket(t)
+	files := contents{"proj/notes": "outside", "proj/runs/log": "inside"}
+	for key, value := range files {
+		b.Put(key, []byte(value))
+	}
+	c := startCluster(t, b.store)
+	c.namespace(t, admin.NamespaceSpec{Origin: "s3://bucket/proj/runs"})
+	cfg := c.config
+	cfg.Namespace = "s3://bucket"
+	cfg.Writable = true
+	m := newSource(t, cfg).mount()
+
+	for call, err := range map[string]error{
+		"create":            failure(m.open("proj/runs/new", syscall.O_WRONLY|syscall.O_CREAT)),
+		"append":            failure(m.open("proj/runs/log", syscall.O_WRONLY|syscall.O_APPEND)),
+		"overwrite":         failure(m.open("proj/runs/log", syscall.O_WRONLY|syscall.O_TRUNC)),
+		"truncate":          m.truncate("proj/runs/log", 1),
+		"mkdir":             m.mkdir("proj/runs/dir"),
+		"symlink":           m.symlink("log", "proj/runs/link"),
+		"unlink":            m.remove("proj/runs/log"),
+		"rename into":       m.rename("proj/notes", "proj/runs/notes"),
+		"rename out of":     m.rename("proj/runs/log", "proj/log"),
+		"rename itself":     m.rename("proj/runs", "proj/old"),
+		"rename its parent": m.rename("proj", "old"),
+	} {
+		require.ErrorIs(t, err, syscall.EACCES, call)
+	}
+	for key, value := range files {
+		require.Equal(t, value, m.mustReadFile(key))
+	}
+	for _, name := range []string{"old", "proj/old", "proj/log"} {
+		require.ErrorIs(t, failure(m.stat(name)), syscall.ENOENT, name)
+	}
+	require.NoError(t, m.rename("proj/notes", "proj/run"), "its name only begins like the boundary's")
+}

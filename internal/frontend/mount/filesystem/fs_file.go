@@ -29,8 +29,12 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 		return fuse.ENOSYS
 	}
 	if wantsWrite(in.Flags) {
-		unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+		n := fs.inodes.get(in.NodeId)
+		unshare := fs.renames.share(n)
 		defer unshare()
+		if err := fs.tree.client.CheckBoundary([]byte(fs.inodes.key(n))); err != nil {
+			return fs.status("open", n, err)
+		}
 	}
 	caller := fuseconn.Thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
