@@ -75,6 +75,8 @@ const originCheckTime = 8 * time.Second
 // CreateNamespace creates a namespace. If a client has already opened the URL spec.Origin, it instead
 // names that URL's namespace, which keeps its cached data and tags. It returns [client.ErrAlreadyExists]
 // if the name is taken and [client.ErrOutcomeUnknown] if the result could not be determined.
+//
+// An origin follows the rule for the URL of a [Grant].
 func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
 	if (spec.Name == "" && spec.Origin == "") || spec.DefaultTTL < 0 {
 		return Namespace{}, fmt.Errorf("create namespace: %w: the name must be set and the TTL must not be negative",
@@ -87,6 +89,15 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 		}
 		spec.Origin = url
 	}
+	var created Namespace
+	err := a.awaitUploads(ctx, "create namespace", func() (err error) {
+		created, err = a.createNamespace(ctx, spec)
+		return err
+	})
+	return created, err
+}
+
+func (a *Client) createNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	ambiguous := false

@@ -26,11 +26,13 @@ type WaitInfo struct {
 	Elapsed   time.Duration // time since the operation started
 	Remaining time.Duration // time until the client stops retrying
 	Err       error         // error from the latest attempt
+	// Uploads is set if a new grant or namespace waits for the uploads under its URL. Remaining is then zero.
+	Uploads bool
 }
 
 // OnWait registers f to be called before a backup or restore step is retried, and before any other
-// operation is retried for lack of a leader. OnWait must be called before the Client is used. f may
-// be called concurrently and several times per second, and must not block.
+// operation is retried for lack of a leader or because of uploads. OnWait must be called before the
+// Client is used. f may be called concurrently and several times per second, and must not block.
 func (a *Client) OnWait(f func(WaitInfo)) { a.onWait = f }
 
 // callMeta calls callOnce for a request served by the meta group leader.
@@ -40,7 +42,26 @@ func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
 
 // callChange is like callMeta for a change that the node saves in the cluster's state before it answers.
 func (a *Client) callChange(ctx context.Context, op string, f rpcFunc) error {
-	return a.callOnce(ctx, op, 0, 2*a.cfg.ConnectTimeout, f)
+	return a.awaitUploads(ctx, op, func() error { return a.callOnce(ctx, op, 0, 2*a.cfg.ConnectTimeout, f) })
+}
+
+// awaitUploads repeats a call that gives a URL its own namespace, for as long as the cluster answers that it has
+// uploads under that URL. Those can take hours, so only ctx limits the wait, and each call has its own timeout.
+func (a *Client) awaitUploads(ctx context.Context, op string, call func() error) error {
+	began := time.Now()
+	for {
+		err := call()
+		delay := conn.RetryAfter(err)
+		if conn.ReasonOf(err) != kvdv1.ErrorDetail_REASON_DIRTY || delay == 0 {
+			return err
+		}
+		if a.onWait != nil {
+			a.onWait(WaitInfo{Op: op, Elapsed: time.Since(began), Err: err, Uploads: true})
+		}
+		if !syncutil.Sleep(ctx, delay) {
+			return conn.WithContextError(fmt.Errorf("%w: %v", client.ErrUnavailable, err), ctx.Err())
+		}
+	}
 }
 
 // callOnce delivers f to the shard's leader, or to a node that forwards it. It does not retry an

@@ -17,6 +17,10 @@ import (
 
 // Grant gives permissions in one namespace, or in all if Namespace is "*". Admin implies Read and
 // Write. Admin on all namespaces also permits cluster administration.
+//
+// Namespace can also be a URL. The URLs of all grants and named namespaces must be equal or disjoint, and a call that
+// would nest them returns [client.ErrInvalid]. A call that adds a URL waits for the uploads under it until its context
+// ends. It returns [client.ErrConflict] if the URL has open writers or unacknowledged losses.
 type Grant struct {
 	Namespace          string
 	Read, Write, Admin bool

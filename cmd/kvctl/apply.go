@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,8 +34,9 @@ service accounts. The Helm chart runs this command with its values.
 
 No namespace is dropped, and the exit code is 4 if one exists with another origin or writable.
 The optional rollbackAfter sets --rollback-after, also in an existing namespace; 0s turns it off.
-If the file has "grants", all other grants of service accounts are revoked.
-In a cluster with --state, the command succeeds only once the result is saved there.`,
+If the file has "grants", all other grants of service accounts are revoked, even if a new one is
+refused. If the file's own URLs nest, nothing changes.
+In a cluster with --state, the command succeeds only once the result is saved there.` + boundaryHelp,
 		Example: `  kvctl apply setup.yaml`,
 		Args:    exactArgs("FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -51,9 +53,8 @@ In a cluster with --state, the command succeeds only once the result is saved th
 			if err != nil {
 				return err
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				// A wrong namespace must not delay a revocation.
-				if err := errors.Join(want.createNamespaces(ctx, a), want.setGrants(ctx, a)); err != nil {
+			return s.withWaitingAdmin(cmd, func(ctx context.Context, a *admin.Client) error {
+				if err := want.apply(ctx, a); err != nil {
 					return err
 				}
 				// What already matched may come from an earlier run that failed to save it.
@@ -105,7 +106,7 @@ func readSetup(in io.Reader) (setup, error) {
 		s.namespaces = append(s.namespaces, ns)
 	}
 	if file.Grants.IsZero() {
-		return s, nil
+		return s, s.checkNesting()
 	}
 	var byAccount map[string][]string
 	if err := file.Grants.Decode(&byAccount); err != nil {
@@ -124,28 +125,228 @@ func readSetup(in io.Reader) (setup, error) {
 			s.grants[account] = append(s.grants[account], grant)
 		}
 	}
-	return s, nil
+	return s, s.checkNesting()
+}
+
+// checkNesting fails if one of the file's URLs lies inside another.
+func (s setup) checkNesting() error {
+	users := map[string]string{} // describes a use of each URL
+	for _, account := range slices.Sorted(maps.Keys(s.grants)) {
+		for _, g := range s.grants[account] {
+			users[g.Namespace] = "a grant of " + account
+		}
+	}
+	for _, ns := range s.namespaces {
+		users[ns.Origin] = "namespace " + ns.Name
+	}
+	// In sorted order, a URL is followed by those inside it.
+	outer := ""
+	for _, url := range slices.Sorted(maps.Keys(users)) {
+		if objecturl.Is(outer) && strings.HasPrefix(url, outer) {
+			return usagef("%s (%s) lies inside %s (%s); use the same URL for both, "+
+				"or replace %[3]s with %[1]s and the directories beside it", url, users[url], outer, users[outer])
+		}
+		outer = url
+	}
+	return nil
 }
 
 func hasGrantOn(grants []admin.Grant, namespace string) bool {
 	return slices.ContainsFunc(grants, func(g admin.Grant) bool { return g.Namespace == namespace })
 }
 
-func (s setup) createNamespaces(ctx context.Context, a *admin.Client) error {
+// setupClient is the part of admin.Client that applies a setup.
+type setupClient interface {
+	Namespaces(context.Context) ([]admin.Namespace, error)
+	CreateNamespace(context.Context, admin.NamespaceSpec) (admin.Namespace, error)
+	UpdateNamespace(context.Context, string, admin.NamespaceUpdate) (admin.Namespace, error)
+	Tokens(context.Context) ([]admin.Token, error)
+	GrantAccount(context.Context, string, ...admin.Grant) (admin.Token, error)
+}
+
+// apply makes the cluster match s. The cluster judges each request by itself, so an old grant can be in the way of
+// a new one. Revoking all old grants first would interrupt jobs needlessly, so there are three steps:
+//
+//  1. Revoke the rights that nothing in the file replaces. This never waits, and is never refused.
+//  2. Create the namespaces, and exchange each account's grants in one request, which leaves no gap.
+//  3. If any of that has failed, revoke all that the file lacks, and add the rest one by one. Only the file's own
+//     URLs, tokens and existing namespaces can then be in the way.
+func (s setup) apply(ctx context.Context, a setupClient) error {
 	existing, err := a.Namespaces(ctx)
 	if err != nil {
 		return err
 	}
-	for _, want := range s.namespaces {
-		if err := want.apply(ctx, a, existing); err != nil {
+	if s.grants == nil {
+		return s.createNamespaces(ctx, a)
+	}
+	exchangeErr := errors.Join(s.reduceGrants(ctx, a, s.origins(existing).overlap), s.exchange(ctx, a))
+	if exchangeErr == nil {
+		return nil
+	}
+	// The revocations must happen even if the wait for uploads was cut short.
+	isSame := func(a, b string) bool { return a == b }
+	revokeErr := s.reduceGrants(context.WithoutCancel(ctx), a, isSame)
+	if ctx.Err() != nil {
+		return errors.Join(revokeErr, exchangeErr)
+	}
+	return errors.Join(revokeErr, s.createNamespaces(ctx, a), s.addGrants(ctx, a))
+}
+
+// origins maps the names of namespaces to their origins, if any.
+type origins map[string]string
+
+func (s setup) origins(existing []admin.Namespace) origins {
+	o := origins{}
+	for _, ns := range s.namespaces {
+		o[ns.Name] = ns.Origin
+	}
+	for _, ns := range existing {
+		o[ns.Name] = ns.Origin
+	}
+	return o
+}
+
+// overlap reports whether two grants, each on a URL, a name or *, can cover the same data.
+func (o origins) overlap(a, b string) bool {
+	a, b = cmp.Or(o[a], a), cmp.Or(o[b], b)
+	if objecturl.Is(a) && objecturl.Is(b) {
+		return strings.HasPrefix(a, b) || strings.HasPrefix(b, a)
+	}
+	return a == b || a == "*" || b == "*"
+}
+
+// accountGrants returns the grants that each service account has.
+func accountGrants(ctx context.Context, a setupClient) (map[string][]admin.Grant, error) {
+	tokens, err := a.Tokens(ctx)
+	if err != nil {
+		return nil, err
+	}
+	grants := map[string][]admin.Grant{}
+	for _, token := range tokens {
+		if strings.Contains(token.Name, "/") {
+			grants[token.Name] = token.Grants
+		}
+	}
+	return grants, nil
+}
+
+// reduceGrants leaves each grant only those rights that the file gives its account on a matching URL or name.
+func (s setup) reduceGrants(ctx context.Context, a setupClient, matches func(a, b string) bool) error {
+	have, err := accountGrants(ctx, a)
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, account := range slices.Sorted(maps.Keys(have)) {
+		var changes []admin.Grant
+		for _, old := range have[account] {
+			if kept := reduceGrant(old, s.grants[account], matches); kept != old {
+				changes = append(changes, kept)
+			}
+		}
+		errs = append(errs, setGrants(ctx, a, account, changes...))
+	}
+	return errors.Join(errs...)
+}
+
+// reduceGrant returns old without the rights that no matching grant in wanted has. Admin includes the other rights.
+func reduceGrant(old admin.Grant, wanted []admin.Grant, matches func(a, b string) bool) admin.Grant {
+	kept := admin.Grant{Namespace: old.Namespace}
+	for _, g := range wanted {
+		if !matches(old.Namespace, g.Namespace) {
+			continue
+		}
+		if g.Admin {
+			return old
+		}
+		if g.Read {
+			kept.Read = old.Read || old.Admin
+		}
+		if g.Write {
+			kept.Write = old.Write || old.Admin
+		}
+	}
+	return kept
+}
+
+// exchange creates the namespaces, and replaces the grants of each account in the file. One account's change can make
+// room for another's, so it repeats what has failed for as long as any account succeeds.
+func (s setup) exchange(ctx context.Context, a setupClient) error {
+	have, err := accountGrants(ctx, a)
+	if err != nil {
+		return err
+	}
+	pending := slices.Sorted(maps.Keys(s.grants))
+	for {
+		errs := []error{s.createNamespaces(ctx, a)}
+		var failed []string
+		for _, account := range pending {
+			if err := setGrants(ctx, a, account, grantChanges(have[account], s.grants[account])...); err != nil {
+				errs = append(errs, err)
+				failed = append(failed, account)
+			}
+		}
+		if err := errors.Join(errs...); err == nil || len(failed) == len(pending) {
 			return err
 		}
+		pending = failed
+	}
+}
+
+// addGrants makes a request for each missing grant, so that a refused one does not cost an account the others.
+func (s setup) addGrants(ctx context.Context, a setupClient) error {
+	have, err := accountGrants(ctx, a)
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, account := range slices.Sorted(maps.Keys(s.grants)) {
+		for _, g := range grantChanges(have[account], s.grants[account]) {
+			errs = append(errs, setGrants(ctx, a, account, g))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// grantChanges returns what to pass to GrantAccount to get from one list of grants to another.
+func grantChanges(have, want []admin.Grant) (changes []admin.Grant) {
+	for _, g := range have {
+		if !hasGrantOn(want, g.Namespace) {
+			changes = append(changes, admin.Grant{Namespace: g.Namespace})
+		}
+	}
+	for _, g := range want {
+		if !slices.Contains(have, g) {
+			changes = append(changes, g)
+		}
+	}
+	return changes
+}
+
+func setGrants(ctx context.Context, a setupClient, account string, changes ...admin.Grant) error {
+	if len(changes) == 0 {
+		return nil
+	}
+	if _, err := a.GrantAccount(ctx, account, changes...); err != nil {
+		return fmt.Errorf("set the grants of %s: %w", account, err)
 	}
 	return nil
 }
 
+func (s setup) createNamespaces(ctx context.Context, a setupClient) error {
+	existing, err := a.Namespaces(ctx)
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, want := range s.namespaces {
+		errs = append(errs, want.apply(ctx, a, existing))
+	}
+	return errors.Join(errs...)
+}
+
 // apply creates the namespace unless it is among the existing ones, and sets what can be changed.
-func (want namespaceSetup) apply(ctx context.Context, a *admin.Client, existing []admin.Namespace) (err error) {
+func (want namespaceSetup) apply(ctx context.Context, a setupClient, existing []admin.Namespace) (err error) {
 	var have admin.Namespace
 	if i := slices.IndexFunc(existing, func(ns admin.Namespace) bool { return ns.Name == want.Name }); i >= 0 {
 		have = existing[i]
@@ -162,37 +363,4 @@ func (want namespaceSetup) apply(ctx context.Context, a *admin.Client, existing 
 	}
 	_, err = a.UpdateNamespace(ctx, want.Name, admin.NamespaceUpdate{RollbackAfter: want.RollbackAfter})
 	return err
-}
-
-func (s setup) setGrants(ctx context.Context, a *admin.Client) error {
-	tokens, err := a.Tokens(ctx)
-	if err != nil {
-		return err
-	}
-	changes := s.grantChanges(tokens)
-	// A mistake in one account must not delay the revocations of the others.
-	var errs []error
-	for _, account := range slices.Sorted(maps.Keys(changes)) {
-		if _, err := a.GrantAccount(ctx, account, changes[account]...); err != nil {
-			errs = append(errs, fmt.Errorf("set the grants of %s: %w", account, err))
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// grantChanges returns what to pass to GrantAccount for each service account, given the cluster's tokens.
-func (s setup) grantChanges(tokens []admin.Token) map[string][]admin.Grant {
-	if s.grants == nil {
-		return nil
-	}
-	changes := maps.Clone(s.grants)
-	for _, token := range tokens {
-		isAccount := strings.Contains(token.Name, "/")
-		for _, g := range token.Grants {
-			if isAccount && !hasGrantOn(s.grants[token.Name], g.Namespace) {
-				changes[token.Name] = append(changes[token.Name], admin.Grant{Namespace: g.Namespace})
-			}
-		}
-	}
-	return changes
 }

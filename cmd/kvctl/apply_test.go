@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -13,26 +14,87 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/server/servertest"
 )
 
-func TestApplyRevokesOnlyUnlistedGrantsOfAccounts(t *testing.T) {
-	readA := admin.Grant{Namespace: "a", Read: true}
-	readB := admin.Grant{Namespace: "b", Read: true}
-	tokens := []admin.Token{
-		{Name: "loader", Grants: []admin.Grant{readA}},
-		{Name: "team/x", Grants: []admin.Grant{readA, readB}},
-		{Name: "team/y", Grants: []admin.Grant{readB}},
+// A grantRecorder notes the grants that an account has after each of its changes.
+type grantRecorder struct {
+	*admin.Client
+	history []string
+}
+
+func (r *grantRecorder) GrantAccount(ctx context.Context, account string, grants ...admin.Grant) (admin.Token, error) {
+	token, err := r.Client.GrantAccount(ctx, account, grants...)
+	if err == nil {
+		r.history = append(r.history, fmt.Sprint(account, tokenRow(token).Grants))
 	}
-	for file, want := range map[string]map[string][]admin.Grant{
-		`namespaces: {}`:               nil,
-		`grants: {}`:                   {"team/x": {{Namespace: "a"}, {Namespace: "b"}}, "team/y": {{Namespace: "b"}}},
-		`grants:`:                      {"team/x": {{Namespace: "a"}, {Namespace: "b"}}, "team/y": {{Namespace: "b"}}},
-		`grants: {team/x: ["a:read"]}`: {"team/x": {readA, {Namespace: "b"}}, "team/y": {{Namespace: "b"}}},
+	return token, err
+}
+
+func TestApplyIsJudgedByItsResult(t *testing.T) {
+	for name, test := range map[string]struct {
+		before, after string
+		history       []string
+		err           error
+	}{
+		"no grants in the file": {before: `grants: {t/x: ["a:read"]}`, after: `namespaces: {}`},
+		"empty grants":          {before: `grants: {t/x: ["a:read"]}`, after: `grants:`, history: []string{"t/x[]"}},
+		"a split leaves no gap": {
+			before:  `grants: {t/x: ["s3://b/p:read"], t/y: ["s3://b/p:read"]}`,
+			after:   `grants: {t/x: ["s3://b/p/a:read", "s3://b/p/b:read"]}`,
+			history: []string{"t/y[]", "t/x[s3://b/p/a/:read s3://b/p/b/:read]"},
+		},
+		"a later account makes room": {
+			before:  `grants: {t/y: ["s3://b/p/a:read"]}`,
+			after:   `grants: {t/x: ["s3://b/p:read"], t/y: ["s3://b/p:read"]}`,
+			history: []string{"t/y[s3://b/p/:read]", "t/x[s3://b/p/:read]"},
+		},
+		"two accounts are in each other's way": {
+			before:  `grants: {t/x: ["s3://b/p:read"], t/y: ["s3://b/p:read"]}`,
+			after:   `grants: {t/x: ["s3://b/p/a:read"], t/y: ["s3://b/p/b:read"]}`,
+			history: []string{"t/x[]", "t/y[]", "t/x[s3://b/p/a/:read]", "t/y[s3://b/p/b/:read]"},
+		},
+		"a name replaces a wider URL": {
+			before:  `grants: {t/x: ["s3://b/p:admin"]}`,
+			after:   `{namespaces: {a: {origin: "s3://b/p/a"}}, grants: {t/x: ["a:read"]}}`,
+			history: []string{"t/x[s3://b/p/:read]", "t/x[a:read]"},
+		},
+		"a refusal stops nothing else": {
+			before:  `grants: {t/x: ["s3://b/taken:read,write"]}`,
+			after:   `grants: {t/x: ["s3://b/taken/a:read", "s3://b/p:read"]}`,
+			history: []string{"t/x[s3://b/taken/:read]", "t/x[]", "t/x[s3://b/p/:read]"},
+			err:     kvd.ErrInvalid,
+		},
 	} {
-		s, err := readSetup(strings.NewReader(file))
-		require.NoError(t, err, file)
-		require.Equal(t, want, s.grantChanges(tokens), file)
+		t.Run(name, func(t *testing.T) {
+			withSlowBucket(t, func(t *testing.T, b *slowBucket) {
+				b.Put("p/a/sample", nil)
+				b.mustRun("token create other --grant s3://b/taken:read")
+				apply := func(file string, a setupClient) error {
+					s, err := readSetup(strings.NewReader(file))
+					require.NoError(t, err)
+					return s.apply(t.Context(), a)
+				}
+				require.NoError(t, apply(test.before, b.admin))
+				recorder := &grantRecorder{Client: b.admin}
+				require.ErrorIs(t, apply(test.after, recorder), test.err)
+				require.Equal(t, test.history, recorder.history)
+			})
+		})
 	}
+}
+
+func TestApplyRevokesEvenIfItsWaitTimesOut(t *testing.T) {
+	file := servertest.SecretFile(t, `grants: {t/x: ["s3://b/runs:read"]}`)
+	withSlowBucket(t, func(t *testing.T, b *slowBucket) {
+		b.mustRun("grant t/x s3://b:read")
+		b.mustRun("-n s3://b/runs put slow weights")
+		stderr, code := b.run("apply --timeout 3s " + file)
+		require.Equal(t, exitUnavailable, code, stderr)
+		tokens, err := b.admin.Tokens(t.Context())
+		require.NoError(t, err)
+		require.Empty(t, tokens)
+	})
 }
 
 func TestApplyReadsRollbackAfter(t *testing.T) {
@@ -50,6 +112,9 @@ func TestApplyRejectsBadFiles(t *testing.T) {
 		`grants: [team/x]`,
 		`grants: {team/x: ["a"]}`,
 		`grants: {team/x: ["a:read", "a:write"]}`,
+		`grants: {team/x: ["s3://b/p/a:read", "s3://b/p-2:read"], team/y: ["s3://b/p:read"]}`,
+		`namespaces: {a: {origin: "s3://b"}, b: {origin: "s3://b/p"}}`,
+		`{namespaces: {a: {origin: "s3://b/p"}}, grants: {team/x: ["s3://b/p/a:read"]}}`,
 	} {
 		_, err := readSetup(strings.NewReader(file))
 		require.ErrorAs(t, err, new(cliflags.UsageError), file)

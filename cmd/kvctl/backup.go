@@ -109,6 +109,11 @@ func (t *waitReporter) report(w admin.WaitInfo) {
 }
 
 func (t *waitReporter) print(w admin.WaitInfo) {
+	if w.Uploads {
+		_, _ = fmt.Fprintf(t.out, "%s: waiting for uploads (%v elapsed): %v\n",
+			t.command, w.Elapsed.Round(time.Second), w.Err)
+		return
+	}
 	group := fmt.Sprintf("shard %d", w.Shard)
 	if w.Shard == 0 {
 		group = "the meta group"

@@ -9,6 +9,13 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 )
 
+// boundaryHelp ends the help of the commands that can give a URL a namespace of its own.
+const boundaryHelp = `
+
+The URLs of all grants and named namespaces must be equal or disjoint: none may lie inside another.
+For a new URL, the command waits until what was written under it is in the bucket, with no limit
+unless --timeout is given. Open writers and unacknowledged losses there make it fail.`
+
 func newGrant(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "grant ACCOUNT URL:PERMISSION,... ...",
@@ -18,7 +25,7 @@ the account's Kubernetes namespace and name, such as team/default. Nodes need --
 
 The permissions are read, write and admin, or none to remove the grant. Taking a permission away
 interrupts the account's running requests. kvctl token ls lists accounts among the tokens, and
-kvctl token revoke removes all grants of one.`,
+kvctl token revoke removes all grants of one.` + boundaryHelp,
 		Example: `  kvctl grant team/default s3://bucket/imagenet:read s3://bucket/runs:read,write
   kvctl grant team/default s3://bucket/runs:none`,
 		Args: func(_ *cobra.Command, args []string) error {
@@ -36,7 +43,7 @@ kvctl token revoke removes all grants of one.`,
 				}
 				grants = append(grants, grant)
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+			return s.withWaitingAdmin(cmd, func(ctx context.Context, a *admin.Client) error {
 				token, err := a.GrantAccount(ctx, args[0], grants...)
 				if err != nil {
 					return err

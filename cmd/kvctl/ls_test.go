@@ -24,18 +24,22 @@ func withBuckets(t *testing.T, f func(*testing.T, runFunc)) {
 		c := servertest.Start(t, 1, 1, func(cfg *server.Config) {
 			cfg.Stores = append(cfg.Stores, full.Store("full", nil), empty.Store("empty", nil))
 		})
-		f(t, func(line string) (string, int) {
-			var stdout, stderr strings.Builder
-			root := newRootWith(&settings{dialer: servertest.Dial})
-			root.SetOut(&stdout)
-			root.SetErr(&stderr)
-			root.SetArgs(append(strings.Fields(line), "--transport=grpc", "--endpoints", c.Configs[0].Join[0]))
-			if err := execute(t.Context(), root); err != nil {
-				return stderr.String() + err.Error(), exitCode(err)
-			}
-			return stderr.String(), 0
-		})
+		f(t, runIn(t, c))
 	})
+}
+
+func runIn(t *testing.T, c *servertest.Cluster) runFunc {
+	return func(line string) (string, int) {
+		var stdout, stderr strings.Builder
+		root := newRootWith(&settings{dialer: servertest.Dial})
+		root.SetOut(&stdout)
+		root.SetErr(&stderr)
+		root.SetArgs(append(strings.Fields(line), "--transport=grpc", "--endpoints", c.Configs[0].Join[0]))
+		if err := execute(t.Context(), root); err != nil {
+			return stderr.String() + err.Error(), exitCode(err)
+		}
+		return stderr.String(), 0
+	}
 }
 
 func TestLsOfAMistypedURLFails(t *testing.T) {

@@ -221,8 +221,8 @@ Exit codes:
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
 		"timeout for the whole command; when transferring data, listing keys or given --wait, for each request. "+
-			"The default is 1m for a URL, and does not limit the wait for a key, lock, flush, job, drain or verification. "+
-			"For the upload of a write to a URL, it limits the time without progress, by default to 2m")
+			"The default is 1m for a URL, and does not limit the wait for a key, lock, flush, grant, job, drain "+
+			"or verification. For the upload of a write to a URL, it limits the time without progress, by default to 2m")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -401,6 +401,18 @@ func (s *settings) withStreamingClient(ctx context.Context, f func(context.Conte
 func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *admin.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.requestTimeout())
 	defer cancel()
+	return s.runAdmin(ctx, f)
+}
+
+// withWaitingAdmin is like withAdmin for a command that may wait for uploads. The default of --timeout bounds only
+// each request.
+func (s *settings) withWaitingAdmin(cmd *cobra.Command, f func(context.Context, *admin.Client) error) error {
+	ctx, cancel := s.waitContext(cmd)
+	defer cancel()
+	return s.runAdmin(ctx, f)
+}
+
+func (s *settings) runAdmin(ctx context.Context, f func(context.Context, *admin.Client) error) error {
 	cfg, release, err := s.adminConfig(ctx)
 	if err != nil {
 		return err

@@ -39,9 +39,9 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 		Use:   "create NAME | URL",
 		Short: "Create a namespace, or give a URL a name",
 		Long: `A URL needs no namespace to be created for it. Giving it a name lets S3 clients use it as a bucket. If
-the URL is already cached, it keeps its cache and its tags.
+the URL already has a namespace of its own, as for a grant, that keeps its cache.
 
-Without a URL, the namespace stores values in the cluster itself.`,
+Without a URL, the namespace stores values in the cluster itself.` + boundaryHelp,
 		Example: `  kvctl namespace create embeddings
   kvctl namespace create imagenet --origin s3://bucket/imagenet
   kvctl namespace create s3://bucket/runs --writable
@@ -68,7 +68,7 @@ Without a URL, the namespace stores values in the cluster itself.`,
 			if spec.PlaintextReads && !spec.RequireTLS {
 				return usagef("--plaintext-reads requires --require-tls")
 			}
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+			return s.withWaitingAdmin(cmd, func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.CreateNamespace(ctx, spec)
 				if err != nil {
 					return err

@@ -47,7 +47,7 @@ The permissions are read, write and admin. Admin includes the others and allows 
 allows tagging and evicting, and on a URL also writing to the bucket under it.
 
 A grant applies to all that is under a URL, to a namespace by its name, or with * to all named
-namespaces. A token with *:admin is an operator token and has full access.`,
+namespaces. A token with *:admin is an operator token and has full access.` + boundaryHelp,
 		Example: `  kvctl token create trainer --grant s3://bucket/imagenet:read --grant s3://bucket/runs:read,write --expires 30d
   kvctl token create loader --grant imagenet:read,write --grant scratch:admin --file loader.token
   kvctl token create alice --grant '*:admin'`,
@@ -96,7 +96,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 		}()
 		out = f
 	}
-	return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+	return s.withWaitingAdmin(cmd, func(ctx context.Context, a *admin.Client) error {
 		text, token, createErr := a.CreateToken(ctx, spec)
 		if createErr != nil && !errors.Is(createErr, kvd.ErrNotSaved) {
 			return createErr
