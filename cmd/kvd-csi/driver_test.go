@@ -479,8 +479,8 @@ func TestFileMode(t *testing.T) {
 func TestVolumesOfURLs(t *testing.T) {
 	h := startHost(t, 1)
 	const account = "team/urls"
-	writeFile(t, h.path("origin/t=0%3A0#1/a"), "literal")
-	data := "file://" + h.path("origin/t=0%3A0#1")
+	writeFile(t, h.path("states/t=0%3A0#1/a"), "literal")
+	data := "file://" + h.path("states/t=0%3A0#1")
 	runs := "file://" + h.path("states/runs")
 	require.ErrorContains(t, h.newPod(account, attributes{"url": data}).publish(), "kvctl grant "+account+" "+data)
 

@@ -1,15 +1,22 @@
+import functools
 import shutil
 import uuid
 
 import pytest
 
 import kvd
-from cluster import dev_cluster, eventually, s3_server
+from cluster import dev_cluster, eventually, s3_server, write_files
 
 
 @pytest.fixture(scope="session")
 def origin(tmp_path_factory):
     return tmp_path_factory.mktemp("origin")
+
+
+@pytest.fixture(scope="session")
+def store(tmp_path_factory):
+    """A directory in which tests can create namespaces, since unlike `origin` it has no name."""
+    return tmp_path_factory.mktemp("store")
 
 
 @pytest.fixture(scope="session")
@@ -37,29 +44,19 @@ def s3(s3_origin):
 @pytest.fixture
 def write(origin, key):
     """A function that stores files under the directory `key` of the origin. None deletes one."""
-
-    def write(files):
-        for name, value in files.items():
-            path = origin / key / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if value is None:
-                path.unlink()
-            else:
-                path.write_bytes(value)
-
-    return write
+    return functools.partial(write_files, origin / key)
 
 
 @pytest.fixture(scope="session", autouse=True)
-def cluster(origin, s3_origin, writable_s3):
-    (origin / "removed").mkdir()
-    files = f"file://{origin}"
-    stores = (f"--store={url}" for url in (files, s3_origin.url, writable_s3.url))
+def cluster(origin, store, s3_origin, writable_s3):
+    (store / "removed").mkdir()
+    files, other = f"file://{origin}", f"file://{store}"
+    stores = (f"--store={url}" for url in (files, other, s3_origin.url, writable_s3.url))
     # A cluster that admits other users follows no links that leave an origin.
     with dev_cluster("--insecure", *stores) as cluster:
-        for name, url in ("cache", files), ("broken", f"{files}/removed"), ("s3", "s3://bucket"):
+        for name, url in ("cache", files), ("broken", f"{other}/removed"), ("s3", "s3://bucket"):
             cluster.kvctl("namespace", "create", name, "--origin", url)
-        (origin / "removed").rmdir()
+        (store / "removed").rmdir()
         yield cluster
 
 

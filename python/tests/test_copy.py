@@ -4,6 +4,7 @@ import fsspec
 import pytest
 
 import kvd
+from cluster import write_files
 
 LARGE = 3 << 20
 
@@ -116,9 +117,10 @@ def test_move_between_namespaces(cluster, key):
 
 
 @pytest.mark.parametrize("source", ["run", "run/*", "ru?"])
-def test_move_leaves_no_skipped_name_behind(cluster, origin, key, write, source):
-    write({"run/model": b"weights", "run/logs/Icon\r": b"", "other/model": b"weights"})
-    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{origin}/{key}", "--writable")
+def test_move_leaves_no_skipped_name_behind(cluster, store, key, source):
+    files = {"run/model": b"weights", "run/logs/Icon\r": b"", "other/model": b"weights"}
+    write_files(store / key, files)
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{store}/{key}", "--writable")
     fs = fsspec.filesystem("kvd")
     with pytest.raises(kvd.InvalidError, match="Icon"):
         fs.mv(f"n{key}/{source}", f"n{key}/done/", recursive=True)

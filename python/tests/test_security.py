@@ -84,15 +84,15 @@ def test_client_outlasts_its_namespace(secured, grant, tmp_path):
             client.put("done", b"")
 
 
-def test_client_follows_a_narrower_token(secured, grant, tmp_path):
+def test_client_writes_on_with_a_new_token(secured, grant, tmp_path):
     run = secured["ca"].parent / "store/team/run"
     run.mkdir(parents=True)
-    wide = grant("wide", run.parent)
+    old = grant("old", run)
     options = {**secured, "token_file": tmp_path / "token"}
     with kvd.Client(f"file://{run}", writable=True, **options) as client:
-        grant("narrow", run)
+        grant("new", run)
         client.put("before", b"1")
-        kvctl(secured, "token", "revoke", wide)
+        kvctl(secured, "token", "revoke", old)
         assert client.get("before") == b"1"
         client.put("after", b"2")
         client.flush()

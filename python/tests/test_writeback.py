@@ -1,18 +1,24 @@
 """Namespaces that write back to their origin."""
 
+import functools
 import re
 
 import fsspec
 import pytest
 
 import kvd
-from cluster import eventually
+from cluster import eventually, write_files
 
 
 @pytest.fixture
-def runs(cluster, origin, key):
+def write(store, key):
+    return functools.partial(write_files, store / key)
+
+
+@pytest.fixture
+def runs(cluster, store, key):
     """A client of a new namespace whose origin is the directory `key`."""
-    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{origin}/{key}", "--writable")
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{store}/{key}", "--writable")
     with kvd.Client(f"n{key}") as client:
         yield client
 
@@ -26,7 +32,7 @@ def remote(cluster, writable_s3, key):
     writable_s3.set_faults()
 
 
-def test_flush(runs, origin, key):
+def test_flush(runs, store, key):
     model = bytes(range(256)) * 20_000
     with runs.open("step-1/model.tmp", "wb") as file:
         file.write(model)
@@ -37,8 +43,8 @@ def test_flush(runs, origin, key):
     reports = []
     runs.flush(progress=reports.append)
     assert reports[-1].changes == 0
-    assert [path.name for path in (origin / key / "step-1").iterdir()] == ["model.pt"]
-    assert (origin / key / "step-1/model.pt").read_bytes() == model
+    assert [path.name for path in (store / key / "step-1").iterdir()] == ["model.pt"]
+    assert (store / key / "step-1/model.pt").read_bytes() == model
     assert not runs.stat("latest").dirty
 
 
@@ -47,7 +53,7 @@ def test_flush_without_an_origin_returns(client, cache):
     cache.flush()
 
 
-def test_fsspec_sees_writes_on_top_of_the_origin(runs, write, origin, key):
+def test_fsspec_sees_writes_on_top_of_the_origin(runs, write, store, key):
     write({"d/old": b"old", "d/kept": b"kept"})
     fs, root = fsspec.filesystem("kvd"), runs.namespace
     fs.pipe(f"{root}/d/new", b"new")
@@ -56,12 +62,12 @@ def test_fsspec_sees_writes_on_top_of_the_origin(runs, write, origin, key):
     assert not fs.exists(f"{root}/d/old")
     assert fs.find(root) == [f"{root}/d/kept", f"{root}/d/new"]
     fs.flush(f"kvd://{root}/d")
-    assert sorted(path.name for path in (origin / key / "d").iterdir()) == ["kept", "new"]
+    assert sorted(path.name for path in (store / key / "d").iterdir()) == ["kept", "new"]
 
 
-def test_fsspec_treats_markers_as_directories(runs, origin, key):
+def test_fsspec_treats_markers_as_directories(runs, store, key):
     for name in "run/empty", "run/other", "run/sub/deep":
-        (origin / key / name).mkdir(parents=True)
+        (store / key / name).mkdir(parents=True)
     runs.put("run/model", b"1")
     fs = fsspec.filesystem("kvd")
     root = runs.namespace
@@ -74,7 +80,7 @@ def test_fsspec_treats_markers_as_directories(runs, origin, key):
     assert [info.key for info in runs.list()] == ["moved/empty/", "moved/model", "moved/sub/deep/"]
     fs.rm(f"{root}/moved", recursive=True)
     runs.flush()
-    assert not any((origin / key).glob("[!.]*"))
+    assert not any((store / key).glob("[!.]*"))
 
 
 def test_origin_objects_keep_their_attributes(remote, writable_s3, key):
@@ -106,8 +112,8 @@ def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
     assert not any(runs.list())
 
 
-def test_front_ends_declare_directories(cluster, runs, write, origin, key):
-    root = f"file://{origin}/{key}"
+def test_front_ends_declare_directories(cluster, runs, write, store, key):
+    root = f"file://{store}/{key}"
     write({"stuck/taken/file": b"theirs"})
     with kvd.Client(f"{root}/stuck", writable=True) as stuck:
         stuck.put("taken", b"x")
@@ -121,26 +127,26 @@ def test_front_ends_declare_directories(cluster, runs, write, origin, key):
     cluster.kvctl("-n", f"{root}/kvctl", "put", "--writable", "step/model", "x")
     for job in "client", "fsspec", "kvctl":
         runs.flush(f"{job}/")
-        assert (origin / key / job / "step/model").exists()
+        assert (store / key / job / "step/model").exists()
     assert re.search(f"{key}/stuck/ .* blocked .*taken", cluster.kvctl("status"))
 
     # These declare only their keys, although their directory contains the job that is stuck.
     cluster.kvctl("put", f"{root}/config", "x")
-    assert (origin / key / "config").exists()
+    assert (store / key / "config").exists()
     with kvd.Client(f"{root}/client") as dataset:
         dataset.at().save_revision(f"{root}/data.rev")
-    assert (origin / key / "data.rev").exists()
+    assert (store / key / "data.rev").exists()
     cluster.kvctl("-n", runs.namespace, "resolve", "stuck/taken", "--discard")
     runs.flush()
 
 
 @pytest.mark.parametrize("first", ["data", "latest"])
-def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, origin, key, first):
-    (origin / f"{key}-data").write_bytes(b"sample")
+def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, store, key, first):
+    (store / f"{key}-data").write_bytes(b"sample")
     write({"latest": b"100", "taken/file": b"theirs"})
     runs.put("taken", b"blocks the uploads")
     runs.put("latest", b"200")
-    urls = {"data": f"file://{origin}/{key}-data", "latest": f"file://{origin}/{key}/latest"}
+    urls = {"data": f"file://{store}/{key}-data", "latest": f"file://{store}/{key}/latest"}
     fs = fsspec.filesystem("kvd", skip_instance_cache=True)
     fs.cat_file(urls[first])
     assert fs.cat_file(urls["latest"]) == b"200"
@@ -149,18 +155,22 @@ def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, ori
     runs.flush()
 
 
-def test_new_clients_find_a_namespace_that_open_ones_have_missed(cluster, write, origin, key):
+def test_clients_move_into_a_new_namespace(cluster, write, store, key):
     write({"data": b"sample", "runs/latest": b"100", "runs/taken/file": b"theirs"})
-    url = f"file://{origin}/{key}"
+    url = f"file://{store}/{key}"
     earlier = fsspec.filesystem("kvd", skip_instance_cache=True)
     assert earlier.cat_file(f"{url}/data") == b"sample"
-    with kvd.Client(url), kvd.Client(f"{url}/runs"):
+    with kvd.Client(url), kvd.Client(f"{url}/runs") as inside:
         cluster.kvctl("namespace", "create", f"n{key}", f"--origin={url}/runs", "--writable")
         with kvd.Client(f"n{key}") as runs:
             runs.put("taken", b"blocks the uploads")
             runs.put("latest", b"200")
         with kvd.Client(f"{url}/runs") as client:
             assert client.get("latest") == b"200"
+        eventually(lambda: inside.get("latest") == b"200", kvd.Error)
+        assert inside.origin == f"{url}/runs/"
+        with pytest.raises(kvd.OriginConflictError):  # its client is above the new namespace
+            earlier.cat_file(f"{url}/runs/latest")
         earlier.invalidate_cache()
         for fs in fsspec.filesystem("kvd", skip_instance_cache=True), earlier:
             assert fs.cat_file(f"{url}/data") == b"sample"
@@ -169,7 +179,20 @@ def test_new_clients_find_a_namespace_that_open_ones_have_missed(cluster, write,
     cluster.kvctl("-n", f"n{key}", "flush")
 
 
-def test_fsspec_transaction_uploads_in_order(cluster, runs, write, origin, key):
+def test_fsspec_changes_nothing_from_above_a_namespace(cluster, write, store, key):
+    names = ["proj/a", "proj/runs/model", "proj/z"]
+    write(dict.fromkeys(names, b"x"))
+    url = f"file://{store}/{key}"
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin={url}/proj/runs")
+    fs = fsspec.filesystem("kvd", writable=url, skip_instance_cache=True)
+    with pytest.raises(kvd.DeniedError):
+        fs.mv(f"{url}/proj", f"{url}/old", recursive=True)
+    with pytest.raises(kvd.DeniedError):
+        fs.rm(f"{url}/proj", recursive=True)
+    assert [path.partition(f"{key}/")[2] for path in fs.find(url)] == names
+
+
+def test_fsspec_transaction_uploads_in_order(cluster, runs, write, store, key):
     write({"data/file": b"blocks the upload of data"})
     fs = fsspec.filesystem("kvd", skip_instance_cache=True)
     large = bytes(9 << 20)
@@ -179,16 +202,16 @@ def test_fsspec_transaction_uploads_in_order(cluster, runs, write, origin, key):
         with fs.transaction:
             fs.pipe_file(f"{runs.namespace}/data", b"weights")
             fs.pipe_file(f"{runs.namespace}/marker", large)
-    eventually((origin / key / "unrelated").exists)
+    eventually((store / key / "unrelated").exists)
     with pytest.raises(kvd.OriginConflictError):
         runs.flush()
-    assert not (origin / key / "marker").exists()
+    assert not (store / key / "marker").exists()
     cluster.kvctl("-n", runs.namespace, "resolve", "data", "--discard")
     runs.flush()
-    assert (origin / key / "marker").exists()
+    assert (store / key / "marker").exists()
 
 
-def test_conflict(cluster, runs, write, origin, key):
+def test_conflict(cluster, runs, write, store, key):
     version = runs.put("latest", b"1")
     runs.flush()
     write({"latest": b"10"})
@@ -200,11 +223,11 @@ def test_conflict(cluster, runs, write, origin, key):
     write({"latest": b"theirs"})
     with pytest.raises(kvd.OriginConflictError, match="latest"):
         runs.flush()
-    assert (origin / key / "latest").read_bytes() == b"theirs"
+    assert (store / key / "latest").read_bytes() == b"theirs"
     assert runs.get("latest") == b"102"
     cluster.kvctl("-n", runs.namespace, "resolve", "latest", "--overwrite")
     runs.flush()
-    assert (origin / key / "latest").read_bytes() == b"102"
+    assert (store / key / "latest").read_bytes() == b"102"
 
 
 @pytest.mark.parametrize(

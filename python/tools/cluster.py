@@ -192,3 +192,14 @@ def dev_cluster(*args, host=None):
         cluster = Cluster(process)
         os.environ["KVD_ENDPOINTS"] = cluster.endpoints
         yield cluster
+
+
+def write_files(directory, files):
+    """Store files, given as contents by name, under a directory. None deletes one."""
+    for name, value in files.items():
+        path = directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if value is None:
+            path.unlink()
+        else:
+            path.write_bytes(value)

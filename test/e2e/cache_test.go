@@ -44,7 +44,8 @@ func TestCacheDirectory(t *testing.T) {
 }
 
 func TestRevisionCommands(t *testing.T) {
-	c := newCachedDir(t, devcluster.Config{})
+	otherStore := "file://" + tempDir(t)
+	c := newCachedDir(t, devcluster.Config{Args: []string{"--store", otherStore}})
 	run := func(args ...string) string {
 		r := c.kvctl(t, append([]string{"-n", "data"}, args...)...)
 		require.Zero(t, r.code, r.stderr)
@@ -63,8 +64,7 @@ func TestRevisionCommands(t *testing.T) {
 	c.kvctl(t, "-n", "data", "ls", "--revision", "none").failed(t, 3, "kvctl -n data revisions")
 	c.kvctl(t, "-n", "data", "ls", "--revision", "").failed(t, 2, "ID, tag or file")
 	c.kvctl(t, "-n", "data", "tag", "not valid").failed(t, 2)
-	c.kvctl(t, "namespace", "create", "typo", "--origin", "file://"+c.origin+"/misspelled").
-		failed(t, 1, "check its spelling")
+	c.kvctl(t, "namespace", "create", "typo", "--origin", otherStore+"/misspelled").failed(t, 1, "check its spelling")
 
 	dir := tempDir(t)
 	require.Contains(t, run("dump", "n", dir), "dumped 1 key")

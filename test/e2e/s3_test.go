@@ -235,8 +235,9 @@ func (f *s3Fixture) testFaults(t *testing.T) {
 
 func (f *s3Fixture) testFullDiskTier(t *testing.T) {
 	data := f.upload(t, "tight/big", 8<<20)
-	f.mustRun(t, "namespace", "create", "tight", "--origin", imagesURL+"/tight", "--storage-quota", "1MiB")
-	wantObject(t, f.open(t, "tight"), "big", data)
+	f.mustRun(t, "namespace", "set", "images", "--storage-quota", "1MiB")
+	defer f.mustRun(t, "namespace", "set", "images", "--storage-quota", "0")
+	wantObject(t, f.open(t, "images"), "tight/big", data)
 }
 
 func (f *s3Fixture) testRestarts(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"context"
 	"net"
 	"net/http"
+	"regexp"
 	"runtime"
 	"strings"
 	"syscall"
@@ -41,17 +42,17 @@ func TestSecurityGuide(t *testing.T) {
 	kill := host.startNode(t, start+" 2>kvd.log")
 	awaitSuccess("kvctl cluster health")
 	require.NoError(t, host.follow(operator, block("create")))
-	run("kvctl --token-file alice.token put s3://my-bucket/runs/alice/note hello")
+	run("kvctl --token-file job.token put s3://my-bucket/proj/runs/note hello")
 	put := transcripts(block("denied"))[0]
 	require.NoError(t, put.match(run(put.command+denied)))
 
-	run("kvctl --token-file alice.token namespace create scratch" + denied)
+	run("kvctl --token-file job.token namespace create scratch" + denied)
 	audit := run("grep msg=audit kvd.log")
-	require.Regexp(t, `action=CreateToken principal=root .*result=OK .*alice`, audit)
-	require.Regexp(t, `action=CreateNamespace principal=alice .*result=PermissionDenied`, audit)
+	require.Regexp(t, `action=CreateToken principal=root .*result=OK .*job`, audit)
+	require.Regexp(t, `action=CreateNamespace principal=job .*result=PermissionDenied`, audit)
 
-	run("kvctl --token-file alice.token put s3://my-bucket/runs/alice/model.pt weights")
-	run("kvctl --token-file alice.token del s3://my-bucket/runs/alice/model.pt")
+	run("kvctl --token-file job.token put s3://my-bucket/proj/runs/model.pt weights")
+	run("kvctl --token-file job.token del s3://my-bucket/proj/runs/model.pt")
 	require.NoError(t, host.follow(operator, block("audit")))
 
 	run("cp certs/root.token old.token")
@@ -63,8 +64,18 @@ func TestSecurityGuide(t *testing.T) {
 	run(issue)
 	awaitSuccess(list)
 	require.Contains(t, run(list), "note")
-	run(strings.Replace(list, "alice.token", "certs/root.token", 1))
-	run(strings.TrimSpace(strings.Replace(list, "alice.token", "old.token", 1)) + denied)
+	run(strings.Replace(list, "job.token", "certs/root.token", 1))
+	run(strings.TrimSpace(strings.Replace(list, "job.token", "old.token", 1)) + denied)
+
+	const certificate = "export KVD_CERT=certs/alice/tls.crt KVD_KEY=certs/alice/tls.key\n"
+	split := block("split")
+	ids := regexp.MustCompile(`\b[0-9a-f]{16}\b`).FindAllString(run(certificate+"kvctl token ls"), -1)
+	for i, id := range datesAndIDs.FindAllString(split, -1) {
+		split = strings.Replace(split, id, ids[i], 1)
+	}
+	run(certificate + split)
+	run(certificate + "kvctl --token-file a.token put s3://my-bucket/proj/runs/a/note hello")
+	run(certificate + "kvctl --token-file a.token get s3://my-bucket/proj/runs/note" + denied)
 }
 
 // If a port is in use, the error names the flag that changes the port.

@@ -66,11 +66,11 @@ func (j *securedJobs) step() {
 	for _, transport := range jobTransports {
 		dir := fmt.Sprintf("%d-%s", j.steps, transport)
 		for i := range 8 {
-			j.bucket.Put(fmt.Sprintf("runs/alice/sweep/%s/%d", dir, i), []byte("x"))
+			j.bucket.Put(fmt.Sprintf("proj/runs/sweep/%s/%d", dir, i), []byte("x"))
 		}
 		j.run(fmt.Sprintf("sleep 0.1; cd /var/lib/%s/%s; cat ? >saved", transport, dir))
-		j.run("kvctl flush s3://my-bucket/runs/alice/sweep")
-		saved, ok := j.bucket.Get("runs/alice/sweep/" + dir + "/saved")
+		j.run("kvctl flush s3://my-bucket/proj/runs/sweep")
+		saved, ok := j.bucket.Get("proj/runs/sweep/" + dir + "/saved")
 		require.True(j.t, ok, dir)
 		require.Equal(j.t, "xxxxxxxx", string(saved.Bytes()))
 	}
@@ -93,11 +93,11 @@ func TestSecurityGuideUnderJobs(t *testing.T) {
 	}
 	j.await("kvctl --token-file certs/root.token cluster health | grep 'valid only until'")
 	j.await("kvctl --token-file certs/root.token token create operator --grant '*:admin' --file operator.token")
-	created := j.run(transcripts(block("create"))[0].command)
+	created := j.run(transcripts(block("create"))[1].command)
 	for _, transport := range jobTransports {
 		j.run("mkdir /var/lib/" + transport)
-		j.hosts[0].startNode(t, fmt.Sprintf("bash -c '%sexec kvd mount s3://my-bucket/runs/alice/sweep /var/lib/%s "+
-			"--writable --ttl 20ms --timeout 1m --transport %[2]s --token-file alice.token 2>%[2]s.log'", jobExports, transport))
+		j.hosts[0].startNode(t, fmt.Sprintf("bash -c '%sexec kvd mount s3://my-bucket/proj/runs/sweep /var/lib/%s "+
+			"--writable --ttl 20ms --timeout 1m --transport %[2]s --token-file job.token 2>%[2]s.log'", jobExports, transport))
 		j.await("grep msg=mounted " + transport + ".log")
 	}
 	j.step()
@@ -105,14 +105,13 @@ func TestSecurityGuideUnderJobs(t *testing.T) {
 	j.follow("renew")
 	j.await("kvctl cluster health")
 
-	// One job is in the middle of a save when its token is replaced.
+	// One job is in the middle of a save when its token is replaced and revoked.
+	revoke := datesAndIDs.ReplaceAllString(block("revoke"), datesAndIDs.FindString(created))
 	j.run(`exec 3>/var/lib/tcp/model; printf half >&3
-		(exec 3>&-; ` + block("replace token") + `)
-		timeout 60 sh -c 'until grep -q postponing tcp.log; do sleep 0.1; done'
+		(exec 3>&-; ` + block("replace token") + revoke + `)
 		printf way >&3`)
-	j.await("test $(cat *.log | grep -c msg=resumed) = 3")
-	require.Equal(t, "halfway", j.run("cat /var/lib/shm/model"))
-	j.run(datesAndIDs.ReplaceAllString(block("revoke"), datesAndIDs.FindString(created)))
+	j.await("grep halfway /var/lib/shm/model")
+	require.NotContains(t, j.run("cat *.log"), "msg=resumed")
 	j.step()
 
 	j.run("cp certs/ca.crt old.crt")

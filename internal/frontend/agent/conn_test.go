@@ -183,6 +183,7 @@ func TestNewClientInheritsNoLocation(t *testing.T) {
 		require.NoError(t, err)
 	}
 	outerURL := acquire("cache", "").client.Origin()
+	require.NoError(t, operator.DropNamespace(ctx, "cache"))
 	innerURL := outerURL + "d/"
 	outer, inner := acquire(outerURL, ""), acquire(innerURL, "")
 	require.Same(t, outer, acquire(outerURL, ""))
@@ -190,7 +191,9 @@ func TestNewClientInheritsNoLocation(t *testing.T) {
 	create(admin.NamespaceSpec{Name: "inner", Origin: innerURL})
 	require.Equal(t, []string{innerURL}, acquire(outerURL, "").client.NestedURLs())
 	require.Equal(t, "inner", acquire(innerURL, "").client.Namespace())
-	require.Same(t, inner, acquire(innerURL, inner.id), "an open client keeps its backend")
+	require.Same(t, outer, acquire(outerURL, outer.id), "an open client keeps its backend")
+	testutil.Eventually(t, "the backend inside the new namespace to end", inner.lost)
+	require.Equal(t, "inner", acquire(innerURL, inner.id).client.Namespace())
 
 	create(admin.NamespaceSpec{Name: "reused"})
 	acquire("reused", "")

@@ -15,8 +15,8 @@ import (
 func TestGatewayStaysFenced(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	old := startCluster(t, false)
-	next := startCluster(t, false)
+	old := startNode(t, false)
+	next := startNode(t, false)
 	create := func(c *cluster, names ...string) {
 		for _, name := range names {
 			c.create(t, admin.NamespaceSpec{Name: name, Origin: "s3://data/" + name, Writable: true})
