@@ -25,9 +25,8 @@ type Config struct {
 	// to reach, or that names an object. A URL without objects is an empty directory.
 	Namespace string
 	// Writable lets the Client write under its URL. Dial returns ErrDenied unless the token has a grant to
-	// write there, and while a client with a wider grant writes inside the token's own. Changes fail likewise
-	// in the directory of a writer with a narrower grant. Writable is implied in a namespace that has no origin,
-	// or that an operator has made writable.
+	// write there. Changes fail likewise under the URL of a grant or named namespace that lies inside the Client's.
+	// Writable is implied in a namespace that has no origin, or that an operator has made writable.
 	Writable bool
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See Dial for successors.
@@ -54,8 +53,7 @@ type Config struct {
 	CallTimeout time.Duration
 
 	// Token authenticates the client. Alternatively, TokenFile names a file that contains the
-	// token; it is checked for changes at most once per second. At most one may be set. A new token
-	// must grant all of the Client's namespace. With a narrower one, calls return ErrDenied, so dial again.
+	// token; it is checked for changes at most once per second. At most one may be set.
 	Token, TokenFile string
 	// AllowPlaintextToken permits sending the token to non-loopback addresses without TLS, which
 	// exposes it to eavesdropping.

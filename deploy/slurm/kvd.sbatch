@@ -8,7 +8,7 @@
 # kvd and kvctl must be on PATH, and all hosts must share the working directory. The environment
 # may set:
 #
-#   CHECKPOINTS   a URL, to which the cluster uploads what is written to the namespace "checkpoints"
+#   CHECKPOINTS   a URL beside the dataset, which receives what is written to the namespace "checkpoints"
 #   FLUSH_WAIT    how long the job waits for those uploads after the command has ended (30m)
 #   MOUNT         1 to mount the namespaces on $DATASET_DIR and $CHECKPOINT_DIR, which needs FUSE
 #   REVISION      a tag, ID or file for $DATASET_REVISION (a listing from the start of the job)
@@ -55,6 +55,18 @@ record=$state/cluster
 say() { echo "kvd.sbatch: $*" >&2; }
 die() { say "$@" && exit 1; }
 commas() { (IFS=, && echo "$*"); }
+
+# bare prints a URL without its parameters, which only --store takes, and without a trailing slash.
+bare() {
+	local url=${1%%\?*}
+	echo "${url%/}"
+}
+
+# Each of the two URLs gets a namespace, and those cannot nest.
+contains() { [[ $(bare "$2")/ == "$(bare "$1")"/* ]]; }
+if [ -n "${CHECKPOINTS:-}" ] && { contains "$dataset" "$CHECKPOINTS" || contains "$CHECKPOINTS" "$dataset"; }; then
+	die "the dataset and CHECKPOINTS overlap; use two directories side by side, such as proj/data and proj/runs"
+fi
 
 # These functions, up to $remote, run on each host.
 
@@ -241,12 +253,6 @@ start_cluster() {
 	kvctl cert node --dir "$state/$cluster" "${members[@]/%/$suffix}" >/dev/null
 	servers=("${members[@]:0:server_count}")
 	start_nodes --bootstrap-expect "${#servers[@]}" --bootstrap-delay 1ms --replication "$server_count" "$@"
-}
-
-# bare prints a URL without its parameters, which only --store takes, and without a trailing slash.
-bare() {
-	local url=${1%%\?*}
-	echo "${url%/}"
 }
 
 # ensure_namespace NAME URL [KVCTL_OPTION...] creates a namespace, unless the cluster has inherited it.

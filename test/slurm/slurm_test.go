@@ -90,6 +90,14 @@ func TestSharedRevision(t *testing.T) {
 	require.Empty(t, j.leftovers())
 }
 
+func TestCheckpointsInsideTheDataset(t *testing.T) {
+	u := newUser(t, nobody)
+	u.env = append(u.env, "CHECKPOINTS=s3://dataset/runs")
+	j := u.submit("gpu1", "true")
+	require.Equal(t, "FAILED 1:0", j.awaitEnd())
+	require.Contains(t, j.output(), "side by side")
+}
+
 func TestRequeueKeepsTheRevision(t *testing.T) {
 	u := newUser(t, nobody)
 	u.env = append(u.env, "CHECKPOINTS=")

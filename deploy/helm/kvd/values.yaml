@@ -18,6 +18,7 @@ state: ""
 # With `rollbackAfter: 5m`, a writable one rolls back by itself after losing a write; `0s` turns that off.
 namespaces: {}
 # What each service account may do, such as `team/trainer: ["s3://my-bucket/imagenet:read", "runs:read,write"]`.
+# No URL here or in namespaces may lie inside another.
 # If this is set, even to {}, each install and upgrade revokes all other grants of service accounts.
 # grants: {}
 
