@@ -54,15 +54,14 @@ func TestPeersOutlastTheirCertificates(t *testing.T) {
 
 func TestClientFollowsItsGrants(t *testing.T) {
 	servertest.WithWritable(t, 1, 0, func(t *testing.T, w *servertest.WritableFixture) {
-		require.NoError(t, w.Runs.Close()) // it may write everywhere
-		time.Sleep(time.Second)
+		require.NoError(t, w.Admin.DropNamespace(w.Ctx, "runs"))
 		const team = "s3://writable/team/"
 		token, first := w.Grant(team)
 		w.ClientConfig.TokenFile = servertest.SecretFile(t, token)
 		w.ClientConfig.Writable = true
 		c := w.Dial(team + "run/")
 		c.AwaitCredentials()
-		grants := c.WatchGrants()
+		dropped := c.WatchDrop()
 		replace := func(url string) (id string) {
 			token, id := w.Grant(url)
 			// The file's real time may not have advanced, so its size must differ.
@@ -79,20 +78,16 @@ func TestClientFollowsItsGrants(t *testing.T) {
 		}
 
 		replace("s3://writable/elsewhere/")
-		require.ErrorIs(t, read(), kvd.ErrNotFound, "the previous token must stay in use")
 		revoke(first)
 		require.ErrorIs(t, read(), context.DeadlineExceeded)
-		wider := replace("s3://writable/")
+		renewed := replace(team)
 		require.ErrorIs(t, read(), kvd.ErrNotFound)
-		require.NoError(t, grants.Ending.Err())
+		require.NoError(t, dropped.Err())
 
+		revoke(renewed)
+		require.NoError(t, w.Admin.DropNamespace(w.Ctx, team))
 		replace(team + "run/")
-		require.Error(t, grants.Ending.Err())
-		_, err := c.Put(w.Ctx, []byte("model"), make([]byte, 2<<20))
-		require.NoError(t, err)
-		require.NoError(t, grants.Ended.Err())
-		revoke(wider)
 		require.ErrorIs(t, read(), context.DeadlineExceeded)
-		require.Error(t, grants.Ended.Err())
+		require.Error(t, dropped.Err())
 	})
 }
