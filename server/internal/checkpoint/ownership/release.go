@@ -40,8 +40,8 @@ func (s *Service) ReleaseDir(ctx context.Context, ns *kvdv1.NamespaceInfo, dir s
 	case kvdv1.PrefixUse_KIND_NONE:
 		return nil
 	case kvdv1.PrefixUse_KIND_UPLOAD:
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, uploadPollInterval,
-			"give %s its own namespace: earlier writes there await upload; try again once %s succeeds", url, flush)
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY, uploadPollInterval,
+			"give %s its own namespace: earlier writes there await upload; %s shows their progress", url, flush)
 	case kvdv1.PrefixUse_KIND_WRITER:
 		problem = fmt.Sprintf("a client has %s%s open for writing; end that job or unmount it",
 			ns.GetOrigin(), use.GetWriterDirectory())

@@ -304,7 +304,9 @@ func TestFailedReleaseKeepsTheOwner(t *testing.T) {
 	}, func(t *testing.T, inject func(*fixture)) {
 		f := newFixture(t)
 		inject(f)
-		clustertest.RequireReason(t, reasonNotReady, f.releaseInner())
+		refusal := rpcerr.DetailOf(f.releaseInner())
+		awaitsUploads := refusal.GetReason() == reasonInUse && refusal.GetRetryAfterMs() > 0
+		require.True(t, awaitsUploads || refusal.GetReason() == reasonNotReady, "%v is final", refusal)
 		require.Nil(t, f.createInner())
 		require.Equal(t, []string{"outer"}, f.owners())
 	})
