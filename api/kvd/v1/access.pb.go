@@ -868,7 +868,7 @@ type RegionsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SessionId     []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	Transport     string                 `protobuf:"bytes,2,opt,name=transport,proto3" json:"transport,omitempty"`
-	Regions       []uint32               `protobuf:"varint,3,rep,packed,name=regions,proto3" json:"regions,omitempty"` // Empty means all regions.
+	Regions       []uint32               `protobuf:"varint,3,rep,packed,name=regions,proto3" json:"regions,omitempty"` // Empty means all. The node waits briefly if it is registering the first.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

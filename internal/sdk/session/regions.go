@@ -26,7 +26,8 @@ const (
 // because a client that reads at random would otherwise pay an RPC for nearly every read.
 type regionSet struct {
 	conn rdma.Conn
-	// describe asks the node for the given regions, or for all of them if ids is empty.
+	// describe asks the node for the given regions, or for all of them if ids is empty. The node
+	// waits briefly if it is still registering the first.
 	describe func(ctx context.Context, ids []uint32) ([]*kvdv1.Region, error)
 	now      func() int64 // monotonic nanoseconds
 
@@ -93,12 +94,13 @@ func (r *regionSet) load(ctx context.Context, id uint32) error {
 	return nil
 }
 
+// unknownInGroup returns id, followed by the other regions of its group that are not loaded.
 func (r *regionSet) unknownInGroup(id uint32) []uint32 {
 	first, count := regionGroup(id)
-	ids := make([]uint32, 0, count)
+	ids := []uint32{id}
 	for i := range count {
-		if r.length(first+i) == 0 {
-			ids = append(ids, first+i)
+		if other := first + i; other != id && r.length(other) == 0 {
+			ids = append(ids, other)
 		}
 	}
 	return ids
@@ -113,7 +115,7 @@ func (r *regionSet) add(region *kvdv1.Region) error {
 }
 
 // unavailable reports whether the node recently omitted the region from a response, which happens
-// if the region's registration is in progress or has failed.
+// if the region's registration has stalled or failed.
 func (r *regionSet) unavailable(id uint32) bool {
 	at, ok := r.missing.Load(id)
 	return ok && r.length(id) == 0 && r.now()-at.(int64) < int64(regionRetryInterval)

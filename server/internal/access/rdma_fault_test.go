@@ -181,6 +181,31 @@ func TestNodeIsReadOverTCPWhileItRegisters(t *testing.T) {
 	})
 }
 
+// A read waits for the registration of a new region, unless that hangs.
+func TestReadWhileArenaGrows(t *testing.T) {
+	for name, tc := range map[string]struct {
+		registration time.Duration
+		carrier      string
+	}{
+		"slow card": {registration: 20 * time.Millisecond, carrier: "verbs"},
+		"hung card": {registration: time.Hour, carrier: "grpc"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCards(t, nil, func(t *testing.T, c *cardFixture) {
+				cl := c.Dial("data")
+				c.node.slow.Store(true)
+				defer c.node.slow.Store(false)
+				defer time.AfterFunc(tc.registration, func() { c.node.slow.Store(false) }).Stop()
+				start := time.Now()
+				c.Epoch(cl, c.key)
+				carried := cl.Stats().Bytes
+				require.GreaterOrEqual(t, carried[tc.carrier], uint64(cardValueSize), carried)
+				require.Less(t, time.Since(start), 2*time.Second)
+			})
+		})
+	}
+}
+
 func TestRequireRDMACountsData(t *testing.T) {
 	t.Run("at dial", func(t *testing.T) {
 		withCards(t, fillCard, func(t *testing.T, c *cardFixture) {

@@ -17,7 +17,8 @@
 //     must present that ID together with the same token.
 //  2. [Manager.Connect] performs a transport's handshake in the namespace's domain, which is
 //     created on first use, and attaches the new connection to the session.
-//  3. [Manager.Regions] returns the addresses and access keys of the domain's regions.
+//  3. [Manager.Regions] returns the addresses and access keys of the domain's regions. If the
+//     one that the client needs is still being registered, it waits for that.
 //  4. The client reads. Meanwhile the stream tells it when leaders, replicas or members change (see
 //     [Topology]), and the arena adds and removes regions ([Exporter.AddRegion],
 //     [Exporter.RemoveRegion]).

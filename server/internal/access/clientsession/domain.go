@@ -25,7 +25,6 @@ type domain struct {
 	exporter    *Exporter
 	key         domainKey
 	target      *target
-	created     time.Time
 
 	// initial holds the pending registrations of the memory regions that existed when the domain
 	// was created. The open method must close the done channel of each, even if its region has
@@ -56,14 +55,37 @@ type domain struct {
 // domain.mu.
 type registration struct {
 	memory   *rdma.Memory
+	began    time.Time
 	canceled chan struct{} // closed when the region is removed
 	done     chan struct{} // closed when the attempt has finished or was abandoned
 	region   *kvdv1.Region // set on success
 }
 
+// await waits until the attempt has ended or has reached the given age, and reports whether it has ended.
+// A device that hangs thus delays only the callers that come early.
+func (r *registration) await(ctx context.Context, age time.Duration) bool {
+	if r.ended() {
+		return true
+	}
+	select {
+	case <-r.done:
+	case <-time.After(age - time.Since(r.began)):
+	case <-ctx.Done():
+	}
+	return r.ended()
+}
+
+func (r *registration) ended() bool {
+	select {
+	case <-r.done:
+		return true
+	default:
+		return false
+	}
+}
+
 func newDomain(e *Exporter, key domainKey, t *target, regions map[rdma.RegionID]*rdma.Memory) *domain {
 	d := &domain{exporter: e, key: key, target: t, opened: make(chan struct{}), closeDone: make(chan struct{})}
-	d.created = time.Now()
 	d.mu.regions = map[rdma.RegionID]*registration{}
 	d.mu.endpoints = map[rdma.Endpoint]struct{}{}
 	d.mu.removed = map[rdma.RegionID]bool{}
@@ -77,7 +99,7 @@ func newDomain(e *Exporter, key domainKey, t *target, regions map[rdma.RegionID]
 }
 
 func (d *domain) beginLocked(id rdma.RegionID, m *rdma.Memory) *registration {
-	r := &registration{memory: m, canceled: make(chan struct{}), done: make(chan struct{})}
+	r := &registration{memory: m, began: time.Now(), canceled: make(chan struct{}), done: make(chan struct{})}
 	d.mu.regions[id] = r
 	return r
 }
@@ -126,20 +148,27 @@ var errRegistering = errors.New("the node is still registering its memory")
 // awaitInitial returns errRegistering unless the registrations of the initial regions have ended, or do
 // so within registrationGrace.
 func (d *domain) awaitInitial(ctx context.Context) error {
-	ctx, cancel := context.WithDeadline(ctx, d.created.Add(registrationGrace))
-	defer cancel()
 	for _, r := range d.initial {
-		select {
-		case <-r.done:
-		case <-ctx.Done():
-		}
-		select {
-		case <-r.done:
-		default:
+		if !r.await(ctx, registrationGrace) {
 			return errRegistering
 		}
 	}
 	return nil
+}
+
+// growthGrace is how long after a region was added its readers wait for its registration, before they fall
+// back to gRPC. It is half of the time for which a client waits for a descriptor, or a staging slot is held.
+const growthGrace = 500 * time.Millisecond
+
+// awaitRegion waits for the registration of a region that was added within growthGrace. The arena fills a
+// region while it is being registered, so the newest data is often there.
+func (d *domain) awaitRegion(ctx context.Context, id rdma.RegionID) {
+	d.mu.Lock()
+	r := d.mu.regions[id]
+	d.mu.Unlock()
+	if r != nil {
+		r.await(ctx, growthGrace)
+	}
 }
 
 // fault returns why the domain refuses connections, or nil.

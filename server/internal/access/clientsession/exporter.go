@@ -65,7 +65,7 @@ type target struct {
 	name string
 	rdma.Target
 	// pins is set if the transport pins memory when it registers a region. Pinning is slow and can
-	// fail, so it runs in the background while clients read the region over gRPC.
+	// fail, so it runs in the background while the arena fills the region.
 	pins rdma.Pinning
 	// slots is a semaphore that limits concurrent memory registrations.
 	slots chan struct{}

@@ -472,6 +472,9 @@ func (m *Manager) Regions(ctx context.Context, req *kvdv1.RegionsRequest) (*kvdv
 		return nil, rpcerr.Invalid("request names %d memory regions; the limit is %d",
 			len(req.GetRegions()), maxRegionsPerRequest)
 	}
+	if ids := req.GetRegions(); len(ids) > 0 {
+		d.awaitRegion(ctx, rdma.RegionID(ids[0]))
+	}
 	return &kvdv1.RegionsResponse{Regions: d.regions(req.GetRegions())}, nil
 }
 

@@ -308,7 +308,7 @@ func (s *session) read(ctx context.Context, reads ...rdma.Read) error {
 }
 
 // addRegion makes a region of the other node's memory readable over the session's connection. It
-// fails while that node is still registering the region.
+// fails if that node takes long to register the region.
 func (s *session) addRegion(ctx context.Context, id uint32) error {
 	if s.conn.HasRegion(rdma.RegionID(id)) {
 		return nil
