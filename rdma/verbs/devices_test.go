@@ -200,6 +200,46 @@ func testSinksLeaveHeadroom(t *testing.T, fake *fakeverbs.Host) {
 	awaitRails(t, c, devices)
 }
 
+// All devices register a caller's memory at once, and it counts against the limit before they have finished.
+func testSinkRegistrationInProgress(t *testing.T, fake *fakeverbs.Host) {
+	const size = 1 << 20
+	const limit = 3 * size * fakeDevices // half of it holds one sink, but not two
+	currentMemlock = func() Memlock { return Memlock{Soft: limit} }
+	t.Cleanup(func() { currentMemlock = memlock })
+	allocator := newPair(t, prompt, prompt, size).rig.Initiator.(rdma.Allocator)
+	mem, err := rdma.AllocMemory("test", 2*size, rdma.MemoryOptions{})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, mem.Free()) })
+	results := make(chan error, 2)
+	register := func(b []byte) {
+		sink, err := allocator.RegisterSink(b)
+		if err == nil {
+			err = sink.Free()
+		}
+		results <- err
+	}
+	setDelay := func(d time.Duration) {
+		for i := range fakeDevices {
+			fake.Device(i).RegisterNanosPerMiB.Store(int64(d))
+		}
+	}
+	setDelay(time.Hour)
+	defer setDelay(0)
+
+	go register(mem.Bytes()[:size])
+	for i := range fakeDevices {
+		testutil.Eventually(t, "each device to start", func() bool { return fake.Device(i).Delayed.Load() > 0 })
+	}
+	go register(mem.Bytes()[size:])
+	testutil.Eventually(t, "the second sink to be refused", func() bool { return len(results) > 0 })
+	require.ErrorIs(t, <-results, rdma.ErrExhausted)
+
+	setDelay(0)
+	require.NoError(t, <-results)
+	register(mem.Bytes()[size:])
+	require.NoError(t, <-results, "the first sink has left its room")
+}
+
 // The loss of a device closes everything, after which the others work again. Its return closes nothing.
 func testDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
 	const size = 1 << 20

@@ -145,12 +145,7 @@ func (d *domain) register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	d.mu.Lock()
 	for untried := d.untriedLocked(results); len(untried) > 0; untried = d.untriedLocked(results) {
 		d.mu.Unlock()
-		errs := make([]error, len(untried))
-		var wg sync.WaitGroup
-		for i, device := range untried {
-			wg.Go(func() { errs[i] = d.registerOn(device, r) })
-		}
-		wg.Wait()
+		errs := inParallel(len(untried), func(i int) error { return d.registerOn(untried[i], r) })
 		for i, device := range untried {
 			results[device] = errs[i]
 		}
@@ -347,13 +342,14 @@ func (d *domain) Deregister(id rdma.RegionID) error {
 
 // release deregisters a region that has left domain.mu.regions.
 func (r *region) release() error {
-	var errs []error
-	for n, mr := range r.mrs {
-		if err := mr.Close(); err != nil {
-			errs = append(errs, fmt.Errorf("verbs: deregister region %d on %s: %w", r.id, n.name, err))
+	devices := slices.Collect(maps.Keys(r.mrs))
+	errs := inParallel(len(devices), func(i int) error {
+		if err := r.mrs[devices[i]].Close(); err != nil {
+			return fmt.Errorf("verbs: deregister region %d on %s: %w", r.id, devices[i].name, err)
 		}
-		delete(r.mrs, n)
-	}
+		return nil
+	})
+	clear(r.mrs)
 	return errors.Join(errs...)
 }
 

@@ -6,6 +6,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -60,17 +61,34 @@ func exceedsMemlock(more uint64) bool {
 // maxHeadroom is enough locked memory for the queues and bounce blocks of a few thousand rails.
 const maxHeadroom = 256 << 20
 
-// checkHeadroom returns ErrExhausted if registering size bytes with a number of devices would leave too
-// little of RLIMIT_MEMLOCK for new connections: less than half of it, and less than maxHeadroom.
-func checkHeadroom(size uint64, devices int) error {
+// reservedMemlock counts the bytes that sinks are about to pin, which the kernel does not report yet. Like
+// the limit, it belongs to the process.
+var reservedMemlock struct {
+	sync.Mutex
+	bytes uint64
+}
+
+// reserveMemlock reserves the room to register size bytes with a number of devices. The caller must call
+// release once the registrations have ended. It returns ErrExhausted if they would leave too little of
+// RLIMIT_MEMLOCK for new connections: less than half of it, and less than maxHeadroom.
+func reserveMemlock(size uint64, devices int) (release func(), err error) {
+	reservedMemlock.Lock()
+	defer reservedMemlock.Unlock()
 	m := currentMemlock()
+	total := size * uint64(devices)
 	headroom := uint64(min(m.Soft/2, maxHeadroom))
-	if m.Soft < 0 || devices == 0 || !exceedsMemlock(size*uint64(devices)+headroom) {
-		return nil
+	if m.Soft >= 0 && exceedsMemlock(reservedMemlock.bytes+total+headroom) {
+		inUse := uint64(m.Pinned) + reservedMemlock.bytes
+		return nil, fmt.Errorf("%w: verbs: cannot lock %s for each of %d devices; RLIMIT_MEMLOCK is %s, of which %s are "+
+			"in use and %s are kept for connections; %s", rdma.ErrExhausted, sizeText(size), devices,
+			sizeText(uint64(m.Soft)), sizeText(inUse), sizeText(headroom), memlockRemedy)
 	}
-	return fmt.Errorf("%w: verbs: cannot lock %s for each of %d devices; RLIMIT_MEMLOCK is %s, of which %s are "+
-		"in use and %s are kept for connections; %s", rdma.ErrExhausted, sizeText(size), devices,
-		sizeText(uint64(m.Soft)), sizeText(uint64(m.Pinned)), sizeText(headroom), memlockRemedy)
+	reservedMemlock.bytes += total
+	return func() {
+		reservedMemlock.Lock()
+		defer reservedMemlock.Unlock()
+		reservedMemlock.bytes -= total
+	}, nil
 }
 
 // currentMemlock is a variable so that tests can impose a limit.

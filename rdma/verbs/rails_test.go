@@ -41,6 +41,7 @@ var fakeTests = []struct {
 	{"RefusedRegion", testRefusedRegion},
 	{"SharedMemlock", testSharedMemlock},
 	{"SinksLeaveHeadroom", testSinksLeaveHeadroom},
+	{"SinkRegistrationInProgress", testSinkRegistrationInProgress},
 	{"TryPin", testTryPin},
 	{"DeviceVanishes", testDeviceVanishes},
 	{"ImpossibleSettings", testImpossibleSettings},

@@ -3,6 +3,7 @@ package verbs
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sort"
 	"sync"
@@ -20,6 +21,8 @@ type lkey struct {
 }
 
 // sink implements rdma.Sink: memory registered on every device that has a usable port.
+//
+// A sink only saves a copy, so it leaves some of RLIMIT_MEMLOCK to connections.
 type sink struct {
 	in         *initiator
 	unmap      func() error
@@ -44,15 +47,10 @@ func (s *sink) lkey(device uint32) (uint32, bool) {
 }
 
 // AllocSink implements rdma.Allocator. It returns ErrClosed if the initiator is closed.
-//
-// A sink only saves a copy, so it leaves some of RLIMIT_MEMLOCK to connections, and the host's reserved
-// huge pages to the nodes.
+// It leaves the host's reserved huge pages to the nodes.
 func (in *initiator) AllocSink(size int) (rdma.Sink, error) {
 	if size <= 0 {
 		return nil, fmt.Errorf("verbs: buffer size must be positive, got %d", size)
-	}
-	if err := checkHeadroom(uint64(size), len(in.devices.current.Load().sinkDevices())); err != nil {
-		return nil, err
 	}
 	mem, err := rdma.AllocMemory("kvd-sink", uint64(size), rdma.MemoryOptions{})
 	if err != nil {
@@ -75,7 +73,6 @@ func (in *initiator) newSink(b []byte, unmap func() error) (rdma.Sink, error) {
 	s.end = s.start + uintptr(len(s.bytes))
 	s.keys.Store(&[]lkey{})
 	s.mu.mrs = make(map[*nic]*ibv.MR)
-	populate(s.bytes)
 	// Remember the sink first, so that a port that becomes usable meanwhile finds it.
 	if err := in.rememberSink(s); err != nil {
 		return nil, errors.Join(err, unmap())
@@ -102,13 +99,39 @@ func (in *initiator) warnUnregistered(err error) {
 func (s *sink) register(ports *portSet) (devices int, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var errs []error
-	for _, n := range ports.sinkDevices() {
-		if s.mu.mrs[n] == nil && !s.mu.freed {
-			errs = append(errs, s.registerLocked(n))
+	lacking := slices.DeleteFunc(ports.sinkDevices(), func(n *nic) bool { return s.mu.mrs[n] != nil })
+	if s.mu.freed || len(lacking) == 0 {
+		return len(s.mu.mrs), nil
+	}
+	release, err := reserveMemlock(uint64(len(s.bytes)), len(lacking))
+	if err != nil {
+		return len(s.mu.mrs), err
+	}
+	defer release()
+	populate(s.bytes)
+	mrs := make([]*ibv.MR, len(lacking))
+	errs := inParallel(len(lacking), func(i int) (err error) {
+		mrs[i], err = s.registerOn(lacking[i])
+		return err
+	})
+	for i, n := range lacking {
+		if errs[i] == nil {
+			s.addLocked(n, mrs[i])
 		}
 	}
 	return len(s.mu.mrs), errors.Join(errs...)
+}
+
+// inParallel calls f for each of n devices at once, and returns the results in order. Each device pins and
+// unpins memory by itself, in time proportional to its size.
+func inParallel(n int, f func(i int) error) []error {
+	errs := make([]error, n)
+	var wg sync.WaitGroup
+	for i := range n {
+		wg.Go(func() { errs[i] = f(i) })
+	}
+	wg.Wait()
+	return errs
 }
 
 // sinkDevices returns the usable devices that can write to sinks. iWARP always uses bounce blocks; see
@@ -122,17 +145,22 @@ func (s *portSet) sinkDevices() (devices []*nic) {
 	return devices
 }
 
-func (s *sink) registerLocked(n *nic) error {
+func (s *sink) registerOn(n *nic) (*ibv.MR, error) {
 	size := uint64(len(s.bytes))
 	if n.attr.MaxMRSize > 0 && size > n.attr.MaxMRSize {
-		return fmt.Errorf("%w: verbs: buffer of %s is too large for %s (limit %s)",
+		return nil, fmt.Errorf("%w: verbs: buffer of %s is too large for %s (limit %s)",
 			rdma.ErrExhausted, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
 	// The local device writes READ responses, so no remote access is needed.
 	mr, err := registerRelaxed(s.in.device(n).pd, s.bytes, ibv.AccessLocalWrite)
 	if err != nil {
-		return registrationError(err, n, size, 1)
+		return nil, registrationError(err, n, size, 1)
 	}
+	return mr, nil
+}
+
+// addLocked lets READs through a device use its registration.
+func (s *sink) addLocked(n *nic, mr *ibv.MR) {
 	s.mu.mrs[n] = mr
 	keys := slices.Clone(*s.keys.Load())
 	for int(n.index) >= len(keys) {
@@ -140,7 +168,6 @@ func (s *sink) registerLocked(n *nic) error {
 	}
 	keys[n.index] = lkey{key: mr.LKey(), valid: true}
 	s.keys.Store(&keys)
-	return nil
 }
 
 // deregister deregisters the buffer from all devices, which must have no READs into it in flight.
@@ -152,10 +179,8 @@ func (s *sink) deregister() error {
 
 func (s *sink) deregisterLocked() error {
 	s.keys.Store(&[]lkey{})
-	var errs []error
-	for _, mr := range s.mu.mrs {
-		errs = append(errs, mr.Close())
-	}
+	mrs := slices.Collect(maps.Values(s.mu.mrs))
+	errs := inParallel(len(mrs), func(i int) error { return mrs[i].Close() })
 	clear(s.mu.mrs)
 	return errors.Join(errs...)
 }
