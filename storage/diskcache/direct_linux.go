@@ -1,6 +1,7 @@
 package diskcache
 
 import (
+	"errors"
 	"io"
 	"os"
 	"sync"
@@ -117,4 +118,15 @@ func readAtOnce(spans []*span) (rest []*span) {
 		pending -= n
 	}
 	return spans[submitted:]
+}
+
+// writeAtOnce writes buffers back to back with one system call, and returns the number of bytes that the
+// kernel accepted, which may be fewer than all.
+func writeAtOnce(fd uintptr, buffers [][]byte, offset int64) (int, error) {
+	const maxBuffers = 1024 // IOV_MAX
+	n, err := unix.Pwritev(int(fd), buffers[:min(len(buffers), maxBuffers)], offset)
+	if errors.Is(err, unix.EINTR) {
+		return 0, nil
+	}
+	return n, err
 }

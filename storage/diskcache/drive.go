@@ -65,6 +65,7 @@ type drive struct {
 	limit       int64 // the capacity, less what the volume lacks of Config.MinFree
 	nextSegment uint64
 	buf         []byte // holds a batch that is not a whole writeBuffer
+	writeSize   int    // what the drive writes in targetWriteTime, judging by its latest write
 	hand        int    // the position of the last segment that was surveyed
 	nextSurvey  instant
 	agesCapped  instant // when capAges last ran

@@ -288,7 +288,7 @@ func (d *drive) copyForward(s *segment, classes []class, keep class) error {
 		if len(slots) == 0 {
 			return nil
 		}
-		err := d.append(s.ns, old, b, func(i int) bool { return !s.entries[slots[i]].deleted() })
+		err := d.append(s.ns, old, []batch{b}, func(i int) bool { return !s.entries[slots[i]].deleted() })
 		b = batch{bytes: b.bytes}
 		slots = nil
 		return err

@@ -2,6 +2,7 @@ package diskcache
 
 import (
 	"cmp"
+	"io/fs"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -53,8 +54,8 @@ func (f *dataFile) readAt(buf []byte, offset int64) (err error) {
 	return err
 }
 
-// writeAt must be called on the drive's writer goroutine.
-func (f *dataFile) writeAt(data []byte, offset int64) (err error) {
+// writeAt writes buffers back to back. It must be called on the drive's writer goroutine.
+func (f *dataFile) writeAt(buffers [][]byte, offset int64) (err error) {
 	file := f.file
 	if file == nil {
 		if file, err = f.fs.OpenReadWrite(f.path, vfs.WriteCategoryUnspecified); err != nil {
@@ -63,8 +64,23 @@ func (f *dataFile) writeAt(data []byte, offset int64) (err error) {
 		defer func() { err = cmp.Or(err, file.Close()) }()
 		fsutil.SetDirect(file, true)
 	}
-	_, err = file.WriteAt(data, offset)
-	return err
+	written := 0
+	if f.fs == fsutil.Private { // as in adopt
+		if written, err = writeAtOnce(file.Fd(), buffers, offset); err != nil {
+			return &fs.PathError{Op: "write", Path: f.path, Err: err}
+		}
+	}
+	for _, b := range buffers {
+		skip := min(written, len(b))
+		if skip < len(b) {
+			if _, err := file.WriteAt(b[skip:], offset+int64(skip)); err != nil {
+				return err
+			}
+		}
+		written -= skip
+		offset += int64(len(b))
+	}
+	return nil
 }
 
 // acquire keeps the file from being closed until release is called. It returns false if the file is

@@ -64,6 +64,8 @@ func newWriteBuffer(class int) *writeBuffer {
 	return b
 }
 
+func (b *writeBuffer) namespace() uint32 { return b.writes[0].key.Namespace }
+
 func (b *writeBuffer) release() {
 	if b.refs.Add(-1) > 0 {
 		return

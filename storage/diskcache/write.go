@@ -14,10 +14,18 @@ import (
 )
 
 // The methods in this file run on the drive's writer goroutine.
+//
+// An array of drives is only busy with many megabytes in flight. Concurrent appends would not provide
+// them, because ext4 serializes direct writes that extend a file. The writer instead passes several
+// batches to one vectored write, all of which the kernel submits before it waits.
 
 const (
-	// maxBatchSize bounds one write to a data file. It exceeds the size of the largest record.
+	// maxBatchSize bounds a batch. It exceeds the size of the largest record.
 	maxBatchSize = 2 << 20
+	// A write of several batches has at most maxWriteSize bytes, and should take at most targetWriteTime,
+	// because reads may queue behind it.
+	maxWriteSize    = 32 << 20
+	targetWriteTime = 20 * time.Millisecond
 
 	defaultSegmentSize = 64 << 20
 	maxSegmentSize     = 1 << 30 // offsets in a segment have 32 bits
@@ -152,7 +160,7 @@ func (d *drive) tidy() error {
 	return d.saveGaps()
 }
 
-// A batch is a run of records that are written together.
+// A batch is a run of records that are adjacent in memory and on the drive.
 type batch struct {
 	bytes   []byte // aligned; starts with the records
 	size    int
@@ -192,58 +200,105 @@ func (d *drive) writeQueued() error {
 	d.mu.Lock()
 	buffers := d.queue.take()
 	d.mu.Unlock()
+	// Only the buffers of one namespace can be written together.
+	slices.SortStableFunc(buffers, func(a, b *writeBuffer) int { return cmp.Compare(a.namespace(), b.namespace()) })
+	var writes []*write
 	for _, buffer := range buffers {
-		for writes := buffer.writes; len(writes) > 0; {
-			if d.fault.Load() != nil {
-				return nil
-			}
-			n, err := d.writeBatch(writes)
-			if err != nil {
-				return err
-			}
-			writes = writes[n:]
+		writes = append(writes, buffer.writes...)
+	}
+	for len(writes) > 0 && d.fault.Load() == nil {
+		d.mu.Lock()
+		ns := d.namespaceLocked(writes[0].key.Namespace)
+		d.mu.Unlock()
+		n := d.countWritable(ns, writes)
+		if err := d.writeTogether(ns, writes[:n]); err != nil {
+			return err
 		}
-		buffer.release()
+		writes = writes[n:]
+		for len(buffers) > 0 && (len(writes) == 0 || writes[0].buffer != buffers[0]) {
+			buffers[0].release()
+			buffers = buffers[1:]
+		}
 	}
 	return nil
 }
 
-// writeBatch writes or declines as many leading writes as fit in a batch, and returns their number. The
-// writes are the last of one buffer.
-func (d *drive) writeBatch(writes []*write) (n int, err error) {
-	d.mu.Lock()
-	ns := d.namespaceLocked(writes[0].key.Namespace)
-	d.mu.Unlock()
+// countWritable returns how many leading writes can go to the drive together: as many of the first buffer as
+// fit in a batch, and then only whole buffers.
+func (d *drive) countWritable(ns *namespace, writes []*write) (n int) {
 	limits := d.segmentLimits(ns)
 	size := 0
-	evicts := evictFair
-	d.mu.Lock()
-	for _, w := range writes {
-		grown := size + len(w.record)
-		if !limits.admitsBatch(n+1, grown) {
+	for ; n < len(writes) && writes[n].buffer == writes[0].buffer; n++ {
+		size += len(writes[n].record)
+		if !limits.admitsBatch(n+1, size) {
+			return n
+		}
+	}
+	// The queue must have room to refill meanwhile, and a segment ends early if a write does not fit.
+	maxSize := min(d.writeSize, d.queue.limit/2, int(limits.size/4))
+	for n < len(writes) {
+		next := writes[n].buffer
+		size = alignUp(size) + next.size
+		if next.namespace() != ns.id || size > maxSize || n+len(next.writes) > limits.entries {
 			break
 		}
-		size = grown
-		evicts = max(evicts, w.evicts)
-		n++
+		n += len(next.writes)
+	}
+	return n
+}
+
+// writeTogether writes or declines the writes that countWritable has chosen.
+func (d *drive) writeTogether(ns *namespace, writes []*write) error {
+	want := demand{ns: ns, entries: len(writes)}
+	size := 0
+	d.mu.Lock()
+	for i, w := range writes {
+		if i > 0 && w.buffer != writes[i-1].buffer {
+			size = alignUp(size)
+		}
+		size += len(w.record)
+		want.evicts = max(want.evicts, w.evicts)
 	}
 	d.mu.Unlock()
-	writes = writes[:n]
+	want.size = int64(alignUp(size) + len(writes)*entrySize)
 	for _, w := range writes {
 		w.encoded.Wait()
 	}
 
-	err = d.makeRoom(demand{ns: ns, size: int64(alignUp(size) + n*entrySize), entries: n, evicts: evicts})
+	err := d.makeRoom(want)
 	if errors.Is(err, ErrFull) {
 		d.decline(ns, writes)
-		return n, nil
+		return nil
 	}
 	if err != nil {
-		return 0, err
+		return err
 	}
-	// Direct I/O needs an aligned start and room for padding, so a part of a buffer must be copied.
+	var batches []batch
+	for rest := writes; len(rest) > 0; {
+		b := d.firstBatch(rest)
+		batches = append(batches, b)
+		rest = rest[len(b.entries):]
+	}
+	if err := d.append(ns, young, batches, func(i int) bool { return d.queue.unfinished(writes[i]) }); err != nil {
+		return err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, w := range writes {
+		// The chunk may have been deleted and queued again since it was indexed, which is harmless.
+		d.queue.finish(w, nil)
+	}
+	return nil
+}
+
+// firstBatch returns a batch of the leading writes that share a buffer. Direct I/O needs an aligned start and
+// room for padding, so it copies a part of a buffer to d.buf.
+func (d *drive) firstBatch(writes []*write) batch {
 	buffer := writes[0].buffer
-	inPlace := n == len(buffer.writes)
+	if end := slices.IndexFunc(writes, func(w *write) bool { return w.buffer != buffer }); end >= 0 {
+		writes = writes[:end]
+	}
+	inPlace := len(writes) == len(buffer.writes)
 	b := batch{bytes: buffer.bytes}
 	if !inPlace {
 		b.bytes = d.buffer()
@@ -255,16 +310,7 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 		}
 		b.add(w.key.fingerprint, now, len(w.record))
 	}
-	if err := d.append(ns, young, b, func(i int) bool { return d.queue.unfinished(writes[i]) }); err != nil {
-		return 0, err
-	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for _, w := range writes {
-		// The chunk may have been deleted and queued again since it was indexed, which is harmless.
-		d.queue.finish(w, nil)
-	}
-	return n, nil
+	return b
 }
 
 func (d *drive) decline(ns *namespace, writes []*write) {
@@ -284,32 +330,47 @@ func (d *drive) buffer() []byte {
 	return d.buf
 }
 
-// append writes a batch to an active segment and indexes its records. It calls wanted
+// append writes batches to an active segment and indexes their records. It calls wanted
 // with mu held, to leave out those whose chunks were deleted in the meantime.
-func (d *drive) append(ns *namespace, g generation, b batch, wanted func(i int) bool) error {
-	padded := b.bytes[:alignUp(b.size)]
-	clear(padded[b.size:]) // the buffer may hold another namespace's data
-	s, err := d.activeSegment(ns, g, len(padded), len(b.entries))
+func (d *drive) append(ns *namespace, g generation, batches []batch, wanted func(i int) bool) error {
+	var vector [][]byte
+	var entries []entry
+	size := 0
+	for _, b := range batches {
+		padded := b.bytes[:alignUp(b.size)]
+		clear(padded[b.size:]) // the buffer may hold another namespace's data
+		vector = append(vector, padded)
+		for _, e := range b.entries {
+			e.offset += uint32(size)
+			entries = append(entries, e)
+		}
+		size += len(padded)
+	}
+	s, err := d.activeSegment(ns, g, size, len(entries))
 	if err != nil {
 		return err
 	}
-	err = d.monitor.call(func() error { return s.data.writeAt(padded, s.dataSize) })
+	start := time.Now()
+	err = d.monitor.call(func() error { return s.data.writeAt(vector, s.dataSize) })
 	if err != nil {
 		return err
 	}
+	rate := float64(size) / max(time.Since(start), time.Nanosecond).Seconds()
+	d.writeSize = int(min(rate*targetWriteTime.Seconds(), maxWriteSize))
+
 	d.mu.Lock()
-	for i := range b.entries {
-		b.entries[i].offset += uint32(s.dataSize)
+	for i := range entries {
+		entries[i].offset += uint32(s.dataSize)
 		if !wanted(i) {
-			b.entries[i].fingerprint = fingerprint{}
+			entries[i].fingerprint = fingerprint{}
 		}
 	}
-	d.index.extend(s, b.entries, s.dataSize+int64(len(padded)))
+	d.index.extend(s, entries, s.dataSize+int64(size))
 	d.mu.Unlock()
 	return d.saveIndex(s)
 }
 
-// activeSegment returns a segment with room for a batch.
+// activeSegment returns a segment with room for the given bytes and entries.
 func (d *drive) activeSegment(ns *namespace, g generation, size, entries int) (*segment, error) {
 	if s := ns.active[g]; s != nil {
 		limits := d.segmentLimits(ns)
