@@ -80,7 +80,7 @@ type backend struct {
 	settings settings
 	logs     logQueue
 	log      *slog.Logger // queues its records in the logs field
-	pinWarn  sync.Once
+	buffers  *bufferPool
 	handles  handleTables
 	meters   *meterSet
 	files    revisionFiles
@@ -178,6 +178,7 @@ func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err 
 	default:
 		b.ended = b.client.WatchDrop()
 	}
+	b.buffers = &bufferPool{devices: b.client, log: b.log}
 	b.key.Timeline = b.client.Timeline()
 	lifetime, cancel := context.WithCancel(context.Background())
 	b.cancel = cancel
@@ -191,6 +192,7 @@ func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err 
 func (b *backend) close() {
 	b.cancel()
 	<-b.done
+	b.buffers.drain()
 	_ = b.client.Close() // there is no caller left to report an error to
 	if b.node != nil {
 		b.node.Close()

@@ -271,13 +271,14 @@ func (c *conn) reopen(context.Context) error {
 	return nil
 }
 
-// mapBuffer allocates a new shared buffer in the slot that the request names. It sends one extra
+// mapBuffer replaces the shared buffer in the slot that the request names. It sends one extra
 // byte before the response. On success, the buffer's file descriptor is attached to that byte.
 func (c *conn) mapBuffer(context.Context) error {
 	var size, fd int
 	err := c.req.decodeArgs(&size)
 	if err == nil {
-		fd, err = c.buffers[c.req.slot].alloc(size, c.backend)
+		c.buffers[c.req.slot].free()
+		c.buffers[c.req.slot], fd, err = c.backend.buffers.get(size)
 	}
 	if err != nil {
 		return errors.Join(err, c.sock.send([]byte{0}, nil))

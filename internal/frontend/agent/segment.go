@@ -25,8 +25,8 @@ import (
 //     that has the descriptor attached, and the agent maps and registers the memory.
 //  3. The agent reads and verifies the values, and responds as for a get.
 //
-// The segment stays registered until Python closes the handle or the client. Handle zero lasts only for
-// its request.
+// The segment stays registered until Python closes the handle or the client. A fill without ranges
+// only maps, zeroes and registers it, which lets Python prepare some segments while it fills another.
 //
 // Suppose that the user interrupts a fill, and reuses the tensor. A READ that is still in flight would
 // overwrite the new contents. So Python shuts down only its half of the connection, which cancels the
@@ -98,10 +98,8 @@ func (c *conn) withSegment(ctx context.Context, handle uint64, write func(*buffe
 	if err := ctx.Err(); err != nil {
 		return err // the socket may have been shut down already
 	}
-	s := &segment{}
-	if handle == 0 {
-		defer s.close()
-	} else if s = c.handles.segment(handle); s == nil {
+	s := c.handles.segment(handle)
+	if s == nil {
 		return errMalformed
 	}
 	s.inUse.RLock()
@@ -136,7 +134,7 @@ func (c *conn) mapSegment(ctx context.Context, s *segment) error {
 		return err
 	}
 	s.buffer = buffer{mapping: mapping, mem: mapping.Bytes()}
-	s.buffer.register(c.backend)
+	c.backend.buffers.register(&s.buffer)
 	return nil
 }
 
