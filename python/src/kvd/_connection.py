@@ -177,15 +177,27 @@ class Connection:
             response = self.call(op, fields, args, scope)
             if "more" not in response[1]:
                 return response
-            rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", fd)
-            try:
-                self._socket.sendmsg([b"\0"], [rights], _NO_SIGPIPE)
-            except ConnectionError as error:
-                raise AgentError("the kvd-agent helper process exited") from error
+            self._send_descriptor(fd)
             return self.receive()
         finally:
             if not self.ready:
                 self._cancel()
+
+    def begin_empty_fill(self, fd: int, args: object, scope: Scope) -> None:
+        """Like `send`, for a fill without ranges of a segment that the agent has not mapped."""
+        try:
+            self.call(Op.FILL_RANGES, (b"", b"", b""), args, scope)
+            self._send_descriptor(fd)
+        except BaseException:
+            self._cancel()  # or the agent might open the handle after the caller has closed it
+            raise
+
+    def _send_descriptor(self, fd: int) -> None:
+        rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", fd)
+        try:
+            self._socket.sendmsg([b"\0"], [rights], _NO_SIGPIPE)
+        except ConnectionError as error:
+            raise AgentError("the kvd-agent helper process exited") from error
 
     def _cancel(self) -> None:
         """Cancel the request, and wait until the agent has ended the connection or has died.

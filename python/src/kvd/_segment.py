@@ -14,7 +14,7 @@ import fcntl
 import mmap
 import os
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 
 from ._buffer import fork_count
 from ._connection import Connection, Fields, Op, Pool, Response, Scope, new_handle
@@ -22,6 +22,7 @@ from ._errors import Error, ExhaustedError, from_failure
 from ._ranges import EncodedRange, range_fields
 
 _HUGE_PAGE = 2 << 20
+_PREPARED_AHEAD = 2  # segments: one can be zeroed while the other is registered
 
 # Python lacks memfd_create and its constants if it was built for an old glibc, as conda's is. Its
 # module mmap would keep a descriptor for each mapping, and cannot choose the address.
@@ -49,15 +50,16 @@ def _libc_error() -> OSError:
 class Segment:
     """Zeroed memory that is unmapped once this object and all its views are gone.
 
-    A segment with a handle stays registered between fills, and one without it does not.
+    It stays registered from its first fill until it is closed.
 
     Raises:
         ExhaustedError: The host lacks the memory, or the process has too many open files.
     """
 
-    def __init__(self, size: int, handle: int = 0) -> None:
+    def __init__(self, size: int) -> None:
         self.size = size
-        self._handle = handle
+        self.handle = new_handle()
+        self._request: tuple[Pool, Connection] | None = None  # runs in the background
         self._forks = fork_count()
         self._mapped_by = weakref.WeakKeyDictionary[Pool, int]()  # the process that has used each
         try:
@@ -106,13 +108,36 @@ class Segment:
             with contextlib.suppress(OSError):  # the pages are then freed with the segment
                 self._mapping.madvise(mmap.MADV_REMOVE, self._offset + first, length)
 
+    def prepare(self, pool: Pool, scope: Scope) -> None:
+        """Have the agent zero and register a new segment in the background."""
+        self._mapped_by[pool] = os.getpid()
+        args = {"handle": self.handle}
+        connection, _ = pool.begin(Connection.begin_empty_fill, self._fd, args, scope)
+        self._request = pool, connection
+
+    def deregister(self, pool: Pool) -> None:
+        """Have the agent deregister a filled segment in the background, to shorten `close`."""
+        connection, _ = pool.begin(Connection.send, Op.CLOSE, (), self.handle)
+        self._request = pool, connection
+
+    def _await_request(self) -> None:
+        if self._request is None:
+            return
+        pool, connection = self._request
+        self._request = None
+        try:
+            with contextlib.suppress(Error):  # `fill` and `close` do whatever has been left undone
+                connection.receive()
+        finally:
+            pool.release(connection)
+
     def fill(
         self, pool: Pool, op: int, fields: Fields, args: dict[str, int], scope: Scope
     ) -> Response:
         """Run a request that writes to the segment. Nothing does so once this call has ended."""
-        if self._handle:
-            self._mapped_by[pool] = os.getpid()
-        args = {**args, "handle": self._handle}
+        self._await_request()
+        self._mapped_by[pool] = os.getpid()
+        args = {**args, "handle": self.handle}
         return pool.run(Connection.fill, self._fd, op, fields, args, scope)
 
     def fill_ranges(
@@ -127,19 +152,41 @@ class Segment:
     def close(self) -> None:
         """Give up the descriptor and the registrations. Views stay valid, but cannot be filled."""
         self._close_fd()
+        self._await_request()
         for pool, pid in list(self._mapped_by.items()):
             if pid == os.getpid():
                 with contextlib.suppress(Error):  # the agent closes the handle with the client
-                    pool.run(Connection.call, Op.CLOSE, (), self._handle)
+                    pool.run(Connection.call, Op.CLOSE, (), self.handle)
+
+
+def pipeline(pool: Pool, scope: Scope, sizes: Sequence[int]) -> Generator[Segment, None, None]:
+    """Yield a new segment of each size, which can be filled until the next one is requested.
+
+    Meanwhile the agent prepares the following segments, and deregisters the previous one. Each of
+    those stages can take as long as the fill. The caller must close the generator.
+    """
+    segments: dict[int, Segment] = {}  # those that are open, by position
+    try:
+        for current in range(len(sizes)):
+            for position in range(current, min(current + 1 + _PREPARED_AHEAD, len(sizes))):
+                if position not in segments:
+                    segments[position] = Segment(sizes[position])
+                    segments[position].prepare(pool, scope)
+            yield segments[current]
+            segments[current].deregister(pool)
+            if current > 0:
+                segments.pop(current - 1).close()
+    finally:
+        for segment in segments.values():
+            segment.close()
 
 
 def allocate(size: int) -> memoryview:
     """Return all of a new segment, which `find` recognizes until the result is gone."""
-    handle = new_handle()
-    segment = Segment(size, handle)
+    segment = Segment(size)
     view = segment.view(0, size)
-    weakref.finalize(view, _free, handle).atexit = False
-    _allocated[handle] = segment
+    weakref.finalize(view, _free, segment.handle).atexit = False
+    _allocated[segment.handle] = segment
     return view
 
 

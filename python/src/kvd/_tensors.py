@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -13,12 +17,11 @@ from ._client import Client
 from ._errors import Error, InvalidError, UnavailableError
 from ._ranges import EncodedRange
 from ._safetensors import ACCEPTED_NAMES, DTYPES, Model, Stored, split_url
-from ._segment import Segment, allocate, round_up
+from ._segment import Segment, allocate, pipeline, round_up
 from ._types import encode_key
 
 _ALIGNMENT = 64  # that of PyTorch's allocator
-# A load begins another segment once one has reached either limit. It has only one open and
-# registered at a time.
+# A load begins another segment once one has reached either limit.
 _SEGMENT_BYTES = 1 << 30
 _SEGMENT_TENSORS = 1 << 15
 
@@ -162,22 +165,37 @@ def _read(client: Client, parts: list[_Part]) -> dict[str, torch.Tensor]:
         p.name: torch.empty(p.shape, dtype=p.dtype, device="cpu") for p in parts if not p.size
     }
     in_file_order = sorted(part for part in parts if part.size)
-    for group in batched(in_file_order, _SEGMENT_TENSORS, lambda part: part.size, _SEGMENT_BYTES):
-        tensors |= _read_segment(client, group)
+    groups = list(batched(in_file_order, _SEGMENT_TENSORS, lambda part: part.size, _SEGMENT_BYTES))
+    # Hosts begin at different places, so that together they fetch all of a cold model at once. The
+    # ranks of one host agree, because they may share what their node has just received.
+    first = zlib.crc32(_host_id()) % max(len(groups), 1)
+    groups = groups[first:] + groups[:first]
+    sizes = [_starts(group)[-1] + group[-1].size for group in groups]
+    with contextlib.closing(pipeline(client._pool, client._scope, sizes)) as segments:
+        for segment, group in zip(segments, groups, strict=True):
+            tensors |= _read_segment(client, segment, group)
     return tensors
 
 
-def _read_segment(client: Client, parts: list[_Part]) -> dict[str, torch.Tensor]:
-    starts = []
-    size = 0
-    for part in parts:
-        starts.append(round_up(size, _ALIGNMENT))
-        size = starts[-1] + part.size
-    segment = Segment(size)
+def _host_id() -> bytes:
+    """Return an ID of this host, if possible one that its containers share."""
     try:
-        segment.fill_ranges(client._pool, client._scope, *_merge_neighbors(parts, starts))
-    finally:
-        segment.close()
+        return Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    except OSError:
+        return socket.gethostname().encode()
+
+
+def _starts(parts: list[_Part]) -> list[int]:
+    """Return the offsets of the parts in their segment."""
+    starts = [0]
+    for part in parts[:-1]:
+        starts.append(round_up(starts[-1] + part.size, _ALIGNMENT))
+    return starts
+
+
+def _read_segment(client: Client, segment: Segment, parts: list[_Part]) -> dict[str, torch.Tensor]:
+    starts = _starts(parts)
+    segment.fill_ranges(client._pool, client._scope, *_merge_neighbors(parts, starts))
     return {
         part.name: _as_tensor(segment.take(start, part.size), part.dtype, part.shape)
         for part, start in zip(parts, starts, strict=True)

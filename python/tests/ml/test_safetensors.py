@@ -259,6 +259,24 @@ def after_first_segment(monkeypatch):
     return actions.append
 
 
+def test_hosts_begin_at_different_segments(cache, key, write, monkeypatch):
+    tensors = {name: random_tensor((9,)) for name in "abc"}
+    write(sharded(tensors, 1))
+    monkeypatch.setattr("kvd._tensors._SEGMENT_TENSORS", 1)
+    read_segment, order = kvd._tensors._read_segment, []
+
+    def record(*arguments):
+        read = read_segment(*arguments)
+        order.extend(read)
+        return read
+
+    monkeypatch.setattr("kvd._tensors._read_segment", record)
+    for host in range(16):
+        monkeypatch.setattr("kvd._tensors._host_id", f"host-{host}".encode)
+        assert_same(load_safetensors(cache, key), tensors)
+    assert set(order[:: len(tensors)]) == set(tensors)
+
+
 def test_shards_have_one_version(s3_url, write, after_first_segment):
     def replace():
         write(sharded(version(2), 3))

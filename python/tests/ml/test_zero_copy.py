@@ -222,7 +222,7 @@ def test_reads_copy_if_registration_fails(host, remote, key, value, write, caplo
     tensors = {"t": random_tensor((SIZE,))}
     write(sharded(tensors, 1))
     warm(remote, f"{key}/value")
-    host.limit_pages((registered(host) + SIZE - MIB) // 4096)
+    host.limit_pages((registered(host) + SIZE // 2) // 4096)
     out = empty(SIZE, torch.uint8)
     with counting(host) as read:
         remote.get_into(f"{key}/value", out)
@@ -252,6 +252,40 @@ def test_thousands_of_tensors(host, remote, key, write):
     assert read["BouncedBytes"] < size / 20
     assert registered(host) - before < size  # each device would count all of it
     assert (segments(os.getpid()), segments(remote.stats().agent_pid)) == (1, 0)
+
+
+def test_next_segments_are_registered_during_a_read(host, remote, key, write, monkeypatch):
+    size, count = 4 * MIB, 6
+    tensors = {f"t{i}": random_tensor((size,)) for i in range(count)}
+    write(sharded(tensors, 1))
+    monkeypatch.setattr("kvd._tensors._SEGMENT_BYTES", size)
+    load_safetensors(remote, key)  # after which the agent has its own buffers
+    agent, before = remote.stats().agent_pid, registered(host)
+    read_segment, unread = kvd._tensors._read_segment, iter(range(count, 0, -1))
+
+    def read_slowly(*arguments):
+        expected = min(next(unread), 3)
+        eventually(lambda: segments(agent) == expected)
+        eventually(lambda: registered(host) - before >= expected * size * DEVICES)
+        return read_segment(*arguments)
+
+    monkeypatch.setattr("kvd._tensors._read_segment", read_slowly)
+    assert_same(load_safetensors(remote, key), tensors)
+    assert segments(agent) == 0
+
+
+def test_buffer_is_reused_only_after_its_last_view(host, remote, key, write):
+    write({"a": b"a" * BLOCK, "b": b"b" * BLOCK})
+
+    def registers_no_buffer():
+        with kvd.Client("s3", require_rdma=True) as client, counting(host) as read:
+            assert client.get(f"{key}/b") == b"b" * BLOCK
+        return read["Registrations"] == 0
+
+    with kvd.Client("s3", require_rdma=True) as first:
+        (kept,) = first.get_views([f"{key}/a"])
+    eventually(registers_no_buffer)
+    assert kept == b"a" * BLOCK
 
 
 def test_only_the_chosen_blocks_are_read(host, remote, key, write):
@@ -333,8 +367,10 @@ def test_interrupted_call_waits_for_the_agent(s3, remote, key, value, interrupt,
     assert bytes_of(out) == value
 
 
-@pytest.fixture
-def model(write):
+@pytest.fixture(params=[1, 4], ids="{} segments".format)
+def model(request, write, monkeypatch):
+    monkeypatch.setattr("kvd._tensors._SEGMENT_BYTES", SIZE // request.param)
+    monkeypatch.setattr("kvd._tensors._host_id", lambda: b"")  # which begins with the first segment
     tensors = {f"t{i}": random_tensor((SIZE // 8,)) for i in range(8)}
     write(sharded(tensors, 1))
     return tensors
