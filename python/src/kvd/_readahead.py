@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import deque
 from typing import Any
@@ -37,7 +38,8 @@ class ReadAhead:
 
     def __init__(self, source: Source, batch_size: int, max_bytes: int) -> None:
         self._source = source
-        self._max_request = min(max(batch_size, _MIN_REQUEST), MAX_KEYS)
+        self._batch_size = batch_size
+        self._max_request = min(math.ceil(_MIN_REQUEST / batch_size) * batch_size, MAX_KEYS)
         self._max_bytes = max_bytes
         self._sample_size = 0  # the mean of the latest response, if there has been one
         self._depth = 1
@@ -111,7 +113,12 @@ class ReadAhead:
         return int(self._max_bytes * self._share / self._sample_size) if self._sample_size else 0
 
     def _request_size(self) -> int:
-        return max(1, min(self._max_request, self._affordable() // 2))
+        """Return the samples of a request, in whole batches if possible.
+
+        Samples that are left over keep their buffer in use, so each connection would need two.
+        """
+        size = max(1, min(self._max_request, self._affordable() // 2))
+        return size if size < self._batch_size else size - size % self._batch_size
 
     def _ahead(self) -> int:
         """Return how many requests may be in flight behind the one that is awaited."""

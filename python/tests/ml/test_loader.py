@@ -363,6 +363,20 @@ def test_read_ahead_grows_while_it_waits(dataset, requests, monkeypatch, stall, 
     assert sum(requests) == 20 + 2 * depth
 
 
+def test_read_ahead_needs_one_buffer_for_each_request(dataset, monkeypatch):
+    monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 4)
+    slots, buffer = set(), Connection.buffer
+
+    def record(connection, size):
+        slot, memory = buffer(connection, size)
+        slots.add(slot)
+        return slot, memory
+
+    monkeypatch.setattr(Connection, "buffer", record)
+    assert flatten(DataLoader(dataset, 3)) == list(range(len(dataset)))
+    assert slots == {0}
+
+
 def test_read_ahead_shrinks_once_it_stops_waiting(dataset, requests, monkeypatch):
     monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 2)
     monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 8)
