@@ -23,6 +23,7 @@ from cluster import cpu_seconds, dev_cluster, fake_fabric, s3_server
 
 KEY = "model.safetensors"
 LAYER_BYTES = 8 << 20
+REGISTER_SECONDS_PER_GIB = 1.28  # 20 ms for a region of 16 MiB
 PACKAGES = "torch", "safetensors", "runai-model-streamer"
 
 
@@ -51,7 +52,10 @@ class Model:
 
     def get_into(self, client, out):
         client.get_into(KEY, out)
-        return [out[self._header_size :]]
+        return self.without_header(out)
+
+    def without_header(self, file):
+        return [file[self._header_size :]]
 
     def get_into_new(self, client):
         return self.get_into(client, torch.empty(self.size, dtype=torch.uint8))
@@ -155,6 +159,20 @@ def measure_cpu(model, host, rounds):
     yield result("CPU time of a read into a reused tensor", "kvd", "s per GiB", *seconds)
 
 
+def measure_growth(model, host):
+    """Read each layer twice in a row, as two ranks would, from a node that is still empty."""
+    with host.enter(), kvd.Client(BUCKET, require_rdma=True) as client:
+        out = kvd.torch.empty(model.size, torch.uint8)
+        for start in range(0, model.size, LAYER_BYTES):
+            layer = out[start : start + LAYER_BYTES]
+            for _ in range(2):
+                client.get_ranges_into([(KEY, start, len(layer))], layer)
+        model.verify(model.without_header(out))
+        carried = client.stats().bytes
+    share = 100 * carried.get("grpc", 0) / sum(carried.values())
+    yield result("Bytes over gRPC while a node registers memory", "kvd", "%", round(share, 2))
+
+
 def measure(directory, args):
     model = Model(directory, args.mib << 20)
     with contextlib.ExitStack() as stack:
@@ -173,6 +191,10 @@ def measure(directory, args):
         fabric = stack.enter_context(fake_fabric())
         with dev_cluster(*flags, host=fabric.add_host()):
             yield from measure_cpu(model, fabric.add_host(), args.rounds)
+        s3.set_faults()  # the faster a node fills, the more of its data is in new memory
+        slow_host = fabric.add_host(register_seconds_per_gib=REGISTER_SECONDS_PER_GIB)
+        with dev_cluster(*flags, host=slow_host):
+            yield from measure_growth(model, fabric.add_host())
 
 
 def main():

@@ -99,7 +99,9 @@ class Fabric:
         self._directory = directory
         self._hosts = 0
 
-    def add_host(self):
+    def add_host(self, devices=2, register_seconds_per_gib=0):
+        nanos_per_mib = int(register_seconds_per_gib * 1e9 / 1024)
+        self.call(Host=self._hosts, Rails=devices, RegisterNanosPerMiB=nanos_per_mib)
         self._hosts += 1
         return Host(self, self._hosts - 1, tempfile.mkdtemp(dir=self._directory))
 
@@ -109,7 +111,7 @@ class Fabric:
 
 
 class Host:
-    """A host of a `Fabric`, with two devices."""
+    """A host of a `Fabric`."""
 
     def __init__(self, fabric, number, directory):
         self._call = functools.partial(fabric.call, Host=number)

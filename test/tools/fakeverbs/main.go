@@ -11,10 +11,12 @@ import (
 	"github.com/kvd-io/kvd/test/fakeverbs"
 )
 
-// A request names a host by its number. The next unused number adds one with two rails.
+// A request names a host by its number. The next unused number adds one.
 type request struct {
-	Host     int
-	MaxPages *int64 // if set, the argument of Host.SetMaxPages
+	Host                int
+	Rails               int    // of a new host
+	RegisterNanosPerMiB int64  // of a new host's devices
+	MaxPages            *int64 // if set, the argument of Host.SetMaxPages
 }
 
 type response struct {
@@ -33,7 +35,11 @@ func main() {
 			return
 		}
 		if req.Host == len(hosts) {
-			hosts = append(hosts, fabric.AddHost(fakeverbs.Rails(2)...))
+			added := fabric.AddHost(fakeverbs.Rails(req.Rails)...)
+			for i := range req.Rails {
+				added.Device(i).RegisterNanosPerMiB.Store(req.RegisterNanosPerMiB)
+			}
+			hosts = append(hosts, added)
 		}
 		host := hosts[req.Host]
 		if req.MaxPages != nil {
