@@ -379,6 +379,7 @@ def model(request, write, monkeypatch):
 def test_interrupted_load_leaks_nothing(host, s3, remote, key, model, interrupt):
     file = f"{key}/model.safetensors"
     with in_the_middle(s3, remote, file, interrupt):
+        remote._pool.buffer_size = MIB  # one as large as `warm` needs would look like a segment
         before = registered(host)
         with pytest.raises(TimeoutError):
             load_safetensors(remote, file)
