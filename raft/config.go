@@ -57,12 +57,12 @@ type Config struct {
 
 	// LogRetainEntries and LogRetainBytes set how much log is retained so that a briefly
 	// disconnected follower needs no snapshot. The limit reached first applies. For a follower that
-	// is active or receiving a snapshot, retention extends up to the size of the state. The
-	// defaults are 16384 and 64 MiB.
+	// is active, retention extends up to the size of the state. One that is catching up from a
+	// snapshot gets 16 times LogRetainBytes more. The defaults are 16384 and 64 MiB.
 	LogRetainEntries uint64
 	LogRetainBytes   uint64
 	// DiskLow, if set, reports whether the log's disk is low on space, in which case no extra log
-	// entries are retained for lagging followers. DiskLow must not block.
+	// entries are retained for lagging followers. It is called without locks.
 	DiskLow func() bool
 	// DiskAdmits, if set, reports whether the log has room for an append of the given size after the
 	// bytes that are queued. Other appends are dropped, so that a follower falls behind instead of

@@ -44,6 +44,9 @@ type FollowerProgress struct {
 	// quiesced, heartbeats from the replica's node count as responses.
 	Active   bool
 	Snapshot bool // a snapshot is being sent to the replica
+	// SnapshotRepeated reports, while Snapshot is set, that the log has outgrown its limit before the
+	// replica could catch up from a snapshot, so that one was not or will not be enough.
+	SnapshotRepeated bool
 }
 
 // Status returns the replica's status without taking the group's lock.
@@ -103,11 +106,13 @@ func (g *Group) publishProgressLocked() {
 		if id == self {
 			return
 		}
+		snapshot := pr.State == tracker.StateSnapshot
 		all = append(all, FollowerProgress{
 			Node: NodeID(id), Match: pr.Match, Next: pr.Next,
-			Learner:  t == etcdraft.ProgressTypeLearner,
-			Active:   g.recentlyActiveLocked(NodeID(id)),
-			Snapshot: pr.State == tracker.StateSnapshot,
+			Learner:          t == etcdraft.ProgressTypeLearner,
+			Active:           g.recentlyActiveLocked(NodeID(id)),
+			Snapshot:         snapshot,
+			SnapshotRepeated: snapshot && g.holds.exceeded(NodeID(id)),
 		})
 	})
 	g.progress.Store(&all)

@@ -95,8 +95,9 @@ func (s *logSize) after(index uint64) (sum uint64) {
 	return sum
 }
 
-// logHolds tracks followers with an in-flight or resumable snapshot. They need the log from the
-// snapshot's index on, regardless of their match index.
+// logHolds tracks the followers that are catching up from a snapshot. They need the log from the
+// snapshot's index on, regardless of their match index. A hold lasts until the ordinary retention
+// covers its follower, which is furthest behind just after it has installed the snapshot.
 type logHolds struct {
 	mu struct {
 		sync.Mutex
@@ -106,24 +107,29 @@ type logHolds struct {
 
 type logHold struct {
 	index uint64
-	sent  bool // the snapshot was delivered but is not yet acknowledged
+	sent  bool // the snapshot was delivered
+	// exceeded means that entries which followed this or the previous snapshot had to be truncated.
+	exceeded bool
 }
 
+// holdRetentionFactor is the multiple of LogRetainBytes by which a held log may exceed the size of the
+// state. A new snapshot would be smaller than such a log, but would end just as far behind.
+const holdRetentionFactor = 16
+
 // KeepLog retains the log entries after the given index for a node that is receiving a snapshot at
-// that index, or may resume receiving one. The retained log has the same size limits as the log
-// retained for an active follower. The call replaces any earlier one for the node and stays in
-// effect until ReleaseLog.
+// that index, or may resume receiving one. See Config.LogRetainBytes for the limit. The call
+// replaces any earlier one for the node and stays in effect until ReleaseLog.
 func (g *Group) KeepLog(to NodeID, index uint64) {
 	g.holds.mu.Lock()
 	defer g.holds.mu.Unlock()
 	if g.holds.mu.at == nil {
 		g.holds.mu.at = map[NodeID]logHold{}
 	}
-	g.holds.mu.at[to] = logHold{index: index}
+	g.holds.mu.at[to] = logHold{index: index, exceeded: g.holds.mu.at[to].exceeded}
 }
 
 // ReleaseLog undoes KeepLog. If the snapshot was delivered, the log is retained until the node
-// acknowledges it or becomes inactive.
+// has caught up or becomes inactive.
 func (g *Group) ReleaseLog(to NodeID, delivered bool) {
 	g.holds.mu.Lock()
 	defer g.holds.mu.Unlock()
@@ -136,24 +142,31 @@ func (g *Group) ReleaseLog(to NodeID, delivered bool) {
 	delete(g.holds.mu.at, to)
 }
 
-// positions returns, for each follower that is active or has a KeepLog call in effect, the index
-// after which it needs the log. It also removes the KeepLog requests that are no longer needed.
-func (n *logHolds) positions(followers []FollowerProgress) (all []uint64) {
+// A logPosition is the index after which a follower needs the log.
+type logPosition struct {
+	node  NodeID
+	index uint64
+	held  bool
+}
+
+// positions returns the position of each follower that is active or has a hold. It also removes the
+// holds that are no longer needed, given that the log after the index retained is kept in any case.
+func (n *logHolds) positions(followers []FollowerProgress, retained uint64) (all []logPosition) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	isMember := map[NodeID]bool{}
 	for _, f := range followers {
 		isMember[f.Node] = true
 		need, ok := n.mu.at[f.Node]
-		if ok && need.sent && (f.Match >= need.index || !f.Active) {
+		if ok && need.sent && (f.Match >= max(need.index, retained) || !f.Active) {
 			delete(n.mu.at, f.Node)
 			ok = false
 		}
 		switch {
 		case ok:
-			all = append(all, max(f.Match, need.index))
+			all = append(all, logPosition{node: f.Node, index: max(f.Match, need.index), held: true})
 		case f.Active:
-			all = append(all, f.Match)
+			all = append(all, logPosition{node: f.Node, index: f.Match})
 		}
 	}
 	for node, need := range n.mu.at {
@@ -162,6 +175,22 @@ func (n *logHolds) positions(followers []FollowerProgress) (all []uint64) {
 		}
 	}
 	return all
+}
+
+// markExceeded records that the entries of a node's hold, if it has one, are being truncated.
+func (n *logHolds) markExceeded(node NodeID) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if hold, ok := n.mu.at[node]; ok {
+		hold.exceeded = true
+		n.mu.at[node] = hold
+	}
+}
+
+func (n *logHolds) exceeded(node NodeID) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.mu.at[node].exceeded
 }
 
 // TrimLog allows the log to be truncated up to index even if LogRetainEntries and LogRetainBytes
@@ -183,32 +212,45 @@ func (g *Group) considerTruncation() {
 }
 
 // truncationIndex returns the index up to which the log can be truncated. It never exceeds the
-// durable applied index. Entries that a follower needs are kept unless they are larger than the
-// applied state, in which case a snapshot is cheaper.
+// durable applied index. Entries that a follower needs are kept up to its followerLimit.
 func (g *Group) truncationIndex(durable, first, last, stateBytes uint64) uint64 {
 	cfg := &g.h.cfg
 	cut := g.logSize.keep(cfg.LogRetainBytes)
 	if n := cfg.LogRetainEntries; last > n {
 		cut = max(cut, last-n)
 	}
-	if cfg.DiskLow != nil && cfg.DiskLow() {
-		stateBytes = 0
-	}
+	cut = max(cut, min(g.trimIndex.Load(), last))
 	var followers []FollowerProgress
 	if ps := g.progress.Load(); ps != nil {
 		followers = *ps
 	}
-	trim := min(g.trimIndex.Load(), last)
-	for _, at := range g.holds.positions(followers) {
-		if at+1 < first {
+	positions := g.holds.positions(followers, cut)
+	cut = min(cut, durable)
+	for _, p := range positions {
+		if p.index+1 < first {
 			continue // the entries that this follower needs are already truncated
 		}
-		if at < max(cut, trim) && g.logSize.after(at) <= stateBytes {
-			cut = min(cut, at)
-			trim = min(trim, at)
+		if p.index < cut && g.logSize.after(p.index) <= g.followerLimit(p, stateBytes) {
+			cut = p.index
 		}
 	}
-	return min(max(cut, trim), durable)
+	for _, p := range positions {
+		if p.index < cut {
+			g.holds.markExceeded(p.node)
+		}
+	}
+	return cut
+}
+
+// followerLimit returns how many bytes of the log may be kept for a follower.
+func (g *Group) followerLimit(p logPosition, stateBytes uint64) uint64 {
+	switch cfg := &g.h.cfg; {
+	case cfg.DiskLow != nil && cfg.DiskLow():
+		return 0
+	case p.held:
+		return stateBytes + holdRetentionFactor*cfg.LogRetainBytes
+	}
+	return stateBytes // beyond that, a snapshot is cheaper
 }
 
 func (h *Host) truncateLoop() {

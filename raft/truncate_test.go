@@ -32,6 +32,7 @@ func TestTruncationIndex(t *testing.T) {
 		need      *need
 		low       bool
 		want      uint64
+		exceeded  bool
 	}{
 		{name: "entry limit", state: small, want: 900},
 		{name: "byte limit", state: small, bytes: 30, want: 970},
@@ -66,7 +67,32 @@ func TestTruncationIndex(t *testing.T) {
 			state:     small,
 			followers: []FollowerProgress{at(0)},
 			need:      &need{index: 700},
+			want:      700,
+		},
+		{
+			name:      "new snapshot smaller than log after installation",
+			state:     small,
+			followers: []FollowerProgress{at(720)},
+			need:      &need{index: 700, released: true},
+			want:      720,
+		},
+		{
+			name:      "held log above its limit",
+			state:     small,
+			bytes:     5,
+			followers: []FollowerProgress{at(0)},
+			need:      &need{index: 700},
+			want:      995,
+			exceeded:  true,
+		},
+		{
+			name:      "held log with low disk space",
+			state:     large,
+			low:       true,
+			followers: []FollowerProgress{at(0)},
+			need:      &need{index: 700},
 			want:      900,
+			exceeded:  true,
 		},
 		{
 			name:      "snapshot delivered",
@@ -122,6 +148,8 @@ func TestTruncationIndex(t *testing.T) {
 				durable = last
 			}
 			require.Equal(t, c.want, g.truncationIndex(durable, first, last, c.state))
+			g.KeepLog(2, last)
+			require.Equal(t, c.exceeded, g.holds.exceeded(2), "during the next snapshot")
 		})
 	}
 	short := &Group{h: &Host{cfg: Config{LogRetainEntries: 100, LogRetainBytes: 1 << 40}}}
@@ -137,8 +165,8 @@ func TestTrimLog(t *testing.T) {
 	require.EqualValues(t, 60, g.truncationIndex(100, 1, 100, 0), "limited by the active follower")
 }
 
-// The retention requested by KeepLog ends when the transfer fails, the follower acknowledges the
-// snapshot, or the follower is removed.
+// The retention requested by KeepLog ends when the transfer fails, the follower has caught up,
+// or the follower is removed.
 func TestKeepLogEnds(t *testing.T) {
 	g := &Group{h: &Host{cfg: Config{LogRetainEntries: 10, LogRetainBytes: 1 << 40}}}
 	cut := func(followers ...FollowerProgress) uint64 {
@@ -160,7 +188,10 @@ func TestKeepLogEnds(t *testing.T) {
 	behind.Active = true
 	require.EqualValues(t, 60, cut(behind))
 	behind.Match = 60
-	require.EqualValues(t, 60, cut(behind), "the follower's match index now retains the log")
+	require.EqualValues(t, 60, cut(behind))
+	require.NotEmpty(t, g.holds.mu.at, "the follower has yet to catch up")
+	behind.Match = 90
+	require.EqualValues(t, 90, cut(behind))
 	require.Empty(t, g.holds.mu.at)
 
 	g.KeepLog(2, 60)

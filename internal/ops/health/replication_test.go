@@ -380,6 +380,22 @@ func TestCheckReplication(t *testing.T) {
 			},
 		},
 		{
+			name: "voter whose snapshots repeat",
+			change: func(s *fixture) {
+				s.progress(1, 3).Snapshot = true
+				s.progress(1, 3).SnapshotRepeated = true
+				s.progress(1, 3).Match = 0
+			},
+			verdict: Degraded,
+			reasons: []want{{
+				level:    Degraded,
+				code:     ReplicaLagging,
+				nodes:    []uint64{3},
+				shards:   []uint32{1},
+				contains: []string{"--snapshot-rate"},
+			}},
+		},
+		{
 			name: "voter receiving a snapshot",
 			change: func(s *fixture) {
 				s.progress(1, 3).Snapshot = true

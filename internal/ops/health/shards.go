@@ -340,11 +340,13 @@ func (c *checker) reportMove(shard uint32, best replica, what string) {
 type nodeLag struct {
 	shards   []uint32
 	snapshot []uint32
+	repeated []uint32 // one snapshot has not been enough
 	worst    uint64
 	at       uint32
 }
 
-// checkLag records the lag of active voters. Learners are expected to be behind.
+// checkLag records the lag of active voters. Learners are expected to be behind, as long as
+// they can catch up.
 func (c *checker) checkLag(shard uint32, best replica, all []replica, active []uint64, behind map[uint64]*nodeLag) {
 	of := func(node uint64) *nodeLag {
 		if behind[node] == nil {
@@ -353,6 +355,11 @@ func (c *checker) checkLag(shard uint32, best replica, all []replica, active []u
 		return behind[node]
 	}
 	for _, o := range best.GetFollowers() {
+		if o.GetSnapshotRepeated() && o.GetActive() {
+			l := of(o.GetNodeId())
+			l.repeated = append(l.repeated, shard)
+			continue
+		}
 		if o.GetLearner() || !slices.Contains(active, o.GetNodeId()) {
 			continue
 		}
@@ -388,6 +395,11 @@ func (c *checker) reportLagging(behind map[uint64]*nodeLag) {
 			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf(
 				"node %d is behind in %s by up to %d log entries (%s; limit %d); check its disk, CPU and network if this persists",
 				id, FormatShards(l.shards), l.worst, FormatShards([]uint32{l.at}), c.limits.LagEntries), l.shards...)
+		}
+		if len(l.repeated) > 0 {
+			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf("node %d cannot catch up on %s, because more is "+
+				"written during a snapshot than the leader can keep in its log; raise --snapshot-rate, pause the writers, "+
+				"or free space if the leader's disk is low", id, FormatShards(l.repeated)), l.repeated...)
 		}
 		if len(l.snapshot) > 0 {
 			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf("node %d is catching up on %s from a snapshot; "+

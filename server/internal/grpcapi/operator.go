@@ -74,11 +74,12 @@ func (s *Server) describeReplica(shard uint32) *kvdv1.ShardReplica {
 	for _, f := range st.Followers {
 		if uint64(f.Node) != s.cfg.Members.NodeID() {
 			r.Followers = append(r.Followers, &kvdv1.ReplicaProgress{
-				NodeId:   uint64(f.Node),
-				Match:    f.Match,
-				Learner:  f.Learner,
-				Active:   f.Active,
-				Snapshot: f.Snapshot,
+				NodeId:           uint64(f.Node),
+				Match:            f.Match,
+				Learner:          f.Learner,
+				Active:           f.Active,
+				Snapshot:         f.Snapshot,
+				SnapshotRepeated: f.SnapshotRepeated,
 			})
 		}
 	}

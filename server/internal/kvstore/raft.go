@@ -77,7 +77,8 @@ func (s *Store) newHost(messages MessageSender) (*raft.Host, error) {
 	cfg.MaxApplyingBytes = perGroup / 2
 	cfg.MaxMessageBytes = min(perGroup, 1<<20)
 
-	cfg.DiskLow = func() bool { return c.Disk.ReadOnlyReason() != "" }
+	// The log that is kept for followers must give way before the node has to refuse writes.
+	cfg.DiskLow = func() bool { return c.Disk.ReadOnlyReason() != "" || c.Disk.FullReason() != "" }
 	cfg.DiskAdmits = c.Disk.AdmitsAppend
 	cfg.IsDamage = func(err error) bool { return errors.Is(err, engine.ErrCorrupt) }
 	cfg.Hooks = raft.Hooks{

@@ -242,3 +242,36 @@ func TestSnapshotRetainsLog(t *testing.T) {
 		c.truncateLog(index)
 	})
 }
+
+// Overwrites make the log larger than the state long before a slow snapshot ends.
+func TestSnapshotDuringOverwrites(t *testing.T) {
+	const stateMiB, valueBytes, writes, interval = 3, 256 << 10, 120, 50 * time.Millisecond
+	for name, test := range map[string]struct {
+		retainBytes uint64
+		catchesUp   bool
+	}{
+		"the leader keeps the log":  {retainBytes: 1 << 20, catchesUp: true},
+		"the log exceeds its limit": {retainBytes: 4 << 10},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testutil.Slow(t)
+			servertest.Virtual(t, func(t *testing.T) {
+				c := startLagging(t, stateMiB, func(cfg *server.Config) { cfg.LogRetainBytes = test.retainBytes })
+				c.MustStart(c.follower)
+				var caughtUp, repeated bool
+				for i := 0; i < writes && !caughtUp && !repeated; i++ {
+					w, err := c.Put("overwritten", string(servertest.RandomValue(valueBytes)), nil)
+					require.NoError(t, err)
+					require.NoError(t, c.Nodes[c.lead].Store.Engine.Flush()) // which allows a truncation
+					time.Sleep(interval)
+					caughtUp = c.replica(c.follower).AppliedIndex() >= w.GetVersion()
+					for _, f := range c.replica(c.lead).Raft.Status().Followers {
+						repeated = repeated || f.SnapshotRepeated
+					}
+				}
+				require.Equal(t, test.catchesUp, caughtUp)
+				require.Equal(t, !test.catchesUp, repeated)
+			})
+		})
+	}
+}
