@@ -119,8 +119,8 @@ const (
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
 	Linearizable Consistency = kvd.Linearizable
-	// Stale reads return committed but possibly old state. Any replica can serve them. For a key that was
-	// written through the cluster, they do not check whether another program has since changed the origin.
+	// Stale reads return committed but possibly old state. Any replica can serve them. Config.MaxAge still limits
+	// how long they miss a change in an origin, and checking a key that was written through the cluster needs a quorum.
 	Stale Consistency = kvd.Stale
 )
 

@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -31,15 +30,11 @@ func (o *liveOrigin) addConfirmation(name string, c confirmation) {
 }
 
 // confirm takes lookups whose results hold records. It returns those whose keys have another record
-// by now, which needs no further confirmation, or none.
-//
-// A stale read accepts whatever a replica has, and must work without a leader, so it confirms nothing.
+// by now, which needs no further confirmation, or none. The caller must read those again linearizably,
+// because a follower may not have the new record yet.
 func (o *liveOrigin) confirm(
-	ctx context.Context, f freshness, records []lookup, p purpose, consistency read.Consistency,
+	ctx context.Context, f freshness, records []lookup, p purpose,
 ) (outdated []lookup, err error) {
-	if consistency == read.Stale {
-		return nil, nil
-	}
 	expired := slices.DeleteFunc(slices.Clone(records), func(l lookup) bool {
 		c, _ := o.confirmed.Get(l.name)
 		return c.version == l.result.Version && c.sent >= f.cutoff(l.name, p)

@@ -142,11 +142,12 @@ func (f *liveFinder) findValid(ctx context.Context, all []lookup, opts read.Opti
 	opts.Consistency = forRecords(opts.Consistency)
 	readRecords(all, opts)
 	found := slices.DeleteFunc(slices.Clone(all), func(l lookup) bool { return l.result.Err != nil })
-	outdated, err := f.origin.confirm(ctx, f.freshness(f.revisions.Known(), start), found, p, opts.Consistency)
+	outdated, err := f.origin.confirm(ctx, f.freshness(f.revisions.Known(), start), found, p)
 	if err != nil {
 		return err
 	}
 	if len(outdated) > 0 {
+		opts.Consistency = read.Linearizable
 		readRecords(outdated, opts)
 	}
 	var unwritten []lookup

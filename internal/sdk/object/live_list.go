@@ -81,7 +81,7 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		if err != nil {
 			return err
 		}
-		head, err := f.revisions.Head(ctx, q.consistency())
+		head, err := f.revisions.Head(ctx, m.query.consistency())
 		if err != nil {
 			return err
 		}
@@ -199,9 +199,13 @@ func (m *merger) emit(ctx context.Context, f freshness, pairs []pair) (more bool
 }
 
 func (m *merger) emitBatch(ctx context.Context, f freshness, pairs []pair) (more bool, err error) {
-	outdated, err := m.finder.origin.confirm(ctx, f, m.compare(pairs), forList, m.query.Consistency)
-	if err != nil || len(outdated) > 0 {
+	outdated, err := m.finder.origin.confirm(ctx, f, m.compare(pairs), forList)
+	if err != nil {
 		return false, err
+	}
+	if len(outdated) > 0 {
+		m.query.Consistency = read.Linearizable
+		return false, nil
 	}
 	var page []Item
 	for _, p := range pairs {
