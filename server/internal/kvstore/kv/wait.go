@@ -110,44 +110,59 @@ func (s *Service) awaitSignal(ctx context.Context, signal syncutil.Signal, timeo
 	return false
 }
 
-// A pollLimiter bounds the memory of a node's long polls, of which one token may have half, and the
-// number of each client's. Polls do not count toward the node's other limits, so waiters cannot keep out
-// the renewals and writes that they wait for.
+// A pollLimiter bounds the memory of a node's long polls, and the number of each client's. Polls do not
+// count toward the node's other limits, so waiters cannot keep out the renewals and writes that they wait for.
+//
+// Polls last for minutes, so fixed shares would let a few tokens keep all others out. A token may instead
+// use only as much memory as it leaves free. This is the rule of Choudhury and Hahne, "Dynamic Queue Length
+// Thresholds for Shared-Memory Packet Switches" (1998).
 type pollLimiter struct {
-	memory *admission.Limiter
+	limit int64 // in bytes, like used and byToken
 
 	mu       sync.Mutex
-	byClient map[uint64]int
+	used     int64
+	byToken  counters[string]
+	byClient counters[uint64]
+}
+
+// counters is a map that keeps no zeros.
+type counters[K comparable] map[K]int64
+
+func (c counters[K]) add(key K, delta int64) {
+	c[key] += delta
+	if c[key] == 0 {
+		delete(c, key)
+	}
 }
 
 func newPollLimiter(bytes int64) *pollLimiter {
-	limits := admission.Cost{Bytes: cmp.Or(bytes, defaultPollBytes)}
-	return &pollLimiter{memory: admission.NewLimiter(limits), byClient: map[uint64]int{}}
+	return &pollLimiter{limit: cmp.Or(bytes, defaultPollBytes), byToken: counters[string]{}, byClient: counters[uint64]{}}
 }
 
 // acquire admits a poll, or returns a status error. On success, the caller must call release.
 func (l *pollLimiter) acquire(account admission.Account, req *kvdv1.WaitRequest) (release func(), err error) {
 	client := req.GetClient()
-	cost := admission.Cost{Bytes: pollOverhead + int64(proto.Size(req))}
+	token := account.TokenID
+	cost := pollOverhead + int64(proto.Size(req))
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.byClient[client] >= maxClientPolls {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, pollRetryDelay,
 			"client has reached its limit of %d waits on this node; retry later", maxClientPolls)
 	}
-	releaseMemory, err := l.memory.Acquire(account, cost)
-	if err != nil {
+	free := l.limit - l.used - cost
+	if free < 0 || (token != "" && l.byToken[token]+cost > free) {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, pollRetryDelay,
-			"node has no memory for more waits, or the token has used its half; retry later, or raise --memory")
+			"node has no memory for more waits, or the token has used its share; retry later, or raise --memory")
 	}
-	l.byClient[client]++
+	l.used += cost
+	l.byToken.add(token, cost)
+	l.byClient.add(client, 1)
 	return func() {
-		releaseMemory()
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.byClient[client]--
-		if l.byClient[client] == 0 {
-			delete(l.byClient, client)
-		}
+		l.used -= cost
+		l.byToken.add(token, -cost)
+		l.byClient.add(client, -1)
 	}, nil
 }

@@ -202,8 +202,9 @@ func TestPollsAreLimited(t *testing.T) {
 	require.Equal(t, maxClientPolls, admitted("a", 1))
 	require.Equal(t, nodePolls/2-maxClientPolls, admitted("a", 2))
 	require.Zero(t, admitted("a", 3))
-	require.Equal(t, maxClientPolls, admitted("b", 4))
-	require.Equal(t, nodePolls/2-maxClientPolls, admitted("c", 5), "the rest of the node's memory")
+	require.Equal(t, nodePolls/4, admitted("b", 4))
+	require.Equal(t, nodePolls/8, admitted("c", 5), "each token leaves room for another")
+	require.Equal(t, nodePolls/8, admitted("", 6), "the rest of the node's memory")
 }
 
 // A poll is charged for all of its request, which unknown fields can make far larger than a key.
@@ -217,11 +218,11 @@ func TestPollsAreChargedForTheirRequests(t *testing.T) {
 			req := &kvdv1.WaitRequest{Key: []byte("key")}
 			req.ProtoReflect().SetUnknown(unknown)
 			p := f.startPoll(serve, req)
-			require.Greater(t, f.polls.memory.InUse().Bytes, int64(padding+pollOverhead))
+			require.Greater(t, f.polls.used, int64(padding+pollOverhead))
 			require.Zero(t, f.cfg.Limiter.InUse(), "waiters must not keep out other requests")
 			p.cancel()
 			require.True(t, p.ended())
-			require.Zero(t, f.polls.memory.InUse())
+			require.Zero(t, f.polls.used)
 		}
 	})
 }
