@@ -182,8 +182,8 @@ const (
 	DeleteChange                   // removes the object
 )
 
-// linkCheckTimeout limits how long a file system that hangs can delay CheckLinks.
-const linkCheckTimeout = time.Second
+// checkTimeout limits how long a file system that hangs can delay CheckLinks or HasPathConflict.
+const checkTimeout = time.Second
 
 // CheckLinks returns [ErrInvalidKey] if a symbolic link forbids a change of key: a delete below a
 // link to a directory, or any change below one that is absolute or leads outside. It lets a
@@ -197,7 +197,7 @@ func (o *Origin) CheckLinks(ctx context.Context, key string, kind ChangeKind) er
 	if !isDir || dir == "." || o.monitor.inOutage() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, linkCheckTimeout)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
 		if kind == DeleteChange && errors.Is(checkDelete(root, key), errDeleteThroughLink) {

@@ -417,6 +417,14 @@ func (s *Service) CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name 
 	return o.CheckLinks(ctx, name, kind)
 }
 
+// HasPathConflict implements kv.WriteBack.
+func (s *Service) HasPathConflict(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, name string, pending origin.PendingChanges,
+) bool {
+	o, err := s.origin(ns)
+	return err == nil && o.HasPathConflict(ctx, name, pending)
+}
+
 func (s *Service) shardOf(ns *kvdv1.NamespaceInfo) uint32 {
 	return s.cfg.Shards.ShardOf(layout.WatermarkKey(ns.GetId()))
 }

@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -23,8 +24,15 @@ import (
 type queueOutline struct {
 	mu         sync.Mutex
 	namespaces map[uint32]directoryList
+	// under counts the changes below each directory of their names, whatever their writers have declared.
+	under map[namespaceDir]int
 	// deletedAt is an applied index at which the engine has committed all deletions so far.
 	deletedAt uint64
+}
+
+type namespaceDir struct {
+	namespace uint32
+	dir       string
 }
 
 // A directoryList has the directories of one namespace that have changes, sorted by name.
@@ -89,6 +97,7 @@ func (o *queueOutline) save(namespace uint32, c *kvdv1.Change) {
 	defer o.mu.Unlock()
 	if o.namespaces == nil {
 		o.namespaces = map[uint32]directoryList{}
+		o.under = map[namespaceDir]int{}
 	}
 	at, found := o.namespaces[namespace].search(string(c.Directory))
 	if !found {
@@ -99,6 +108,7 @@ func (o *queueOutline) save(namespace uint32, c *kvdv1.Change) {
 	i, found := list.search(c.Index)
 	if !found {
 		*list = slices.Insert(*list, i, outlineEntry{index: c.Index, name: string(layout.WriteBackName(c.Key))})
+		o.countLocked(namespace, (*list)[i].name, +1)
 	}
 	d.bytes += c.Size - (*list)[i].size
 	(*list)[i].size = c.Size
@@ -117,10 +127,21 @@ func (o *queueOutline) delete(namespace uint32, c *kvdv1.Change, applied uint64)
 	list := d.listOf(c)
 	if i, found := list.search(c.Index); found {
 		d.bytes -= (*list)[i].size
+		o.countLocked(namespace, (*list)[i].name, -1)
 		*list = deleteAt(*list, i)
 	}
 	if len(d.ordered)+len(d.logs) == 0 {
 		o.namespaces[namespace] = slices.Delete(o.namespaces[namespace], at, at+1)
+	}
+}
+
+func (o *queueOutline) countLocked(namespace uint32, name string, delta int) {
+	for _, dir := range dirset.Ancestors(name) {
+		key := namespaceDir{namespace, dir}
+		o.under[key] += delta
+		if o.under[key] == 0 {
+			delete(o.under, key)
+		}
 	}
 }
 
@@ -129,6 +150,7 @@ func (o *queueOutline) set(other *queueOutline) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.namespaces = other.namespaces
+	o.under = other.under
 }
 
 // overlapping yields the directories that overlap a prefix, in order of their names. It holds the
@@ -223,6 +245,15 @@ func (q Queue) NumDirectories() int {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return len(o.namespaces[q.namespace])
+}
+
+// HasChangesUnder reports, in constant time, whether a change is queued under a directory, which is empty
+// or ends in a slash.
+func (q Queue) HasChangesUnder(dir string) bool {
+	o := &q.shard.outline
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.under[namespaceDir{q.namespace, dir}] > 0
 }
 
 // FirstUnder returns the log index of the oldest queued change whose name has a prefix, or zero.

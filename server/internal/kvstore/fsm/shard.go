@@ -376,6 +376,12 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		// Rewriting an immutable key with the same value is a successful no-op.
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
 	}
+	if op.GetHierarchical() {
+		name := string(layout.WriteBackName(op.GetKey()))
+		if found, err := s.Queue(op.GetNamespaceId()).hasPathConflict(b, name); found || err != nil {
+			return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_PATH_CONFLICT}, err
+		}
+	}
 	if err := endReservation(b, op.GetNamespaceId(), op.GetKey(), op.GetReservedBy()); err != nil {
 		return WriteResult{}, err
 	}

@@ -163,11 +163,7 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 			return err
 		}
 	}
-	ends, err := loadKeyChanges(b, c.Key)
-	if err != nil {
-		return err
-	}
-	last, err := loadChange(b, auxChange, namespace, ends.Last)
+	last, err := s.Queue(namespace).lastChange(b, c.Key)
 	switch {
 	case err != nil:
 		return err

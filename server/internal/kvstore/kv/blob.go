@@ -53,6 +53,9 @@ func (s *Service) BeginBlob(
 		if err := s.checkLinks(ctx, ns, req.GetKey(), origin.PutChange); err != nil {
 			return nil, err
 		}
+		if err := s.checkPathConflict(ctx, ns, req.GetKey()); err != nil {
+			return nil, err
+		}
 		if err := checkDirectory(req.GetDirectory(), req.GetKey()); err != nil {
 			return nil, err
 		}

@@ -85,6 +85,8 @@ type WriteBack interface {
 	// CheckLinks returns an error if a symbolic link in the namespace's origin is known to forbid a
 	// change of the object with the given name.
 	CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string, kind origin.ChangeKind) error
+	// HasPathConflict calls the method of that name on the namespace's origin.
+	HasPathConflict(ctx context.Context, ns *kvdv1.NamespaceInfo, name string, pending origin.PendingChanges) bool
 	// BlockedReason says why the uploads of the writers that have declared a directory are blocked,
 	// or returns "" if they are not.
 	BlockedReason(namespace uint32, directory string) string
@@ -151,6 +153,7 @@ type Service struct {
 	leaseTimers leaseTimers
 	polls       *pollLimiter
 	lockQueues  lockQueues
+	paths       *pathLatches
 
 	openedWriters atomic.Uint32
 }
@@ -161,6 +164,7 @@ func New(cfg Config) *Service {
 		Shards:    cfg.Shards,
 		cfg:       cfg,
 		polls:     newPollLimiter(cfg.PollBytes),
+		paths:     newPathLatches(),
 		fallbacks: newFallbackCounts(cfg.Metrics),
 		getBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_get_bytes_total", Help: "Bytes of replicated values read over gRPC.",

@@ -145,6 +145,7 @@ func (s *Service) checkPut(
 		if err := s.checkLinks(ctx, ns, op.GetKey(), origin.PutChange); err != nil {
 			return nil, nil, err
 		}
+		op.Hierarchical = origin.IsHierarchical(ns.GetOrigin())
 		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
 		op.Directory = req.GetDirectory()

@@ -39,6 +39,16 @@ func (s *Service) change(
 	if !layout.IsWriteBackKey(key) {
 		return s.write(ctx, key, cmd)
 	}
+	if cmd.GetPut().GetHierarchical() {
+		release, err := s.paths.acquire(ns.GetOrigin() + string(layout.WriteBackName(key)))
+		if err != nil {
+			return nil, err
+		}
+		defer release()
+		if err := s.checkPathConflict(ctx, ns, key); err != nil {
+			return nil, err
+		}
+	}
 	done, err := s.cfg.Ownership.Admit(ctx, ns, string(layout.WriteBackName(key)))
 	if err != nil {
 		return nil, err
@@ -61,6 +71,9 @@ func (s *Service) acknowledge(
 	}
 	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_ROLLED_BACK {
 		return nil, cmp.Or(s.checkDiscarded(ns, op), rpcerr.Fenced("a rollback"))
+	}
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_PATH_CONFLICT {
+		return nil, errInvalidName(ns, op.GetKey(), errPathConflict)
 	}
 	if err := s.awaitWritable(ctx, ns); err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
