@@ -117,6 +117,33 @@ def test_exit_releases_locks(client, key):
         assert lock.token > token
 
 
+SUSPENDED_WAITER = """
+import signal, sys, kvd
+from kvd._connection import Connection, Op
+
+def send_and_stop(self, op, *args, send=Connection.send, **kwargs):
+    send(self, op, *args, **kwargs)
+    if op == Op.LOCK:
+        signal.raise_signal(signal.SIGSTOP)
+
+Connection.send = send_and_stop
+print(kvd.Client().lock(sys.argv[1]).token)
+"""
+
+
+def test_suspended_waiter_is_passed_over(client, key):
+    held = client.lock(key)
+    with running(sys.executable, "-uc", SUSPENDED_WAITER, key, stdout=subprocess.PIPE) as waiter:
+        os.waitpid(waiter.pid, os.WUNTRACED)
+        try:
+            held.release()
+            with client.lock(key, timeout=20) as lock:
+                token = lock.token
+        finally:
+            waiter.send_signal(signal.SIGCONT)
+        assert int(waiter.stdout.readline()) > token
+
+
 def test_lock_is_lost_with_the_agent(key, monkeypatch):
     monkeypatch.delenv("KVD_ENDPOINTS")  # restores it afterwards
     with dev_cluster("--nodes=1", "--node-arg=--lock-ttl=2s"), kvd.Client() as client:

@@ -250,8 +250,35 @@ func TestDisconnectEndsTheRequestTheWriterAndTheLock(t *testing.T) {
 	require.Equal(t, "LockedError", survivor.call(opLock, "{}", "lock").Error.Class)
 
 	require.NoError(t, killed.Close())
-	survivor.mustCall(opLock, `{"blocking":true}`, "lock")
+	survivor.send(opLock, `{"blocking":true}`, "lock")
+	survivor.awaitLock()
 	require.Equal(t, []string{"NotFoundError"}, survivor.get("checkpoint"))
+}
+
+// awaitLock answers the agent's pings until it has taken the requested lock.
+func (p *pythonConn) awaitLock() {
+	resp := p.receive()
+	for resp.More {
+		_, err := p.Write([]byte{0})
+		require.NoError(p.t, err)
+		resp = p.receive()
+	}
+	require.Nil(p.t, resp.Error)
+}
+
+func TestSuspendedWaiterIsPassedOver(t *testing.T) {
+	a := startAgent(t)
+	suspended := a.connect(t, "suspended")
+	next := a.connect(t, "next")
+	suspended.send(opLock, `{"blocking":true}`, "lock")
+	require.True(t, suspended.receive().More, "the agent must ask before it takes the lock")
+	next.send(opLock, `{"blocking":true}`, "lock")
+	next.awaitLock()
+
+	_, err := suspended.Write([]byte{0})
+	require.NoError(t, err)
+	next.mustCall(opUnlock, "")
+	suspended.awaitLock()
 }
 
 func TestBadRequestsAffectOnlyTheirConnection(t *testing.T) {

@@ -77,7 +77,7 @@ func (c *conn) lock(ctx context.Context) error {
 	}
 	ctx, cancel := withWait(ctx, args.Wait)
 	defer cancel()
-	lock, err := c.backend.client.Lock(ctx, c.req.field(0), opts...)
+	lock, err := c.backend.client.LockWhenReady(ctx, c.req.field(0), c.ping, opts...)
 	if err != nil {
 		return err
 	}
@@ -87,6 +87,16 @@ func (c *conn) lock(ctx context.Context) error {
 	c.held.publisher.Go(c.held.keepPublishing)
 	c.resp.Result = lock.Token()
 	return nil
+}
+
+// ping sends an empty part of the response, and waits for the byte with which Python answers. It keeps the
+// agent from taking a lock for a program that is suspended, and renewing it for as long as that lasts.
+func (c *conn) ping() error {
+	if err := c.sendPart(); err != nil {
+		return err
+	}
+	_, err := c.sock.Read(make([]byte, 1))
+	return err
 }
 
 func (h *heldLock) keepPublishing() {

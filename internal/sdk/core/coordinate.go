@@ -35,14 +35,20 @@ func NoWait() LockOption { return LockOption{noWait: true} }
 
 // Lock takes the exclusive, advisory lock of a key, which need not exist.
 func (c *Client) Lock(ctx context.Context, key []byte, opts ...LockOption) (*Lock, error) {
-	l, err := c.lock(ctx, c.fullKey(key), opts)
+	return c.LockWhenReady(ctx, key, func() error { return nil }, opts...)
+}
+
+// LockWhenReady is like Lock, for a caller that waits on behalf of another process. Whenever its turn has come,
+// it first calls ready, which should return once that process has responded. Other waiters go ahead meanwhile.
+func (c *Client) LockWhenReady(ctx context.Context, key []byte, ready func() error, opts ...LockOption) (*Lock, error) {
+	l, err := c.lock(ctx, c.fullKey(key), ready, opts)
 	if err != nil {
 		return nil, fmt.Errorf("lock %q: %w", key, err)
 	}
 	return l, nil
 }
 
-func (c *Client) lock(ctx context.Context, key []byte, opts []LockOption) (*Lock, error) {
+func (c *Client) lock(ctx context.Context, key []byte, ready func() error, opts []LockOption) (*Lock, error) {
 	if err := c.objects.Info().CheckKey(key); err != nil {
 		return nil, err
 	}
@@ -57,7 +63,7 @@ func (c *Client) lock(ctx context.Context, key []byte, opts []LockOption) (*Lock
 	if slices.Contains(opts, NoWait()) {
 		return layers.Locks.TryLock(ctx, key)
 	}
-	return layers.Locks.Lock(ctx, key)
+	return layers.Locks.Lock(ctx, key, ready)
 }
 
 // A Lock is a lock that [Client.Lock] has taken.

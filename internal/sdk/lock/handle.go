@@ -33,36 +33,52 @@ type Handle struct {
 }
 
 // Lock is like TryLock, but waits for other lock holders, for earlier waiters and for outages to end.
-func (t *Table) Lock(ctx context.Context, key []byte) (h *Handle, err error) {
+//
+// It calls ready before each request for the lock, and fails if that does. While ready blocks, the leader
+// passes the turn to the next waiter, as it does if this process is stopped.
+func (t *Table) Lock(ctx context.Context, key []byte, ready func() error) (h *Handle, err error) {
 	since := time.Now()
-	err = poll.Until(ctx, t.cluster.NewBackoff(t.shard().ID), func() (_ bool, err error) {
-		h, err = t.lockInTurn(ctx, key, since)
+	request := func() (locked bool, err error) {
+		if err := t.awaitUnlock(ctx, key); err != nil {
+			return false, err
+		}
+		if err := ready(); err != nil {
+			return false, err
+		}
+		h, err = t.TryLock(ctx, key)
 		if errors.Is(err, kvd.ErrLocked) {
 			return false, nil
 		}
 		return h != nil, err
+	}
+	err = poll.Until(ctx, t.cluster.NewBackoff(t.shard().ID), func() (bool, error) {
+		return t.requestInTurn(ctx, key, since, request)
 	})
 	return h, err
 }
 
-// lockInTurn joins the leader's queue for a key, and tries to lock the key when it is woken. It returns
-// nil if the poll ends before that. It sends no update while it waits, so it delays none.
-func (t *Table) lockInTurn(ctx context.Context, key []byte, since time.Time) (*Handle, error) {
+// requestInTurn joins the leader's queue for a key, and calls request when it is woken, or if it cannot join.
+// It returns false if the poll ends before that. It sends no update while it waits, so it delays none.
+func (t *Table) requestInTurn(
+	ctx context.Context, key []byte, since time.Time, request func() (bool, error),
+) (locked bool, err error) {
 	if err := t.settle(ctx, key); err != nil {
-		return nil, err
+		return false, err
 	}
 	p, err := poll.Lock(ctx, t.cluster, t.shard(), key, since)
+	if conn.Retryable(err) && ctx.Err() == nil {
+		if locked, err := request(); locked || err != nil {
+			return locked, err
+		}
+	}
 	if err != nil {
-		return nil, err
+		return false, err
 	}
 	defer p.Close()
 	if event, err := p.Wait(ctx, nil); event != poll.Woken {
-		return nil, err
+		return false, err
 	}
-	if err := t.awaitUnlock(ctx, key); err != nil {
-		return nil, err
-	}
-	return t.TryLock(ctx, key)
+	return request()
 }
 
 // settle releases a lock that a failed request may have left on a key. It would block the key's queue

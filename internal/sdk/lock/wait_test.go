@@ -13,8 +13,14 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/test/testutil"
@@ -191,6 +197,54 @@ func TestStoppedWaiterDelaysOthersBriefly(t *testing.T) {
 			held = receiveWithin(t, soon, next)
 		}
 	})
+}
+
+func TestWaitersWithoutRoomCheckForThemselves(t *testing.T) {
+	servertest.WithCache(t, 1, func(t *testing.T, c *servertest.CacheFixture) {
+		holder := c.Dial("default")
+		var refused atomic.Int32
+		c.ClientConfig.CallTimeout = time.Minute // as in Python
+		c.ClientConfig.Connect = refusePolls(&refused)
+		waiter := c.Dial("default")
+		receiveWithin(t, soon, startLock(t, waiter, "free"))
+
+		held := <-startLock(t, holder, "k")
+		locked, created := startLock(t, waiter, "k"), servertest.StartWait(t, waiter, "k", 0)
+		const seconds, waiters = 10, 2
+		refused.Store(0)
+		time.Sleep(seconds * time.Second)
+		require.InDelta(t, seconds*waiters, refused.Load(), 2*waiters, "each asks about once a second")
+		require.Equal(t, putVersion(t, holder, "k", 1), receiveWithin(t, 2*time.Second, created))
+		require.NoError(t, held.Unlock(c.Ctx))
+		receiveWithin(t, 2*time.Second, locked)
+	})
+}
+
+// refusePolls returns a Config.Connect under which nodes seem to have no room for polls.
+func refusePolls(count *atomic.Int32) func(string) (grpc.ClientConnInterface, error) {
+	return func(addr string) (grpc.ClientConnInterface, error) {
+		cc, err := grpc.NewClient("passthrough:///"+addr,
+			grpc.WithContextDialer(servertest.Dial),
+			grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithPerRPCCredentials(compat.Header{}))
+		return pollRefuser{cc, count}, err
+	}
+}
+
+type pollRefuser struct {
+	*grpc.ClientConn
+	count *atomic.Int32
+}
+
+func (p pollRefuser) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	if method != kvdv1.KV_WaitKey_FullMethodName && method != kvdv1.KV_WaitLock_FullMethodName {
+		return p.ClientConn.NewStream(ctx, desc, method, opts...)
+	}
+	p.count.Add(1)
+	detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 1000}
+	return nil, clienttest.FailWith(codes.ResourceExhausted, detail)
 }
 
 func TestLocksOfOneClientShareEntries(t *testing.T) {

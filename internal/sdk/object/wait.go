@@ -58,6 +58,11 @@ func (ns *Namespace) waitInCluster(ctx context.Context, key []byte, changed func
 	_, shard := cluster.Namespace().HashKey(key)
 	return poll.Until(ctx, cluster.NewBackoff(shard.ID), func() (bool, error) {
 		p, err := poll.Key(ctx, cluster, key)
+		if conn.Retryable(err) {
+			if done, err := changed(); done || err != nil {
+				return done, err
+			}
+		}
 		if err != nil {
 			return false, err
 		}

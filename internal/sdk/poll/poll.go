@@ -5,6 +5,7 @@
 package poll
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,10 +25,14 @@ import (
 
 type stream = grpc.ServerStreamingClient[kvdv1.WaitResponse]
 
+// refusedInterval is how often a waiter checks for itself while the leader has no room for its poll.
+const refusedInterval = time.Second
+
 // A Poll is one long poll. It must be closed.
 //
-// If no leader accepts a poll within CallTimeout, as in an outage or when the client has too many,
-// it counts as woken. Its waiter thus still checks for itself at that interval.
+// Starting a poll fails with a retryable error at once if the leader has no room for it, and after
+// CallTimeout if there is no leader. The waiter must then check for itself, and return that error to
+// [Until] if it has to wait on.
 type Poll struct {
 	cluster    *session.Cluster
 	shard      *session.Shard
@@ -67,10 +72,11 @@ func start(
 	ctx context.Context, cluster *session.Cluster, shard *session.Shard,
 	open func(context.Context, *conn.Remote) (stream, error),
 ) (*Poll, error) {
-	p := &Poll{cluster: cluster, shard: shard, cancel: func() {}, done: make(chan struct{})}
+	p := &Poll{cluster: cluster, shard: shard, done: make(chan struct{})}
 	call, cancelCall := context.WithTimeout(ctx, cluster.Config().CallTimeout)
 	defer cancelCall()
 	var responses stream
+	var refusal error
 	err := cluster.CallLeader(call, "wait", shard, func(attempt context.Context, r *conn.Remote) (err error) {
 		// The stream outlasts the attempt, which limits only the wait for the first response.
 		streamCtx, cancel := context.WithCancel(ctx)
@@ -85,6 +91,10 @@ func start(
 		}
 		if err != nil {
 			cancel()
+			if cause := conn.FromRPC(r.Addr, err); conn.Overloaded(cause) {
+				refusal = cause
+				return nil // room may not appear for as long as the other waiters wait
+			}
 			return err
 		}
 		p.succession = r.Succession
@@ -92,20 +102,15 @@ func start(
 		p.cancel = cancel
 		return nil
 	})
-	switch {
-	case err == nil:
-		go func() {
-			// If the poll has failed, the next one reports why.
-			_, err := responses.Recv()
-			p.woken = err == nil
-			close(p.done)
-		}()
-	case conn.Retryable(err) && ctx.Err() == nil:
-		p.woken = true
-		close(p.done)
-	default:
+	if err := cmp.Or(err, refusal); err != nil {
 		return nil, err
 	}
+	go func() {
+		// If the poll has failed, the next one reports why.
+		_, err := responses.Recv()
+		p.woken = err == nil
+		close(p.done)
+	}()
 	return p, nil
 }
 
@@ -146,9 +151,6 @@ func (p *Poll) Wait(ctx context.Context, tick <-chan time.Time) (Event, error) {
 
 // superseded reports whether the client knows of a later leader than the one that has accepted the poll.
 func (p *Poll) superseded() bool {
-	if p.term == 0 {
-		return false
-	}
 	return p.succession != p.cluster.Succession() || p.cluster.Routes.Term(p.shard) > p.term
 }
 
@@ -162,6 +164,9 @@ func Until(ctx context.Context, pace *backoff.Backoff, attempt func() (bool, err
 	for {
 		next := time.Now().Add(pace.Next())
 		done, err := attempt()
+		if conn.Overloaded(err) {
+			next = next.Add(refusedInterval)
+		}
 		switch {
 		case err == nil && done:
 			return nil

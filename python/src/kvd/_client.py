@@ -486,7 +486,8 @@ class Client:
     def lock(self, key: Key, *, blocking: bool = True, timeout: Duration | None = None) -> Lock:
         """Take the exclusive, advisory lock of `key`, which need not exist. It is not reentrant.
 
-        Callers that wait get the lock in the order of their calls.
+        Callers that wait get the lock in the order of their calls. A suspended process is passed
+        over, but keeps the locks that it has.
 
         The lock is renewed until it is released, the client is closed or the process exits. If
         someone else takes it over, writes raise `LockLostError` until it is released. So do those

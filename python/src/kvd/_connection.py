@@ -168,6 +168,11 @@ class Connection:
         except AgentError as error:
             raise OutcomeUnknownError(f"the write may have been applied: {error}") from error
 
+    def proceed(self) -> Response:
+        """Tell the agent that this process is running, and return the response's next part."""
+        self._write(b"\0")
+        return self.receive()
+
     def fill(self, fd: int, op: int, fields: Fields, args: object, scope: Scope) -> Response:
         """Like `call`, for a request that writes to the segment whose descriptor is `fd`.
 

@@ -35,6 +35,8 @@ class Lock:
     def _acquire(self, connection: Connection, key: bytes, args: dict[str, Any]) -> None:
         slot, buffer = connection.buffer(8)
         _, trailer = connection.call(Op.LOCK, [key], args, slot=slot)
+        while "more" in trailer:  # the agent takes no lock for a process that is suspended
+            _, trailer = connection.proceed()
         connection.ready = False  # so that an interrupt cannot return it to the pool with its lock
         self.token = trailer["result"]
         self._deadline = memoryview(buffer.memory).cast("q")  # the agent keeps it current
