@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"os"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -56,11 +57,14 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 // With a URL and no endpoints, Dial uses no cluster. The program must then import
 // [github.com/kvd-io/kvd/client/local]. A token, TLS, a cluster ID or RequireRDMA without endpoints is [ErrInvalid].
 //
+// If AWS_ENDPOINT_URL or a similar setting names another service for the URL than the cluster uses, Dial logs a
+// warning, or returns [ErrInvalid] for a writable Client. KVD_USE_CLUSTER_STORE=1 accepts the cluster's service.
+//
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied] and [ErrNoRDMA].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	const remedy = "set Config.Endpoints, which FromEnv takes from KVD_ENDPOINTS"
-	full := core.Config{Config: cfg}
+	full := core.Config{Config: cfg, Env: os.Getenv}
 	switch {
 	case len(cfg.Endpoints) > 0:
 		return newClient(core.Dial(ctx, full))

@@ -84,6 +84,9 @@ func (obj Object) ExplainSkipped() string {
 type Store struct {
 	// URL is the canonical URL of all that the store covers, such as s3:// or file:///data/.
 	URL string
+	// Endpoint is the URL of the service, without secrets. It is empty for a provider's public one, and
+	// for a directory.
+	Endpoint string
 	// Open returns a driver that is confined to a path in the store, which is empty or a valid key.
 	// It performs no I/O, so a node can serve cached data during an outage.
 	Open func(path string) (Driver, error)

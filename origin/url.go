@@ -25,6 +25,12 @@ func storeOf(stores []Store, url string) (best Store, inside string) {
 	return best, strings.TrimSuffix(url[len(best.URL):], "/")
 }
 
+// Endpoint returns the Endpoint of the store that serves a canonical URL.
+func Endpoint(stores []Store, url string) string {
+	store, _ := storeOf(stores, url)
+	return store.Endpoint
+}
+
 // Root returns the widest URL of an origin that contains a canonical URL: its bucket, or its store if that is
 // narrower. The store is that of the context's requester, if there is one.
 //

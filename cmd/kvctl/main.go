@@ -339,6 +339,7 @@ func (s *settings) config() core.Config {
 		Logger:         s.warnings,
 	}}
 	cfg.Targets = s.targets
+	cfg.Env = os.Getenv
 	s.credentials.Apply(&cfg)
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))

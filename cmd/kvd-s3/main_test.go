@@ -71,6 +71,7 @@ func TestServeTLS(t *testing.T) {
 	credentials, err := start(t, "credentials", "--token-file", token)
 	require.NoError(t, err)
 	require.Contains(t, line, strings.TrimPrefix(credentials, "export"))
+	require.Contains(t, line, " KVD_USE_CLUSTER_STORE=1")
 
 	url := strings.TrimPrefix(strings.Fields(line)[1], "AWS_ENDPOINT_URL=")
 	https := &http.Client{

@@ -253,6 +253,8 @@ func (s *settings) serverTLS() (*tls.Config, error) {
 func (s *settings) export(stdout io.Writer, url string, keyring *s3gateway.Keyring) error {
 	// boto3 reads only AWS_DEFAULT_REGION, and most other clients only AWS_REGION.
 	line := fmt.Sprintf("export AWS_ENDPOINT_URL=%s AWS_REGION=%s AWS_DEFAULT_REGION=%[2]s", url, s3gateway.Region)
+	// kvd's own clients would otherwise take the gateway for another service than the cluster's.
+	line += " " + core.UseClusterStoreVariable + "=1"
 	if s.tlsCert == "" {
 		line += " AWS_ALLOW_HTTP=true" // for clients built on Rust's object_store
 	}

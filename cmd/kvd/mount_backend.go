@@ -40,6 +40,7 @@ func (s *mountSettings) openCluster(source string, cfg *mount.Config) (backend, 
 	s.credentials.Apply(&b.config)
 	b.config.Namespace, cfg.Prefix = splitSource(source)
 	b.config.Writable = s.writable
+	b.config.Env = os.Getenv
 	return b, nil
 }
 

@@ -24,7 +24,7 @@ const envPrefix = "KVD_"
 // set in a node's environment too, so kvd does not report them as unknown.
 var clientVariables = []string{
 	"KVD_ENDPOINTS", "KVD_TOKEN", "KVD_TOKEN_FILE", "KVD_TLS", "KVD_CA", "KVD_CERT", "KVD_KEY", "KVD_SERVER_NAME",
-	"KVD_CACHE_DIR", "KVD_CACHE_SIZE", "KVD_CACHE_MEMORY",
+	"KVD_CACHE_DIR", "KVD_CACHE_SIZE", "KVD_CACHE_MEMORY", "KVD_USE_CLUSTER_STORE",
 }
 
 func envName(flag string) string {

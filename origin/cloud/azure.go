@@ -24,6 +24,7 @@ import (
 	"golang.org/x/oauth2"
 
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/storeenv"
 	"github.com/kvd-io/kvd/origin"
 )
 
@@ -59,56 +60,17 @@ func normalizeAzure(u objecturl.URL, query url.Values) (objecturl.URL, url.Value
 	return u, query, nil
 }
 
-// azureSettings describe a storage account. Any field may be empty.
-type azureSettings struct {
-	Account   string
-	Endpoint  string
-	Key       string
-	Signature string // a shared access signature
-}
-
-// azureEnvironment reads the variables of fsspec and of the Azure CLI.
-func azureEnvironment() azureSettings {
-	if text := os.Getenv("AZURE_STORAGE_CONNECTION_STRING"); text != "" {
-		return parseConnectionString(text)
-	}
-	return azureSettings{
-		Account:   cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT_NAME"), os.Getenv("AZURE_STORAGE_ACCOUNT")),
-		Key:       cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT_KEY"), os.Getenv("AZURE_STORAGE_KEY")),
-		Signature: os.Getenv("AZURE_STORAGE_SAS_TOKEN"),
-	}
-}
-
-func parseConnectionString(text string) azureSettings {
-	fields := map[string]string{}
-	for field := range strings.SplitSeq(text, ";") {
-		name, value, _ := strings.Cut(strings.TrimSpace(field), "=")
-		fields[strings.ToLower(name)] = value
-	}
-	s := azureSettings{
-		Account:   fields["accountname"],
-		Endpoint:  fields["blobendpoint"],
-		Key:       fields["accountkey"],
-		Signature: fields["sharedaccesssignature"],
-	}
-	if u, err := url.Parse(s.Endpoint); err == nil && s.Account == "" {
-		s.Account, _, _ = strings.Cut(u.Hostname(), ".")
-	}
-	if suffix := fields["endpointsuffix"]; suffix != "" && s.Endpoint == "" {
-		s.Endpoint = cmp.Or(fields["defaultendpointsprotocol"], "https") + "://" + s.Account + ".blob." + suffix
-	}
-	return s
-}
+// azureSettings describe a storage account.
+type azureSettings storeenv.AzureAccount
 
 func resolveAzure(query url.Values) (Settings, CredentialSource, error) {
-	s := azureEnvironment()
+	s := azureSettings(storeenv.Env(os.Getenv).Azure())
 	account := cmp.Or(query.Get("account_name"), s.Account)
 	if s.Account != "" && s.Account != account {
 		s = azureSettings{} // another account's endpoint has other data, and its secrets must stay there
 	}
 	s.Account = account
-	usual := "https://" + s.Account + ".blob.core.windows.net"
-	endpoint := cmp.Or(query.Get("endpoint"), s.Endpoint, usual)
+	endpoint := cmp.Or(query.Get("endpoint"), storeenv.AzureAccount(s).URL())
 	return Settings{Endpoint: endpoint, Azure: s}, newOAuthTokens(loadAzureTokens), nil
 }
 

@@ -121,6 +121,7 @@ func (a Access) NewStore(rawURL string) (origin.Store, error) {
 	}
 	store, err := schemes[u.Scheme].newStore(normal, query, a)
 	store.URL = u.Dir()
+	store.Endpoint = withoutSecrets(a.Endpoint)
 	store.Classifier = a.Classifier
 	return store, err
 }
@@ -193,6 +194,17 @@ func parseEndpoint(text string) (*url.URL, error) {
 		return nil, errCredentials
 	}
 	return u, nil
+}
+
+// withoutSecrets removes the parts of an endpoint that may hold credentials.
+func withoutSecrets(endpoint string) string {
+	u, err := url.Parse(endpoint)
+	if err != nil {
+		return "" // the store can make no request
+	}
+	u.User = nil
+	u.RawQuery = ""
+	return u.String()
 }
 
 func boolParameter(query url.Values, name string, fallback bool) (bool, error) {

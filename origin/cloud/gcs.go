@@ -18,16 +18,14 @@ import (
 	"golang.org/x/oauth2"
 	"golang.org/x/oauth2/google"
 
+	"github.com/kvd-io/kvd/internal/base/storeenv"
 	"github.com/kvd-io/kvd/origin"
 )
 
 const gcsScope = "https://www.googleapis.com/auth/devstorage.read_write"
 
 func resolveGCS(url.Values) (Settings, CredentialSource, error) {
-	emulator := strings.TrimSuffix(os.Getenv("STORAGE_EMULATOR_HOST"), "/")
-	if emulator != "" && !strings.Contains(emulator, "://") {
-		emulator = "http://" + emulator
-	}
+	emulator := storeenv.Env(os.Getenv).Endpoint("gs")
 	return Settings{Endpoint: emulator}, newOAuthTokens(loadGoogleTokens), nil
 }
 

@@ -40,6 +40,18 @@ type settings struct {
 	ServerName          string        `json:"server_name"`
 	RequireTLS          bool          `json:"require_tls"`
 	AllowPlaintextReads bool          `json:"allow_plaintext_reads"`
+	// StoreVariables holds Python's variables that select an object store, as NAME=VALUE and separated
+	// by NUL bytes. A map would not be comparable.
+	StoreVariables string `json:"store_variables"`
+}
+
+func (s settings) getenv(name string) string {
+	for variable := range strings.SplitSeq(s.StoreVariables, "\x00") {
+		if value, ok := strings.CutPrefix(variable, name+"="); ok {
+			return value
+		}
+	}
+	return ""
 }
 
 func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*core.Client, error) {
@@ -64,6 +76,7 @@ func (s settings) config(name string, log *slog.Logger) (_ core.Config, err erro
 		cfg.Endpoints = strings.Split(s.Endpoints, ",")
 	}
 	cfg.Timeline = s.Timeline
+	cfg.Env = s.getenv
 	// fsspec also opens the URLs that it finds in paths, but never as writable.
 	cfg.DerivedURL = !s.Writable
 	files := kvd.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}

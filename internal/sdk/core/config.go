@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/storeenv"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/rdma"
@@ -36,6 +37,9 @@ type Config struct {
 	// Requester is the ID under which the process has registered with its host's local cache, which then uses
 	// that process's credentials for the origin. Leave it empty for a cluster.
 	Requester string
+	// Env, if set, is the environment of the user whose URL the Client opens. The Client changes nothing if
+	// that names another service for the URL than the cluster uses.
+	Env storeenv.Env
 }
 
 // LocalEndpoint stands for the address of the local cache in Config.Endpoints.

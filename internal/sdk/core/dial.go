@@ -32,6 +32,14 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
+	mismatch := cfg.checkEndpoint(cluster.Namespace())
+	if mismatch != nil && cfg.Writable {
+		_ = cluster.Close()
+		return nil, mismatch
+	}
+	if mismatch != nil {
+		cfg.Logger.Warn("reading from the cluster's object store", "err", mismatch)
+	}
 	records := read.NewReader(cluster, read.Config{HedgeMin: cfg.HedgeMin, MaxLocations: cfg.MaxLocations})
 	window := write.NewWindow(cfg.Machine)
 	locks := lock.NewTable(cluster)
@@ -47,6 +55,7 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 		MaxAge:          cfg.MaxAge,
 		Invalidations:   cfg.Invalidations,
 		IndexCacheBytes: cfg.IndexCacheBytes,
+		WriteErr:        mismatch, // an operator may have made the namespace writable for all clients
 	}
 	c := &Client{
 		cfg:     cfg,

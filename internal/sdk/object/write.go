@@ -136,7 +136,7 @@ func (ns *Namespace) CheckPut(key []byte) error {
 func (ns *Namespace) checkDelete(key []byte) error {
 	switch {
 	case ns.Writable():
-		return ns.Info().CheckKey(key)
+		return cmp.Or(ns.layers.WriteErr, ns.Info().CheckKey(key))
 	case ns.fixed != nil:
 		return fmt.Errorf("%w: revision %s is read-only; write without naming a revision",
 			kvd.ErrInvalid, ns.fixed.ID)

@@ -204,6 +204,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		WritesBack: o.GetWritable(),
 		Unconfined: o.GetUnconfined(),
 		Timeline:   o.GetTimeline(),
+		Endpoint:   o.GetOriginEndpoint(),
 		maxKey:     int(o.GetMaxKeyBytes()),
 		maxName:    int(o.GetMaxNameBytes()),
 		MaxValue:   int(o.GetMaxInlineBytes()),

@@ -25,6 +25,7 @@ type Namespace struct {
 	WritesBack bool            // has an origin, to which this client writes
 	Unconfined bool            // reads follow symbolic links that leave the origin
 	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush
+	Endpoint   string          // of the origin's service; empty for a provider's public one
 	Immutable  bool
 	OneSided   bool
 	Seed       uint64

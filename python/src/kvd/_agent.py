@@ -12,6 +12,29 @@ from ._errors import AgentError
 
 _EXECUTABLE = Path(__file__).with_name("kvd-agent")
 _CREDENTIALS = struct.Struct("iII")  # struct ucred
+_STORE_VARIABLES = (  # see internal/base/storeenv
+    "AWS_CONFIG_FILE",
+    "AWS_DEFAULT_PROFILE",
+    "AWS_ENDPOINT_URL",
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS",
+    "AWS_PROFILE",
+    "AZURE_STORAGE_ACCOUNT",
+    "AZURE_STORAGE_ACCOUNT_NAME",
+    "AZURE_STORAGE_CONNECTION_STRING",
+    "HF_ENDPOINT",
+    "HOME",
+    "KVD_USE_CLUSTER_STORE",
+    "STORAGE_EMULATOR_HOST",
+)
+
+
+def store_variables() -> str:
+    """Encode the variables that say at which service this process expects a bucket."""
+    variables = {name: os.getenv(name) for name in _STORE_VARIABLES}
+    if path := variables["AWS_CONFIG_FILE"]:  # the agent has another working directory
+        variables["AWS_CONFIG_FILE"] = os.path.abspath(os.path.expanduser(path))
+    return "\0".join(f"{name}={value}" for name, value in variables.items() if value)
 
 
 def local_environment() -> str:

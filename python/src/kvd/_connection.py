@@ -356,6 +356,7 @@ class Pool:
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings = settings
         self._environment = _agent.local_environment() if settings["local"] else None
+        self._store_variables = _agent.store_variables()  # may hold a secret, so it is not pickled
         self._id = os.urandom(16).hex()
         # The backend that this client has opened. Forked and pickled copies keep it, so that a new
         # worker does not make the job ask the origin again.
@@ -376,10 +377,12 @@ class Pool:
         self.local = threading.local()  # what each thread keeps until the client is closed
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_idle": [], "locks": set(), "_anchor": None, "local": None}
+        state = {**vars(self), "_idle": [], "locks": set(), "_anchor": None, "local": None}
+        del state["_store_variables"]
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, local=threading.local())
+        vars(self).update(state, local=threading.local(), _store_variables=_agent.store_variables())
 
     def is_current(self, connection: Connection) -> bool:
         """Report whether `connection` belongs to this process and to the agent now in use."""
@@ -476,7 +479,8 @@ class Pool:
 
     def _connect(self) -> Connection:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
-        hello = {"protocol": AGENT_PROTOCOL, "settings": self._settings, "name": name}
+        settings = {**self._settings, "store_variables": self._store_variables}
+        hello = {"protocol": AGENT_PROTOCOL, "settings": settings, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"
         hello["backend"] = self._backend
         connection = Connection(self.timeout_ns, self._environment)

@@ -335,6 +335,7 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	opened.Unconfined = origin.IsUnconfined(m.cfg.Stores, ns.GetOrigin())
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
+	opened.OriginEndpoint = origin.Endpoint(m.cfg.Stores, ns.GetOrigin())
 	if writable {
 		opened.MaxNameBytes = uint32(origin.Locate(m.cfg.Stores, ns.GetOrigin()).MaxNameSize())
 	}

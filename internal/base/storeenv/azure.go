@@ -1,0 +1,56 @@
+package storeenv
+
+import (
+	"cmp"
+	"net/url"
+	"strings"
+)
+
+// An AzureAccount describes a storage account. Any field may be empty.
+type AzureAccount struct {
+	Account   string
+	Endpoint  string
+	Key       string
+	Signature string // a shared access signature
+}
+
+// Azure reads the variables of fsspec and of the Azure CLI.
+func (e Env) Azure() AzureAccount {
+	if text := e("AZURE_STORAGE_CONNECTION_STRING"); text != "" {
+		return parseConnectionString(text)
+	}
+	return AzureAccount{
+		Account:   cmp.Or(e("AZURE_STORAGE_ACCOUNT_NAME"), e("AZURE_STORAGE_ACCOUNT")),
+		Key:       cmp.Or(e("AZURE_STORAGE_ACCOUNT_KEY"), e("AZURE_STORAGE_KEY")),
+		Signature: e("AZURE_STORAGE_SAS_TOKEN"),
+	}
+}
+
+func parseConnectionString(text string) AzureAccount {
+	fields := map[string]string{}
+	for field := range strings.SplitSeq(text, ";") {
+		name, value, _ := strings.Cut(strings.TrimSpace(field), "=")
+		fields[strings.ToLower(name)] = value
+	}
+	s := AzureAccount{
+		Account:   fields["accountname"],
+		Endpoint:  fields["blobendpoint"],
+		Key:       fields["accountkey"],
+		Signature: fields["sharedaccesssignature"],
+	}
+	if u, err := url.Parse(s.Endpoint); err == nil && s.Account == "" {
+		s.Account, _, _ = strings.Cut(u.Hostname(), ".")
+	}
+	if suffix := fields["endpointsuffix"]; suffix != "" && s.Endpoint == "" {
+		s.Endpoint = cmp.Or(fields["defaultendpointsprotocol"], "https") + "://" + s.Account + ".blob." + suffix
+	}
+	return s
+}
+
+// URL returns the endpoint of the account's blobs, or "" if a names no account.
+func (a AzureAccount) URL() string {
+	if a.Endpoint != "" || a.Account == "" {
+		return a.Endpoint
+	}
+	return "https://" + a.Account + ".blob.core.windows.net"
+}

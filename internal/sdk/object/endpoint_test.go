@@ -1,0 +1,54 @@
+package object_test
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/server/servertest"
+)
+
+func TestClientOfAnotherServiceChangesNothing(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
+		const url = "s3://writable/"
+		w := servertest.StartWritable(t, 1, 0, func(s *origin.Store) { s.Endpoint = "http://production:9000" })
+		key := w.WriteFile("model", 1)
+		env := map[string]string{"AWS_ENDPOINT_URL": "http://scratch:9000"}
+		w.ClientConfig.Env = func(name string) string { return env[name] }
+
+		cfg := w.ClientConfig
+		cfg.Namespace = url
+		cfg.Writable = true
+		_, err := core.Dial(w.Ctx, cfg)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
+		require.ErrorContains(t, err, "production:9000")
+		require.ErrorContains(t, err, "scratch:9000")
+
+		// The namespace is writable even for a client that does not ask for that.
+		c := w.Dial(url)
+		_, err = c.Delete(w.Ctx, key)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
+		_, err = c.Put(w.Ctx, key, nil)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
+		_, err = c.Create(w.Ctx, key)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
+		_, err = c.Copy(w.Ctx, key, key)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
+		_, err = c.Get(w.Ctx, key)
+		require.NoError(t, err)
+
+		_, err = w.Dial("runs").Put(w.Ctx, key, nil)
+		require.NoError(t, err, "a name means the same everywhere")
+		for _, env = range []map[string]string{
+			{},
+			{"AWS_ENDPOINT_URL": "http://production:9000/"},
+			{"AWS_ENDPOINT_URL": "http://proxy", core.UseClusterStoreVariable: "1"},
+		} {
+			_, err = w.Dial(url).Put(w.Ctx, key, nil)
+			require.NoError(t, err, env)
+		}
+	})
+}

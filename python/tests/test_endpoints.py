@@ -1,0 +1,41 @@
+"""Clients whose environment names another object store than the cluster's."""
+
+import pickle
+import subprocess
+
+import pytest
+
+import kvd
+from cluster import BIN
+
+
+@pytest.fixture
+def url(writable_s3, key):
+    return f"{writable_s3.url.partition('?')[0].rstrip('/')}/{key}"
+
+
+def test_another_service_is_not_changed(cluster, url, writable_s3, monkeypatch, caplog):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", writable_s3.endpoint)
+    with kvd.Client(url, writable=True) as writer:
+        writer.put("model", b"weights")
+
+        monkeypatch.setenv("AWS_ENDPOINT_URL", "http://elsewhere:9000")
+        with pytest.raises(kvd.InvalidError, match="elsewhere:9000"):
+            kvd.Client(url, writable=True)
+        command = [BIN / "kvctl", "del", f"{url}/model"]
+        refused = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert refused.returncode != 0
+        assert "elsewhere:9000" in refused.stderr
+        with kvd.Client(url) as reader:
+            assert reader.get("model") == b"weights"
+        assert "elsewhere:9000" in caplog.text
+
+    monkeypatch.setenv("KVD_USE_CLUSTER_STORE", "1")
+    with kvd.Client(url, writable=True) as writer:
+        writer.delete("model")
+
+
+def test_variables_are_not_pickled(monkeypatch):
+    monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", "AccountKey=hunter2")
+    with kvd.Client() as client:
+        assert b"hunter2" not in pickle.dumps(client)
