@@ -40,7 +40,8 @@ func (*racedCluster) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
 }
 
 func (c *racedCluster) CreateNamespace(_ context.Context, root Root, _ string, _ bool) error {
-	c.namespaces = append(c.namespaces, &kvdv1.NamespaceInfo{Name: root.URL, Origin: root.URL, BucketDefault: root.IsDefault})
+	ns := &kvdv1.NamespaceInfo{Name: root.URL, Origin: root.URL, BucketDefault: root.IsDefault}
+	c.namespaces = append(c.namespaces, ns)
 	return errors.New("exists")
 }
 

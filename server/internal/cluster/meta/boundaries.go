@@ -81,7 +81,8 @@ func NewBoundaries(namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenInfo)
 
 // withToken returns the boundaries after a token has been created or replaced.
 func (b Boundaries) withToken(token *kvdv1.TokenInfo) Boundaries {
-	others := slices.DeleteFunc(slices.Clone(b.tokens), func(t *kvdv1.TokenInfo) bool { return t.GetId() == token.GetId() })
+	isReplaced := func(other *kvdv1.TokenInfo) bool { return other.GetId() == token.GetId() }
+	others := slices.DeleteFunc(slices.Clone(b.tokens), isReplaced)
 	return NewBoundaries(b.namespaces, append(others, token))
 }
 

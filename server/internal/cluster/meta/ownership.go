@@ -101,7 +101,9 @@ func (c *Client) ChangeOwnership(ctx context.Context, op *kvdv1.OwnershipOp) (*k
 		})
 }
 
-func (n *Namespaces) changeOwnership(b *engine.Batch, bounds Boundaries, op *kvdv1.OwnershipOp) (NamespaceResult, error) {
+func (n *Namespaces) changeOwnership(
+	b *engine.Batch, bounds Boundaries, op *kvdv1.OwnershipOp,
+) (NamespaceResult, error) {
 	have := n.ByID(op.GetNamespaceId())
 	if have == nil {
 		return NamespaceResult{}, nil
