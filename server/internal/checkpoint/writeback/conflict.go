@@ -195,8 +195,15 @@ func parseWriteID(text string) (id parsedWriteID, ok bool) {
 }
 
 // keyTag returns a tag that is unique to a key, its namespace and the clusters that descend from
-// one another. It is a hash, so that the origin does not learn their secret seed.
+// one another. It begins with their clusterTag.
 func keyTag(scope layout.CacheScope, key []byte) []byte {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%d %d %s", scope.Seed, scope.Namespace, layout.WriteBackName(key)))
-	return sum[:16]
+	return append(clusterTag(scope), sum[:8]...)
+}
+
+// clusterTag returns a tag that is unique to the clusters that descend from one another. It is a
+// hash, so that the origin does not learn their secret seed.
+func clusterTag(scope layout.CacheScope) []byte {
+	sum := sha256.Sum256(fmt.Append(nil, scope.Seed))
+	return sum[:8]
 }

@@ -1,6 +1,7 @@
 package writeback
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"time"
@@ -37,6 +38,10 @@ import (
 // their clocks adds to the error. S3 dates a multipart upload by its start, so a file that was open
 // during the change counts as earlier, which is a valid order of two concurrent writes.
 //
+// An object may also come from another namespace of this cluster, which served the key before a
+// boundary was added or dropped. The cluster has then dated both writes, so the origin need not
+// confirm the time. It often could not, because it dates the upload, which may be much later.
+//
 // A delete leaves no write ID, and neither does a file system without extended attributes. Both
 // count as another program's change.
 
@@ -53,7 +58,7 @@ const (
 // writer's, and does not count as preceding the change. conflict must have returned nil.
 func (o observedObject) checkPrecedence(ctx context.Context, originClock *originClock) error {
 	_, related := o.relatedWrite()
-	if o.change.Condition == kvdv1.Change_CONDITION_NONE || o.writeID == "" || related {
+	if o.change.Condition == kvdv1.Change_CONDITION_NONE || o.writeID == "" || related || o.isEarlierOwnWrite() {
 		return nil
 	}
 	// Any other condition names the version to replace.
@@ -72,6 +77,14 @@ func (o observedObject) checkPrecedence(ctx context.Context, originClock *origin
 		return otherWriterError{}
 	}
 	return nil
+}
+
+// isEarlierOwnWrite reports whether this cluster or a predecessor accepted the object's write before the
+// change, in any namespace.
+func (o observedObject) isEarlierOwnWrite() bool {
+	id, ok := parseWriteID(o.writeID)
+	isOwn := ok && bytes.HasPrefix(id.tag, clusterTag(o.scope)) && id.generation <= o.change.Generation
+	return isOwn && id.unixMs < o.change.UnixMs
 }
 
 type otherWriterError struct{}

@@ -71,6 +71,29 @@ func TestOtherKvdWriters(t *testing.T) {
 	}
 }
 
+// A new boundary waits for the uploads beneath it, so its first change may closely follow a slow one.
+func TestWriteOfAnotherNamespace(t *testing.T) {
+	for name, test := range map[string]struct {
+		accepted time.Duration // from the change to the other write
+		want     string
+	}{
+		"earlier": {accepted: -time.Minute, want: "ours"},
+		"later":   {accepted: time.Millisecond, want: "theirs"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(w *world) {
+				other := layout.CacheScope{Seed: 1, Namespace: 2}
+				change := &kvdv1.Change{Key: written("k"), UnixMs: time.Now().Add(test.accepted).UnixMilli()}
+				w.otherWriter(formatWriteID(other, change))
+				w.put("k", "ours")
+				w.elect()
+				w.settle()
+				require.Equal(w.t, test.want, w.contents()["k"])
+			})
+		})
+	}
+}
+
 func TestDeleteKeepsALaterDirectWrite(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.outside("k", "old")
