@@ -20,16 +20,18 @@ import (
 
 var shortJobs = flag.Int("jobsim.jobs", 300, "the number of jobs in TestJobSimulationFollowsLiveJobs")
 
-// TestJobSimulationFollowsLiveJobs runs many short jobs with a grant each, beside one that never ends and whose
-// grant contains theirs. Afterwards, the cluster must be about as large as it was after ten.
+// TestJobSimulationFollowsLiveJobs runs many short jobs with a grant each, beside one that never ends and uses
+// the default namespace around theirs. Afterwards, the cluster must be about as large as it was after ten.
 func TestJobSimulationFollowsLiveJobs(t *testing.T) {
 	testutil.Slow(t)
 	servertest.WithBucket(t, 3, func(t *testing.T, s *servertest.BucketFixture) {
 		const firstJobs, pause = 10, 200 * time.Millisecond
-		team, _ := s.Grant("jobs/")
-		s.RunJob(team, "README", "The team owns the whole directory at first.")
-		team.Namespace += "long/"
-		long := s.Open(team)
+		root := s.ClientConfig
+		root.Namespace = servertest.BucketURL + "jobs/"
+		root.Writable = true
+		s.RunJob(root, "README", "The default namespace owns the whole directory at first.")
+		root.Namespace += "long/"
+		long := s.Open(root)
 		defer long.Close()
 		model := strings.Repeat("w", 1<<10)
 		var young map[string]int
@@ -64,7 +66,7 @@ func TestJobSimulationFollowsLiveJobs(t *testing.T) {
 // openDuringCollections restarts a job as soon as a node learns of a step in the collection of its namespace.
 func openDuringCollections(s *servertest.BucketFixture) {
 	const dir = "jobs/returning/"
-	cfg, _ := s.Grant(dir)
+	cfg, token := s.Grant(dir)
 	saved := "first"
 	s.RunJob(cfg, "model", saved)
 	for _, n := range s.Nodes {
@@ -89,6 +91,7 @@ func openDuringCollections(s *servertest.BucketFixture) {
 		}
 	}
 	s.EvictDir(dir)
+	require.NoError(s.T, s.Admin.RevokeToken(s.Ctx, token))
 }
 
 // settledSize returns what all nodes hold once they have cleaned up.
@@ -100,7 +103,7 @@ func settledSize(s *servertest.BucketFixture) map[string]int {
 		"descriptors":          len(descriptors),
 		"goroutines":           runtime.NumGoroutine(),
 		"namespaces":           s.Nodes[0].Cluster.Namespaces.Count(),
-		"owned prefixes":       len(s.Namespace("jobs/").GetOwnership().GetPrefixes()),
+		"released directories": len(s.Namespace("jobs/").GetOwnership().GetReleased()),
 		"external directories": len(s.Head("jobs/").External),
 	}
 	for _, n := range s.Nodes {
