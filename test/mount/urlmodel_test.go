@@ -294,10 +294,11 @@ func (s mountSession) Delete(_ context.Context, key string) error {
 }
 
 func (s mountSession) Close() error {
+	var err error
 	if code := s.current.stop(syscall.SIGTERM); code != 0 {
-		return fmt.Errorf("the mount has exited with status %d", code)
+		err = frontEndError(fmt.Sprint("the mount has exited with status ", code), false)
 	}
-	return s.Session.Close()
+	return errors.Join(err, s.Session.Close())
 }
 
 // A pythonSession passes calls to testdata/session.py.

@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
 // A version identifies a value by its size, which is unique, so that a listing also shows which value it has.
@@ -16,27 +14,24 @@ type version = int
 // absent is the version of an object that does not exist.
 const absent version = 0
 
-// noTeam is the team of everyone who does not use the cluster.
-const noTeam = ""
-
 // A state is the result of a write or delete.
 type state struct {
-	version version
-	team    string    // of the writer
-	stored  time.Time // since when the bucket is known to have had it, or zero while it may be dirty
+	version   version
+	inCluster bool      // whether the cluster has acknowledged it
+	stored    time.Time // since when the bucket is known to have had it, or zero while it may be dirty
 }
 
 func (s state) dirty() bool { return s.stored.IsZero() }
 
 // A viewpoint determines which states a read must not miss.
 type viewpoint struct {
-	team  string
-	since time.Time // the read sees the bucket as it was at this time or later
+	inCluster bool
+	since     time.Time // the read sees the bucket as it was at this time or later
 }
 
 func (p viewpoint) mustSee(s state) bool {
-	if p.team != noTeam && s.team != noTeam {
-		return s.team == p.team || !s.dirty()
+	if p.inCluster && s.inCluster {
+		return true
 	}
 	return !s.dirty() && !s.stored.After(p.since)
 }
@@ -70,23 +65,16 @@ func (o object) visibleFrom(p viewpoint) []version {
 }
 
 func (s state) String() string {
-	if s.team == noTeam {
+	if !s.inCluster {
 		return fmt.Sprintf("%d (bucket)", s.version)
 	}
 	return fmt.Sprintf("%d (cluster)", s.version)
 }
 
-// A change is a write or delete that no flush has covered.
-type change struct {
-	team  string
-	grant string // the directory of its writer's grant
-	dir   string // that its writer had opened
-	key   string
-}
-
 type tag struct {
 	name    string
 	dir     string
+	origin  string // of the namespace that stores it
 	objects map[string]version
 }
 
@@ -94,7 +82,6 @@ type tag struct {
 // directory is empty or ends in a slash.
 type model struct {
 	objects map[string]object
-	changes []change
 	tags    []tag
 	values  []string // by version
 }
@@ -133,17 +120,15 @@ func (m *model) latest(dir string) map[string]version {
 
 // store records a change that went straight to the bucket.
 func (m *model) store(key string, v version) {
-	m.objects[key] = append(m.objects[key], state{version: v, team: noTeam, stored: time.Now()})
+	m.objects[key] = append(m.objects[key], state{version: v, stored: time.Now()})
 }
 
 // write records a change in the cluster.
-func (m *model) write(c change, v version) {
-	m.objects[c.key] = append(m.objects[c.key], state{version: v, team: c.team})
-	m.changes = append(m.changes, c)
+func (m *model) write(key string, v version) {
+	m.objects[key] = append(m.objects[key], state{version: v, inCluster: true})
 }
 
 func (m *model) flush(dir string) {
-	m.changes = slices.DeleteFunc(m.changes, func(c change) bool { return strings.HasPrefix(c.key, dir) })
 	for _, o := range under(m.objects, dir) {
 		for i := range o {
 			if o[i].dirty() {
@@ -153,9 +138,9 @@ func (m *model) flush(dir string) {
 	}
 }
 
-// changedByOthers reports whether a writer of another team that overlapped dir has left changes.
-func (m *model) changedByOthers(team, dir string) bool {
-	return slices.ContainsFunc(m.changes, func(c change) bool { return c.team != team && objecturl.Overlap(c.dir, dir) })
+// dirty reports whether the bucket may lack a change under dir.
+func (m *model) dirty(dir string) bool {
+	return slices.ContainsFunc(m.keys(dir), func(key string) bool { return m.objects[key].dirty() })
 }
 
 // tagsAround returns the tags with a name whose URLs contain dir.

@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -79,31 +78,36 @@ type Config struct {
 	IdleTime time.Duration
 }
 
-// A user has a token with one grant.
-type user struct {
-	name           string
-	token, tokenID string
-	tokenFile      string // empty unless the token can lapse
-	dir            string // of the grant
-	mayWrite       bool
-}
-
 // A handle is an open session.
 type handle struct {
 	Session
 	id       int
 	user     *user
-	team     string
 	dir      string
 	writable bool
 	opened   time.Time
 	ttl      time.Duration
 
-	namespace uint32 // the ID of the one that it has opened, if its token can lapse
-	fenced    bool
+	namespace uint32    // the ID of the one that it has opened
+	origin    string    // the directory of that namespace
+	displaced time.Time // when it was last displaced, if ever
+	fenced    bool      // whether it was writable until it was displaced
 }
 
-func (h *handle) inCluster() bool { return h.team != noTeam }
+// localUser opens the sessions without the cluster.
+var localUser = &user{name: "local", grants: grants{"": readWrite}}
+
+func (h *handle) inCluster() bool { return h.user != localUser }
+
+func (h *handle) isDisplaced() bool { return !h.displaced.IsZero() }
+
+// isSettled reports whether h has had the time to move to the namespace that serves its URL.
+func (h *handle) isSettled() bool { return time.Since(h.displaced) > moveTime }
+
+// mayUse reports whether h may be reading through the namespace with the given origin.
+func (h *handle) mayUse(origin string) bool {
+	return h.origin == origin || (h.isDisplaced() && strings.HasPrefix(h.dir, origin))
+}
 
 // relative returns h's name for a key of the bucket.
 func (h *handle) relative(key string) string { return strings.TrimPrefix(key, h.dir) }
@@ -111,15 +115,15 @@ func (h *handle) relative(key string) string { return strings.TrimPrefix(key, h.
 // listsFrom returns the viewpoint of a listing that begins now.
 func (h *handle) listsFrom() viewpoint {
 	if time.Since(h.opened) < h.ttl {
-		return viewpoint{team: h.team, since: h.opened}
+		return viewpoint{inCluster: h.inCluster(), since: h.opened}
 	}
-	return viewpoint{team: h.team, since: time.Now().Add(-h.ttl)}
+	return viewpoint{inCluster: h.inCluster(), since: time.Now().Add(-h.ttl)}
 }
 
 // readsFrom returns the viewpoint of a read that begins now.
 func (h *handle) readsFrom() viewpoint {
 	if h.writable {
-		return viewpoint{team: h.team, since: time.Now()}
+		return viewpoint{inCluster: h.inCluster(), since: time.Now()}
 	}
 	return h.listsFrom()
 }
@@ -127,22 +131,21 @@ func (h *handle) readsFrom() viewpoint {
 func (h *handle) String() string { return fmt.Sprintf("#%d (%s at /%s)", h.id, h.user.name, h.dir) }
 
 type run struct {
-	cfg     Config
-	t       *testing.T
-	rand    *rand.Rand
-	admin   *admin.Client
-	model   model
-	users   []*user // the operator first
-	handles []*handle
-	writers []*handle // all that have been opened in the cluster
-	serial  int
-	granted map[string]bool   // the directories that have ever had a grant
-	ids     map[string]string // of revisions, by directory and objects
-	written []string          // the key of each change, the oldest first
-	began   time.Time
-	history []string
-
-	hasTenants bool
+	cfg       Config
+	t         *testing.T
+	rand      *rand.Rand
+	admin     *admin.Client
+	model     model
+	root      *user
+	tenants   []*user // those with a valid token
+	handles   []*handle
+	serial    int
+	requested map[string]bool   // the directories for which a boundary was ever requested
+	named     map[string]bool   // the origins of named namespaces
+	ids       map[string]string // of revisions, by directory and objects
+	written   []string          // the key of each change, the oldest first
+	began     time.Time
+	history   []string
 }
 
 // Run takes the steps that a seed chooses. At the first result that the model does not allow, it fails
@@ -151,21 +154,21 @@ func Run(t *testing.T, cfg Config) {
 	operator, err := admin.Dial(cfg.Operator.Config)
 	require.NoError(t, err)
 	r := &run{
-		cfg:     cfg,
-		t:       t,
-		rand:    rand.New(rand.NewPCG(cfg.Seed, 0)),
-		admin:   operator,
-		model:   newModel(),
-		users:   []*user{{name: "operator", token: cfg.Operator.Token, mayWrite: true}},
-		granted: map[string]bool{"": true},
-		ids:     map[string]string{},
-		began:   time.Now(),
+		cfg:       cfg,
+		t:         t,
+		rand:      rand.New(rand.NewPCG(cfg.Seed, 0)),
+		admin:     operator,
+		model:     newModel(),
+		root:      &user{name: "root", token: cfg.Operator.Token, grants: grants{"": readWrite}},
+		requested: map[string]bool{},
+		named:     map[string]bool{},
+		ids:       map[string]string{},
+		began:     time.Now(),
 	}
 	defer r.stop()
 	r.fillBucket()
-	r.hasTenants = !r.oneIn(6)
-	if r.hasTenants {
-		r.take(pick(r, []step{r.grant, r.grantProject}))
+	if !r.oneIn(3) {
+		r.take(r.grantProject)
 	}
 	steps := r.chooseSteps()
 	for i := range cfg.Steps {
@@ -204,30 +207,41 @@ func (r *run) take(s step) {
 	s(ctx)
 }
 
-// finish checks that every write reaches the bucket, that everyone then sees it, and that opening URLs has used
-// up nothing of which a cluster has a limited number.
+// finish checks that every write reaches the bucket, and that everyone then sees it.
 func (r *run) finish(ctx context.Context) {
-	r.tryFlush(ctx, r.tryOpen(ctx, r.users[0], "", false))
+	r.flush(ctx, r.tryOpen(ctx, r.root, "", false))
 	for len(r.handles) > 0 {
 		r.list(ctx, r.handles[0])
 		r.getAll(ctx, r.handles[0])
 		r.close(ctx, r.handles[0])
 	}
-	namespaces, err := r.admin.Namespaces(ctx)
-	require.NoError(r.t, err)
-	for _, ns := range namespaces {
-		dir := strings.TrimPrefix(ns.Origin, r.cfg.URL)
-		require.True(r.t, r.granted[dir], "opening %s has used up a namespace", ns.Origin)
-	}
+}
+
+func filter[T any](all []T, keep func(T) bool) []T {
+	return slices.DeleteFunc(slices.Clone(all), func(v T) bool { return !keep(v) })
 }
 
 func pick[T any](r *run, from []T) T { return from[r.rand.IntN(len(from))] }
 
 func (r *run) oneIn(n int) bool { return r.rand.IntN(n) == 0 }
 
+// pickUser returns a user, and the directory of one of its grants.
+func (r *run) pickUser() (*user, string) {
+	if len(r.tenants) == 0 || r.oneIn(3) {
+		return r.root, ""
+	}
+	u := pick(r, r.tenants)
+	return u, pick(r, u.dirs())
+}
+
+// pickAncestor returns a directory through which u may read a key.
+func (r *run) pickAncestor(u *user, key string) string {
+	return pick(r, filter(dirs, func(dir string) bool { return strings.HasPrefix(key, dir) && u.allow(read, dir) }))
+}
+
 // pickDir returns dir or a directory under it.
 func (r *run) pickDir(dir string) string {
-	inside := slices.DeleteFunc(slices.Clone(dirs), func(d string) bool { return !strings.HasPrefix(d, dir) })
+	inside := filter(dirs, func(d string) bool { return strings.HasPrefix(d, dir) })
 	return pick(r, append(inside, dir))
 }
 
@@ -265,11 +279,16 @@ func (r *run) requireFailure(h *handle, err error, wanted ...error) {
 	r.logf("    %v", err)
 	matches := func(want error) bool { return errors.Is(err, want) }
 	require.True(r.t, matches(ErrUnclassified) || slices.ContainsFunc(wanted, matches), "%v is none of %q", err, wanted)
+	if h.user == r.root {
+		return
+	}
 
 	text := strings.ReplaceAll(err.Error(), r.cfg.URL, "/")
-	require.NotRegexp(r.t, namespaceMention, text)
+	if !r.named[h.origin] {
+		require.NotRegexp(r.t, namespaceMention, text)
+	}
 	for _, dir := range dirs {
-		known := objecturl.Overlap(dir, h.user.dir) || strings.HasPrefix(h.dir, dir)
+		known := h.user.overlap(dir) || strings.HasPrefix(h.dir, dir)
 		if !known {
 			require.NotRegexp(r.t, `\b`+path.Base(dir)+`\b`, text, "the error reveals another tenant's directory")
 		}

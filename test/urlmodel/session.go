@@ -70,8 +70,8 @@ func (s sdkSession) List(ctx context.Context, tag string) (map[string]int, error
 }
 
 func (s sdkSession) Walk(ctx context.Context) (map[string]int, error) {
-	// No upload is so fast that another team's write could be missed.
-	likeAMount := s.CacheListings(time.Microsecond)
+	// The session's own maximum age still applies.
+	likeAMount := s.CacheListings(time.Hour)
 	return list(ctx, likeAMount, core.KeysOnly(), core.Delimiter([]byte("/")))
 }
 

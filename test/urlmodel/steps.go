@@ -36,17 +36,20 @@ func (r *run) chooseSteps() []step {
 	}
 	anyone := func(*handle) bool { return true }
 	writers := func(h *handle) bool { return h.writable }
-	taggers := func(h *handle) bool { return h.inCluster() && h.user.mayWrite && !h.fenced }
-	readers := func(h *handle) bool { return !h.user.mayWrite && !h.fenced }
-	if r.hasTenants {
-		add(3, r.grant)
-		add(1, r.revoke)
-		add(1, r.by(readers, r.exceedGrant))
-	}
+	taggers := func(h *handle) bool { return h.inCluster() && h.user.allow(readWrite, h.dir) && !h.isDisplaced() }
+	tagReaders := func(h *handle) bool { return h.inCluster() && h.isSettled() }
+	readers := func(h *handle) bool { return !h.user.allow(readWrite, h.dir) && !h.isDisplaced() }
+	add(1, r.grantProject)
+	add(3, r.grantRandom)
+	add(1, r.grantDuringWrites)
+	add(3, r.revokeRandom)
+	add(1, r.nameNamespace)
+	add(2, r.dropNamespace)
+	add(1, r.by(readers, r.exceedGrant))
 	if r.cfg.Inject != nil {
 		add(1, r.by(anyone, r.resumeDuringFault))
 	}
-	if r.hasTenants && r.cfg.IdleTime > 0 {
+	if r.cfg.IdleTime > 0 {
 		add(1, r.by(func(h *handle) bool { return h.user.tokenFile != "" }, r.lapse))
 	}
 	add(8, r.open)
@@ -59,11 +62,12 @@ func (r *run) chooseSteps() []step {
 	add(8, r.by(anyone, r.get))
 	add(3, r.by(anyone, r.getAll))
 	add(8, r.by(anyone, r.list))
-	add(3, r.by(anyone, r.readNewRevision))
-	add(6, r.by((*handle).inCluster, r.readTag))
-	add(2, r.by((*handle).inCluster, r.listTags))
-	add(3, r.by((*handle).inCluster, func(ctx context.Context, h *handle) { r.tryFlush(ctx, h) }))
-	add(14, r.by(writers, r.write))
+	add(3, r.by((*handle).isSettled, r.readNewRevision))
+	add(6, r.by(tagReaders, r.readTag))
+	add(2, r.by(tagReaders, r.listTags))
+	add(3, r.by((*handle).inCluster, r.flush))
+	add(10, r.by(writers, r.write))
+	add(5, r.by(writers, r.writeThenRead))
 	add(3, r.by(taggers, r.tag))
 	add(1, r.by(taggers, r.deleteTag))
 	return steps
@@ -72,7 +76,7 @@ func (r *run) chooseSteps() []step {
 // by returns a step that calls f with a suitable handle, or opens a URL if there is none.
 func (r *run) by(suits func(*handle) bool, f func(context.Context, *handle)) step {
 	return func(ctx context.Context) {
-		suitable := slices.DeleteFunc(slices.Clone(r.handles), func(h *handle) bool { return !suits(h) })
+		suitable := filter(r.handles, suits)
 		if len(suitable) == 0 {
 			r.open(ctx)
 			return
@@ -81,37 +85,13 @@ func (r *run) by(suits func(*handle) bool, f func(context.Context, *handle)) ste
 	}
 }
 
-func (r *run) grant(ctx context.Context) {
-	dir := pick(r, dirs)
-	if r.oneIn(2) {
-		dir = pick(r, []string{dirs[1], pick(r, r.users).dir})
-	}
-	r.addUser(ctx, dir, !r.oneIn(4))
+func (r *run) newHandle(u *user, dir string, writable bool) *handle {
+	return &handle{id: r.nextSerial(), user: u, dir: dir, writable: writable, ttl: pick(r, r.cfg.TTLs)}
 }
 
-// revoke removes a user, whose changes and tags remain.
-func (r *run) revoke(ctx context.Context) {
-	u := pick(r, r.users)
-	if u == r.users[0] {
-		return
-	}
-	for _, h := range slices.Clone(r.handles) {
-		if h.user == u {
-			r.close(ctx, h)
-		}
-	}
-	r.logf("%s is revoked", u.name)
-	require.NoError(r.t, r.admin.RevokeToken(ctx, u.tokenID))
-	r.users = slices.DeleteFunc(r.users, func(other *user) bool { return other == u })
-	h := &handle{user: u, team: r.cfg.URL + u.dir, dir: u.dir}
-	r.requireFailure(h, r.connect(ctx, h), kvd.ErrUnauthenticated)
-}
-
-func (r *run) connect(ctx context.Context, h *handle) (err error) {
+func (r *run) clientConfig(h *handle) core.Config {
 	var cfg core.Config
-	open := r.cfg.OpenLocal
 	if h.inCluster() {
-		open = r.cfg.Open
 		cfg = r.cfg.Operator
 		cfg.Endpoints = []string{pick(r, cfg.Endpoints)}
 		cfg.Token = h.user.token
@@ -126,8 +106,17 @@ func (r *run) connect(ctx context.Context, h *handle) (err error) {
 	if r.oneIn(2) {
 		cfg.Namespace = strings.TrimSuffix(cfg.Namespace, "/")
 	}
+	return cfg
+}
+
+func (r *run) connect(ctx context.Context, h *handle) (err error) {
+	r.logf("%v opens (writable: %t, TTL: %v)", h, h.writable, h.ttl)
+	open := r.cfg.OpenLocal
+	if h.inCluster() {
+		open = r.cfg.Open
+	}
 	h.opened = time.Now()
-	h.Session, err = open(ctx, cfg)
+	h.Session, err = open(ctx, r.clientConfig(h))
 	if err == nil {
 		r.handles = append(r.handles, h)
 	}
@@ -142,77 +131,83 @@ func (r *run) limitHandles(ctx context.Context) {
 
 func (r *run) openLocal(ctx context.Context) {
 	r.limitHandles(ctx)
-	r.connectLocal(ctx, pick(r, dirs), r.oneIn(2))
-}
-
-func (r *run) connectLocal(ctx context.Context, dir string, writable bool) *handle {
-	u := &user{name: "local", mayWrite: true}
-	h := &handle{id: r.nextSerial(), user: u, team: noTeam, dir: dir, writable: writable, ttl: pick(r, r.cfg.TTLs)}
-	r.logf("%v opens (writable: %t, TTL: %v)", h, writable, h.ttl)
-	require.NoError(r.t, r.connect(ctx, h))
-	return h
+	r.tryOpen(ctx, localUser, pick(r, dirs), r.oneIn(2))
 }
 
 func (r *run) open(ctx context.Context) {
 	r.limitHandles(ctx)
-	u := pick(r, r.users)
+	u, granted := r.pickUser()
 	if r.oneIn(8) {
 		r.tryOpen(ctx, u, pick(r, dirs), r.oneIn(2))
 		return
 	}
-	r.tryOpen(ctx, u, r.pickDir(u.dir), u.mayWrite && r.oneIn(2))
+	r.tryOpen(ctx, u, r.pickDir(granted), u.allow(readWrite, granted) && r.oneIn(2))
 }
 
-// tryOpen returns nil if the user is refused with good reason.
+// tryOpen returns nil if the user lacks the right.
 func (r *run) tryOpen(ctx context.Context, u *user, dir string, writable bool) *handle {
-	h := &handle{id: r.nextSerial(), user: u, dir: dir, writable: writable, ttl: pick(r, r.cfg.TTLs)}
-	h.team = r.teamOf(h)
-	r.logf("%v opens (writable: %t, TTL: %v)", h, writable, h.ttl)
+	h := r.newHandle(u, dir, writable)
 	err := r.connect(ctx, h)
-	switch {
-	case !strings.HasPrefix(dir, u.dir), writable && !u.mayWrite:
-		r.requireFailure(h, err, kvd.ErrDenied)
-		return nil
-	case err != nil && writable && r.mayRefuseOpen(h):
+	if !u.allow(read, dir) || (writable && !u.allow(readWrite, dir)) {
 		r.requireFailure(h, err, kvd.ErrDenied)
 		return nil
 	}
 	require.NoError(r.t, err)
-	if writable {
-		r.writers = append(r.writers, h)
-	}
-	if u.tokenFile != "" {
-		h.namespace = r.namespaceID(ctx, h)
+	if h.inCluster() {
+		r.recordNamespace(ctx, h)
 	}
 	return h
-}
-
-// writtenByOthers reports whether another team has writers or changes that overlap h.
-func (r *run) writtenByOthers(h *handle) bool {
-	return r.model.changedByOthers(h.team, h.dir) || slices.ContainsFunc(r.handles, func(other *handle) bool {
-		return other.writable && other.inCluster() && other.team != h.team && objecturl.Overlap(other.dir, h.dir)
-	})
 }
 
 func (r *run) close(_ context.Context, h *handle) {
 	r.logf("%v closes", h)
 	r.handles = slices.DeleteFunc(r.handles, func(other *handle) bool { return other == h })
-	require.NoError(r.t, h.Close())
+	err := h.Close()
+	// A mount flushes when it stops, and says so if it cannot.
+	mayFail := h.fenced || (h.writable && h.user.revoked)
+	if err != nil && mayFail {
+		r.requireFailure(h, err, kvd.ErrFenced, kvd.ErrUnauthenticated)
+		return
+	}
+	require.NoError(r.t, err)
 }
 
 // probe opens a directory only to read one object, as kvctl get does.
 func (r *run) probe(ctx context.Context) {
-	u := pick(r, r.users)
-	h := r.tryOpen(ctx, u, r.pickDir(u.dir), false)
+	u, granted := r.pickUser()
+	h := r.tryOpen(ctx, u, r.pickDir(granted), false)
 	r.get(ctx, h)
 	r.close(ctx, h)
+}
+
+// writeThenRead has others look for a change before it can have been uploaded: a new session, and those
+// that are open.
+func (r *run) writeThenRead(ctx context.Context, writer *handle) {
+	key := r.pickKeyToWrite(ctx, writer)
+	r.writeKey(ctx, writer, key)
+	if r.oneIn(3) {
+		r.close(ctx, writer)
+	}
+	entitled := filter(r.tenants, func(u *user) bool { return u.allow(read, key) })
+	u := pick(r, append(entitled, r.root))
+	opened := r.tryOpen(ctx, u, r.pickAncestor(u, key), false)
+	readers := filter(r.handles, func(h *handle) bool { return h != writer && strings.HasPrefix(key, h.dir) })
+	// A reader may wait for the upload, which makes it easy for those after it.
+	for _, i := range r.rand.Perm(len(readers)) {
+		if r.oneIn(2) {
+			r.list(ctx, readers[i])
+		} else {
+			r.getKey(ctx, readers[i], key)
+		}
+	}
+	r.close(ctx, opened)
 }
 
 // runJob resumes and saves in a directory that has probably been written before. The job runs in the
 // cluster, with the local cache, or on the plain bucket.
 func (r *run) runJob(ctx context.Context) {
-	u := pick(r, r.users)
-	dir, _ := path.Split(r.pickKey(u.dir))
+	u, granted := r.pickUser()
+	dir, _ := path.Split(r.pickKey(granted))
 	var h *handle
 	switch r.rand.IntN(4) {
 	case 0:
@@ -220,7 +215,7 @@ func (r *run) runJob(ctx context.Context) {
 			r.changeBucket(ctx, dir+name)
 		}
 	case 1:
-		h = r.connectLocal(ctx, dir, true)
+		h = r.tryOpen(ctx, localUser, dir, true)
 	default:
 		h = r.tryOpen(ctx, u, dir, true)
 	}
@@ -289,6 +284,10 @@ func (r *run) get(ctx context.Context, h *handle) {
 	if r.oneIn(3) {
 		key = pick(r, r.model.keys(h.dir))
 	}
+	r.getKey(ctx, h, key)
+}
+
+func (r *run) getKey(ctx context.Context, h *handle, key string) {
 	from := h.readsFrom()
 	got, err := r.read(ctx, h, "", key)
 	require.NoError(r.t, err)
@@ -348,7 +347,7 @@ func (r *run) requireListing(from viewpoint, dir string, listed map[string]versi
 // readNewRevision opens a dataset that names no revision, and reads an object that may have changed since.
 func (r *run) readNewRevision(ctx context.Context, h *handle) {
 	r.logf("%v lists a new revision", h)
-	from := viewpoint{team: noTeam, since: time.Now()}
+	from := viewpoint{since: time.Now()}
 	view, err := h.SDK().At(ctx, "")
 	require.NoError(r.t, err)
 	sizes, err := list(ctx, view, core.KeysOnly())
@@ -390,17 +389,12 @@ func (r *run) exceedGrant(ctx context.Context, h *handle) {
 	r.requireFailure(h, err, kvd.ErrDenied)
 }
 
-// tryFlush returns false if the flush fails with good reason.
-func (r *run) tryFlush(ctx context.Context, h *handle) bool {
+func (r *run) flush(ctx context.Context, h *handle) {
 	r.logf("%v flushes", h)
 	err := h.Flush(ctx)
-	if h.fenced {
+	if err != nil && h.isDisplaced() {
 		r.requireFailure(h, err, kvd.ErrFenced)
-		return false
-	}
-	if err != nil && h.user != r.users[0] && r.writtenByOthers(h) {
-		r.requireFailure(h, err, kvd.ErrDenied)
-		return false
+		return
 	}
 	require.NoError(r.t, err)
 	r.model.flush(h.dir)
@@ -408,11 +402,10 @@ func (r *run) tryFlush(ctx context.Context, h *handle) bool {
 		want := r.model.values[r.model.objects[key].latest()]
 		require.Equal(r.t, want, string(r.cfg.Bucket.Contents(key)), "/%s in the bucket", key)
 	}
-	return true
 }
 
 func (r *run) tag(ctx context.Context, h *handle) {
-	created := tag{name: pick(r, tagNames), dir: h.dir, objects: r.model.latest(h.dir)}
+	created := tag{name: pick(r, tagNames), dir: h.dir, origin: h.origin, objects: r.model.latest(h.dir)}
 	r.logf("%v tags %s", h, created.name)
 	id, err := h.Tag(ctx, created.name)
 	r.model.flush(h.dir)

@@ -11,14 +11,18 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// awaitUpload has an operator flush a key that may be dirty, so that changing it in the bucket causes no conflict.
+// awaitUpload flushes a key that may be dirty, so that changing it in the bucket causes no conflict.
 func (r *run) awaitUpload(ctx context.Context, key string) {
 	if !r.model.objects[key].dirty() {
 		return
 	}
 	dir, _ := path.Split(key)
-	h := r.tryOpen(ctx, r.users[0], dir, false)
-	r.tryFlush(ctx, h)
+	r.flushAsRoot(ctx, dir)
+}
+
+func (r *run) flushAsRoot(ctx context.Context, dir string) {
+	h := r.tryOpen(ctx, r.root, dir, false)
+	r.flush(ctx, h)
 	r.close(ctx, h)
 }
 
@@ -38,12 +42,13 @@ func (r *run) changeBucket(ctx context.Context, key string) {
 	r.written = append(r.written, key)
 }
 
-// write changes a key in some way. Every way must act on the key's latest version, whoever wrote that.
-func (r *run) write(ctx context.Context, h *handle) {
+func (r *run) write(ctx context.Context, h *handle) { r.writeKey(ctx, h, r.pickKeyToWrite(ctx, h)) }
+
+// writeKey changes a key in some way. Every way must act on the key's latest version, whoever wrote that.
+func (r *run) writeKey(ctx context.Context, h *handle, key string) {
 	ways := []func(context.Context, *handle, string){r.put, r.put, r.delete, r.create, r.swap, r.append, r.rename}
-	key := r.pickKeyToWrite(ctx, h)
-	if r.mayRefuseChange(h, key) {
-		r.tryPut(ctx, h, key)
+	if r.crossesBoundary(ctx, h, key) {
+		r.putAcrossBoundary(ctx, h, key)
 		return
 	}
 	pick(r, ways)(ctx, h, key)
@@ -60,7 +65,7 @@ func (r *run) pickKeyToWrite(ctx context.Context, h *handle) string {
 // record tells the model of a change that was acknowledged to h.
 func (r *run) record(h *handle, key string, v version) {
 	if h.inCluster() {
-		r.model.write(change{team: h.team, grant: h.user.dir, dir: h.dir, key: key}, v)
+		r.model.write(key, v)
 	} else {
 		r.model.store(key, v)
 	}
@@ -133,7 +138,7 @@ func (r *run) append(ctx context.Context, h *handle, key string) {
 
 func (r *run) rename(ctx context.Context, h *handle, src string) {
 	dst := r.pickKeyToWrite(ctx, h)
-	if r.mayRefuseChange(h, dst) {
+	if r.crossesBoundary(ctx, h, dst) {
 		return
 	}
 	v := r.model.objects[src].latest()

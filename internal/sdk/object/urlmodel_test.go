@@ -20,7 +20,10 @@ import (
 	"github.com/kvd-io/kvd/test/urlmodel"
 )
 
-const defaultURLSeeds = 6
+const (
+	defaultURLSeeds = 6
+	writeTime       = 100 * time.Millisecond // of the bucket, unless a seed slows the uploads
+)
 
 var urlSeeds = flag.Uint64("urlmodel.seeds", defaultURLSeeds, "the number of seeds that TestURLModel runs")
 
@@ -45,7 +48,10 @@ func runURLModel(t *testing.T, seed uint64) {
 	if seed%defaultURLSeeds == 0 {
 		maxPause = 70 * time.Second
 	}
-	var link faultyLink
+	link := faultyLink{uploadTime: writeTime}
+	if seed%7 == 0 {
+		link.uploadTime = 2 * time.Second
+	}
 	bucket := &s3test.Memory{}
 	store := bucket.Store("lab", link.route)
 	store.Classifier = &origin.Classifier{}
@@ -75,6 +81,8 @@ func runURLModel(t *testing.T, seed uint64) {
 
 // A faultyLink carries the model's requests to the bucket.
 type faultyLink struct {
+	uploadTime time.Duration
+
 	mu    sync.Mutex
 	fault urlmodel.Fault
 	ends  time.Time
@@ -95,16 +103,30 @@ func (l *faultyLink) faultOf(key string) (f urlmodel.Fault, ok bool) {
 	return l.fault, time.Now().Before(l.ends) && (isListing || !l.fault.OnlyListings)
 }
 
-// route is an s3test.Route. Uploads take much longer than other requests, so that changes stay dirty
-// for several steps.
+// transferTime is much longer for changes than for other requests, so that they stay dirty for several steps.
+//
+// Only the cluster's uploads take uploadTime. If a direct write or a reading of the bucket's clock took
+// seconds, the cluster could not order that write and its own next one, and would report a conflict.
+func (l *faultyLink) transferTime(r s3test.Request) time.Duration {
+	if r.Size == 0 && r.Op != s3test.OpDelete {
+		return 0
+	}
+	isDirect := false
+	if r.Object != nil {
+		_, isDirect = origin.DirectWriteTime(r.Object.WriteID)
+	}
+	if isDirect || strings.Contains(r.Key, origin.UploadDir) {
+		return writeTime
+	}
+	return l.uploadTime
+}
+
+// route is an s3test.Route.
 func (l *faultyLink) route(_ context.Context, r s3test.Request, serve func() error) error {
 	if r.Object != nil {
 		r.Object.WriteID = redate(r.Object.WriteID)
 	}
-	time.Sleep(time.Millisecond)
-	if r.Size > 0 {
-		time.Sleep(100 * time.Millisecond)
-	}
+	time.Sleep(time.Millisecond + l.transferTime(r))
 	fault, ok := l.faultOf(r.Key)
 	if !ok {
 		return serve()
