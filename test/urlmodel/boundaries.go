@@ -23,7 +23,8 @@ import (
 //  1. No boundary lies inside another.
 //  2. A URL is served by its boundary's namespace, or else by the default one, whoever opens it.
 //  3. A new boundary is refused if it overlaps a writer of the default namespace.
-//  4. A session above a boundary cannot write inside it.
+//  4. A session above a boundary cannot write inside it. If the boundary ends, the session may
+//     still refuse, because it learns of boundaries only when it opens.
 //  5. A session is displaced if its namespace is dropped, or a new boundary contains its URL. It
 //     goes on reading, but cannot write.
 //
@@ -99,6 +100,12 @@ func (r *run) crossesBoundary(ctx context.Context, h *handle, key string) bool {
 	return h.user == r.root && isInside(r.originOf(ctx, key), h.origin)
 }
 
+// mayRefuseChange reports whether rule 4 may keep h from changing a key.
+func (r *run) mayRefuseChange(ctx context.Context, h *handle, key string) bool {
+	wasNested := slices.ContainsFunc(h.nested, func(dir string) bool { return isInside(key, dir) })
+	return wasNested || r.crossesBoundary(ctx, h, key)
+}
+
 // putAcrossBoundary checks rule 4.
 func (r *run) putAcrossBoundary(ctx context.Context, h *handle, key string) {
 	v := r.model.newVersion(absent)
@@ -107,7 +114,7 @@ func (r *run) putAcrossBoundary(ctx context.Context, h *handle, key string) {
 		r.requireFailure(h, err, kvd.ErrDenied)
 		return
 	}
-	// The boundary's namespace may just have been collected.
+	// The boundary may have ended.
 	assert.False(r.t, r.crossesBoundary(ctx, h, key), "%v has written /%s across a boundary", h, key)
 	r.record(h, key, v)
 }

@@ -90,6 +90,7 @@ type handle struct {
 
 	namespace uint32    // the ID of the one that it has opened
 	origin    string    // the directory of that namespace
+	nested    []string  // the boundaries that were inside its directory when it opened
 	displaced time.Time // when it was last displaced, if ever
 	fenced    bool      // whether it was writable until it was displaced
 }

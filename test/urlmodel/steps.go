@@ -147,6 +147,9 @@ func (r *run) open(ctx context.Context) {
 // tryOpen returns nil if the user lacks the right.
 func (r *run) tryOpen(ctx context.Context, u *user, dir string, writable bool) *handle {
 	h := r.newHandle(u, dir, writable)
+	if u == r.root && writable {
+		h.nested = filter(r.boundaries(ctx), func(boundary string) bool { return isInside(boundary, dir) })
+	}
 	err := r.connect(ctx, h)
 	if !u.allow(read, dir) || (writable && !u.allow(readWrite, dir)) {
 		r.requireFailure(h, err, kvd.ErrDenied)

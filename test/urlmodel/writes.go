@@ -47,7 +47,7 @@ func (r *run) write(ctx context.Context, h *handle) { r.writeKey(ctx, h, r.pickK
 // writeKey changes a key in some way. Every way must act on the key's latest version, whoever wrote that.
 func (r *run) writeKey(ctx context.Context, h *handle, key string) {
 	ways := []func(context.Context, *handle, string){r.put, r.put, r.delete, r.create, r.swap, r.append, r.rename}
-	if r.crossesBoundary(ctx, h, key) {
+	if r.mayRefuseChange(ctx, h, key) {
 		r.putAcrossBoundary(ctx, h, key)
 		return
 	}
@@ -138,7 +138,7 @@ func (r *run) append(ctx context.Context, h *handle, key string) {
 
 func (r *run) rename(ctx context.Context, h *handle, src string) {
 	dst := r.pickKeyToWrite(ctx, h)
-	if r.crossesBoundary(ctx, h, dst) {
+	if r.mayRefuseChange(ctx, h, dst) {
 		return
 	}
 	v := r.model.objects[src].latest()
