@@ -11,6 +11,7 @@ import gc
 import io
 import itertools
 import json
+import mmap
 import multiprocessing
 import os
 import platform
@@ -365,6 +366,17 @@ def measure_start(directory):
             samples, seconds, mib = rank.submit(first_batch, url).result()
     task = f"First batch of {samples:,} samples"
     return [result(task, "kvd", "s", seconds), result(f"{task}: added memory", "kvd", "MiB", mib)]
+
+
+def prepare_memory(size):
+    """Use and free as much memory as a load of `size` bytes needs.
+
+    A virtual machine may return free memory to its host. The next use then costs more than the
+    load, and that would hit whichever system happens to get those pages.
+    """
+    with mmap.mmap(-1, 2 * size, mmap.MAP_PRIVATE) as memory:
+        memory.madvise(mmap.MADV_HUGEPAGE)
+        memory[:: mmap.PAGESIZE] = bytes(len(range(0, len(memory), mmap.PAGESIZE)))
 
 
 def source_commit():

@@ -6,7 +6,6 @@ Every load is into new memory, and is verified. Results are as in bench.py.
 import argparse
 import contextlib
 import functools
-import mmap
 import os
 import tempfile
 import time
@@ -18,7 +17,7 @@ import torch
 from runai_model_streamer import SafetensorsStreamer
 
 import kvd.torch
-from bench import BUCKET, LIKE_S3, describe_run, result, write_report
+from bench import BUCKET, LIKE_S3, describe_run, prepare_memory, result, write_report
 from cluster import cpu_seconds, dev_cluster, fake_fabric, s3_server
 
 KEY = "model.safetensors"
@@ -60,16 +59,6 @@ class Model:
     def get_into_new(self, client):
         return self.get_into(client, torch.empty(self.size, dtype=torch.uint8))
 
-    def prepare_memory(self):
-        """Use and free as much memory as a load needs.
-
-        A virtual machine may return free memory to its host. The next use then costs more than the
-        load, and that would hit whichever system happens to get those pages.
-        """
-        with mmap.mmap(-1, 2 * self.size, mmap.MAP_PRIVATE) as memory:
-            memory.madvise(mmap.MADV_HUGEPAGE)
-            memory[:: mmap.PAGESIZE] = bytes(len(range(0, len(memory), mmap.PAGESIZE)))
-
 
 def load(client):
     return kvd.torch.load_safetensors(client, KEY).values()
@@ -94,7 +83,7 @@ def alternate(measurements, rounds):
 
 def measure_times(model, cluster, rounds):
     def seconds(read, *arguments):
-        model.prepare_memory()
+        prepare_memory(model.size)
         start = time.perf_counter()
         tensors = read(*arguments)  # freeing them is not timed
         model.verify(tensors)
@@ -131,7 +120,7 @@ def measure_times(model, cluster, rounds):
 def measure_cpu(model, host, rounds):
     def cpu(read, *arguments):
         """Return the seconds per GiB of this process and its agent, and this thread's share."""
-        model.prepare_memory()
+        prepare_memory(model.size)
         used = [process_seconds(), time.thread_time()]
         tensors = read(client, *arguments)
         total, thread = process_seconds() - used[0], time.thread_time() - used[1]
