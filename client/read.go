@@ -176,8 +176,9 @@ func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error)
 // A value that the cluster stores is kept until Close, even if its key is overwritten or deleted, unless the
 // Client cannot reach the key's shard for half a minute, or a read-only token has too many replaced values open.
 //
-// A read transfers only the 32 KiB blocks that it overlaps. While consecutive reads are sequential,
-// the Reader also reads ahead, by a distance that grows with the number of bytes read. The memory
+// A read transfers only the 32 KiB blocks that it overlaps. Where reads add up to a long range, even
+// with seeks between them, the Reader also reads ahead, by a distance that grows with that range. So it does
+// if they keep skipping gaps that the origin can send in less time than a request takes. The memory
 // for that comes from Config.ReadAheadBytes and is returned when the Reader is idle, so an open
 // Reader costs almost nothing.
 //

@@ -6,74 +6,180 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// Telling scans from samples
+//
+// Few programs that read a whole file read it in order. A zip reader visits the end of each archive before
+// its contents, and a PyTorch checkpoint has one archive for each tensor. Tensors that were saved by size are
+// loaded by name, from several places in turn. Threads fault in parts of a mapped file at once. All of these
+// seek constantly, but the bytes that they have read soon form a few long intervals. Random samples form many
+// intervals of similar lengths.
+//
+// A scanDetector therefore merges the latest reads into intervals, whatever their order. An interval is a
+// scan if it is long, and fewer than maxScans others are comparable in length. Any other interval is a sample.
+// A large sample is worth reading ahead too, but only for as long as each read begins where the previous one
+// has ended.
+
 const (
-	// minScan is the number of bytes from which neighboring reads are a scan.
+	// minScan is the growth from which a leading interval is a scan, and from which
+	// sequential reads elsewhere are read ahead.
 	minScan = layout.ChunkSize / 2
-	// maxDisorder is how many times its own size a read may be away from the previous one.
+	// minInnerScan is the growth from which any other interval is a scan. It exceeds most samples, of which
+	// the first few have no others to be compared with.
+	minInnerScan = layout.RunChunks * layout.ChunkSize
+	// maxScans is the number of scans of similar length that can take turns.
+	maxScans = 8
+	// comparableRatio is how many times shorter than an interval a comparable one may be.
+	comparableRatio = 8
+	// maxIntervals is the number of intervals that are remembered.
+	maxIntervals = 64
+	// maxDisorder is how many times its own size a read may be ahead of an interval that it continues. The
+	// kernel sends a mount several reads at once, and none for the pages that it has.
 	maxDisorder = 4
-	// scanReach is how far away it may be in any case, once a scan has begun.
-	scanReach = layout.RunChunks * layout.ChunkSize
-	// recentReads is the number of reads that are remembered, to recognize scans that take turns.
-	recentReads = 32
+	// minSkips is the number of short forward seeks in a row that random samples are unlikely to make.
+	minSkips = 6
 )
 
 // An access says how a read relates to the earlier ones.
 type access uint8
 
 const (
-	// accessSample is one of a short run of neighboring reads. A mapped sample can take several.
+	// accessSample is one of a few neighboring reads. A mapped sample can take several.
 	accessSample access = iota
-	// accessScan is a read at the start of the value, or one of a run of neighboring reads that began
-	// there or has reached minScan. It may go through the host's node.
+	// accessScan is a read of a scan or a large sample. It may go through the host's node.
 	accessScan
 	// accessRandom is a read that continues no recent one. The rest of its chunks is unlikely to be
 	// read soon, so a miss need not load it.
 	accessRandom
 )
 
-// A scanDetector tells a scan from reads of samples. The kernel sends a mount several reads of a scan at
-// once, so they arrive only roughly in order.
+// An interval is a range of a value that has been read, apart from small gaps.
+type interval struct {
+	start, end int64
+	first      int64 // size of the read at start, which says nothing about what will follow
+}
+
+func (v interval) length() int64 { return v.end - v.start }
+
+// growth returns the number of bytes after the first read.
+func (v interval) growth() int64 { return v.length() - v.first }
+
+// leading reports whether at most a header precedes the interval, as when a program reads a whole file.
+func (v interval) leading() bool { return v.start < layout.ChunkSize }
+
+func (v interval) contains(start, end int64) bool { return v.start <= start && end <= v.end }
+
+// merge returns the union of two intervals, if one continues the other. A read in the middle of
+// an interval begins a new one, as it must for a second pass, or for samples that follow a scan.
+func (v interval) merge(w interval) (union interval, ok bool) {
+	if w.start < v.start {
+		v, w = w, v
+	}
+	shorter := min(v.length(), w.length())
+	longer := max(v.length(), w.length())
+	gap := w.start - v.end
+	inMiddle := w.end <= v.end && gap < -layout.ChunkSize
+	if inMiddle || gap > min(maxDisorder*shorter, longer/2, layout.ChunkSize) {
+		return interval{}, false
+	}
+	v.end = max(v.end, w.end)
+	return v, true
+}
+
+// A pattern is what a scanDetector has concluded from a read.
+type pattern struct {
+	interval          // that the read is now part of
+	access     access // of the read
+	seek       bool   // it does not begin where the previous read has ended
+	advance    int64  // its size, plus any gap that counts as read
+	sequential int64  // see scanDetector.sequential
+	scanned    int64  // growth of the interval if that is a scan, and otherwise zero
+}
+
+// A scanDetector tells scans from samples. The zero value is ready for use.
 type scanDetector struct {
-	end    int64 // of the latest read
-	bytes  int64 // read since the latest seek, not counting the first read
-	sought bool  // the current run of reads began with a seek
-
-	ends  [recentReads]int64 // of the latest reads, as a ring
-	reads uint
+	intervals  []interval // least recently read first
+	sinceSeek  interval   // the reads since the latest seek
+	sequential int64      // their bytes, from the read on that has made them worth reading ahead
+	skips      int        // short forward seeks since any other seek
 }
 
-// observe records a read of size bytes at off, and classifies it.
-func (d *scanDetector) observe(off, size int64) access {
-	reach := maxDisorder * size
-	if d.bytes >= minScan {
-		reach = max(reach, scanReach)
-	}
-	distance := max(off-d.end, d.end-off)
-	near := d.end > 0 && distance <= reach
-	if near {
-		d.bytes += size
-	} else {
-		d.bytes = 0
-	}
-	d.sought = off > 0 && (d.sought || !near)
-	continues := near || slices.Contains(d.ends[:], off)
-	d.end = off + size
-	d.ends[d.reads%recentReads] = d.end
-	d.reads++
+// observe records a read of size bytes at off. maxSkip is the largest gap that takes less time to read than
+// to seek over. Once a reader keeps skipping such gaps, they count as read.
+func (d *scanDetector) observe(off, size, maxSkip int64) pattern {
+	read := interval{start: off, end: off + size, first: size}
+	gap := off - d.sinceSeek.end
 	switch {
-	case !d.sought || d.bytes >= minScan:
-		return accessScan
-	case continues:
-		return accessSample
+	case gap < 0 || gap > maxSkip:
+		d.skips = 0
+	case gap > 0:
+		d.skips++
 	}
-	return accessRandom
+	if d.skips >= minSkips {
+		read.start -= gap
+	}
+
+	p := pattern{seek: len(d.intervals) == 0 || read.start != d.sinceSeek.end, advance: read.length()}
+	if p.seek {
+		d.sinceSeek = read
+		d.sequential = 0
+	}
+	d.sinceSeek.end = read.end
+	p.interval = d.add(read)
+	if !p.seek && (d.sinceSeek.start == 0 || d.sinceSeek.growth() >= minScan) {
+		d.sequential += p.advance
+	}
+	p.sequential = d.sequential
+	if d.isScan(p.interval) {
+		p.scanned = p.growth()
+	}
+	switch {
+	case p.scanned > 0 || d.sinceSeek.growth() >= minScan:
+		p.access = accessScan
+	case p.interval == read && off > 0:
+		p.access = accessRandom
+	}
+	return p
 }
 
-// announce records that all bytes from off up to end will be read.
-func (d *scanDetector) announce(off, end int64) {
-	d.bytes = end - off
-	d.end = end
+func (d *scanDetector) isScan(v interval) bool {
+	long := v.growth() >= minInnerScan || (v.leading() && v.growth() >= minScan)
+	return long && d.countComparable(v) <= maxScans
 }
 
-// active reports whether the current run of reads has reached minScan.
-func (d *scanDetector) active() bool { return d.bytes >= minScan }
+// add merges a read with its neighbors, and returns the result.
+func (d *scanDetector) add(v interval) interval {
+	for i, old := range slices.Backward(d.intervals) {
+		if union, ok := old.merge(v); ok {
+			v = union
+		}
+		if v.contains(old.start, old.end) {
+			d.intervals = slices.Delete(d.intervals, i, i+1)
+		}
+	}
+	if len(d.intervals) == maxIntervals {
+		d.intervals = slices.Delete(d.intervals, 0, 1)
+	}
+	d.intervals = append(d.intervals, v)
+	return v
+}
+
+// countComparable returns the number of intervals that are not much shorter than v, including v.
+func (d *scanDetector) countComparable(v interval) (n int) {
+	for _, other := range d.intervals {
+		if comparableRatio*other.length() >= v.length() {
+			n++
+		}
+	}
+	return n
+}
+
+// unreadUntil returns the start of the first long interval between pos and stop, or else stop. Reading ahead
+// into it would fetch its bytes again.
+func (d *scanDetector) unreadUntil(pos, stop int64) int64 {
+	for _, v := range d.intervals {
+		if v.start >= pos && v.growth() >= minScan {
+			stop = min(stop, v.start)
+		}
+	}
+	return stop
+}

@@ -5,7 +5,6 @@ import (
 	"context"
 	"io"
 	"math/bits"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -28,12 +27,20 @@ const (
 	// coldGrowth times, because each step then takes tens of milliseconds.
 	warmGrowth = 2
 	coldGrowth = 16
+	// leadingPrefetches is the number of prefetches that a cold scan from the start of a value may have at once.
+	// Growing to it would take four round trips, which is more than a file of a few hundred MiB needs.
+	leadingPrefetches = 32
 	// warmShare is the inverse of the part of the budget that streams use for cached data. More
 	// would not be faster.
 	warmShare = 4
 	// minRandomSize is the size from which a value is not expected to be read completely; see
 	// accessRandom. In a smaller one, a seek usually leads to a footer or an index.
 	minRandomSize = 64 << 20
+	// connectionRate is the bytes per second that an object store sends on one connection. It converts the
+	// origin's latency to the size of a gap that is faster to read than to seek over.
+	connectionRate = 90e6
+	// skipLimit bounds that size, because a congested link also looks like latency.
+	skipLimit = 16 << 20
 )
 
 // RangeReader reads ranges of values. *Reader implements it.
@@ -43,16 +50,14 @@ type RangeReader interface {
 	Buffers() *bufpool.Pool
 }
 
-// Stream reads one value, and reads ahead while the access is sequential. It is safe for concurrent
-// use.
+// Stream reads one value, and reads ahead of its scans (scan.go). It is safe for concurrent use.
 //
 // Bytes that have not been read ahead go straight into the caller's buffer, so a stream works
-// without any memory of its own. After a seek, reads fetch only what they ask for until they
-// have become a scan, because they may be the parts of one sample. From then on, or from the second
-// read at the start of the value, the window, which is how far the stream reads ahead, is twice the
-// number of bytes read since. It is limited by the stream's share of the Budget and by
-// RangeReader.Parallelism prefetches.
-// Each is at most a chunk or, for an origin object, a run of chunks, so the window reaches all nodes.
+// without any memory of its own, and samples fetch only what they ask for. Each scan has a window, the range
+// after it that the stream reads ahead, which is twice as long as the scan. It survives seeks, whereas that
+// of a large sample does not. All windows together are limited by the stream's share of the Budget, and each
+// by RangeReader.Parallelism prefetches. A prefetch is at most a chunk or, for an origin object, a run of
+// chunks, so a window reaches all nodes.
 //
 // While the data comes from the origin, the window opens faster, and the number of prefetches grows
 // whenever the reader has to wait, until it covers the origin's latency.
@@ -69,23 +74,24 @@ type Stream struct {
 	manifest *layout.Manifest
 	member   member
 	running  sync.WaitGroup // counts the prefetches in flight
-	readers  atomic.Int32   // calls that have moved the window and wait for bytes; the stream is not idle meanwhile
+	readers  atomic.Int32   // calls that wait for bytes; the stream is not idle meanwhile
 
-	mu         sync.Mutex // never held while a call waits for bytes
-	scan       scanDetector
-	next       int64       // offset at which the last read ends, or -1
-	sequential int64       // bytes read sequentially, not counting the first read
-	source     source      // of the latest bytes
-	coldUntil  int64       // the bytes before this offset are expected to come from the origin
-	extra      int         // prefetches allowed in addition to RangeReader.Parallelism while cold
-	ahead      []*prefetch // consecutive; the first may start before next, or be a deferred copy from the second
-	idle       *time.Timer // drops the read-ahead
+	mu        sync.Mutex // never held while a call waits for bytes
+	scan      scanDetector
+	ahead     readAhead
+	copied    *prefetch   // the latest deferred range that was copied for small reads; may be nil
+	source    source      // of the latest bytes
+	coldUntil int64       // until ahead.clock gets here, bytes are expected to come from the origin
+	resetAt   int64       // ahead.clock at the latest reset; earlier reads do not count toward a window
+	maxSkip   int64       // see scanDetector.observe; from the latest read that went to the origin itself
+	extra     int         // prefetches allowed in addition to RangeReader.Parallelism while cold
+	idle      *time.Timer // drops the read-ahead
 }
 
 // NewStream returns a Stream for the value with the given key and manifest, which must not be
 // modified. Canceling ctx ends all read-ahead. The caller must close the Stream.
 func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []byte, m *layout.Manifest) *Stream {
-	s := &Stream{ctx: ctx, reader: reader, budget: budget, key: key, manifest: m, next: -1}
+	s := &Stream{ctx: ctx, reader: reader, budget: budget, key: key, manifest: m}
 	s.member.yield = s.yield
 	return s
 }
@@ -99,9 +105,7 @@ func (s *Stream) Preload() bool {
 	if !s.budget.reserve(bufferSize(size), s.budget.limit/warmShare) {
 		return false
 	}
-	s.mu.Lock()
-	f := s.newPrefetchLocked(0, size, forPrefetch)
-	s.mu.Unlock()
+	f := s.newPrefetch(0, size, accessSample, forPrefetch)
 	f.run(s.reader)
 	if f.result.Err != nil {
 		f.release()
@@ -109,7 +113,7 @@ func (s *Stream) Preload() bool {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.ahead = append(s.ahead, f)
+	s.ahead.insert(f)
 	s.idle = s.newIdleTimer()
 	return true
 }
@@ -118,7 +122,7 @@ func (s *Stream) Preload() bool {
 // the number of leading bytes that are valid.
 func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	r := s.begin(off, len(p))
-	defer s.end(r)
+	defer s.end()
 	return s.fill(ctx, r, p)
 }
 
@@ -126,10 +130,11 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 // memory, which saves a copy. They are valid until the caller calls release, even if the Stream is closed.
 func (s *Stream) Borrow(ctx context.Context, off int64, size int) (data []byte, release func(), err error) {
 	r := s.begin(off, size)
-	defer s.end(r)
+	defer s.end()
 	if len(r.prefetches) == 1 {
 		f := r.prefetches[0]
-		if f.end >= off+int64(size) && s.await(f, ctx.Done()) && f.result.Err == nil && !f.result.deferred {
+		holdsAll := f.start <= off && off+int64(size) <= f.end
+		if holdsAll && s.await(f, ctx.Done()) && f.result.Err == nil && !f.result.deferred {
 			return f.buf.Bytes[off-f.start:][:size], f.release, nil
 		}
 	}
@@ -141,143 +146,177 @@ func (s *Stream) Borrow(ctx context.Context, off int64, size int) (data []byte, 
 	return buf.Bytes, buf.Free, nil
 }
 
-// A streamRead is a call of ReadAt or Borrow to which the stream has adapted its window.
+// A streamRead is a call of ReadAt or Borrow to which the stream has adapted its windows.
 type streamRead struct {
 	off        int64
 	access     access
-	usesWindow bool
-	prefetches []*prefetch // hold its leading bytes, and must be released
+	seek       bool
+	prefetches []*prefetch // overlap it, and must be released
 }
 
 // begin starts a read of size bytes at off. The caller must call end.
 func (s *Stream) begin(off int64, size int) streamRead {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	kind := s.scan.observe(off, int64(size))
-	r := streamRead{off: off, access: s.accessLocked(kind, size), usesWindow: s.usesWindowLocked(off)}
-	if r.usesWindow {
-		s.readers.Add(1)
-		r.prefetches = s.advanceLocked(off, off+int64(size), kind)
+	s.readers.Add(1)
+	end := off + int64(size)
+	p := s.recordLocked(off, end)
+	r := streamRead{off: off, access: s.accessOf(p, size), seek: p.seek}
+
+	// Sequential reads of less than a block go through a window, or each would fetch the block again.
+	buffered := !p.seek && size < layout.BlockSize && end < s.manifest.Size
+	if buffered && !s.ahead.holds(off) {
+		s.extendLocked(window{start: off, stop: s.manifest.Size, behind: p.sequential}, r.access)
+	}
+	w := s.windowLocked(p, off, end)
+	r.prefetches = s.ahead.retain(off, end)
+	s.dropPassedLocked(p.start, off, end)
+	if buffered || w.behind > 0 {
+		s.extendLocked(w, r.access)
 	}
 	return r
 }
 
-func (s *Stream) end(r streamRead) {
-	if r.usesWindow {
-		s.readers.Add(-1)
+func (s *Stream) end() { s.readers.Add(-1) }
+
+// recordLocked adds a read to the stream's history. If the read leaves a sample, it drops the sample's window.
+func (s *Stream) recordLocked(off, end int64) pattern {
+	// Concurrent reads hide the origin's latency by themselves, and one of them may still need the window.
+	alone := s.readers.Load() == 1
+	var maxSkip int64
+	if alone && s.coldLocked() {
+		maxSkip = s.maxSkip
 	}
+	p := s.scan.observe(off, end-off, maxSkip)
+	s.ahead.clock += p.advance
+	if p.seek && alone && !s.ahead.holds(off) {
+		s.ahead.drop(func(e readAheadEntry) bool { return !e.forScan })
+		if s.ahead.empty() {
+			s.releaseLocked()
+		}
+	}
+	return p
 }
 
-// fill copies to p what the prefetches of a read hold, releases them, and reads the rest.
-func (s *Stream) fill(ctx context.Context, r streamRead, p []byte) (int, error) {
-	n, err := s.readPrefetched(ctx, r.prefetches, p, r.off)
-	if err != nil || n == len(p) {
-		return n, err
-	}
-	rg := Range{Key: s.key, Manifest: s.manifest, Offset: r.off + int64(n), Dst: p[n:], access: r.access}
-	result := s.reader.Read(ctx, []Range{rg})[0]
-	if r.usesWindow {
-		s.observe(result, rg.end(), false)
-	}
-	if result.Err != nil {
-		return n, result.Err
-	}
-	return len(p), nil
-}
-
-// accessLocked returns the access to request for a read of the given kind and size. A mistake costs
-// transfers, so the read counts as a sample unless the evidence is strong.
-func (s *Stream) accessLocked(kind access, size int) access {
+// accessOf returns the access to request for a read of the given size. A mistake costs transfers, so the
+// read counts as a sample unless the evidence is strong.
+func (s *Stream) accessOf(p pattern, size int) access {
 	switch {
-	case s.scan.active() || size >= layout.ChunkSize:
+	case p.access == accessScan || size >= layout.ChunkSize:
 		return accessScan
-	case kind == accessRandom && s.manifest.Size >= minRandomSize && size < minScan:
+	case p.access == accessRandom && s.manifest.Size >= minRandomSize && size < minScan:
 		return accessRandom
 	}
 	return accessSample
 }
 
-// usesWindowLocked reports whether a read at off may move the window. A seek discards the window, so a read
-// elsewhere bypasses it if another is using it, or if a later read of the same scan has overtaken this one.
-func (s *Stream) usesWindowLocked(off int64) bool {
-	if s.continuesLocked(off) {
-		return true
-	}
-	overtaken := len(s.ahead) > 0 && off < s.ahead[0].start && s.scan.active()
-	return !overtaken && s.readers.Load() == 0
-}
-
-// advanceLocked moves the window past a read from off up to end. It returns the prefetches that hold the
-// read's leading bytes. The caller must release them.
-func (s *Stream) advanceLocked(off, end int64, kind access) (held []*prefetch) {
+// windowLocked returns the window to open after a read from off up to end. Its field behind is zero if
+// reading ahead would not help.
+func (s *Stream) windowLocked(p pattern, off, end int64) window {
 	size := end - off
-	continues := s.seekLocked(off)
-	if continues && kind == accessScan {
-		s.sequential += size
-	}
-	s.next = end
+	resident := s.source.resident() && !s.coldLocked()
+	fastEnough := (resident && size >= largeRead) || (s.inSharedMemoryLocked(off) && size >= minUnbuffered)
+	// The small reads of headers must not open a window for the large reads between them.
+	header := resident && size < minUnbuffered && !s.ahead.holds(p.end)
 
-	// Reads of less than a block go through the window, or each would fetch the block again.
-	buffered := continues && size < layout.BlockSize && end < s.manifest.Size
-	if buffered && len(s.ahead) == 0 {
-		s.extendLocked(off, s.manifest.Size)
+	w := window{start: end, stop: s.manifest.Size}
+	switch {
+	case fastEnough:
+	case p.scanned == 0 || header:
+		w.behind = p.sequential
+	default:
+		stop := s.scan.unreadUntil(p.end, s.manifest.Size)
+		w = window{start: p.end, stop: stop, behind: p.scanned, forScan: true, leading: p.leading()}
 	}
-	fastEnough := (s.source.resident() && size >= largeRead) || (s.inSharedMemoryLocked(off) && size >= minUnbuffered)
-	for _, f := range s.ahead {
-		f.retain()
-		held = append(held, f)
-		if f.end >= end {
-			break
-		}
-	}
-	s.dropBeforeLocked(end)
-	if buffered || (s.sequential > 0 && !fastEnough) {
-		s.extendLocked(end, s.manifest.Size)
-	}
-	return held
+	w.behind = min(w.behind, s.ahead.clock-s.resetAt)
+	return w
 }
 
-// inSharedMemoryLocked reports whether the window is closed and the bytes at pos are expected to be in
-// shared memory.
+// dropPassedLocked releases the prefetches that a read from off up to end leaves behind, in an interval that
+// begins at start. One that was skipped may finish first: the origin is already sending it, and a reader that
+// comes back then finds it in the cache.
+func (s *Stream) dropPassedLocked(start, off, end int64) {
+	s.ahead.drop(func(e readAheadEntry) bool {
+		return start <= e.start && e.end <= end && (e.end > off || e.ready())
+	})
+}
+
+// coldLocked reports whether the next bytes are expected to come from the origin.
+func (s *Stream) coldLocked() bool { return s.ahead.clock < s.coldUntil }
+
+// inSharedMemoryLocked reports whether the bytes at pos are in no window, and are expected to be in shared
+// memory.
 func (s *Stream) inSharedMemoryLocked(pos int64) bool {
-	return s.source == fromSharedMemory && len(s.ahead) == 0 && pos >= s.coldUntil
+	return s.source == fromSharedMemory && !s.ahead.holds(pos) && !s.coldLocked()
 }
 
-// readPrefetched fills as much of p, the buffer for the bytes at off, as the prefetches hold, and releases
-// them. If ctx is done, it stops early and leaves it to the read of the rest to report that.
-func (s *Stream) readPrefetched(ctx context.Context, prefetches []*prefetch, p []byte, off int64) (int, error) {
+// fill copies to p what the prefetches of a read hold, releases them, and reads the rest. It returns the
+// number of leading bytes that are valid.
+func (s *Stream) fill(ctx context.Context, r streamRead, p []byte) (int, error) {
 	defer func() {
-		for _, f := range prefetches {
+		for _, f := range r.prefetches {
 			f.release()
 		}
 	}()
+	buffered := !r.seek && len(p) < minUnbuffered
 	n := 0
-	for _, f := range prefetches {
+	for _, f := range r.prefetches {
+		start := int(max(f.start-r.off, 0))
+		end := min(int(f.end-r.off), len(p))
+		if err := s.readDirect(ctx, p[n:start], r.off+int64(n), r.access); err != nil {
+			return n, err
+		}
+		n = start
 		if ctx.Err() != nil || !s.await(f, ctx.Done()) {
-			break
+			break // the read of the rest reports it
 		}
-		if f.result.Err != nil {
-			return n, f.result.Err
+		if err := s.readPrefetched(ctx, f, p[n:end], r.off+int64(n), buffered); err != nil {
+			return n, err
 		}
-		for n < len(p) && off+int64(n) < f.end {
-			rg, deferred := f.rangeAt(off + int64(n))
-			dst := p[n:min(len(p), n+len(rg.Dst))]
-			var err error
-			switch {
-			case !deferred:
-				copy(dst, rg.Dst)
-			case len(p) >= minUnbuffered && !f.evicted.Load():
-				err = s.copyUnbuffered(ctx, f, rg, dst)
-			default:
-				err = s.copyBuffered(ctx, f, rg, dst)
-			}
-			if err != nil {
-				return n, err
-			}
-			n += len(dst)
-		}
+		n = end
 	}
-	return n, nil
+	if err := s.readDirect(ctx, p[n:], r.off+int64(n), r.access); err != nil {
+		return n, err
+	}
+	return len(p), nil
+}
+
+// readDirect fills p with the bytes at off, without a prefetch.
+func (s *Stream) readDirect(ctx context.Context, p []byte, off int64, kind access) error {
+	if len(p) == 0 {
+		return nil
+	}
+	began := time.Now()
+	result := s.reader.Read(ctx, []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, access: kind}})[0]
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.observeLocked(result, false)
+	if result.source == fromOrigin {
+		transferable := int64(time.Since(began).Seconds() * connectionRate)
+		s.maxSkip = min(max(transferable-int64(len(p)), 0), skipLimit)
+	}
+	return result.Err
+}
+
+// readPrefetched fills p with the bytes at off, which are all within a finished prefetch. buffered means that
+// small reads are likely to ask for the bytes that follow.
+func (s *Stream) readPrefetched(ctx context.Context, f *prefetch, p []byte, off int64, buffered bool) error {
+	err := f.result.Err
+	for len(p) > 0 && err == nil {
+		rg, deferred := f.rangeAt(off)
+		dst := p[:min(len(p), len(rg.Dst))]
+		switch {
+		case !deferred:
+			copy(dst, rg.Dst)
+		case buffered || f.evicted.Load():
+			err = s.copyBuffered(ctx, rg, dst)
+		default:
+			err = s.copyUnbuffered(ctx, f, rg, dst)
+		}
+		p = p[len(dst):]
+		off += int64(len(dst))
+	}
+	return err
 }
 
 // copyUnbuffered fills dst with the leading bytes of a range that f has deferred.
@@ -292,7 +331,15 @@ func (s *Stream) copyUnbuffered(ctx context.Context, f *prefetch, rg Range, dst 
 }
 
 // copyBuffered is like copyUnbuffered, but reads the whole range and keeps it for the following reads.
-func (s *Stream) copyBuffered(ctx context.Context, f *prefetch, rg Range, dst []byte) error {
+func (s *Stream) copyBuffered(ctx context.Context, rg Range, dst []byte) error {
+	s.mu.Lock()
+	if c := s.copied; c != nil && c.start <= rg.Offset && rg.end() <= c.end {
+		copy(dst, c.buf.Bytes[rg.Offset-c.start:])
+		s.mu.Unlock()
+		return nil
+	}
+	s.mu.Unlock()
+
 	buffer := s.readDeferred(ctx, rg)
 	defer buffer.release()
 	if buffer.result.Err != nil {
@@ -301,11 +348,19 @@ func (s *Stream) copyBuffered(ctx context.Context, f *prefetch, rg Range, dst []
 	copy(dst, buffer.buf.Bytes)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.ahead) > 0 && s.ahead[0] == f && buffer.start <= s.next {
+	if s.ahead.holds(rg.Offset) { // otherwise the stream may be closed, and would never release it
+		s.dropCopiedLocked()
 		buffer.retain()
-		s.ahead = slices.Insert(s.ahead, 0, buffer)
+		s.copied = buffer
 	}
 	return nil
+}
+
+func (s *Stream) dropCopiedLocked() {
+	if s.copied != nil {
+		s.copied.release()
+		s.copied = nil
+	}
 }
 
 // readDeferred reads a deferred range into a buffer of its own, which unlike the prefetch's is likely to be
@@ -322,12 +377,13 @@ func (s *Stream) readDeferred(ctx context.Context, rg Range) *prefetch {
 // ahead and without reading beyond end. It returns the number of bytes written. In addition to the
 // budget, it may use one chunk of memory.
 func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
-	s.mu.Lock()
-	s.scan.announce(off, end)
-	s.mu.Unlock()
+	kind := accessSample
+	if end-off >= minScan {
+		kind = accessScan
+	}
 	pos := off
 	for pos < end {
-		f := s.take(pos, end)
+		f := s.take(pos, end, kind)
 		n, err := s.write(w, f, pos, min(end, f.end))
 		f.release()
 		pos += n
@@ -343,28 +399,26 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 
 // take returns a finished prefetch that holds the byte at pos, and opens the window behind it fully, up to
 // stop. The prefetch is no longer the stream's, so a writer that blocks leaves the stream idle.
-func (s *Stream) take(pos, stop int64) *prefetch {
+func (s *Stream) take(pos, stop int64, kind access) *prefetch {
 	s.readers.Add(1)
 	defer s.readers.Add(-1)
 
 	s.mu.Lock()
-	s.seekLocked(pos)
 	size := s.span(pos, stop).Length
 	inSharedMemory := s.inSharedMemoryLocked(pos)
 	var f *prefetch
 	switch {
 	case inSharedMemory:
-		f = s.newPrefetchLocked(pos, size, forCaller)
-	case len(s.ahead) == 0:
-		f = s.startLocked(pos, size, forCaller)
+		f = s.newPrefetch(pos, size, kind, forCaller)
+	case s.ahead.holds(pos):
+		f = s.ahead.retain(pos, pos+1)[0]
 	default:
-		f = s.ahead[0]
-		s.ahead = slices.Delete(s.ahead, 0, 1)
+		f = s.startLocked(pos, size, kind, forCaller)
 	}
-	s.next = f.end
+	s.recordLocked(pos, min(f.end, stop))
+	s.dropPassedLocked(f.start, pos, f.end)
 	if !inSharedMemory {
-		s.sequential = s.manifest.Size
-		s.extendLocked(f.end, stop)
+		s.extendLocked(window{start: f.end, stop: stop, behind: s.manifest.Size}, kind)
 	}
 	s.mu.Unlock()
 
@@ -407,16 +461,16 @@ func (s *Stream) await(f *prefetch, canceled <-chan struct{}) bool {
 		}
 	}
 	if !f.observed.Swap(true) {
-		s.observe(f.result, f.end, waited)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.observeLocked(f.result, waited)
 	}
 	return true
 }
 
-// observe adapts the read-ahead to the result of a read that ends at the given offset. waited means that it
-// was a prefetch that came too late.
-func (s *Stream) observe(result Result, end int64, waited bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// observeLocked adapts the read-ahead to the result of a read. waited means that it was a prefetch that came
+// too late.
+func (s *Stream) observeLocked(result Result, waited bool) {
 	if result.Err != nil {
 		s.resetLocked() // the next read tries again
 		return
@@ -429,7 +483,7 @@ func (s *Stream) observe(result Result, end int64, waited bool) {
 		return
 	}
 	// Others who read the same value make a part of it cached, so one hit does not end a cold read.
-	s.coldUntil = end + int64(s.reader.Parallelism())*layout.MaxFetchBytes
+	s.coldUntil = s.ahead.clock + int64(s.reader.Parallelism())*layout.MaxFetchBytes
 	if waited {
 		// Prefetches that start together arrive together, so the reader may wait only once in a round
 		// trip. A constant step would then take many of those to open a large window.
@@ -438,32 +492,9 @@ func (s *Stream) observe(result Result, end int64, waited bool) {
 	}
 }
 
-// continuesLocked reports whether a read at off continues the previous one. Skipping forward within the
-// window counts as continuing.
-func (s *Stream) continuesLocked(off int64) bool {
-	inWindow := len(s.ahead) > 0 && s.ahead[0].start <= off && off < s.ahead[len(s.ahead)-1].end
-	return off == s.next || inWindow
-}
-
-// seekLocked prepares for a read at off and reports whether that continues the previous one. Afterwards the
-// first prefetch, if there is one, holds the byte at off.
-func (s *Stream) seekLocked(off int64) bool {
-	if s.continuesLocked(off) {
-		s.dropBeforeLocked(off)
-		return true
-	}
-	s.resetLocked()
-	return false
-}
-
-// extendLocked starts prefetches until the window that begins at pos is covered, they reach stop, or
-// the budget is exhausted. If there are prefetches already, the first must hold the byte at pos.
-func (s *Stream) extendLocked(pos, stop int64) {
-	end := pos
-	if len(s.ahead) > 0 {
-		end = s.ahead[len(s.ahead)-1].end
-	}
-	if len(s.ahead) == 0 && end >= stop {
+// extendLocked starts prefetches until a window is covered or the budget is exhausted.
+func (s *Stream) extendLocked(w window, kind access) {
+	if s.ahead.empty() && w.start >= w.stop {
 		s.budget.leave(&s.member)
 		return
 	}
@@ -472,45 +503,72 @@ func (s *Stream) extendLocked(pos, stop int64) {
 	}
 	s.idle.Reset(releaseAfter)
 
-	unit := int64(layout.ChunkSize) // the largest prefetch
-	if hasOwners(s.manifest) {
-		unit *= layout.RunChunks
-	}
 	growth := int64(warmGrowth)
 	limit := s.reader.Parallelism()
 	divisor := warmShare
-	if pos < s.coldUntil {
+	if s.coldLocked() {
 		growth = coldGrowth
-		limit += s.extra
+		limit = s.coldLimitLocked(w)
 		divisor = 1
 	}
 	share := func() int64 { return int64(s.budget.share(&s.member) / divisor) }
-	wanted := min(max(minWindow, growth*min(s.sequential, int64(s.budget.limit))), int64(limit)*unit)
-	window := min(wanted, share())
-	if window <= end-pos || end >= stop {
-		return
-	}
-	for window < wanted && s.budget.evictIdle(&s.member) {
-		window = min(wanted, share())
-	}
-	for end-pos < window && end < stop && len(s.ahead) < limit {
-		// Half a window per prefetch lets one be consumed while the next is in flight. Ending at
-		// a block boundary keeps the next from fetching the same block.
-		span := s.span(end, stop)
-		size := max(layout.BlockSize, 1<<(bits.Len64(uint64(window))-1)/2)
-		if hasOwners(s.manifest) && size > layout.ChunkSize {
-			size = int(min(unit-end%unit, stop-end))
-		} else {
-			size = min(span.Length, size-span.Offset%layout.BlockSize)
+	wanted := min(max(minWindow, growth*min(w.behind, int64(s.budget.limit))), int64(limit)*s.maxPrefetch())
+	for share() < min(wanted, w.stop-w.start) {
+		if !s.budget.evictIdle(&s.member) {
+			break
 		}
-		for !s.budget.reserve(bufferSize(size), s.budget.limit/divisor) {
-			if !s.budget.evictIdle(&s.member) {
-				return
+	}
+	allowed := share()
+	length := min(wanted, allowed)
+
+	pos := w.start
+	for n := 0; n < limit && pos < min(w.start+length, w.stop); n++ {
+		if gapEnd := s.ahead.gapEnd(pos, w.stop); gapEnd > pos {
+			size := s.prefetchSize(pos, gapEnd, length)
+			for s.ahead.bytesExcept(w.start) >= allowed || !s.budget.reserve(bufferSize(size), s.budget.limit/divisor) {
+				if !s.budget.evictIdle(&s.member) && !s.ahead.evict(pos-w.start) {
+					return
+				}
+				allowed = share()
 			}
+			s.ahead.insert(s.startLocked(pos, size, kind, forPrefetch))
 		}
-		s.ahead = append(s.ahead, s.startLocked(end, size, forPrefetch))
-		end += int64(size)
+		pos = s.ahead.cover(w, pos)
 	}
+}
+
+// coldLimitLocked returns the number of prefetches that a window may have while they come from the origin.
+func (s *Stream) coldLimitLocked(w window) int {
+	limit := s.reader.Parallelism()
+	switch {
+	case w.leading:
+		return max(limit+s.extra, leadingPrefetches)
+	case w.forScan:
+		return limit + s.extra
+	}
+	// A sample wastes its whole window, which must therefore not grow with the waits of earlier samples.
+	return limit + min(s.extra, int(w.behind/s.maxPrefetch()/2))
+}
+
+// maxPrefetch returns the size of the largest prefetch.
+func (s *Stream) maxPrefetch() int64 {
+	if hasOwners(s.manifest) {
+		return layout.RunChunks * layout.ChunkSize
+	}
+	return layout.ChunkSize
+}
+
+// prefetchSize returns the size of a prefetch at pos that ends by stop, in a window of the given length. Half a
+// window lets one be consumed while the next is in flight. Ending at a block boundary keeps the next from
+// fetching the same block.
+func (s *Stream) prefetchSize(pos, stop, length int64) int {
+	size := max(layout.BlockSize, 1<<(bits.Len64(uint64(length))-1)/2)
+	if hasOwners(s.manifest) && size > layout.ChunkSize {
+		run := s.maxPrefetch()
+		return int(min(run-pos%run, stop-pos))
+	}
+	span := s.span(pos, stop)
+	return min(span.Length, size-span.Offset%layout.BlockSize)
 }
 
 // span returns the bytes from pos to the end of its chunk, or to stop if that is closer.
@@ -520,10 +578,10 @@ func (s *Stream) span(pos, stop int64) layout.Span {
 	return span
 }
 
-// newPrefetchLocked prepares a read of size bytes at off. With forPrefetch, the caller has reserved their
+// newPrefetch prepares a read of size bytes at off. With forPrefetch, the caller has reserved their
 // memory in the budget.
-func (s *Stream) newPrefetchLocked(off int64, size int, why purpose) *prefetch {
-	rg := Range{Key: s.key, Manifest: s.manifest, Offset: off, access: s.accessLocked(accessSample, size), purpose: why}
+func (s *Stream) newPrefetch(off int64, size int, kind access, why purpose) *prefetch {
+	rg := Range{Key: s.key, Manifest: s.manifest, Offset: off, access: kind, purpose: why}
 	f := newPrefetch(s.ctx, rg, size)
 	if why == forPrefetch {
 		f.budget = s.budget
@@ -531,26 +589,23 @@ func (s *Stream) newPrefetchLocked(off int64, size int, why purpose) *prefetch {
 	return f
 }
 
-// startLocked is like newPrefetchLocked, and runs the prefetch in the background.
-func (s *Stream) startLocked(off int64, size int, why purpose) *prefetch {
-	f := s.newPrefetchLocked(off, size, why)
+// startLocked is like newPrefetch, and runs the prefetch in the background.
+func (s *Stream) startLocked(off int64, size int, kind access, why purpose) *prefetch {
+	f := s.newPrefetch(off, size, kind, why)
 	s.running.Go(func() { f.run(s.reader) })
 	return f
 }
 
-// dropBeforeLocked releases the prefetches that end at or before pos.
-func (s *Stream) dropBeforeLocked(pos int64) {
-	n := 0
-	for ; n < len(s.ahead) && s.ahead[n].end <= pos; n++ {
-		s.ahead[n].release()
-	}
-	s.ahead = slices.Delete(s.ahead, 0, n)
+// resetLocked drops all read-ahead, and makes the windows start small again.
+func (s *Stream) resetLocked() {
+	s.releaseLocked()
+	s.resetAt = s.ahead.clock
 }
 
-// resetLocked drops all read-ahead and closes the window.
-func (s *Stream) resetLocked() {
-	s.dropBeforeLocked(s.manifest.Size)
-	s.sequential = 0
+// releaseLocked returns the stream's memory and its share of the budget.
+func (s *Stream) releaseLocked() {
+	s.ahead.drop(func(readAheadEntry) bool { return true })
+	s.dropCopiedLocked()
 	s.extra = 0
 	if s.idle != nil {
 		s.idle.Stop()

@@ -264,8 +264,8 @@ func TestScansThatTakeTurnsAreNotRandom(t *testing.T) {
 	var d scanDetector
 	for step := range int64(20) {
 		for scan := range int64(scans) {
-			kind := d.observe((1+scan)<<30+step*size, size)
-			require.Equal(t, step == 0, kind == accessRandom)
+			p := d.observe((1+scan)<<30+step*size, size, 0)
+			require.Equal(t, step == 0, p.access == accessRandom)
 		}
 	}
 }
@@ -301,6 +301,21 @@ func TestScanSurvivesDisorder(t *testing.T) {
 		}
 		isScan := func(rg Range) bool { return rg.access == accessScan }
 		require.False(t, slices.ContainsFunc(src.requests, isScan), "samples")
+	})
+}
+
+func TestReadSpansSeveralWindows(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		src.parallelism = 2
+		s := src.open()
+		src.scan(s, 0, 2*mib, 256*kib)
+		src.scan(s, 10*mib, 16*mib, 256*kib)
+		before := src.fetched()
+		ahead := before - 8*mib
+		require.Equal(t, 2*src.parallelism, prefetches(s))
+
+		src.scan(s, mib/2, 24*mib, 24*mib)
+		require.LessOrEqual(t, src.fetched()-before, 24*mib-mib/2-ahead, "only the gaps are fetched")
 	})
 }
 
@@ -404,7 +419,7 @@ func TestStreamsShareBudget(t *testing.T) {
 func prefetches(s *Stream) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.ahead)
+	return len(s.ahead.entries)
 }
 
 func TestIdleStreamsReturnMemory(t *testing.T) {
