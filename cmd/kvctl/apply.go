@@ -179,17 +179,20 @@ func (s setup) apply(ctx context.Context, a setupClient) error {
 	if s.grants == nil {
 		return s.createNamespaces(ctx, a)
 	}
-	exchangeErr := errors.Join(s.reduceGrants(ctx, a, s.origins(existing).overlap), s.exchange(ctx, a))
-	if exchangeErr == nil {
+	reduceErr := s.reduceGrants(ctx, a, s.origins(existing).overlap)
+	exchangeErr := s.exchange(ctx, a)
+	if reduceErr == nil && exchangeErr == nil {
 		return nil
 	}
 	// The revocations must happen even if the wait for uploads was cut short.
 	isSame := func(a, b string) bool { return a == b }
 	revokeErr := s.reduceGrants(context.WithoutCancel(ctx), a, isSame)
 	if ctx.Err() != nil {
-		return errors.Join(revokeErr, exchangeErr)
+		return errors.Join(revokeErr, reduceErr, exchangeErr)
 	}
-	return errors.Join(revokeErr, s.createNamespaces(ctx, a), s.addGrants(ctx, a))
+	createErr := s.createNamespaces(ctx, a)
+	addErr := s.addGrants(ctx, a)
+	return errors.Join(revokeErr, createErr, addErr)
 }
 
 // origins maps the names of namespaces to their origins, if any.

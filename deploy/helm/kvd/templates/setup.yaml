@@ -23,10 +23,11 @@ spec:
       containers:
         - name: setup
           image: {{ include "kvd.image" $ }}
+          # A wait for uploads must end before the Job does, so that the remaining revocations take place.
           command:
             - sh
             - -c
-            - until kvctl token ls >/dev/null; do sleep 2; done; printf %s "$0" | kvctl apply -
+            - until kvctl token ls >/dev/null; do sleep 2; done; printf %s "$0" | kvctl apply --timeout 4m -
             - {{ pick .Values "namespaces" "grants" | toJson | quote }}
           env:
             - { name: KVD_ENDPOINTS, value: {{ include "kvd.seeds" $ | quote }} }
