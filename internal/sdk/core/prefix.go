@@ -108,7 +108,7 @@ func (c *Client) prefixOfURL(url string) []byte {
 }
 
 func errBoundary(url string) error {
-	return fmt.Errorf("%w: %s has its own namespace, and cannot be changed from a URL above it; "+
+	return fmt.Errorf("%w: %s had its own namespace when this client opened a URL above it; to change it, "+
 		"open or mount that URL, or one inside it", kvd.ErrDenied, url)
 }
 

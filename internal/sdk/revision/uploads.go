@@ -3,10 +3,12 @@ package revision
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
@@ -57,8 +59,9 @@ func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error)
 	return true, l.awaitUploads(ctx, queues)
 }
 
-// AwaitExternal waits until the origin has the changes under a prefix that other namespaces have acknowledged. It
-// fails if one of those needs an operator.
+// AwaitExternal waits until the origin has the changes under a prefix that other namespaces have acknowledged. If one
+// of those needs an operator, it returns [kvd.ErrUnavailable], for which a mount waits. Programs would take a denial
+// or a conflict for an empty directory.
 func (s *Store) AwaitExternal(ctx context.Context, prefix string) error {
 	l := &lister{store: s, prefix: prefix}
 	queues, err := l.findUploads(ctx)
@@ -66,7 +69,11 @@ func (s *Store) AwaitExternal(ctx context.Context, prefix string) error {
 		return err
 	}
 	isOwn := func(q queue) bool { return q.overlap == 0 }
-	return l.awaitUploads(ctx, slices.DeleteFunc(queues, isOwn))
+	err = l.awaitUploads(ctx, slices.DeleteFunc(queues, isOwn))
+	if err == nil || conn.Retryable(err) || ctx.Err() != nil || errors.Is(err, kvd.ErrClosed) {
+		return err
+	}
+	return fmt.Errorf("%w: %v", kvd.ErrUnavailable, err)
 }
 
 func (l *lister) isWritten(head *Head) bool {

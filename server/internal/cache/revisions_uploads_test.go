@@ -117,7 +117,8 @@ func TestClientAboveABoundaryWaitsForUploads(t *testing.T) {
 		s.failures.Store("stuck", origin.ErrDenied)
 		s.Save(writer, "data/stuck", "sample")
 		_, err := root.Stat(s.Ctx, []byte("proj/data/stuck"))
-		require.ErrorIs(t, err, kvd.ErrOriginDenied)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
+		require.NotErrorIs(t, err, kvd.ErrOriginDenied, "a mount must wait, since programs take EACCES for absence")
 		s.RequireFile(root, "proj/data/a", "sample")
 	})
 }

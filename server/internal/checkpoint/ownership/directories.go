@@ -6,6 +6,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
@@ -202,7 +203,12 @@ func (s *Service) writeExternal(ctx context.Context, namespace uint32, dirs dirs
 // node's first client above such a namespace.
 func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
 	all := s.cfg.Meta.Namespaces.List()
-	if len(meta.OtherOwners(all, ns, dir)) == 0 {
+	// A namespace that has released its keys counts too. It keeps its written directories, and would not announce
+	// them again when a writer returns.
+	hasWritten := func(other *kvdv1.NamespaceInfo) bool {
+		return other.HasQueue() && meta.Overrides(other, ns) && objecturl.Overlap(other.GetOrigin(), ns.GetOrigin()+dir)
+	}
+	if !slices.ContainsFunc(all, hasWritten) {
 		return nil
 	}
 	g := s.gateOf(ns.GetId())

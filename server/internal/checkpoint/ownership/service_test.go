@@ -329,7 +329,7 @@ func TestUseAfterAReleaseKeepsTheBoundaryOut(t *testing.T) {
 func TestNewNamespaceLearnsOfWrittenDirectories(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
-		f.writeInner()
+		require.NoError(t, f.ReleaseDir(t.Context(), f.writeInner(), ""), "as for a collection that is then canceled")
 		f.cluster.ChangeNamespace(&kvdv1.NamespaceOp{Drop: f.outer.GetId()})
 		ns := f.cluster.CreateNamespace(f.outer)
 

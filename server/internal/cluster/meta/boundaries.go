@@ -49,7 +49,8 @@ func (b boundary) removal() string {
 	if b.token != nil {
 		return "revoke the grants on " + b.url + ", and drop its namespace if it has one"
 	}
-	return fmt.Sprintf("run kvctl flush %s and kvctl namespace drop %[1]s", shellword.Quote(PreferredName(b.namespace)))
+	name := PreferredName(b.namespace)
+	return fmt.Sprintf("run kvctl flush %s and kvctl namespace drop %s", shellword.Quote(b.url), shellword.Quote(name))
 }
 
 // Boundaries is an immutable view of a cluster's boundaries and namespaces.
