@@ -4,7 +4,7 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts epoch checkpoint model loader parquet mount s3 store)
+all_sections=(hosts epoch checkpoint model readers loader parquet mount s3 store)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
 
@@ -37,6 +37,7 @@ check_section() {
 	hosts) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
 	epoch) need_conda valkey-server ;;
 	checkpoint | model | loader | parquet) ;;
+	readers) need_fuse ;;
 	mount) need_fuse; need_conda rclone s5cmd ;;
 	s3) need_conda minio ;;
 	store) need_program memcached memcached; need_conda valkey-server ;;
@@ -63,7 +64,7 @@ check_prerequisites() {
 build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
-	[[ ! ${sections[*]} =~ hosts|checkpoint|model|loader|parquet ]] || targets+=(bench-env)
+	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet ]] || targets+=(bench-env)
 	make --no-print-directory "${targets[@]}"
 }
 
@@ -73,10 +74,13 @@ run_section() {
 	read -ra flags <<<"${!variable:-}"
 	case $section in
 	model) bench=("$python" python/tools/bench_model.py) ;;
+	readers) bench=("$python" python/tools/bench_readers.py) ;;
 	loader) bench=("$python" python/tools/bench.py) ;;
 	parquet) bench=("$python" python/tools/bench_parquet.py) ;;
+	esac
+	case $section in
 	# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
-	mount) [ "$(id -u)" -ne 0 ] || bench=(unshare --mount "${bench[@]}") ;;
+	mount | readers) [ "$(id -u)" -ne 0 ] || bench=(unshare --mount "${bench[@]}") ;;
 	esac
 	timeout --foreground --signal INT "${BENCH_TIMEOUT:-15m}" "${bench[@]}" --json "$1" "${flags[@]}"
 }

@@ -24,6 +24,7 @@ SECTIONS = {  # name: heading in docs/performance.md
     "epoch": "An epoch on one host",
     "checkpoint": "Checkpoints",
     "model": "Loading a model",
+    "readers": "Cold readers",
     "loader": "The Python loader",
     "parquet": "Parquet",
     "mount": "The mount",
@@ -158,15 +159,36 @@ def render_comparison(ours, baseline):
     return text
 
 
-def render_section(section, report):
+def render_tasks(report):
     rows = [
         (task, quantity(ours), ", ".join(render_comparison(ours, b) for b in baselines))
         for task, ours, baselines in tasks_of(report)
     ]
+    return table(["Task", KVD, "Compared with others"], rows)
+
+
+def render_readers(report):
+    """Return a table with one row for the four tasks of each reader and latency."""
+    tasks = {task: (ours, s3fs) for task, ours, (s3fs,) in tasks_of(report)}
+    readers = [task.removesuffix(", mount") for task in tasks if task.endswith(", mount")]
+    rows = []
+    for reader in readers:
+        cells = []
+        for way in "fsspec", "mount":
+            time, s3fs_time = tasks[f"{reader}, {way}"]
+            size, s3fs_size = tasks[f"{reader}, {way}: fetched"]
+            ratio = render_comparison(time, s3fs_time)
+            cells.append(f"{quantity(time)}, {quantity(size)}: {ratio}")
+        rows.append([reader, f"{quantity(s3fs_time)}, {quantity(s3fs_size)}", *cells])
+    return table(["Reader, latency", "s3fs", "kvd through fsspec", "kvd's mount"], rows)
+
+
+def render_section(section, report):
+    results = render_readers(report) if section == "readers" else render_tasks(report)
     machine = report["machine"]
     settings = "; ".join(f"{name}: {value}" for name, value in report["settings"].items())
     return (
-        f"{table(['Task', KVD, 'Compared with others'], rows)}\n\n"
+        f"{results}\n\n"
         f"<sub>[Measured](performance/{section}.json) on {report['time']:.10} at commit "
         f"`{report['commit']}`, on {machine['cores']} cores of {machine['cpu']}.\n"
         f"Settings: {settings}.</sub>"
