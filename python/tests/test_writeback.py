@@ -158,7 +158,7 @@ def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, sto
 def test_clients_move_into_a_new_namespace(cluster, write, store, key):
     write({"data": b"sample", "runs/latest": b"100", "runs/taken/file": b"theirs"})
     url = f"file://{store}/{key}"
-    earlier = fsspec.filesystem("kvd", skip_instance_cache=True)
+    earlier = fsspec.filesystem("kvd", timeout=5, skip_instance_cache=True)
     assert earlier.cat_file(f"{url}/data") == b"sample"
     with kvd.Client(url), kvd.Client(f"{url}/runs") as inside:
         cluster.kvctl("namespace", "create", f"n{key}", f"--origin={url}/runs", "--writable")
@@ -169,7 +169,7 @@ def test_clients_move_into_a_new_namespace(cluster, write, store, key):
             assert client.get("latest") == b"200"
         eventually(lambda: inside.get("latest") == b"200", kvd.Error)
         assert inside.origin == f"{url}/runs/"
-        with pytest.raises(kvd.OriginConflictError):  # its client is above the new namespace
+        with pytest.raises(kvd.Error, match="taken"):  # its client is above the new namespace
             earlier.cat_file(f"{url}/runs/latest")
         earlier.invalidate_cache()
         for fs in fsspec.filesystem("kvd", skip_instance_cache=True), earlier:

@@ -67,13 +67,15 @@ func (s *Store) StartListing(ctx context.Context) error {
 	return owner.Call(ctx, s.cluster, "list", job.Prefix, func(call *conn.CacheCall) error { return call.StartJob(req) })
 }
 
-// A lister holds the state of one call of List.
+// A lister holds the state of one call of List or AwaitExternal.
 type lister struct {
 	store      *Store
 	prefix     string
 	stored     []string // from nameStored
 	progress   func(Progress)
 	nextNotice time.Time
+	// awaitsOperator means that a blocked upload delays the call, instead of failing it.
+	awaitsOperator bool
 }
 
 func (l *lister) list(ctx context.Context, consistency read.Consistency) (*Snapshot, error) {

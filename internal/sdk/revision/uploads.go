@@ -3,12 +3,10 @@ package revision
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
@@ -59,21 +57,17 @@ func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error)
 	return true, l.awaitUploads(ctx, queues)
 }
 
-// AwaitExternal waits until the origin has the changes under a prefix that other namespaces have acknowledged. If one
-// of those needs an operator, it returns [kvd.ErrUnavailable], for which a mount waits. Programs would take a denial
-// or a conflict for an empty directory.
+// AwaitExternal waits until the origin has the changes under a prefix that other namespaces have acknowledged. It
+// treats a blocked upload like an outage of the origin, and so waits until the call's time is up. A program on a mount
+// would take an error for a missing file or an empty directory.
 func (s *Store) AwaitExternal(ctx context.Context, prefix string) error {
-	l := &lister{store: s, prefix: prefix}
+	l := &lister{store: s, prefix: prefix, awaitsOperator: true}
 	queues, err := l.findUploads(ctx)
 	if err != nil {
 		return err
 	}
 	isOwn := func(q queue) bool { return q.overlap == 0 }
-	err = l.awaitUploads(ctx, slices.DeleteFunc(queues, isOwn))
-	if err == nil || conn.Retryable(err) || ctx.Err() != nil || errors.Is(err, kvd.ErrClosed) {
-		return err
-	}
-	return fmt.Errorf("%w: %v", kvd.ErrUnavailable, err)
+	return l.awaitUploads(ctx, slices.DeleteFunc(queues, isOwn))
 }
 
 func (l *lister) isWritten(head *Head) bool {
@@ -135,8 +129,8 @@ func (l *lister) awaitUploads(ctx context.Context, queues []queue) error {
 	return nil
 }
 
-// awaitQueue fails if an upload needs an operator. Like any call, it waits through other failures until the
-// deadline or, if there is none, for CallTimeout without progress.
+// awaitQueue fails if an upload needs an operator, unless l awaits one. Like any call, it waits through other
+// failures until the deadline or, if there is none, for CallTimeout without progress.
 func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes int64)) error {
 	_, hasDeadline := ctx.Deadline()
 	began := time.Now()
@@ -160,7 +154,7 @@ func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes in
 		}
 		isCurrent := b.GetErrorAgeMs() < elapsed.Milliseconds() // an earlier error may have been remedied
 		switch {
-		case failure != nil && isCurrent && !conn.Retryable(failure):
+		case failure != nil && isCurrent && !conn.Retryable(failure) && !l.awaitsOperator:
 			return failure
 		case failure == nil, advanced, b.GetAwaitsLateRequest():
 			progressed = time.Now()
@@ -176,7 +170,7 @@ func (l *lister) reportUploads(pending int64) {
 	if l.progress != nil {
 		l.progress(Progress{PendingUploads: pending})
 	} else if l.noticeIsDue() {
-		l.warn("waiting for earlier writes to reach the bucket", "uploads", pending)
+		l.warn("waiting for earlier writes to reach the bucket; kvctl flush URL shows any problem", "uploads", pending)
 	}
 }
 

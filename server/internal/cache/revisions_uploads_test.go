@@ -117,9 +117,14 @@ func TestClientAboveABoundaryWaitsForUploads(t *testing.T) {
 		s.failures.Store("stuck", origin.ErrDenied)
 		s.Save(writer, "data/stuck", "sample")
 		_, err := root.Stat(s.Ctx, []byte("proj/data/stuck"))
-		require.ErrorIs(t, err, kvd.ErrUnavailable)
-		require.NotErrorIs(t, err, kvd.ErrOriginDenied, "a mount must wait, since programs take EACCES for absence")
+		require.ErrorIs(t, err, kvd.ErrOriginDenied)
 		s.RequireFile(root, "proj/data/a", "sample")
+
+		ctx, cancel := context.WithTimeout(s.Ctx, time.Hour)
+		defer cancel()
+		time.AfterFunc(20*time.Second, s.failures.Clear)
+		_, err = root.Stat(ctx, []byte("proj/data/stuck"))
+		require.NoError(t, err, "a caller with a deadline, such as a mount, waits for the operator")
 	})
 }
 
