@@ -189,6 +189,10 @@ func (s *Stream) recordLocked(off, end int64) pattern {
 	}
 	p := s.scan.observe(off, end-off, maxSkip)
 	s.ahead.clock += p.advance
+	// A window can wait long for its reader, by when the cause of a failure may have passed.
+	if p.seek {
+		s.ahead.drop(func(e readAheadEntry) bool { return e.ready() && e.result.Err != nil })
+	}
 	if p.seek && alone && !s.ahead.holds(off) {
 		s.ahead.drop(func(e readAheadEntry) bool { return !e.forScan })
 		if s.ahead.empty() {

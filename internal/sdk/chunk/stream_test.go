@@ -542,6 +542,23 @@ func TestStreamSurvivesFailures(t *testing.T) {
 	})
 }
 
+func TestFailedPrefetchDoesNotSurviveASeek(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		s := src.open()
+		src.scan(s, 0, 2*mib, 4096)
+		before := src.fetched()
+		src.set(func() { src.err = errors.New("broken") })
+		pos := 2 * mib
+		for ; src.fetched() == before; pos += 4096 {
+			src.scan(s, pos, pos+4096, 4096)
+		}
+		time.Sleep(time.Millisecond)
+		src.set(func() { src.err = nil })
+		src.scan(s, 24*mib-4096, 24*mib, 4096)
+		src.scan(s, pos, 24*mib, 4096)
+	})
+}
+
 func TestConcurrentStreams(t *testing.T) {
 	seed := testutil.Seed(t)
 	withSource(t, mib, func(t *testing.T, src *fakeReader) {
