@@ -38,6 +38,7 @@ type Link struct {
 	host, bridge *Thread
 	device       string // the host's end
 	port         string // the bridge's end
+	limitsFlows  bool
 }
 
 func newNamespace() (*Thread, error) {

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
@@ -53,6 +54,31 @@ func TestTrafficIsCountedOnItsOwnLinks(t *testing.T) {
 		require.InDelta(t, want.Sent, got.Sent, size/4, "host %d", i)
 		require.InDelta(t, want.Received, got.Received, size/4, "host %d", i)
 	}
+}
+
+// A busy machine can only make the transfer slower, so the lower bound on its time is safe.
+func TestLimitFlows(t *testing.T) {
+	const (
+		size              = 1_000_000
+		kilobitsPerSecond = 40_000 // 200 ms for size
+	)
+	hosts := newHosts(t, "10.77.0.1", "10.77.0.2")
+	require.NoError(t, hosts[0].LimitFlows(kilobitsPerSecond))
+	l, err := hosts[1].Listen("10.77.0.2:80")
+	require.NoError(t, err)
+	defer l.Close()
+	out, err := hosts[0].Dial(t.Context(), "10.77.0.2:80")
+	require.NoError(t, err)
+	defer out.Close()
+	in, err := l.Accept()
+	require.NoError(t, err)
+	defer in.Close()
+
+	began := time.Now()
+	go func() { _, _ = out.Write(make([]byte, size)) }()
+	_, err = io.CopyN(io.Discard, in, size)
+	require.NoError(t, err)
+	require.Greater(t, time.Since(began), 150*time.Millisecond)
 }
 
 func TestIsolatedHostsShareNoSockets(t *testing.T) {

@@ -7,6 +7,8 @@ import (
 	"io"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/test/daemon"
@@ -99,14 +101,22 @@ func ReadEpoch(readers harness.Workers, samples []int) error {
 type ReadFile struct {
 	File           File
 	Offset, Length int64
+	Parts          int // if set, the range is read in this many parts at once
 }
 
 // Run implements harness.Request.
 func (req ReadFile) Run(ctx context.Context, s *harness.WorkerState) (any, error) {
 	source := s.Client.(*reader).source.(fileSystem)
-	return nil, req.File.Verify(req.Offset, req.Length, func(w io.Writer) error {
-		return source.copyRange(ctx, w, req.File.Key, req.Offset, req.Length)
-	})
+	parts := int64(max(req.Parts, 1))
+	boundary := func(i int64) int64 { return req.Offset + i*req.Length/parts }
+	var g errgroup.Group
+	for i := range parts {
+		offset := boundary(i)
+		length := boundary(i+1) - offset
+		read := func(w io.Writer) error { return source.copyRange(ctx, w, req.File.Key, offset, length) }
+		g.Go(func() error { return req.File.Verify(offset, length, read) })
+	}
+	return nil, g.Wait()
 }
 
 // WriteFile is a request to store a large file. Valkey does not support it.

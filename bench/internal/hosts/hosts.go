@@ -61,9 +61,10 @@ Needs root, ip, tc and FUSE.`,
 	}
 	flags := cmd.Flags()
 	harness.ChoicesVar(flags, &b.systems, "systems", []string{systemKVD, systemS3, systemRclone}, "systems to measure")
-	harness.ChoicesVar(flags, &b.topologies, "topologies", []string{"slow", "fast", "two"},
+	harness.ChoicesVar(flags, &b.topologies, "topologies", []string{"slow", "fast", "two", "flows"},
 		"a slow bucket has a quarter of the rate of all hosts together, and a fast one all of it; "+
-			"with two networks, each host has a separate link to the bucket, at a quarter of --rate")
+			"with two networks, each host has a separate link to the bucket, at a quarter of --rate; "+
+			"flows is like fast, but each TCP flow gets a sixteenth of --rate")
 	harness.CountVar(flags, &b.hosts, "hosts", minHosts, "number of hosts")
 	harness.CountVar(flags, &b.ranks, "ranks", 4, "number of client processes per host")
 	harness.CountVar(flags, &b.rate, "rate", 64,
@@ -100,7 +101,7 @@ func (b *benchmark) runTrial(ctx context.Context, r *harness.Run, s scenario, to
 	defer cancel()
 	var t *trial
 	for _, p := range s.phases {
-		if p.local && system != systemKVD {
+		if (p.local || s.clientHost) && system != systemKVD {
 			continue
 		}
 		key := phaseKey{p.name, topology, system}

@@ -16,13 +16,20 @@ type topology struct {
 	bucketDivisor int
 	// twoNetworks gives each host a separate link to the bucket, with an equal share of the bucket's rate.
 	twoNetworks bool
+	// flowsPerLink, if set, limits each TCP flow, including those with the bucket, so that it takes this many
+	// to fill a host's link.
+	flowsPerLink int
 }
 
 var topologies = []topology{
 	{name: "slow", label: "slow bucket", bucketDivisor: 4},
 	{name: "fast", label: "fast bucket", bucketDivisor: 1},
 	{name: "two", label: "two networks", bucketDivisor: 4, twoNetworks: true},
+	{name: "flows", label: "limited flows", bucketDivisor: 1, flowsPerLink: 16},
 }
+
+// streams returns how many concurrent requests for one file surely fill a link, or zero if one does.
+func (t topology) streams() int { return 2 * t.flowsPerLink }
 
 func topologyNamed(name string) topology {
 	return topologies[slices.IndexFunc(topologies, func(t topology) bool { return t.name == name })]
@@ -40,9 +47,10 @@ func measuredOn(name, system string) string {
 
 // rates holds the rates of a trial's links, in Mbit/s.
 type rates struct {
-	bucket int // of the bucket's link
-	first  int // of a host's link to the network with the bucket
-	second int // of its link to the network that has only hosts, or zero if there is none
+	bucket   int // of the bucket's link
+	first    int // of a host's link to the network with the bucket
+	second   int // of its link to the network that has only hosts, or zero if there is none
+	flowKbit int // of a TCP flow, in kbit/s, or zero if only the links are limited
 }
 
 func (t topology) rates(c config, s scenario) rates {
@@ -51,6 +59,9 @@ func (t topology) rates(c config, s scenario) rates {
 	if t.twoNetworks {
 		r.first = max(rate/t.bucketDivisor, 1)
 		r.second = rate
+	}
+	if t.flowsPerLink > 0 {
+		r.flowKbit = 1000 * rate / t.flowsPerLink
 	}
 	return r
 }
@@ -113,6 +124,10 @@ func warmModelTransfers(hosts, size float64) []transfer {
 
 func saveTransfers(hosts, size float64) []transfer {
 	return []transfer{{hosts: hosts, betweenHosts: size}}
+}
+
+func remoteSaveTransfers(_, size float64) []transfer {
+	return []transfer{{hosts: 1, betweenHosts: size}}
 }
 
 // A file's upload begins only once it is saved.

@@ -23,6 +23,8 @@ type scenario struct {
 	size func(config) int64
 	// rateFactor, if set, multiplies the rates of all links.
 	rateFactor int
+	// clientHost leaves the last host without a node. That means nothing for the baselines, which skip the scenario.
+	clientHost bool
 	phases     []phase
 }
 
@@ -159,6 +161,19 @@ var scenarios = []scenario{
 			},
 		},
 	},
+	{
+		name:       "remote-save",
+		summary:    "the ranks of a host that has no node save a whole checkpoint",
+		size:       checkpointSize,
+		rateFactor: modelRateFactor,
+		clientHost: true,
+		phases: []phase{{
+			name:      "Save from a host without a node",
+			transfers: remoteSaveTransfers,
+			run:       []step{(*trial).saveFromLast},
+			verify:    []step{(*trial).raiseLimits, (*trial).flush, (*trial).verifyBucket},
+		}},
+	},
 }
 
 func writeSamples(c config, dir string) error { return dataset.Write(dir, c.samples) }
@@ -196,33 +211,31 @@ func (t *trial) killLast(context.Context) error {
 func (t *trial) warm(ctx context.Context) error { return t.system.warm(ctx) }
 
 // loadModel reads the model on all ranks. A job without a cache would rather let one rank per host
-// download it for the others, so that is what it is compared with.
+// download it for the others, so that is what it is compared with. That rank uses as many requests as fill its link.
 func (t *trial) loadModel(context.Context) error {
 	ranks := t.ranks()
+	read := dataset.ReadFile{File: t.cfg.model, Length: t.cfg.model.Size}
 	if _, direct := t.system.(s3Hosts); direct {
+		read.Parts = t.topology.streams()
 		ranks = nil
 		for _, h := range t.hosts {
 			ranks = append(ranks, h.ranks[0])
 		}
 	}
-	return ranks.DoAll(dataset.ReadFile{File: t.cfg.model, Length: t.cfg.model.Size})
+	return ranks.DoAll(read)
 }
 
-// checkpoint returns each rank's file of the latest checkpoint.
-func (t *trial) checkpoint() []dataset.File {
-	files := make([]dataset.File, t.cfg.hosts*t.cfg.ranks)
+func (t *trial) save(ctx context.Context) error { return t.saveFrom(ctx, t.ranks()) }
+
+// saveFrom divides a new checkpoint among some ranks, and returns when it would survive the loss of a host.
+func (t *trial) saveFrom(ctx context.Context, ranks harness.Workers) error {
+	t.saves++
+	files := make([]dataset.File, len(ranks))
 	for rank := range files {
 		files[rank].Key = fmt.Sprintf("step-%d-rank-%d.pt", t.saves, rank)
-		files[rank].Size = t.cfg.checkpointSize / int64(t.cfg.ranks)
+		files[rank].Size = checkpointSize(t.cfg) / int64(len(ranks))
 	}
-	return files
-}
-
-// save returns when the checkpoint would survive the loss of a host.
-func (t *trial) save(ctx context.Context) error {
-	t.saves++
-	files := t.checkpoint()
-	ranks := t.ranks()
+	t.checkpoint = files
 	err := ranks.DoEach(func(rank int) harness.Request { return dataset.WriteFile{File: files[rank]} })
 	if err != nil {
 		return err
@@ -231,6 +244,11 @@ func (t *trial) save(ctx context.Context) error {
 		return nil
 	}
 	return t.flush(ctx)
+}
+
+// saveFromLast saves a checkpoint of the usual size with the ranks of the last host alone.
+func (t *trial) saveFromLast(ctx context.Context) error {
+	return t.saveFrom(ctx, t.hosts[len(t.hosts)-1].ranks)
 }
 
 // flush returns when the bucket has the checkpoint.
@@ -242,7 +260,7 @@ func (t *trial) flush(ctx context.Context) error {
 		obj, ok := t.contents.Get(f.Key)
 		return !ok || obj.Size != f.Size
 	}
-	for files := t.checkpoint(); slices.ContainsFunc(files, missing); {
+	for slices.ContainsFunc(t.checkpoint, missing) {
 		if !syncutil.Sleep(ctx, 5*time.Millisecond) {
 			return fmt.Errorf("wait until the bucket has the checkpoint: %w", ctx.Err())
 		}
@@ -251,7 +269,7 @@ func (t *trial) flush(ctx context.Context) error {
 }
 
 func (t *trial) restore(context.Context) error {
-	files := t.checkpoint()
+	files := t.checkpoint
 	ranks := t.ranks()
 	return ranks.DoEach(func(rank int) harness.Request {
 		return dataset.ReadFile{File: files[rank], Length: files[rank].Size}
@@ -259,7 +277,7 @@ func (t *trial) restore(context.Context) error {
 }
 
 func (t *trial) verifyBucket(context.Context) error {
-	for _, f := range t.checkpoint() {
+	for _, f := range t.checkpoint {
 		if err := f.VerifyObject(t.contents, f.Key); err != nil {
 			return err
 		}

@@ -69,7 +69,8 @@ func (s s3Hosts) connect(*host) dataset.Connect {
 // rcloneHosts mounts the bucket on each host, with a cache on the host's disk.
 type rcloneHosts struct {
 	independentHosts
-	bucket *s3test.Server
+	bucket  *s3test.Server
+	streams int // if set, the number of concurrent requests for one file
 }
 
 func (rcloneHosts) mountPoint(h *host) string { return filepath.Join(h.dir, "mount") }
@@ -83,6 +84,9 @@ func (s rcloneHosts) start(ctx context.Context, r *harness.Run, hosts []*host) e
 		command, err := r.RcloneCommand(ctx, s.bucket, dir, filepath.Join(h.dir, "cache"))
 		if err != nil {
 			return err
+		}
+		if s.streams > 0 {
+			command = append(command, fmt.Sprint("--vfs-read-chunk-streams=", s.streams), "--vfs-read-chunk-size=4M")
 		}
 		if err := h.startCache("rclone", command[0], command[1:]...); err != nil {
 			return err

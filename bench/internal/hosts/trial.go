@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/test/daemon"
 	"github.com/kvd-io/kvd/test/netns"
@@ -66,10 +67,11 @@ func (h *host) stop() {
 }
 
 type trial struct {
-	cfg   config
-	run   *harness.Run
-	rates rates
-	rng   *rand.Rand
+	cfg      config
+	run      *harness.Run
+	topology topology
+	rates    rates
+	rng      *rand.Rand
 
 	hosts      []*host
 	bucketHost *netns.Host
@@ -77,9 +79,10 @@ type trial struct {
 	bucket     *s3test.Server
 	system     system
 
-	plans []plan   // of the next epochs
-	saves int      // the checkpoints so far
-	began counters // at the start of the current measurement
+	plans      []plan         // of the next epochs
+	saves      int            // the checkpoints so far
+	checkpoint []dataset.File // each rank's file of the latest one
+	began      counters       // at the start of the current measurement
 }
 
 // startTrial starts the bucket, the system and the ranks, which last until r ends. The links have no limits yet.
@@ -89,6 +92,7 @@ func startTrial(
 	t := &trial{
 		cfg:      cfg,
 		run:      r,
+		topology: topology,
 		rates:    topology.rates(cfg, s),
 		rng:      rand.New(rand.NewPCG(harness.Seed, 0)),
 		contents: new(s3test.Memory),
@@ -123,11 +127,15 @@ func startTrial(
 	case systemKVD:
 		t.system = &kvdHosts{bucket: t.bucket, shards: cfg.shards, writable: s.fill == nil}
 	case systemRclone:
-		t.system = rcloneHosts{bucket: t.bucket}
+		t.system = rcloneHosts{bucket: t.bucket, streams: topology.streams()}
 	case systemS3:
 		t.system = s3Hosts{bucket: t.bucket}
 	}
-	if err := t.system.start(ctx, r, t.hosts); err != nil {
+	cacheHosts := t.hosts
+	if s.clientHost {
+		cacheHosts = t.hosts[:len(t.hosts)-1]
+	}
+	if err := t.system.start(ctx, r, cacheHosts); err != nil {
 		return nil, err
 	}
 	return t, t.startRanks(ctx)
@@ -258,7 +266,7 @@ func (t *trial) begin(ctx context.Context) (err error) {
 	return err
 }
 
-// limit sets each link to a multiple of its rate.
+// limit sets each link and flow to a multiple of its rate.
 func (t *trial) limit(factor int) error {
 	var g errgroup.Group
 	g.Go(func() error { return t.bucketHost.Limit(factor * t.rates.bucket) })
@@ -266,6 +274,12 @@ func (t *trial) limit(factor int) error {
 		g.Go(func() error { return h.Limit(factor * t.rates.first) })
 		if t.rates.second > 0 {
 			g.Go(func() error { return h.peerLink.Limit(factor * t.rates.second) })
+		}
+	}
+	if flow := factor * t.rates.flowKbit; flow > 0 {
+		g.Go(func() error { return t.bucketHost.LimitFlows(flow) })
+		for _, h := range t.hosts {
+			g.Go(func() error { return h.LimitFlows(flow) })
 		}
 	}
 	return g.Wait()
