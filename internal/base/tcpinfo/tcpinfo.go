@@ -37,6 +37,15 @@ func Of(c net.Conn) Info {
 	return Info{}
 }
 
+// Merge returns i with the signs of life and of congestion that another connection to the same peer shows.
+func (i Info) Merge(other Info) Info {
+	if other.Active.After(i.Active) {
+		i.Active = other.Active
+	}
+	i.RTT = max(i.RTT, other.RTT)
+	return i
+}
+
 // Deadline returns when to give up on a response that has been awaited since start, if the peer may
 // be silent for limit. On an idle network and for a peer that hangs, that is start plus limit.
 func (i Info) Deadline(start time.Time, limit time.Duration) time.Time {
