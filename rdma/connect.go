@@ -30,7 +30,7 @@ func Connect(ctx context.Context, in Initiator, remote Remote) (Conn, error) {
 }
 
 // Binder is implemented by dials whose connections send further offers after the first, to open
-// and replace their rails. Connect calls Bind before Dial.Connect.
+// and replace their rails or auxiliary connections. Connect calls Bind before Dial.Connect.
 type Binder interface {
 	Bind(Remote)
 }

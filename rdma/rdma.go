@@ -147,8 +147,8 @@ type Conn interface {
 
 // Querier is implemented by connections whose target serves READs in software and can therefore run
 // a whole lookup in one round trip. Such a lookup request is called a query, and is opaque to this
-// package. Queries and READs execute in posting order, so a control record READ posted after a
-// query is at least as recent as the lookup.
+// package. A READ of control records that is posted after a query executes after it, and so
+// is at least as recent as the lookup.
 type Querier interface {
 	// PostQuery starts a query and does not retain the query slice. The response is stored in
 	// b.Reads[0].Dst and its length in b.Reads[0].N; Region and Offset are ignored. If the response
@@ -247,6 +247,7 @@ type Read struct {
 
 	// Fence makes this READ and those after it sample memory only once all earlier READs of the
 	// batch have done so. Without it, a NIC may sample in any order, because PCIe does not order
-	// reads. On verbs a fence costs a network round trip; on shm and tcp it is free.
+	// reads. On verbs a fence costs a network round trip; on shm it is free, and on tcp unless
+	// the batch is striped.
 	Fence bool
 }

@@ -22,6 +22,7 @@ type conn struct {
 	nc           net.Conn     // used for reading; sock, or TLS on top of it
 	sock         *net.TCPConn // used for writing and closing
 	maxReadBytes uint64
+	auxiliary    bool // it carries the stripes of another conn; see bulk.go
 
 	send sender
 	recv receiver
@@ -55,9 +56,8 @@ type work struct {
 
 	query bool // the request may not have been flushed; see rdma.Querier
 
-	// These fields are guarded by sender.mu.
-	flags  uint8       // of the batch's frames
-	unsent []rdma.Read // the READs that have no frame yet
+	flags uint8 // of the batch's frames; guarded by sender.mu
+	bulkState
 
 	// claimed is set while a goroutine is in conn.wait for this batch. Additional waiters block on
 	// the batch's own channel.
@@ -74,9 +74,19 @@ type work struct {
 // maxPostedFrames limits the frames per batch, which bounds the send buffer.
 const maxPostedFrames = 1024
 
-func newConn(in *initiator, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn, maxReadBytes uint64) *conn {
-	c := &conn{in: in, nc: nc, sock: sock, maxReadBytes: maxReadBytes, done: make(chan struct{})}
+func newConn(d *dial, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn, maxReadBytes uint64) *conn {
+	c := &conn{
+		in:           d.in,
+		nc:           nc,
+		sock:         sock,
+		maxReadBytes: maxReadBytes,
+		auxiliary:    d.auxiliary,
+		done:         make(chan struct{}),
+	}
 	c.send.init(c, raw)
+	if d.remote != nil {
+		c.send.auxiliaries = d.in.newAuxiliaries(*d.remote)
+	}
 	c.recv.init(c)
 	c.role.kicked = make(chan struct{}, 1)
 	c.waitFunc = c.wait
@@ -105,14 +115,18 @@ func (c *conn) HasRegion(id rdma.RegionID) bool { return c.regions.Get(id) != ni
 func (c *conn) Synchronous() bool { return false }
 
 // LinkInfo implements rdma.Metered.
-func (c *conn) LinkInfo() tcpinfo.Info { return tcpinfo.Of(c.sock) }
+func (c *conn) LinkInfo() tcpinfo.Info {
+	info := tcpinfo.Of(c.sock)
+	if pool := c.send.auxiliaries; pool != nil {
+		for _, aux := range pool.Conns() {
+			info = info.Merge(aux.LinkInfo())
+		}
+	}
+	return info
+}
 
 // Cancel implements rdma.Canceler.
-func (c *conn) Cancel(b *rdma.Batch) {
-	if c.send.cancel(b) {
-		c.send.flush()
-	}
-}
+func (c *conn) Cancel(b *rdma.Batch) { c.send.cancel(b) }
 
 // Done implements rdma.Conn.
 func (c *conn) Done() <-chan struct{} { return c.done }

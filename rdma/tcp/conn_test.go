@@ -401,7 +401,7 @@ func TestLimits(t *testing.T) {
 	require.NoError(t, await(t, first))
 	require.NoError(t, await(t, second))
 
-	_, _, err := r.domain.Accept(context.Background(), rdma.Peer{}, encodeOffer())
+	_, _, err := r.domain.Accept(context.Background(), rdma.Peer{}, offer{}.encode())
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 }
 

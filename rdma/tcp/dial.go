@@ -92,12 +92,17 @@ func (in *initiator) forget(c *conn) {
 
 // dial implements rdma.Dial. It holds no resources until Connect.
 type dial struct {
-	in   *initiator
-	used atomic.Bool
+	in        *initiator
+	remote    *rdma.Remote // nil until Bind
+	auxiliary bool
+	used      atomic.Bool
 }
 
+// Bind implements rdma.Binder.
+func (d *dial) Bind(remote rdma.Remote) { d.remote = &remote }
+
 // Offer implements rdma.Dial.
-func (d *dial) Offer() []byte { return encodeOffer() }
+func (d *dial) Offer() []byte { return offer{auxiliary: d.auxiliary}.encode() }
 
 // Abort implements rdma.Dial.
 func (d *dial) Abort() { d.used.Store(true) }
@@ -211,7 +216,7 @@ func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *a
 			rdma.ErrHandshake, addr, w.nodeID, w.bootID, a.nodeID, a.bootID)
 	}
 	_ = nc.SetDeadline(time.Time{})
-	c := newConn(d.in, stream, nc, raw, w.maxReadBytes)
+	c := newConn(d, stream, nc, raw, w.maxReadBytes)
 	if !d.in.adopt(c) {
 		_ = c.Close()
 		return nil, fmt.Errorf("%w: tcp: initiator is closed", rdma.ErrClosed)

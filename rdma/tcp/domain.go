@@ -82,25 +82,30 @@ func (d *domain) spanRLocked(id rdma.RegionID, offset, length uint64) []byte {
 
 // Accept implements rdma.Domain. The answer holds a single-use token that expires after the accept
 // timeout.
-func (d *domain) Accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]byte, rdma.Endpoint, error) {
+func (d *domain) Accept(ctx context.Context, peer rdma.Peer, encoded []byte) ([]byte, rdma.Endpoint, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, nil, fmt.Errorf("tcp: accept: %w", err)
 	}
-	if err := checkOffer(offer); err != nil {
+	o, err := decodeOffer(encoded)
+	if err != nil {
 		return nil, nil, err
 	}
 	t := d.t
-	if n := t.slots.Add(1); n > int64(t.p.MaxConnections) {
-		t.slots.Add(-1)
-		return nil, nil, fmt.Errorf("%w: tcp: connection limit of %d reached; raise MaxConnections",
-			rdma.ErrExhausted, t.p.MaxConnections)
+	slots, limit := &t.slots, t.p.MaxConnections
+	if o.auxiliary {
+		slots, limit = &t.auxiliarySlots, limit/auxiliaryDivisor
 	}
-	ep := &endpoint{d: d, peer: peer, done: make(chan struct{})}
+	if n := slots.Add(1); n > int64(limit) {
+		slots.Add(-1)
+		return nil, nil, fmt.Errorf("%w: tcp: connection limit of %d reached; raise MaxConnections",
+			rdma.ErrExhausted, limit)
+	}
+	ep := &endpoint{d: d, peer: peer, slots: slots, done: make(chan struct{})}
 	_, _ = rand.Read(ep.token[:]) // never returns an error
 	d.mu.Lock()
 	if d.mu.closed {
 		d.mu.Unlock()
-		t.slots.Add(-1)
+		slots.Add(-1)
 		return nil, nil, fmt.Errorf("%w: tcp: domain %q is closed", rdma.ErrClosed, d.name)
 	}
 	// Register the token while holding d.mu, so that a concurrent Close that finds the endpoint can

@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -19,6 +20,7 @@ type endpoint struct {
 	d     *domain
 	peer  rdma.Peer
 	token token
+	slots *atomic.Int64 // the target's count that includes this endpoint
 	done  chan struct{}
 	once  sync.Once // makes endpoint.end idempotent
 
@@ -83,7 +85,7 @@ func (ep *endpoint) end() {
 		ep.d.mu.Lock()
 		delete(ep.d.mu.endpoints, ep)
 		ep.d.mu.Unlock()
-		ep.d.t.slots.Add(-1)
+		ep.slots.Add(-1)
 		close(ep.done)
 	})
 }

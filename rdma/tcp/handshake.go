@@ -30,26 +30,36 @@ const (
 	maxAddrLen      = 255
 	maxNameLen      = 255
 
-	flagTLS = 0x01
+	flagAuxiliary = 0x01 // of an offer
+	flagTLS       = 0x01 // of an answer
 )
 
-// encodeOffer returns the client's offer, which only states the protocol version.
-func encodeOffer() []byte {
+// offer is a client's connection request.
+type offer struct {
+	auxiliary bool // the client can do without the connection
+}
+
+func (o offer) encode() []byte {
 	b := make([]byte, 0, offerSize)
 	b = append(b, offerMagic[:]...)
 	b = binary.LittleEndian.AppendUint16(b, protocolVersion)
-	return binary.LittleEndian.AppendUint16(b, 0)
+	var flags uint16
+	if o.auxiliary {
+		flags |= flagAuxiliary
+	}
+	return binary.LittleEndian.AppendUint16(b, flags)
 }
 
-func checkOffer(b []byte) error {
+func decodeOffer(b []byte) (offer, error) {
 	if len(b) != offerSize || [4]byte(b) != offerMagic {
-		return fmt.Errorf("%w: tcp: malformed connection request (%d bytes)", rdma.ErrHandshake, len(b))
+		return offer{}, fmt.Errorf("%w: tcp: malformed connection request (%d bytes)", rdma.ErrHandshake, len(b))
 	}
 	if v := binary.LittleEndian.Uint16(b[4:]); v != protocolVersion {
-		return fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side",
+		return offer{}, fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side",
 			rdma.ErrHandshake, v, protocolVersion)
 	}
-	return nil
+	flags := binary.LittleEndian.Uint16(b[6:])
+	return offer{auxiliary: flags&flagAuxiliary != 0}, nil
 }
 
 // answer is the target's reply to a client's connection request. It holds the target's addresses

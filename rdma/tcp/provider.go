@@ -36,7 +36,7 @@ type Provider struct {
 	RootCAs func() *x509.CertPool
 
 	// MaxConnections limits a target's pending and established connections. Beyond it, Accept
-	// returns ErrExhausted. The default is 16384.
+	// returns ErrExhausted. The default is 16384. Auxiliary connections may add a thirty-second of it.
 	MaxConnections int
 	// MaxReadBytes limits the size of one READ. It must be below 4 GiB and defaults to 16 MiB.
 	MaxReadBytes int64

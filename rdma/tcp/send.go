@@ -1,13 +1,12 @@
 package tcp
 
 import (
-	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/base/tcpinfo"
+	"github.com/kvd-io/kvd/internal/base/connpool"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -38,6 +37,9 @@ type sender struct {
 	raw syscall.RawConn
 	tls *tlsConn // nil for plaintext
 
+	auxiliaries *connpool.Pool[*conn] // nil if the connection cannot open any
+	stripes     sync.WaitGroup
+
 	mu struct {
 		sync.Mutex
 		stopped  error
@@ -46,8 +48,11 @@ type sender struct {
 		entries  []entry // requests not yet handed to the receiver, in send order
 		flushing bool    // a goroutine is responsible for writing buf
 
-		window window
-		held   []*work // bulk batches with unsent READs, oldest first
+		window       window
+		held         []*work   // bulk batches that lack their last frame, oldest first
+		stripes      int       // in flight
+		backlogSince time.Time // since when bulk READs have been outstanding
+		stripeUntil  time.Time
 	}
 
 	// expected counts callers that were woken by the last socket read and have not yet posted
@@ -93,7 +98,6 @@ func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 		return false, nil
 	}
 	w.flags = flagUnordered
-	w.unsent = reads
 	size := 0
 	for i := range reads {
 		size += len(reads[i].Dst)
@@ -101,51 +105,25 @@ func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 			w.flags = 0
 		}
 	}
-	if size <= bulkBytes {
-		for len(w.unsent) > 0 {
-			s.frameLocked(w, min(len(w.unsent), maxFrameReads), ticket{})
-		}
+	// The batch of an auxiliary connection has already passed the window of its primary.
+	if size > bulkBytes && !s.c.auxiliary {
+		s.holdLocked(w)
 		return s.claimFlushLocked(), nil
 	}
-	if win := &s.mu.window; len(s.mu.held) > 0 || win.inFlight+size > win.limit {
-		for i := range reads {
-			reads[i].N = len(reads[i].Dst)
-		}
-		w.unsent = appendPieces(nil, reads, win.step())
+	for len(reads) > 0 {
+		n := min(len(reads), maxFrameReads)
+		s.frameLocked(entry{w: w, reads: reads[:n], last: n == len(reads)})
+		reads = reads[n:]
 	}
-	s.mu.held = append(s.mu.held, w)
-	s.releaseLocked()
 	return s.claimFlushLocked(), nil
 }
 
-// frameLocked encodes the next n READs of a batch as one frame.
-func (s *sender) frameLocked(w *work, n int, t ticket) {
-	reads := w.unsent[:n]
-	w.unsent = w.unsent[n:]
-	last := len(w.unsent) == 0
-	if last {
-		w.unsent = nil
-	}
-	s.mu.buf = appendReads(s.mu.buf, s.mu.seq, w.flags, reads)
-	s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, reads: reads, ticket: t, last: last})
+// frameLocked encodes the READs of e as the next frame.
+func (s *sender) frameLocked(e entry) {
+	e.seq = s.mu.seq
 	s.mu.seq++
-}
-
-// releaseLocked encodes the frames of held batches that the window has room for.
-func (s *sender) releaseLocked() {
-	win := &s.mu.window
-	for len(s.mu.held) > 0 && win.inFlight < win.limit {
-		w := s.mu.held[0]
-		n := 0
-		size := 0
-		for ; n < min(len(w.unsent), maxFrameReads) && size < win.step(); n++ {
-			size += len(w.unsent[n].Dst)
-		}
-		s.frameLocked(w, n, win.send(size, time.Now()))
-		if len(w.unsent) == 0 {
-			s.mu.held = slices.Delete(s.mu.held, 0, 1)
-		}
-	}
+	s.mu.buf = appendReads(s.mu.buf, e.seq, e.w.flags, e.reads)
+	s.mu.entries = append(s.mu.entries, e)
 }
 
 func (s *sender) claimFlush() bool {
@@ -161,42 +139,6 @@ func (s *sender) claimFlushLocked() bool {
 	}
 	s.mu.flushing = true
 	return true
-}
-
-// received returns a frame's bytes to the window, and sends what then fits.
-func (s *sender) received(t ticket) {
-	took := time.Since(t.sent)
-	var link tcpinfo.Info
-	if took > targetDelay {
-		link = s.c.LinkInfo()
-	}
-	s.mu.Lock()
-	s.mu.window.receive(t, took, link)
-	s.releaseLocked()
-	flusher := s.claimFlushLocked()
-	s.mu.Unlock()
-	if flusher {
-		s.flush()
-	}
-}
-
-// cancel replaces the unsent READs of a batch by one of a single byte, whose response completes the
-// batch in the usual way. It returns true if the caller must call flush.
-func (s *sender) cancel(b *rdma.Batch) (flusher bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	i := slices.IndexFunc(s.mu.held, func(w *work) bool { return w.b == b })
-	if i < 0 {
-		return false
-	}
-	w := s.mu.held[i]
-	s.mu.held = slices.Delete(s.mu.held, i, i+1)
-	next := w.unsent[0]
-	next.Dst = next.Dst[:1]
-	w.unsent = []rdma.Read{next}
-	s.frameLocked(w, 1, ticket{})
-	s.mu.entries[len(s.mu.entries)-1].canceled = true
-	return s.claimFlushLocked()
 }
 
 // morePostsExpected reports whether other recently woken callers are likely to post. This heuristic
@@ -216,11 +158,18 @@ func (s *sender) entriesInto(empty []entry) []entry {
 }
 
 // stop makes every later post fail with err, and returns the requests, sent or not, that the
-// receiver has not yet taken.
+// receiver has not yet taken. No stripe writes to their buffers afterwards.
 func (s *sender) stop(err error) []entry {
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.mu.stopped = err
+	s.mu.Unlock()
+	if s.auxiliaries != nil {
+		s.auxiliaries.Close()
+		s.stripes.Wait()
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	rest := s.mu.entries
 	for _, w := range s.mu.held {
 		w.unsent = nil

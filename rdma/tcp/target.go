@@ -23,6 +23,10 @@ import (
 // older one to be closed.
 const maxHandshakes = 512
 
+// auxiliaryDivisor is MaxConnections divided by the limit on auxiliary connections. That limit is separate,
+// so that they never keep a client from connecting, nor idle clients a transfer from filling the link.
+const auxiliaryDivisor = 32
+
 // target implements rdma.Target. All its domains share one listener.
 type target struct {
 	p     Provider
@@ -34,12 +38,13 @@ type target struct {
 	goroutines sync.WaitGroup
 	handshakes *connlimit.Set // unauthenticated connections
 
-	slots    atomic.Int64 // pending and connected endpoints
-	live     atomic.Int64 // connected endpoints
-	accepted atomic.Uint64
-	reads    atomic.Uint64
-	queries  atomic.Uint64
-	bytes    atomic.Uint64
+	slots          atomic.Int64 // pending and connected endpoints of primary connections
+	auxiliarySlots atomic.Int64 // those of auxiliary connections
+	live           atomic.Int64 // connected endpoints
+	accepted       atomic.Uint64
+	reads          atomic.Uint64
+	queries        atomic.Uint64
+	bytes          atomic.Uint64
 
 	mu struct {
 		sync.Mutex

@@ -299,7 +299,7 @@ func TestTLSInvalidHandshake(t *testing.T) {
 	}
 	t.Run("a good token in plain text", func(t *testing.T) {
 		r := newUnconnected(t, Provider{ServerTLS: serving(a.certificate())}, 4096)
-		encoded, ep, err := r.domain.Accept(context.Background(), rdma.Peer{}, encodeOffer())
+		encoded, ep, err := r.domain.Accept(context.Background(), rdma.Peer{}, offer{}.encode())
 		require.NoError(t, err)
 		good, err := decodeAnswer(encoded)
 		require.NoError(t, err)

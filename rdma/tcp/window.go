@@ -1,10 +1,10 @@
 package tcp
 
 import (
+	"math"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
-	"github.com/kvd-io/kvd/rdma"
 )
 
 const (
@@ -12,6 +12,8 @@ const (
 	bulkBytes = 64 << 10
 	// minStep is the least number of bytes that a frame of a bulk batch asks for.
 	minStep = 16 << 10
+	// minStripe is the same for a stripe. It lets even the smallest window try several flows.
+	minStripe = minWindow / 4
 	// A window is between minWindow and maxWindow bytes. The minimum is small, because all clients of
 	// a node together must not overflow the queue of its link.
 	minWindow     = 2 * minStep
@@ -25,6 +27,11 @@ const (
 	windowSteps = 4
 	// targetDelay is how long a frame should wait in queues.
 	targetDelay = 50 * time.Millisecond
+	// A stripe should wait for between minStripeDelay and maxStripeDelay, and for targetDelay if the window
+	// has referenceWindow bytes.
+	minStripeDelay  = targetDelay / 2
+	maxStripeDelay  = 2 * targetDelay
+	referenceWindow = 512 << 10
 )
 
 // A window limits the bytes that bulk batches have requested and not yet received to what the
@@ -37,6 +44,7 @@ const (
 type window struct {
 	limit    int
 	inFlight int
+	sockets  int // the most that have carried the window at once
 }
 
 // A ticket records the window's state when a frame was sent. It is zero for a small batch.
@@ -46,7 +54,20 @@ type ticket struct {
 	sent   time.Time
 }
 
+func (w *window) room() int { return w.limit - w.inFlight }
+
 func (w *window) step() int { return max(minStep, w.limit/windowSteps) }
+
+// stripe returns the size of a stripe if the given number of sockets share the window.
+func (w *window) stripe(sockets int) int { return max(minStripe, w.limit/max(sockets, 1)) }
+
+// useOneSocket reduces a window that several sockets have carried to the share of one.
+func (w *window) useOneSocket() {
+	if w.sockets > 1 {
+		w.limit = max(minWindow, w.limit/w.sockets)
+		w.sockets = 1
+	}
+}
 
 func (w *window) send(bytes int, now time.Time) ticket {
 	w.inFlight += bytes
@@ -62,25 +83,39 @@ func (w *window) receive(t ticket, took time.Duration, link tcpinfo.Info) {
 	switch {
 	case took > allowed:
 		deliverable := float64(t.queued) * allowed.Seconds() / took.Seconds()
-		floor := minWindow
-		if link.RTT < idleRTT {
-			floor = minIdleWindow
-		}
-		w.limit = min(w.limit, max(floor, int(deliverable)))
+		w.shrink(int(deliverable), link)
 	case t.queued > w.limit/2:
 		w.limit = min(maxWindow, w.limit+t.bytes)
 	}
 }
 
-// appendPieces appends the READs to pieces, divided so that none exceeds size. It divides them at
-// multiples of minStep, which keeps aligned words whole.
-func appendPieces(pieces, reads []rdma.Read, size int) []rdma.Read {
-	size -= size % minStep
-	for _, r := range reads {
-		for at := 0; at < len(r.Dst); at += size {
-			dst := r.Dst[at:min(at+size, len(r.Dst))]
-			pieces = append(pieces, rdma.Read{Region: r.Region, Offset: r.Offset + uint64(at), Dst: dst})
-		}
+// receiveStripe is like receive for a stripe. link is needed only if it took longer than minStripeDelay.
+//
+// A stripe may be late because of its own flow, so it scales only its own share of the window.
+//
+// The kernel keeps the backlog of one socket out of the link's queue, but not that of many. If two nodes
+// read from each other, the requests of each thus wait behind the stripes of the other, and both see the
+// same delay. With a fixed target, the one that began later would never get its share. A smaller window
+// therefore tolerates more delay, as in Swift (Kumar et al., SIGCOMM 2020).
+func (w *window) receiveStripe(t ticket, took time.Duration, link tcpinfo.Info) {
+	tolerance := 1 + math.Sqrt(referenceWindow/float64(w.limit))
+	delay := min(time.Duration(tolerance*float64(minStripeDelay)), maxStripeDelay)
+	allowed := delay + 2*link.MinRTT
+	scale := min(allowed.Seconds()/took.Seconds(), 2)
+	limit := w.limit + int(float64(t.bytes)*(scale-1))
+	w.inFlight -= t.bytes
+	switch {
+	case took > allowed:
+		w.shrink(limit, link)
+	case t.queued > w.limit/2:
+		w.limit = min(maxWindow, limit)
 	}
-	return pieces
+}
+
+func (w *window) shrink(limit int, link tcpinfo.Info) {
+	floor := minWindow
+	if link.RTT < idleRTT {
+		floor = minIdleWindow
+	}
+	w.limit = min(w.limit, max(floor, limit))
 }

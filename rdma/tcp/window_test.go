@@ -51,6 +51,28 @@ func TestWindowFollowsTheLink(t *testing.T) {
 	}
 }
 
+func TestOneSlowFlowKeepsTheWindow(t *testing.T) {
+	w := window{limit: referenceWindow}
+	w.receiveStripe(w.send(minStripe, time.Time{}), time.Second, tcpinfo.Info{RTT: time.Second})
+	require.InDelta(t, referenceWindow, w.limit, minStripe)
+}
+
+// Partners read from each other, and both see the delay that the larger window causes.
+func TestOppositeWindowsConverge(t *testing.T) {
+	const bytesPerSecond = 8_000_000
+	early := &window{limit: referenceWindow}
+	late := &window{limit: minWindow}
+	for elapsed := time.Duration(0); elapsed < time.Second; {
+		took := time.Duration(max(early.limit, late.limit)) * time.Second / bytesPerSecond
+		for _, w := range []*window{early, late} {
+			w.receiveStripe(w.send(w.limit, time.Time{}), took, tcpinfo.Info{RTT: took})
+		}
+		elapsed += took
+	}
+	require.InEpsilon(t, early.limit, late.limit, 0.05)
+	require.InEpsilon(t, bytesPerSecond*targetDelay.Seconds(), early.limit, 0.2)
+}
+
 func TestBusyCPUKeepsFramesLarge(t *testing.T) {
 	w := window{limit: maxWindow}
 	w.receive(w.send(minStep, time.Time{}), time.Second, tcpinfo.Info{RTT: time.Millisecond})

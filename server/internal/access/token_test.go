@@ -181,6 +181,42 @@ func TestRevokeWaits(t *testing.T) {
 	}
 }
 
+// The node closes a token's auxiliary connections itself, even if their client does not.
+func TestRevokeEndsAuxiliaryConnections(t *testing.T) {
+	t.Parallel()
+	g := servertest.StartAuth(t, 1, 1, func(c *server.Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
+	token := g.CreateToken(0, "default:read")
+	s := openSessionAs(t, g.Cluster, "", token)
+	in, err := tcp.Provider{}.NewInitiator(rdma.InitiatorConfig{})
+	require.NoError(t, err)
+	defer in.Close()
+	asAuxiliary := rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
+		const flagsOffset, flagAuxiliary = 6, 1 // see rdma/tcp/DESIGN.md
+		offer[flagsOffset] |= flagAuxiliary
+		req := &kvdv1.ConnectRequest{SessionId: s.opened.GetSessionId(), Transport: "tcp", Offer: offer}
+		resp, err := s.access.Connect(ctx, req)
+		return resp.GetAnswer(), err
+	}}
+	control := s.regions("tcp")[0]
+	conns := []rdma.Conn{s.connect(tcp.Provider{})}
+	for range 3 {
+		conn, err := rdma.Connect(t.Context(), in, asAuxiliary)
+		require.NoError(t, err)
+		require.NoError(t, conn.AddRegion(0, control.GetLength(), control.GetAttr()))
+		_, err = read(conn, 0, 0, layout.RecordSize)
+		require.NoError(t, err)
+		conns = append(conns, conn)
+	}
+
+	g.RevokeToken(token)
+	for _, conn := range conns {
+		_, err := read(conn, 0, 0, layout.RecordSize)
+		require.Error(t, err)
+	}
+	_, err = rdma.Connect(t.Context(), in, asAuxiliary)
+	require.Error(t, err)
+}
+
 // A session is bound to the token that opened it, a write-only token gets no memory access, and
 // Status and ListNamespaces are filtered by the caller's rights.
 func TestSessionOwnership(t *testing.T) {
