@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -224,21 +225,28 @@ func (t *transfer) collect(
 		}
 		defer t.reader.readMemory.Release(size)
 	}
+	// The READs overlap, so that the link is not idle for a round trip after each chunk.
+	var reads errgroup.Group
+	reads.SetLimit(layout.RunChunks)
 	for i, c := range answered {
 		result := results[i]
 		c.Tier = result.GetTier()
 		c.Err = rpcerr.FromItem(result.GetError())
 		switch result.GetDelivery() {
-		case kvdv1.FetchResponse_DELIVERY_UNSPECIFIED:
-			continue
 		case kvdv1.FetchResponse_DELIVERY_INLINE:
 			n := min(c.Size(), len(inline))
 			t.accept(c, result, inlineTransport, copyOf(inline[:n]))
 			inline = inline[n:]
 		case kvdv1.FetchResponse_DELIVERY_SLOT:
-			t.readSlot(ctx, s, c, result)
+			reads.Go(func() error {
+				t.readSlot(ctx, s, c, result)
+				return nil
+			})
 		}
-		if !c.Used {
+	}
+	_ = reads.Wait()
+	for i, c := range answered {
+		if !c.Used && results[i].GetDelivery() != kvdv1.FetchResponse_DELIVERY_UNSPECIFIED {
 			unread = append(unread, c)
 		}
 	}
