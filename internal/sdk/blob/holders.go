@@ -13,12 +13,16 @@ import (
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // writeTimeout limits a write to a holder whose connection is alive. It is longer than the holder's
 // own timeouts for its drive and for the second holder, so that a failure of the second holder is
 // not attributed to the first.
 const writeTimeout = time.Minute
+
+// minBulkBytes is the size of the smallest request that takes an auxiliary connection.
+const minBulkBytes = 128 << 10
 
 // holders sends the chunks of blobs to the nodes that store their pieces. clusterHolders
 // implements it.
@@ -106,10 +110,18 @@ func sendBatch(
 	// The default codec copies the data, because gRPC may still be sending after the call has
 	// returned and the buffer has been reused.
 	codec := protoalias.Codec
-	if b.shared != nil && len(req.Data) == len(b.data) {
-		codec = protoalias.Lend(b.shared)
+	if b.shared != nil {
+		lent := b.shared.Slice(offset, offset+len(req.Data))
+		defer lent.Free()
+		codec = protoalias.Lend(lent)
 	}
-	return r.Holder.Write(ctx, req, grpc.ForceCodecV2(codec))
+	holder := r.Holder
+	// A value that does not fill one batch is not worth opening connections for.
+	large := batch.GetFirstChunk() >= layout.RunChunks || len(b.data) == cap(b.data)
+	if large && len(req.Data) >= minBulkBytes {
+		holder = r.BulkHolder
+	}
+	return holder.Write(ctx, req, grpc.ForceCodecV2(codec))
 }
 
 func (h *clusterHolders) stalled(

@@ -93,11 +93,12 @@ type openPiece struct {
 	checksums []uint64 // the checksums of the confirmed chunks
 	size      int64    // the total size in bytes of the confirmed chunks
 
+	local       bool // whether the first holder is on this host
 	suspects    suspects
 	leaveIfSlow bool
 }
 
-// A flight is one write request to a piece's first holder. It carries the chunks of a batch that
+// A flight is one write request to a piece's first holder. It carries chunks of one batch that
 // belong to that piece.
 type flight struct {
 	piece  *openPiece
@@ -237,8 +238,7 @@ func (s *pieceSink) step() error {
 
 func (s *pieceSink) chunksIn(bytes int) int { return (bytes + s.chunkSize - 1) / s.chunkSize }
 
-// send starts the write requests for the unconfirmed chunks of a batch, one for each piece that the
-// chunks fall into. It opens pieces as needed.
+// send starts the write requests for the unconfirmed chunks of a batch. It opens pieces as needed.
 func (s *pieceSink) send(b *batch) error {
 	for offset := b.confirmed; offset < len(b.buf.data); {
 		first := b.first + int64(offset/s.chunkSize)
@@ -252,7 +252,7 @@ func (s *pieceSink) send(b *batch) error {
 			return err
 		}
 		capacity := int(p.GetMaxChunks())
-		size := min(left, (capacity-p.sent)*s.chunkSize)
+		size := min(left, s.flightSize(p, b), (capacity-p.sent)*s.chunkSize)
 		s.startFlight(p, b, first, offset, size)
 		offset += size
 		p.sent += s.chunksIn(size)
@@ -265,6 +265,15 @@ func (s *pieceSink) send(b *batch) error {
 		}
 	}
 	return nil
+}
+
+// flightSize returns the most bytes of a batch that one request to the first holder of p carries. A batch that
+// crosses the network is divided, so that it can take several connections.
+func (s *pieceSink) flightSize(p *openPiece, b *batch) int {
+	if p.local && b.buf.loan != nil {
+		return len(b.buf.data)
+	}
+	return max(layout.ChunkSize/s.chunkSize, 1) * s.chunkSize
 }
 
 // pieceFor returns the open piece for the chunk with index first, opening one if necessary.
@@ -326,7 +335,12 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 	}
 	chosen := suspectsOf(resp.GetPiece(), local)
 	hasOthers := s.client.holders.count() > len(resp.GetPiece().GetCopies())
-	return &openPiece{Piece: resp.GetPiece(), suspects: chosen, leaveIfSlow: hasOthers && slow.mayImprove(chosen)}, nil
+	return &openPiece{
+		Piece:       resp.GetPiece(),
+		local:       slices.Contains(local, resp.GetPiece().GetCopies()[0].GetNodeId()),
+		suspects:    chosen,
+		leaveIfSlow: hasOthers && slow.mayImprove(chosen),
+	}, nil
 }
 
 // callLeader delivers a request to the leader of the blob's shard within timeout, or within

@@ -17,17 +17,16 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/experimental"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/base/connpool"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
@@ -77,6 +76,9 @@ type Remote struct {
 	Backup    kvdv1.BackupClient
 	Gossip    kvdv1.GossipClient
 	Integrity kvdv1.IntegrityClient
+	// BulkHolder is like Holder, but spreads concurrent requests over several connections, and may send
+	// one twice.
+	BulkHolder kvdv1.HolderClient
 
 	cc      grpc.ClientConnInterface
 	reach   *reachability // belongs to cc
@@ -90,10 +92,11 @@ func (r *Remote) FromResult(ctx context.Context, err error) error {
 }
 
 // Ping makes a request that costs the node almost nothing, and reports whether it was answered.
-func (r *Remote) Ping(ctx context.Context) bool {
-	_, err := healthpb.NewHealthClient(r.cc).Check(ctx, &healthpb.HealthCheckRequest{})
-	code := status.Code(err)
-	return code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled
+func (r *Remote) Ping(ctx context.Context) bool { return ping(ctx, r.cc) }
+
+func ping(ctx context.Context, cc grpc.ClientConnInterface) bool {
+	_, err := healthpb.NewHealthClient(cc).Check(ctx, &healthpb.HealthCheckRequest{})
+	return isResponse(err)
 }
 
 // Disconnect closes the current connection, which fails its requests. The next request opens another.
@@ -153,12 +156,18 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot use endpoint %q: %v", kvd.ErrInvalid, addr, err)
 	}
-	p.mu.remotes[addr] = p.newRemote(addr, cc, &reachability{}, p.binding.Load())
+	dial := func(ctx context.Context) (*auxiliary, error) { return p.dialAuxiliary(ctx, addr) }
+	reach := &reachability{auxiliaries: connpool.New(connpool.Process, dial)}
+	p.mu.remotes[addr] = p.newRemote(addr, cc, reach, p.binding.Load())
 	return p.mu.remotes[addr], nil
 }
 
 func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reachability, b *binding) *Remote {
 	bound := boundConn{cc, b, addr, p.Renewal, p.bearer}
+	bulk := bound
+	if p.cfg.Connect == nil {
+		bulk.cc = bulkConn{cc, reach}
+	}
 	return &Remote{
 		Addr:       addr,
 		Succession: b.succession,
@@ -175,6 +184,7 @@ func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reacha
 		Blobs:      kvdv1.NewBlobsClient(bound),
 		Pieces:     kvdv1.NewPiecesClient(bound),
 		Holder:     kvdv1.NewHolderClient(bound),
+		BulkHolder: kvdv1.NewHolderClient(bulk),
 		Cache:      kvdv1.NewCacheClient(bound),
 		Revisions:  kvdv1.NewRevisionsClient(bound),
 		WriteBack:  kvdv1.NewWriteBackClient(bound),
@@ -185,17 +195,17 @@ func (p *Pool) connect(addr string) (grpc.ClientConnInterface, error) {
 	if p.cfg.Connect != nil {
 		return p.cfg.Connect(addr)
 	}
-	return grpc.NewClient("passthrough:///"+addr, p.options(addr)...)
+	return p.newClient(addr, p.dial)
 }
 
-func (p *Pool) options(addr string) []grpc.DialOption {
+func (p *Pool) newClient(addr string, dial func(context.Context, string) (net.Conn, error)) (*grpc.ClientConn, error) {
 	creds := insecure.NewCredentials()
 	if p.cfg.TLS != nil {
 		creds = clientTLS{credentials.NewTLS(p.cfg.TLS), p.cfg.TLS, p.cfg.RootCAs}
 	}
 	setup := &setupObserver{
 		TransportCredentials: creds,
-		dialer:               p.dial,
+		dialer:               dial,
 		checksPreface:        p.cfg.TLS != nil || slices.Contains(p.cfg.Endpoints, addr),
 	}
 	opts := []grpc.DialOption{
@@ -238,7 +248,7 @@ func (p *Pool) options(addr string) []grpc.DialOption {
 	if p.cfg.Requester != "" {
 		opts = append(opts, grpc.WithPerRPCCredentials(requester(p.cfg.Requester)))
 	}
-	return opts
+	return grpc.NewClient("passthrough:///"+addr, opts...)
 }
 
 // Close closes all connections, which cancels their RPCs.
@@ -252,6 +262,7 @@ func (p *Pool) Close() {
 		if c, ok := r.cc.(io.Closer); ok {
 			_ = c.Close() // fails only if already closed
 		}
+		r.reach.auxiliaries.Close()
 	}
 	p.probes.Close()
 }

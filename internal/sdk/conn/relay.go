@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/connpool"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
@@ -36,8 +37,10 @@ type reachability struct {
 	// the node is down, and thousands of clients must not all ask one endpoint for a tunnel to it.
 	direct   atomic.Bool
 	relayed  atomic.Bool               // the latest connection is a tunnel
-	socket   atomic.Pointer[net.Conn]  // the latest connection
+	socket   socket                    // the latest connection
 	failedAt atomic.Pointer[time.Time] // when a tunnel last failed to open
+
+	auxiliaries *connpool.Pool[*auxiliary]
 }
 
 // Relayed reports whether the latest connection to r is a tunnel through another node.
@@ -96,14 +99,22 @@ func (p *Pool) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return tunnel, nil
 }
 
-func (p *Pool) dialDirect(ctx context.Context, r *Remote) (c net.Conn, err error) {
+// dialSocket connects to addr, and records the connection in latest.
+func (p *Pool) dialSocket(ctx context.Context, addr string, latest *socket) (c net.Conn, err error) {
 	if p.cfg.Dialer != nil {
-		c, err = p.cfg.Dialer(ctx, r.Addr)
+		c, err = p.cfg.Dialer(ctx, addr)
 	} else {
-		c, err = new(net.Dialer).DialContext(ctx, "tcp", r.Addr)
+		c, err = new(net.Dialer).DialContext(ctx, "tcp", addr)
 	}
 	if err == nil {
-		r.reach.socket.Store(&c)
+		latest.Store(&c)
+	}
+	return c, err
+}
+
+func (p *Pool) dialDirect(ctx context.Context, r *Remote) (net.Conn, error) {
+	c, err := p.dialSocket(ctx, r.Addr, &r.reach.socket)
+	if err == nil {
 		r.reach.direct.Store(true)
 		r.reach.relayed.Store(false)
 	}

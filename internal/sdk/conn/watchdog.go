@@ -1,7 +1,9 @@
 package conn
 
 import (
+	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
@@ -16,8 +18,21 @@ const (
 )
 
 // LinkInfo returns the state of the latest connection to r, which is zero for a tunnel.
-func (r *Remote) LinkInfo() tcpinfo.Info {
-	if c := r.reach.socket.Load(); c != nil {
+func (r *Remote) LinkInfo() tcpinfo.Info { return r.reach.socket.info() }
+
+// BulkLinkInfo is like LinkInfo for the auxiliary connections to r.
+func (r *Remote) BulkLinkInfo() (info tcpinfo.Info) {
+	for _, aux := range r.reach.auxiliaries.Conns() {
+		info = info.Merge(aux.socket.info())
+	}
+	return info
+}
+
+// A socket holds the latest connection that a gRPC client has dialed.
+type socket struct{ atomic.Pointer[net.Conn] }
+
+func (s *socket) info() tcpinfo.Info {
+	if c := s.Load(); c != nil {
 		return tcpinfo.Of(*c)
 	}
 	return tcpinfo.Info{}

@@ -278,13 +278,11 @@ func (p *probe) await(ctx context.Context, limit time.Duration) bool {
 // linkInfo combines what is known about the node's gRPC and one-sided connections.
 func (n *Node) linkInfo() (info tcpinfo.Info) {
 	if r, err := n.Remote(); err == nil {
-		info = r.LinkInfo()
+		info = r.LinkInfo().Merge(r.BulkLinkInfo())
 	}
 	if s := n.Live(); s != nil {
 		if metered, ok := s.Conn.(rdma.Metered); ok {
-			reads := metered.LinkInfo()
-			info.Active = latest(info.Active, reads.Active)
-			info.RTT = max(info.RTT, reads.RTT)
+			info = info.Merge(metered.LinkInfo())
 		}
 	}
 	return info

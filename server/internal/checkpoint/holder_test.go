@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -97,6 +98,28 @@ func (w placedFixture) awaitNoGarbage() {
 		}
 		return wanted == 0
 	})
+}
+
+func TestRemoteWriterUsesSeveralConnections(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		var dials atomic.Int32
+		w.ClientConfig.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+			dials.Add(1)
+			return servertest.Dial(ctx, addr)
+		}
+		cl := w.Dial("runs")
+		dialsToPut := func(key string, chunks int) int32 {
+			before := dials.Load()
+			value := servertest.RandomValue(chunks * layout.ChunkSize)
+			_, err := cl.Put(w.Ctx, []byte(key), value)
+			require.NoError(t, err)
+			opened := dials.Load() - before
+			w.readFrom(0, key, value)
+			return opened
+		}
+		require.Zero(t, dialsToPut("small", layout.RunChunks-1))
+		require.Positive(t, dialsToPut("large", layout.RunChunks+1))
+	}, func(cfg *server.Config) { cfg.MaxInlineBytes = layout.ChunkSize })
 }
 
 func longPieces(cfg *server.Config) { cfg.PieceChunks = 12 }

@@ -81,7 +81,7 @@ var rules = map[string]rule{
 	kvdv1.Copies_Confirm_FullMethodName: {audience: peers},
 	kvdv1.Copies_Pull_FullMethodName:    {audience: peers},
 
-	kvdv1.Holder_Write_FullMethodName:     {audience: clients, selfAdmitting: true, requestBytes: layout.MaxFetchBytes},
+	kvdv1.Holder_Write_FullMethodName:     {audience: clients, selfAdmitting: true, requestBytes: layout.ChunkSize},
 	kvdv1.Holder_WriteLent_FullMethodName: {audience: clients},
 	kvdv1.Holder_Progress_FullMethodName:  {audience: clients},
 	kvdv1.Holder_Forward_FullMethodName:   {audience: peers},
