@@ -33,8 +33,8 @@ import (
 
 const (
 	// backlogTime is how long bulk READs must be outstanding without a break before they are striped. Shorter
-	// transfers would gain less than opening connections costs.
-	backlogTime = 100 * time.Millisecond
+	// transfers would gain less than opening connections costs, and may only be waiting for a CPU.
+	backlogTime = 200 * time.Millisecond
 	// stripingTime is how long striping continues after such a backlog, which it may itself have removed.
 	stripingTime = time.Second
 	// maxStripeSilence is how long an auxiliary connection may deliver nothing. It allows for one

@@ -90,6 +90,9 @@ func newConn(d *dial, nc net.Conn, sock *net.TCPConn, raw syscall.RawConn, maxRe
 	c.recv.init(c)
 	c.role.kicked = make(chan struct{}, 1)
 	c.waitFunc = c.wait
+	if c.auxiliary {
+		c.kick()
+	}
 	c.helpers.Go(c.readInBackground)
 	c.helpers.Go(c.writeInBackground)
 	return c
@@ -254,7 +257,10 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 			rdma.ErrExhausted, n-1))
 		return
 	}
-	b.SetWaiter(c.waitFunc)
+	// The background reader keeps the socket of an auxiliary connection. Unlike a waiter, it does not poll.
+	if !c.auxiliary {
+		b.SetWaiter(c.waitFunc)
+	}
 	b.SetLink(c)
 	flusher, err := c.send.queue(w, query)
 	if err != nil {
