@@ -4,7 +4,7 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts epoch checkpoint model readers loader parquet mount s3 store)
+all_sections=(hosts flows epoch checkpoint model readers loader parquet mount s3 store)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
 
@@ -34,7 +34,7 @@ need_conda() {
 
 check_section() {
 	case $section in
-	hosts) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
+	hosts | flows) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
 	epoch) need_conda valkey-server ;;
 	checkpoint | model | loader | parquet) ;;
 	readers) need_fuse ;;
@@ -73,6 +73,8 @@ run_section() {
 	local flags variable=${section^^}_ARGS bench=(bin/bench "$section")
 	read -ra flags <<<"${!variable:-}"
 	case $section in
+	hosts) bench+=(--topologies "slow,fast,two") ;;
+	flows) bench=(bin/bench hosts --topologies "fast,flows" --scenarios "warm-model,checkpoint,remote-save") ;;
 	model) bench=("$python" python/tools/bench_model.py) ;;
 	readers) bench=("$python" python/tools/bench_readers.py) ;;
 	loader) bench=("$python" python/tools/bench.py) ;;

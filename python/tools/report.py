@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs/performance"
 SECTIONS = {  # name: heading in docs/performance.md
     "hosts": "Several hosts",
+    "flows": "Limited flows",
     "epoch": "An epoch on one host",
     "checkpoint": "Checkpoints",
     "model": "Loading a model",
@@ -183,6 +184,18 @@ def render_readers(report):
     return table(["Reader, latency", "s3fs", "kvd through fsspec", "kvd's mount"], rows)
 
 
+def against_unlimited_flows(report):
+    """Return the results with limited flows, with kvd's without that limit as another baseline."""
+    results = []
+    for result in report["results"]:
+        task, _, topology = result["task"].rpartition(", ")
+        if topology == "limited flows":
+            results.append({**result, "task": task})
+        elif result["system"] == KVD:
+            results.append({**result, "task": task, "system": "kvd without the limit"})
+    return {**report, "results": results}
+
+
 def render_section(section, report):
     results = render_readers(report) if section == "readers" else render_tasks(report)
     machine = report["machine"]
@@ -260,7 +273,10 @@ def main():
         if new.stem not in SECTIONS:
             parser.error(f"SECTION must be one of {', '.join(SECTIONS)}")
         paths[new.stem] = new
+    paths = {section: path for section, path in paths.items() if path == new or path.exists()}
     reports = {section: json.loads(path.read_text()) for section, path in paths.items()}
+    if "flows" in reports:
+        reports["flows"] = against_unlimited_flows(reports["flows"])
     speeds = compare_all(reports)
     for c in *HEADLINE.values(), *SUMMARY:
         if c not in speeds and c.baseline not in OPTIONAL:
@@ -269,6 +285,8 @@ def main():
     headline = [Bar(label, speeds[c], c.baseline) for label, c in HEADLINE.items()]
     summary = [Bar(c.task, speeds[c], c.baseline) for c in SUMMARY if c in speeds]
     regions = {section: render_section(section, report) for section, report in reports.items()}
+    for section in SECTIONS.keys() - reports.keys():
+        regions[section] = f"Not published yet. `make bench SECTIONS={section}` measures it."
     regions["losses"] = render_losses(speeds)
     if new:
         shutil.copyfile(new, RESULTS / f"{new.stem}.json")
