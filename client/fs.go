@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"os"
 	"path"
 	"slices"
 	"strings"
@@ -18,8 +19,9 @@ import (
 // key begins with its name and a slash. The file system of a view from [Client.At] never changes. ctx covers
 // all of its operations, including reads of open files.
 //
-// It implements [fs.StatFS] and [fs.ReadDirFS]. Files implement [io.ReaderAt], [io.Seeker] and [io.WriterTo] as
-// a [Reader] does, and the Sys method of their FileInfo returns an [Info].
+// It implements [fs.StatFS], [fs.ReadDirFS] and [fs.GlobFS]. Unlike on other file systems, [fs.Glob] fails if it
+// cannot read a directory. Files implement [io.ReaderAt], [io.Seeker] and [io.WriterTo] as a [Reader] does, and
+// the Sys method of their FileInfo returns an [Info].
 //
 // Some keys cannot be files: those that are not [fs.ValidPath], such as "a//b", and those below another key, such
 // as "a/b" if "a" exists. Reading the directory in which they would be returns its other entries and [ErrInvalid],
@@ -137,6 +139,43 @@ func (f *fileSystem) ReadDir(name string) ([]fs.DirEntry, error) {
 		return entries, pathError("readdir", name, cause)
 	}
 	return entries, nil
+}
+
+func (f *fileSystem) Glob(pattern string) ([]string, error) {
+	recorder := &errorRecorder{FS: f}
+	matches, err := fs.Glob(recorder, pattern)
+	if err := cmp.Or(err, recorder.err); err != nil {
+		return nil, err
+	}
+	return matches, nil
+}
+
+// An errorRecorder keeps the first failure of the calls that fs.Glob makes, which ignores them.
+type errorRecorder struct {
+	fs.FS
+	err error
+}
+
+func (r *errorRecorder) Stat(name string) (fs.FileInfo, error) {
+	info, err := fs.Stat(r.FS, name)
+	r.record(err)
+	return info, err
+}
+
+func (r *errorRecorder) ReadDir(name string) ([]fs.DirEntry, error) {
+	if r.err != nil {
+		return nil, r.err // each further directory could take a whole timeout
+	}
+	entries, err := fs.ReadDir(r.FS, name)
+	r.record(err)
+	return entries, err
+}
+
+func (r *errorRecorder) record(err error) {
+	// A failure may wrap fs.ErrNotExist too, such as that of a missing token file, but os.IsNotExist ignores that.
+	if !os.IsNotExist(err) && !errors.Is(err, errNotDirectory) {
+		r.err = cmp.Or(r.err, err)
+	}
 }
 
 // pathError reports an absent key with fs.ErrNotExist itself, which is all that os.IsNotExist accepts.

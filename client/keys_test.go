@@ -1,6 +1,7 @@
 package client_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -228,6 +229,24 @@ func TestFSReportsKeysThatCannotBeFiles(t *testing.T) {
 	}))
 	require.Equal(t, []string{"both/a", "empty/b"}, files)
 	require.Equal(t, []string{"both", "dots", "empty", "slash", "utf8"}, failed)
+}
+
+func TestGlobReportsFailures(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t).Client()
+	store(t, c, "a/b", "file")
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for pattern, want := range map[string][]string{"*/*": {"a/b"}, "file": {"file"}, "x": nil, "x/*": nil} {
+		matches, err := fs.Glob(c.FS(t.Context()), pattern)
+		require.NoError(t, err, pattern)
+		require.Equal(t, want, matches, pattern)
+		_, err = fs.Glob(c.FS(ended), pattern)
+		require.ErrorIs(t, err, context.Canceled, pattern)
+	}
+	store(t, c, "/x")
+	_, err := fs.Glob(c.FS(t.Context()), "*")
+	require.ErrorIs(t, err, client.ErrInvalid)
 }
 
 func TestResultsOfReads(t *testing.T) {

@@ -84,6 +84,7 @@ const (
 	Denied         Failure = "denied"          // 403 AccessDenied
 	Expired        Failure = "expired"         // 400 ExpiredToken
 	UnknownKey     Failure = "unknown-key"     // 403 InvalidAccessKeyId
+	NotImplemented Failure = "not-implemented" // 501 NotImplemented, which no client retries
 	NoRoute        Failure = "no-route"        // 404 from a reverse proxy that has lost the store
 	Reset          Failure = "reset"           // the connection is reset instead of a response
 	Stall          Failure = "stall"           // no response until the faults are replaced
@@ -100,6 +101,9 @@ const (
 	GatewayTimeoutAfter = GatewayTimeout + afterEffect
 	StallAfter          = Stall + afterEffect
 )
+
+// ReadFailures has one failure of each kind that keeps a reader from getting an answer.
+var ReadFailures = []Failure{Unavailable, Denied, Expired, NoRoute, Reset, Stall, Malformed}
 
 const afterEffect = "-after"
 
@@ -259,6 +263,8 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		writeError(w, http.StatusBadRequest, "ExpiredToken")
 	case UnknownKey:
 		writeError(w, http.StatusForbidden, "InvalidAccessKeyId")
+	case NotImplemented:
+		writeError(w, http.StatusNotImplemented, "NotImplemented")
 	case NoRoute:
 		http.NotFound(w, r)
 	case Malformed:
