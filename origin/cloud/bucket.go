@@ -66,6 +66,7 @@ type bucket struct {
 	api        api
 	prefix     string             // empty or ends in a slash
 	classifier *origin.Classifier // shared by the origins of a store
+	served     servedRequests
 }
 
 func (b *bucket) Close() error {
@@ -130,7 +131,11 @@ func checkObject(obj origin.Object) error {
 }
 
 func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
-	obj, _, err := b.inspect(ctx, key)
+	var obj origin.Object
+	err := b.authorizedRead(ctx, readRequest{kind: headRequest, key: b.prefix + key}, func() (err error) {
+		obj, _, err = b.head(ctx, key)
+		return err
+	})
 	if err != nil {
 		return origin.Object{}, err
 	}
@@ -139,9 +144,14 @@ func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 
 func (b *bucket) inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
 	err = b.authorized(ctx, func() (err error) {
-		obj, writeID, err = b.api.head(ctx, b.prefix+key, "")
+		obj, writeID, err = b.head(ctx, key)
 		return err
 	})
+	return obj, writeID, err
+}
+
+func (b *bucket) head(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
+	obj, writeID, err = b.api.head(ctx, b.prefix+key, "")
 	if err != nil {
 		return origin.Object{}, "", err
 	}
@@ -156,7 +166,8 @@ func (b *bucket) Read(ctx context.Context, r origin.Range) (origin.Object, io.Re
 	absolute := r
 	absolute.Key = b.prefix + r.Key
 	var d download
-	err := b.authorized(ctx, func() (err error) {
+	request := readRequest{kind: getRequest, key: absolute.Key, versionID: r.VersionID}
+	err := b.authorizedRead(ctx, request, func() (err error) {
 		d, err = b.api.get(ctx, absolute)
 		return err
 	})
@@ -254,7 +265,8 @@ func (b *bucket) listPage(ctx context.Context, q origin.Query, at cursor) (origi
 	}
 	var listed []origin.Object
 	var token string
-	err := b.authorized(ctx, func() (err error) {
+	request := readRequest{kind: listRequest, key: absolute.Prefix, shallow: q.Shallow}
+	err := b.authorizedRead(ctx, request, func() (err error) {
 		listed, token, err = b.api.list(ctx, absolute, at.token, listPageSize)
 		return err
 	})

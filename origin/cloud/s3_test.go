@@ -250,6 +250,7 @@ func TestS3VersionPermissions(t *testing.T) {
 		"versionId":  {"s3:GetObjectVersion", origin.ErrDenied},
 	} {
 		server.SetFaults(s3test.Faults{DenyParameter: parameter})
+		o := open(t, url, "") // one that has never had the permission
 		_, err := o.KeepsVersions(ctx, "")
 		require.ErrorContains(t, err, c.permission)
 		require.NotContains(t, err.Error(), "changed")

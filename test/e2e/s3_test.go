@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -221,7 +222,11 @@ func (f *s3Fixture) testFaults(t *testing.T) {
 				}
 			}))
 			// A read waits out an outage until its deadline. This one allows for a stalled attempt.
-			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+			timeout := 20 * time.Second
+			if errors.Is(tc.want, kvd.ErrOriginDenied) {
+				timeout = 2 * time.Minute // each node first waits for the denials to pass
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			_, err := c.Get(ctx, []byte(name))
 			f.fault.Store(nil)

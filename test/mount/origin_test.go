@@ -23,7 +23,7 @@ import (
 func TestCallsWaitForExpiredCredentials(t *testing.T) {
 	testutil.Slow(t)
 	keys := []string{"a/1", "b/2", "last.ckpt", "private/3"}
-	check := func(t *testing.T, m *mounted, server *s3test.Server, kvctl func(...string) (string, error)) {
+	check := func(t *testing.T, m *mounted, server *s3test.Server, kvctl kvctlFunc) {
 		server.SetFaults(s3test.Faults{DenyPrefix: "private/"})
 		_, err := os.ReadDir(m.path("private"))
 		require.ErrorIs(t, err, syscall.EACCES)
@@ -41,6 +41,13 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 		require.NoError(t, walk.Wait())
 		require.Equal(t, keys, strings.Fields(found.String()))
 	}
+	withEachBucketMount(t, keys, check)
+}
+
+type kvctlFunc func(args ...string) (string, error)
+
+// withEachBucketMount calls check for each way to mount a bucket that has the given keys.
+func withEachBucketMount(t *testing.T, keys []string, check func(*testing.T, *mounted, *s3test.Server, kvctlFunc)) {
 	t.Run("cluster", func(t *testing.T) {
 		b := newBucketFixture(t, keys...)
 		ns := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
@@ -56,6 +63,37 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 			check(t, m, b.server, m.kvctl)
 		})
 	}
+}
+
+// Python's searches ignore errors, so each must wait. None of them has been made before.
+func TestSearchesOutlastFaults(t *testing.T) {
+	testutil.Slow(t)
+	const search = `if True:
+		import concurrent.futures, glob, os, sys
+		top = sys.argv[1]
+		with concurrent.futures.ThreadPoolExecutor() as threads:
+			exists = threads.submit(os.path.exists, top + "/a/file")
+			matches = threads.submit(glob.glob, top + "/*/file")
+			directories = threads.submit(list, os.walk(top))
+		print(exists.result(), len(matches.result()), len(directories.result()))`
+	var keys []string
+	for _, failure := range s3test.ReadFailures {
+		keys = append(keys, string(failure)+"/a/file", string(failure)+"/b/file")
+	}
+	check := func(t *testing.T, m *mounted, server *s3test.Server, _ kvctlFunc) {
+		for _, failure := range s3test.ReadFailures {
+			duration := time.Second
+			if failure == s3test.Denied {
+				duration = 7 * time.Second // longer than a node's own retries
+			}
+			server.SetFaults(s3test.Faults{Failure: failure})
+			time.AfterFunc(duration, func() { server.SetFaults(s3test.Faults{}) })
+			out, err := exec.Command("python3", "-c", search, m.path(string(failure))).CombinedOutput()
+			require.NoError(t, err, "%s", out)
+			require.Equal(t, "True 2 3\n", string(out), failure)
+		}
+	}
+	withEachBucketMount(t, keys, check)
 }
 
 func TestResumeWaitsForExpiredCredentials(t *testing.T) {

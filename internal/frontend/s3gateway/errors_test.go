@@ -24,14 +24,20 @@ func TestOriginFaultStatus(t *testing.T) {
 	patient := c.serve(t, Config{})
 	impatient := c.serve(t, Config{StallTimeout: 100 * time.Millisecond})
 	requireStatus := func(e *endpoint, want int) {
-		for _, path := range []string{"/cache/key", "/cache?list-type=2&delimiter=%2F"} {
-			status, body := send(t, e.request(time.Now(), "GET", path, nil))
+		for _, request := range []string{"HEAD /key", "GET /key", "GET ?list-type=2", "GET ?list-type=2&delimiter=%2F"} {
+			method, path, _ := strings.Cut(request, " ")
+			status, body := send(t, e.request(time.Now(), method, "/cache"+path, nil))
 			require.Equal(t, want, status, body)
 		}
 	}
 	c.origin.SetFaults(s3test.Faults{Failure: s3test.Denied})
 	requireStatus(patient, http.StatusForbidden)
-	for _, failure := range []s3test.Failure{s3test.Expired, s3test.NoRoute} {
+
+	// Once the bucket has served a request, a denial may pass too.
+	c.origin.SetFaults(s3test.Faults{})
+	c.objects.Put("first", []byte("data"))
+	patient.requireObject("cache", "first", []byte("data"))
+	for _, failure := range s3test.ReadFailures {
 		c.origin.SetFaults(s3test.Faults{Failure: failure})
 		requireStatus(impatient, http.StatusServiceUnavailable)
 	}

@@ -138,8 +138,8 @@ func TestFailedLockCallChangesNoLock(t *testing.T) {
 
 	// After another host has held a lock, a new one checks the known names, which the bucket now prevents.
 	require.NoError(t, s.mount().locked("other").close())
-	b.server.SetFaults(s3test.Faults{Failure: s3test.Denied})
-	require.ErrorIs(t, owner.lockRange(fuse.FileLock{Typ: writeLock, Start: 1, End: 2}), syscall.EACCES)
+	b.server.SetFaults(s3test.Faults{Failure: s3test.NotImplemented})
+	require.ErrorIs(t, owner.lockRange(fuse.FileLock{Typ: writeLock, Start: 1, End: 2}), syscall.EIO)
 	sameHost.requireLocks("rr-")
 	otherHost.requireLocks("rrr")
 }
