@@ -58,13 +58,14 @@ type call struct {
 // stays until it has been answered. A new serving process thus finds the requests that the previous
 // one left unanswered, on any version of Linux.
 type Conn struct {
-	mem        Memory
-	log        *slog.Logger
-	maxReaders int
-	buffers    sync.Pool     // holds buffers for replies
-	done       chan struct{} // closed when the kernel has ended the mount
-	closeDone  func()
-	left       atomic.Bool // set once unanswered requests are left to the next serving process
+	mem           Memory
+	log           *slog.Logger
+	maxReaders    int
+	buffers       sync.Pool     // holds buffers for replies
+	done          chan struct{} // closed when the kernel has ended the mount
+	closeDone     func()
+	hiddenWarning sync.Once
+	left          atomic.Bool // set once unanswered requests are left to the next serving process
 
 	mu      sync.Mutex
 	changed sync.Cond // signaled when a slot is free, handler is set or a call has failed early
@@ -150,11 +151,27 @@ func (c *Conn) loop() {
 			return
 		}
 		c.begin(r)
+		c.warnIfHidden(r.header)
 		c.answer(r)
 		if !c.joinReaders() {
 			return
 		}
 	}
+}
+
+// hiddenRemedy says how to make callers visible.
+const hiddenRemedy = "run the mount in the host's PID namespace (hostPID: true in Kubernetes, --pid=host in Docker)"
+
+// warnIfHidden warns of the first caller from another PID namespace. It ignores the kinds of requests that the
+// kernel also sends by itself, which name no caller either.
+func (c *Conn) warnIfHidden(header fuse.InHeader) {
+	if Thread(header.Pid) != UnknownThread || (header.Opcode != opLookup && header.Opcode != opReadDirPlus) {
+		return
+	}
+	c.hiddenWarning.Do(func() {
+		c.log.Warn("a program in another PID namespace uses the mount; during an outage, any signal fails its call, " +
+			"which os.walk and glob take for missing files; " + hiddenRemedy)
+	})
 }
 
 func (c *Conn) joinReaders() bool {
@@ -364,7 +381,11 @@ func (c *Conn) EndWaits(timeout time.Duration) {
 		caller := Thread(r.header.Pid).Status()
 		hidden := caller.Process() == UnknownProcess
 		switch {
-		case caller.dying(), hidden && r.interrupted && age >= hiddenCallerTimeout:
+		case caller.dying():
+			c.failEarly(r.header.Unique, r.interruptErrno)
+		case hidden && r.interrupted && age >= hiddenCallerTimeout:
+			c.log.Warn("failing the call of a program in another PID namespace, which got a signal while it waited; " +
+				"if it goes on, it may miss files; " + hiddenRemedy)
 			c.failEarly(r.header.Unique, r.interruptErrno)
 		case !r.running && age >= timeout:
 			c.failEarly(r.header.Unique, syscall.EIO)

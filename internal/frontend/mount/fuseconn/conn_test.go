@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -216,6 +217,18 @@ func TestEndWaits(t *testing.T) {
 			require.Equal(t, reply{unique: unique, errno: test.want}, k.receive())
 		})
 	}
+}
+
+func TestWarnsOnceOfHiddenCallers(t *testing.T) {
+	var log strings.Builder
+	conn := New(newMemory(t), slog.New(slog.NewTextHandler(&log, nil)))
+	conn.warnIfHidden(fuse.InHeader{Opcode: opLookup, Caller: fuse.Caller{Pid: 1}})
+	conn.warnIfHidden(fuse.InHeader{Opcode: opForget})
+	require.Empty(t, log.String())
+	for range 2 {
+		conn.warnIfHidden(fuse.InHeader{Opcode: opLookup})
+	}
+	require.Equal(t, 1, strings.Count(log.String(), "hostPID"))
 }
 
 // readOnlyFS opens any file, and reports the handles of aborted opens.
