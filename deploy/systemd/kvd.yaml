@@ -21,8 +21,8 @@ shm-dir: /run/kvd
 #write-dir: [/mnt/nvme0/kvd/writes, /mnt/nvme1/kvd/writes]
 
 #memory: 64GiB
-#store: ["s3://my-bucket"]
-#state: s3://my-bucket/kvd-state
+#store: ["s3://my-bucket", "s3://my-kvd-state"]
+#state: s3://my-kvd-state/main
 
 # Users on this host that may read over shared memory.
 #shm-uids: [1000]

@@ -68,7 +68,7 @@ func newDebianHosts(t *testing.T, bucket s3test.Bucket, names ...string) (hosts 
 	require.NoError(t, err)
 	listener, err := bucketHost.Listen(bucketHost.Addr + ":0")
 	require.NoError(t, err)
-	s3 := s3test.Serve(listener, map[string]s3test.Bucket{"my-bucket": bucket})
+	s3 := s3test.Serve(listener, map[string]s3test.Bucket{"my-bucket": bucket, "my-kvd-state": &s3test.Memory{}})
 	t.Cleanup(s3.Close)
 
 	const privateDir = "/var/lib" // contains the guide's data directory
@@ -192,6 +192,9 @@ func TestClusterGuide(t *testing.T) {
 	require.NoError(t, err)
 	kills = append(kills, gpu.startNode(t, maintenance("cache node")))
 	await(t, "the nodes hear each other", func() error { return gpu.checkGossip(operator, len(hosts)) })
+
+	bucket.Put("README", []byte("at the top"))
+	require.NoError(t, gpu.follow(operator, "$ kvctl get s3://my-bucket/README\nat the top"))
 
 	const loadCheckpoint = "$ kvctl get s3://my-bucket/tutorial/runs/model.pt\n"
 	require.NoError(t, gpu.follow(job, loadCheckpoint+"epoch 3"))

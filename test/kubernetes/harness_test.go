@@ -155,6 +155,7 @@ func startBucket(t *testing.T) *bucket {
 	server, err := minio.Start(t.Context(), t.TempDir())
 	require.NoError(t, err)
 	t.Cleanup(server.Stop)
+	require.NoError(t, server.CreateBucket(t.Context(), "my-kvd-state"))
 	target, err := url.Parse(server.Endpoint)
 	require.NoError(t, err)
 	listener, err := net.Listen("tcp", "10.74.0.1:0")

@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/test/daemon"
 )
 
-// The server has one bucket. Anyone may read it, and these credentials may do anything.
+// The server starts with one bucket. Anyone may read it, and these credentials may do anything.
 const (
 	Bucket    = "datasets"
 	AccessKey = "test-writer-key"
@@ -62,6 +62,11 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 		return nil, fmt.Errorf("start MinIO, which make test-stores installs: %w", err)
 	}
 	return s, nil
+}
+
+// CreateBucket adds a private bucket.
+func (s *Server) CreateBucket(ctx context.Context, name string) error {
+	return s.put(ctx, "/"+name, "")
 }
 
 // SetQuota limits the bucket to the given size in bytes. Zero removes the limit.

@@ -39,7 +39,8 @@ func (s Settings) Validate() error {
 func checkNoOverlap(name string, ns *kvdv1.NamespaceInfo) error {
 	if name != "" && ns.GetOrigin() != "" && objecturl.Overlap(name, ns.GetOrigin()) {
 		return rpcerr.Invalid("%s overlaps the cluster's state %s, which clients must not reach; "+
-			"give each its own prefix", ns.GetOrigin(), name)
+			"move the files to a directory beside the state, or create a cluster whose --state is in a bucket of its own",
+			ns.GetOrigin(), name)
 	}
 	return nil
 }
