@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -358,7 +359,7 @@ func (e *UncertainError) Error() string { return fmt.Sprintf("%v: %v", ErrUncert
 func (*UncertainError) Unwrap() error   { return ErrUncertain }
 
 // step calls f with a context whose requests are retried through an outage, and which ends when they
-// have made no progress for the timeout.
+// have made no progress for the timeout. That pauses as package outage describes.
 func (d *Direct) step(ctx context.Context, f func(context.Context) error) error {
 	return d.stepWithTimeout(ctx, d.cfg.Timeout, f)
 }
@@ -371,6 +372,10 @@ func (d *Direct) stepWithTimeout(ctx context.Context, timeout time.Duration, f f
 		if watched.Err() == nil {
 			failure.Store(&err)
 			d.waitWarning.Do(func() { d.cfg.Logger.Warn("waiting for "+d.URL(), "err", err) })
+		}
+		if outage.Tracked(ctx) && d.origin.HasWorked() {
+			outage.Report(ctx, fmt.Errorf("%s: %w", d.URL(), err))
+			timer.restart()
 		}
 		return true
 	}))

@@ -36,9 +36,12 @@ var (
 	// ErrUnavailable means that the store is unreachable, overloaded or failing, or has stopped
 	// accepting kvd's credentials. It is the only error that an Origin retries.
 	ErrUnavailable = errors.New("unavailable")
-	// ErrTransient is the case of ErrUnavailable in which a configuration that has worked is rejected,
+	// ErrOutage is the case of ErrUnavailable in which the store has worked before, so that its endpoint
+	// is no mistake. The error may match one of the following cases too.
+	ErrOutage = fmt.Errorf("%w", ErrUnavailable)
+	// ErrTransient is the case of ErrOutage in which a configuration that has worked is rejected,
 	// as when credentials have expired. See [Classifier].
-	ErrTransient = fmt.Errorf("%w", ErrUnavailable)
+	ErrTransient = fmt.Errorf("%w", ErrOutage)
 	// ErrInternal is the case of ErrUnavailable in which the store has failed while it handled a
 	// request, which may have taken effect.
 	ErrInternal = fmt.Errorf("%w", ErrUnavailable)

@@ -63,6 +63,7 @@ type monitor struct {
 	probing     bool
 	probes      int  // in flight
 	recovered   bool // an outage has ended, and end has not reported that yet
+	answered    bool // at any time
 	losses      lossRate
 }
 
@@ -122,6 +123,12 @@ func (m *monitor) inOutageLocked() bool {
 	return errors.Is(m.failure, ErrUnavailable) && time.Since(m.silentSince) >= outageAfter
 }
 
+func (m *monitor) hasAnswered() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.answered
+}
+
 // begin records the start of an attempt.
 func (m *monitor) begin() {
 	m.mu.Lock()
@@ -141,6 +148,7 @@ func (m *monitor) progress() {
 
 func (m *monitor) progressLocked() {
 	m.recovered = m.recovered || m.inOutageLocked()
+	m.answered = true
 	m.failure = nil
 	m.silentSince = time.Now()
 }

@@ -43,6 +43,7 @@ type Origin struct {
 	partitions *partitions
 	stragglers stragglers
 	monitor    *monitor
+	classifier *Classifier // of the store; may be nil
 
 	mayBeEmpty  bool
 	mark        mark
@@ -63,7 +64,10 @@ func Open(stores []Store, url string, memory *Memory) (*Origin, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%.256s: %w: %w", url, ErrMisconfigured, err)
 	}
-	return newOrigin(url, Locate(stores, url), driver, memory), nil
+	store, _ := storeOf(stores, url)
+	o := newOrigin(url, Locate(stores, url), driver, memory)
+	o.classifier = store.Classifier
+	return o, nil
 }
 
 func newOrigin(url string, location Location, driver Driver, memory *Memory) *Origin {
@@ -317,10 +321,13 @@ func (o *Origin) samples(ctx context.Context, dir string) iter.Seq2[Object, erro
 	}
 }
 
-// wrap adds the origin's URL, the operation and the key to err.
+// wrap adds the origin's URL, the operation and the key to err, and says whether it is an [ErrOutage].
 func (o *Origin) wrap(op, key string, err error) error {
 	if err == nil {
 		return nil
+	}
+	if errors.Is(err, ErrUnavailable) && o.HasWorked() {
+		err = outageError{err}
 	}
 	return fmt.Errorf("%s: %s %q: %w", o.url, op, key, err)
 }

@@ -40,8 +40,8 @@ func (t *progressTimer) reach(n int64) {
 	}
 }
 
-// restart records that a request has ended and will not be repeated. The attempts of the next one
-// need not get further than it did.
+// restart starts the timeout afresh, as for a new request. Later attempts need not get further than
+// the earlier ones did.
 func (t *progressTimer) restart() {
 	if t != nil {
 		t.furthest.Store(0)

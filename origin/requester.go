@@ -85,6 +85,7 @@ func (o *Origin) For(ctx context.Context) *Origin {
 			driver = failingDriver{err: fmt.Errorf("%w: %w", ErrMisconfigured, err)}
 		}
 		own := newOrigin(o.url, o.location, driver, o.partitions.memory)
+		own.classifier = r.store.Classifier
 		own.mayBeEmpty = o.mayBeEmpty
 		own.LimitConnections(o.partitions.connections)
 		r.origins[o.url] = own

@@ -38,11 +38,16 @@ type Classifier struct {
 	worked atomic.Bool
 }
 
-// HasWorked reports whether the store that contains a URL is known to have served a request.
-func HasWorked(stores []Store, url string) bool {
-	s, _ := storeOf(stores, url)
-	return s.Classifier != nil && s.Classifier.worked.Load()
+// HasWorked reports whether the origin, or another one in its store, is known to have served a request.
+func (o *Origin) HasWorked() bool {
+	return o.monitor.hasAnswered() || (o.classifier != nil && o.classifier.worked.Load())
 }
+
+// An outageError is an ErrUnavailable of an origin that has worked.
+type outageError struct{ error }
+
+func (e outageError) Unwrap() error      { return e.error }
+func (outageError) Is(target error) bool { return target == ErrOutage }
 
 // AssumeWorked records that the configuration has worked, although c has not seen that.
 func (c *Classifier) AssumeWorked() { c.worked.Store(true) }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/base/outage"
 )
 
 // ErrWriterLost means that a write was begun in a cluster that has since been replaced.
@@ -92,6 +93,14 @@ func ReasonOf(err error) kvdv1.ErrorDetail_Reason {
 		return e.Detail.GetReason()
 	}
 	return kvdv1.ErrorDetail_REASON_UNSPECIFIED
+}
+
+// ReportOutage passes err to [outage.Report] if the node has attributed it to an outage of the origin. Each loop
+// that waits for an origin calls it.
+func ReportOutage(ctx context.Context, err error) {
+	if e, ok := errors.AsType[*Error](err); ok && e.Detail.GetOriginOutage() {
+		outage.Report(ctx, err)
+	}
 }
 
 // LeaderHint returns the node ID named by a NOT_LEADER error, or zero.

@@ -50,7 +50,7 @@ type Call struct {
 }
 
 // Run tries the route until it succeeds, fails for good or ctx is done. It never repeats a request
-// that failed with kvd.ErrOutcomeUnknown; see conn.Idempotent. ctx must have a deadline.
+// that failed with kvd.ErrOutcomeUnknown; see conn.Idempotent. ctx must have a timeout.
 func (c Call) Run(ctx context.Context, route Route) error {
 	var last error
 	var handoverEnd time.Time

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/failover"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -61,7 +62,7 @@ func Run[R failover.Request[*session.Node]](
 		Nodes:    func(context.Context) []*session.Node { return cluster.Members.All() },
 		Score:    score,
 		Send:     send,
-		Classify: policy.observe,
+		Classify: func(err error) failover.Class { return policy.observe(ctx, err) },
 		Wait:     policy.wait,
 		FailFast: onOutage == FailFast,
 	}
@@ -109,7 +110,8 @@ type policy struct {
 // observe classifies the error of an attempt, and notes whether that counts as progress. An overload
 // response does. So does leaving a node that is slow or has stopped responding, which may have worked
 // on the request for a long time.
-func (p *policy) observe(err error) failover.Class {
+func (p *policy) observe(ctx context.Context, err error) failover.Class {
+	conn.ReportOutage(ctx, err)
 	if conn.Overloaded(err) || errors.Is(err, session.ErrSlow) || errors.Is(err, errInterrupted) {
 		p.failing = time.Now()
 	}
@@ -150,7 +152,7 @@ func (p *policy) wait(ctx context.Context, pending int, cause error) error {
 		return fmt.Errorf("%s: %w", p.op, cause)
 	}
 	_, hasDeadline := ctx.Deadline()
-	expired := !hasDeadline && time.Since(p.failing) > p.cluster.Config().CallTimeout
+	expired := !hasDeadline && outage.Since(ctx, p.failing) > p.cluster.Config().CallTimeout
 	if expired || ctx.Err() != nil || !p.cluster.Pause(ctx, conn.RetryAfter(cause)+p.backoff.Next()) {
 		return p.cluster.AbortError(ctx, p.op, p.cluster.Namespace().Source(), cause)
 	}

@@ -24,10 +24,10 @@ const (
 	roundInterval = time.Second
 )
 
-// An outage is a time during which the catalog's shard does not answer. Reads then use the newest
+// A catalogOutage is a time in which the catalog's shard does not answer. Reads then use the newest
 // state that the client has seen, without waiting. One goroutine keeps asking nodes for their copies,
 // and ends the outage when a quorum answers again.
-type outage struct {
+type catalogOutage struct {
 	// asked is notified after each round of requests to the nodes. failure is then the round's
 	// outcome, and nil before the first.
 	asked   syncutil.Notifier
@@ -40,13 +40,13 @@ func unanswered(ctx context.Context, err error) bool {
 }
 
 // beginOutage returns the current outage, and starts one if necessary.
-func (s *Store) beginOutage(cause error) *outage {
+func (s *Store) beginOutage(cause error) *catalogOutage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if o := s.outage.Load(); o != nil {
 		return o
 	}
-	o := &outage{}
+	o := &catalogOutage{}
 	s.outage.Store(o)
 	cfg := s.cluster.Config()
 	cfg.Logger.Warn("cannot reach a quorum; using the revisions and tags that the nodes know",
@@ -56,7 +56,7 @@ func (s *Store) beginOutage(cause error) *outage {
 }
 
 // endOutage ends o, which may be nil or have ended.
-func (s *Store) endOutage(o *outage) {
+func (s *Store) endOutage(o *catalogOutage) {
 	if o == nil || !s.outage.CompareAndSwap(o, nil) {
 		return
 	}
@@ -64,7 +64,7 @@ func (s *Store) endOutage(o *outage) {
 	cfg.Logger.Info("reached a quorum again", "namespace", cfg.Namespace)
 }
 
-func (s *Store) runOutage(o *outage) {
+func (s *Store) runOutage(o *catalogOutage) {
 	ctx := s.cluster.Context()
 	for failed := false; ; {
 		err := s.askMirrors(ctx, s.chooseNodes(failed))
@@ -84,7 +84,7 @@ func (s *Store) runOutage(o *outage) {
 }
 
 // awaitCopy returns nil once the Store has a newest catalog and head, and the nodes have been asked.
-func (s *Store) awaitCopy(ctx context.Context, o *outage) error {
+func (s *Store) awaitCopy(ctx context.Context, o *catalogOutage) error {
 	if settled, err := s.outcome(o); settled {
 		return err
 	}
@@ -108,7 +108,7 @@ func (s *Store) awaitCopy(ctx context.Context, o *outage) error {
 
 // outcome reports whether the rounds so far decide a read, and with which error. A client that already
 // has a catalog needs no node's answer, but respects a refusal.
-func (s *Store) outcome(o *outage) (settled bool, err error) {
+func (s *Store) outcome(o *catalogOutage) (settled bool, err error) {
 	failure := o.failure.Load()
 	switch {
 	case failure == nil:

@@ -40,10 +40,10 @@ type Store struct {
 	blocks  *index.Cache
 	headKey []byte
 
-	lastHead      atomic.Pointer[Head]         // the record that was decoded last
-	newestHead    atomic.Pointer[Head]         // replaced under mu
-	newestCatalog atomic.Pointer[knownCatalog] // likewise
-	outage        atomic.Pointer[outage]       // nil while the catalog's shard answers
+	lastHead      atomic.Pointer[Head]          // the record that was decoded last
+	newestHead    atomic.Pointer[Head]          // replaced under mu
+	newestCatalog atomic.Pointer[knownCatalog]  // likewise
+	outage        atomic.Pointer[catalogOutage] // nil while the catalog's shard answers
 
 	mu        sync.Mutex
 	snapshots map[string]*Snapshot

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -148,6 +149,7 @@ func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes in
 		}
 		report(b.GetChanges())
 		failure := conn.BacklogOf(b).Err
+		conn.ReportOutage(ctx, failure)
 		advanced := b.GetChanges() < last.GetChanges() || b.GetSentBytes() > mostSent
 		if advanced {
 			mostSent = b.GetSentBytes()
@@ -159,7 +161,7 @@ func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes in
 		case failure == nil, advanced, b.GetAwaitsLateRequest():
 			progressed = time.Now()
 			traceProgress(ctx)
-		case !hasDeadline && time.Since(progressed) > l.store.cluster.Config().CallTimeout:
+		case !hasDeadline && outage.Since(ctx, progressed) > l.store.cluster.Config().CallTimeout:
 			return failure
 		}
 		last = b

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -26,7 +27,7 @@ func Dial(ctx context.Context, cfg Config) (*Cluster, error) {
 	if err := c.Transports.init(); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
-	ctx, cancel := context.WithTimeout(ctx, cfg.DialTimeout)
+	ctx, cancel := outage.WithTimeout(ctx, cfg.DialTimeout)
 	defer cancel()
 	err = c.dialFirst(ctx)
 	if err == nil && cfg.RequireRDMA {
@@ -61,6 +62,9 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 		if s != nil {
 			c.Members.addFirst(s)
 			return nil
+		}
+		for _, err := range failures {
+			conn.ReportOutage(ctx, err)
 		}
 		// Keep the previous errors if ctx interrupted this attempt, because they show the real
 		// cause.

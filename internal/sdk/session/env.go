@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -66,7 +67,7 @@ func (e *Env) WithDeadline(ctx context.Context) (context.Context, context.Cancel
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, e.cfg.CallTimeout)
+	return outage.WithTimeout(ctx, e.cfg.CallTimeout)
 }
 
 // maxFallbackTimeout is far longer than a shard takes to answer, and short enough not to delay a job.

@@ -32,7 +32,7 @@ type LeaderCall struct {
 }
 
 // Run calls f until it succeeds, fails for good or ctx is done. Unless the call is Bulk, ctx must
-// have a deadline. f must classify its errors with conn.FromRPC.
+// have a timeout. f must classify its errors with conn.FromRPC.
 func (l LeaderCall) Run(ctx context.Context, f RPC) error {
 	call := leader.Call{Op: l.Op, Backoff: l.Cluster.NewBackoff(l.Shard.ID), Overload: l.Overload}
 	route := &leaderRoute{LeaderCall: l, caller: ctx, rpc: f}
@@ -153,6 +153,7 @@ func (r *leaderRoute) Permanent(err error) bool {
 }
 
 func (r *leaderRoute) Wait(ctx context.Context, d time.Duration, cause error) {
+	conn.ReportOutage(ctx, cause)
 	if errors.Is(cause, kvd.ErrDirtyLimit) {
 		r.Cluster.warnWaiting(cause)
 	}

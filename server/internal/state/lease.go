@@ -605,7 +605,8 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) 
 		}
 		if cause := cmp.Or(renewErr, recentFault); cause != nil && !errors.Is(cause, errSuperseded) {
 			t.renewals.wake.Notify()
-			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage()}, nil
+			isOutage := errors.Is(cause, origin.ErrUnavailable) || errors.Is(cause, context.DeadlineExceeded)
+			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage(), OriginOutage: isOutage}, nil
 		}
 		if renewal == nil {
 			renewal = t.renewals.demand()

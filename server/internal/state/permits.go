@@ -130,7 +130,11 @@ func (s *Service) uploadError(err error) error {
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_REPLACED {
 		return fmt.Errorf("%w: %s", origin.ErrDenied, message)
 	}
-	return fmt.Errorf("%w: uploads wait for the lease on state %s: %s", origin.ErrUnavailable, s.cfg.name(), message)
+	class := origin.ErrUnavailable
+	if rpcerr.DetailOf(err).GetOriginOutage() {
+		class = origin.ErrOutage
+	}
+	return fmt.Errorf("%w: uploads wait for the lease on state %s: %s", class, s.cfg.name(), message)
 }
 
 // isLeaseError reports whether err says that this cluster does not hold the lease that lets it
@@ -244,7 +248,8 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		end := deadline{sent.Add(milliseconds(resp.GetDurationMs()))}
 		return permitResult{end: end, deleteWait: milliseconds(resp.GetDeleteWaitMs())}
 	case err == nil:
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", resp.GetError())
+		detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, OriginOutage: resp.GetOriginOutage()}
+		err = rpcerr.Detailed(detail, "%s", resp.GetError())
 	case isLeaseError(err):
 		return permitResult{err: err}
 	case ctx.Err() != nil:
@@ -263,7 +268,9 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	// A timeout is no evidence of an outage. It is what a node sees that is overloaded or cut off, and
 	// such a cluster is the likeliest to have been replaced.
 	case timedOut && r == nil:
-		return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+		// The write is refused, but a client that waits for its bucket should go on trying.
+		detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY, OriginOutage: true}
+		return permitResult{err: rpcerr.Detailed(detail,
 			"check that the cluster has not been replaced: state %s did not answer within %v; try again",
 			s.cfg.name(), directReadTimeout)}
 	case r == nil, r.GetHashSeed() != s.cfg.Spec.GetHashSeed():

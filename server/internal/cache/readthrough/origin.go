@@ -213,6 +213,7 @@ func (s *Service) check(
 		o.FitTimeouts(timeout)
 	}
 	checked := o.For(ctx)
+	hasWorked := checked.HasWorked()
 	// One request without an answer looks like an outage, since there are no others.
 	ctx = origin.WithRetryPolicy(ctx, func(_ time.Duration, err error) bool { return checked.TimedOut(err) })
 	err = f(ctx, checked)
@@ -220,7 +221,10 @@ func (s *Service) check(
 	if s.cfg.Local {
 		node = ""
 	}
-	isOutage := errors.Is(err, origin.ErrUnavailable) && origin.HasWorked(s.cfg.Stores, ns.GetOrigin())
+	if checked.TimedOut(err) && hasWorked {
+		err = fmt.Errorf("%s: %w: no response within %v", ns.GetOrigin(), origin.ErrOutage, timeout.Round(time.Second))
+	}
+	isOutage := errors.Is(err, origin.ErrUnavailable) && hasWorked
 	switch {
 	case err == nil:
 		return nil

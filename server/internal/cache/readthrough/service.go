@@ -304,6 +304,7 @@ func ToStatus(err error) error {
 		// tells clients to wait before they retry, or they would keep the nodes busy in a tight
 		// loop.
 		detail.Reason = kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
+		detail.OriginOutage = errors.Is(err, origin.ErrOutage)
 		detail.RetryAfterMs = uint32(time.Second.Milliseconds())
 		return rpcerr.Detailed(detail, "%v", err)
 	}

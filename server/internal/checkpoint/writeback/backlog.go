@@ -248,14 +248,19 @@ func (s *Service) addUploadStatus(
 // when this node, as the leader of their queue, last checked. It returns "" if they were not. It is
 // cheap enough to call for every write.
 func (s *Service) BlockedReason(namespace uint32, directory string) string {
+	return s.blockedBy(namespace, directory).GetMessage()
+}
+
+// blockedBy is like BlockedReason, but returns the whole error, or nil.
+func (s *Service) blockedBy(namespace uint32, directory string) *kvdv1.ItemError {
 	if queueErrors := s.queueErrors.Load(); queueErrors != nil {
 		return (*queueErrors)[namespace][directory]
 	}
-	return ""
+	return nil
 }
 
 // A queueError says, by directory, why some of a namespace's queued changes cannot be uploaded.
-type queueError map[string]string
+type queueError map[string]*kvdv1.ItemError
 
 // recordQueueErrors stores why each upload queue that this node leads is blocked, so that
 // BlockedReason need not read the queues.
@@ -270,13 +275,13 @@ func (s *Service) recordQueueErrors() {
 		if b.GetError() == nil && b.GetLostChanges() == 0 {
 			continue
 		}
-		messages := map[string]string{}
+		failures := queueError{}
 		for name, d := range s.directoryBacklogs(ns, r, b) {
 			if d.Blocked {
-				messages[name] = d.Error.GetMessage()
+				failures[name] = d.Error
 			}
 		}
-		queueErrors[ns.GetId()] = messages
+		queueErrors[ns.GetId()] = failures
 	}
 	s.queueErrors.Store(&queueErrors)
 }

@@ -143,17 +143,17 @@ func newClaimTable() *claimTable {
 func (s *Service) ClaimRoom(
 	ns *kvdv1.NamespaceInfo, queue *replica.Replica, c kv.Claim,
 ) (bytes int64, release func(), err error) {
-	bytes, err = s.claims.claim(ns, s.cfg.Members.WriteLimits(ns), queue, c, s.BlockedReason(ns.GetId(), c.Directory))
+	bytes, err = s.claims.claim(ns, s.cfg.Members.WriteLimits(ns), queue, c, s.blockedBy(ns.GetId(), c.Directory))
 	if err != nil {
 		return 0, nil, err
 	}
 	return bytes, func() { s.claims.release(ns.GetId(), bytes) }, nil
 }
 
-// claim returns the number of bytes that a write is granted, or a status error. blockedReason is
-// empty while the uploads of the write's directory are succeeding.
+// claim returns the number of bytes that a write is granted, or a status error. blockedBy is
+// nil while the uploads of the write's directory are succeeding.
 func (t *claimTable) claim(
-	ns *kvdv1.NamespaceInfo, limits meta.WriteLimits, queue *replica.Replica, c kv.Claim, blockedReason string,
+	ns *kvdv1.NamespaceInfo, limits meta.WriteLimits, queue *replica.Replica, c kv.Claim, blockedBy *kvdv1.ItemError,
 ) (int64, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -164,7 +164,7 @@ func (t *claimTable) claim(
 		dirty:      usage.DirtyBytes,
 		open:       usage.OpenBytes,
 		pending:    t.pending[ns.GetId()],
-		blocked:    blockedReason != "",
+		blocked:    blockedBy != nil,
 	}
 	own := queue.Queue(ns.GetId()).Directories(c.Directory, wholeQueue)
 	_, r.ownDirty = totalSize(own)
@@ -175,7 +175,7 @@ func (t *claimTable) claim(
 		return 0, errHardLimit(ns, r.open+c.Bytes, r.hardLimit)
 	case mustWait:
 		t.waited[ns.GetId()] = time.Now()
-		return 0, errNoRoom(ns, r, c, blockedReason)
+		return 0, errNoRoom(ns, r, c, blockedBy)
 	}
 	t.pending[ns.GetId()] += bytes
 	return bytes, nil
@@ -208,7 +208,7 @@ func errHardLimit(ns *kvdv1.NamespaceInfo, needed, limit int64) error {
 
 // errNoRoom returns the retryable error for a write that must wait for room. The message says which
 // limit was reached, what occupies the room, and how to get more.
-func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string) error {
+func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedBy *kvdv1.ItemError) error {
 	limit := r.dirtyLimit
 	limitName := "dirty limit"
 	if c.Bytes > r.free() {
@@ -227,10 +227,15 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string
 		// write even with an empty upload queue. The message therefore does not suggest a flush.
 		usage = formatBytes(r.open) + " of unfinished writes and multipart blobs"
 		advice = "finish or abort them (an S3 client can list the latter as multipart uploads)"
-	case blockedReason != "":
-		advice = "its uploads are blocked: " + blockedReason
+	case blockedBy != nil:
+		advice = "its uploads are blocked: " + blockedBy.GetMessage()
 	}
-	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY_LIMIT, dirtyRetryDelay,
+	detail := &kvdv1.ErrorDetail{
+		Reason:       kvdv1.ErrorDetail_REASON_DIRTY_LIMIT,
+		RetryAfterMs: uint32(dirtyRetryDelay.Milliseconds()),
+		OriginOutage: blockedBy.GetDetail().GetOriginOutage(),
+	}
+	return rpcerr.Detailed(detail,
 		"%s has %s, and its %s is %s; %s; to raise the limit, run %s",
 		objecturl.Describe(ns.GetName()), usage, limitName, formatBytes(limit), advice, meta.RaiseCommand(ns, limit))
 }

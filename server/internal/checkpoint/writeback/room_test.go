@@ -144,7 +144,7 @@ func TestWaitingWriteIsToldTheCause(t *testing.T) {
 			c := kv.Claim{Bytes: 1}
 			answer, _ := r.decide(c)
 			require.Equal(t, mustWait, answer)
-			require.Regexp(t, test.want, errNoRoom(ns, r, c, "").Error())
+			require.Regexp(t, test.want, errNoRoom(ns, r, c, nil).Error())
 		})
 	}
 }

@@ -582,7 +582,9 @@ func (t *task) checkLateRequests(ctx context.Context) error {
 		return nil
 	}
 	t.unsettledUntil.Store(new(time.Now().Add(wait)))
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE,
+	// For those who wait for the upload, this is the last part of the outage in which that request was lost.
+	detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, OriginOutage: true}
+	return rpcerr.Detailed(detail,
 		"an earlier request for %q may be in flight, and could undo the next one; waiting another %v for it to expire",
 		t.key(), wait.Round(time.Second))
 }
