@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -30,6 +31,7 @@ type settings struct {
 	Transport           string        `json:"transport"`
 	RequireRDMA         bool          `json:"require_rdma"`
 	Timeout             time.Duration `json:"timeout"`
+	AwaitOrigin         bool          `json:"await_origin"` // Timeout pauses during an outage
 	Token               string        `json:"token"`
 	TokenFile           string        `json:"token_file"`
 	AllowPlaintextToken bool          `json:"allow_plaintext_token"`
@@ -97,6 +99,7 @@ type backend struct {
 	handles  handleTables
 	meters   *meterSet
 	files    revisionFiles
+	outages  outage.Tracker
 
 	cancel context.CancelFunc // ends the reports
 	done   chan struct{}      // closed once the reports have ended

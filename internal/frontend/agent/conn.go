@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -23,12 +24,13 @@ import (
 const disconnectInterval = 200 * time.Millisecond
 
 // conn is the state of one connection. Only the goroutine that serves the connection accesses it,
-// except for sock and filling.
+// except for sock, filling and notifier.
 type conn struct {
 	sock     *socket
 	backends *backendSet
 	req      request
 	resp     response
+	notifier outageNotifier
 
 	backend     *backend     // set by the opHello request
 	client      *core.Client // the backend's client, or its view of the request's revision
@@ -98,10 +100,10 @@ var handlers = [...]handler{
 	opFillRanges:   (*conn).fillRanges,
 }
 
-// bounded makes the request's timeout the deadline of h.
+// bounded applies the request's timeout to all of h.
 func bounded(h handler) handler {
 	return func(c *conn, ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
+		ctx, cancel := outage.WithTimeout(ctx, c.req.timeout)
 		defer cancel()
 		return h(c, ctx)
 	}
@@ -138,16 +140,22 @@ func sendLogs(sock *socket, logs logQueue, done <-chan struct{}) {
 		case <-done:
 			return
 		case record := <-logs:
-			var resp response
-			resp.reset()
-			resp.Interim = true
-			resp.Logs = []logRecord{record}
-			out, err := resp.encode()
-			if err != nil || sock.send(out, nil) != nil {
+			if sendInterim(sock, response{Logs: []logRecord{record}}) != nil {
 				return
 			}
 		}
 	}
+}
+
+// sendInterim sends the trailer of resp as an interim response.
+func sendInterim(sock *socket, resp response) error {
+	resp.buf = make([]byte, responseHeaderSize)
+	resp.Interim = true
+	out, err := resp.encode()
+	if err != nil {
+		return err
+	}
+	return sock.send(out, nil)
 }
 
 func serveConn(sock *socket, backends *backendSet) {
@@ -160,7 +168,7 @@ func serveConn(sock *socket, backends *backendSet) {
 	c.cancel = cancel
 	watcher.Go(func() {
 		for syncutil.Sleep(ctx, disconnectInterval) {
-			if sock.disconnected() {
+			if sock.disconnected() || c.notifier.notify(sock) != nil {
 				cancel()
 			}
 		}
@@ -182,10 +190,17 @@ func (c *conn) handle(ctx context.Context) error {
 		return errMalformed
 	}
 	c.resp.reset()
+	if c.backend != nil && c.req.timeout == 0 {
+		c.req.timeout = c.backend.settings.Timeout
+		if c.backend.settings.AwaitOrigin && c.req.op != opMap { // nothing may precede the descriptor
+			ctx = c.notifier.begin(ctx, &c.backend.outages)
+		}
+	}
 	err := c.selectRevision(ctx)
 	if err == nil {
 		err = handlers[c.req.op](c, ctx)
 	}
+	c.notifier.end()
 	if c.backend != nil && c.backend.lost() {
 		return context.Canceled // the response may hold failures that a new backend would not have
 	}
@@ -244,6 +259,9 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	}
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
+	}
+	if args.Settings.AwaitOrigin {
+		ctx = c.notifier.begin(ctx, &outage.Tracker{})
 	}
 	if c.backend, err = c.backends.acquire(ctx, args.Settings, args.Name, args.Backend); err != nil {
 		return err

@@ -16,12 +16,12 @@
 // The first field holds the operation's arguments as JSON, and the others hold keys and values. The
 // trailer is JSON as well. Both are empty for a successful get, which keeps JSON off the fast path.
 //
-// The timeout is in nanoseconds. The revision is a reference (see reference.go), or empty to
-// read live.
+// The timeout is in nanoseconds. Zero selects that of the client, which alone may pause during an outage
+// of the origin. The revision is a reference (see reference.go), or empty to read live.
 //
 // A response of unlimited length, such as a listing, consists of several parts in the format above.
 // All but the last have "more" in their trailer. Any part may be preceded by interim responses, which
-// have "interim" in their trailer and carry only log records.
+// have "interim" in their trailer and carry only log records, or the cause of an outage.
 //
 // Values are returned, and files are written, in shared memory. A connection has several buffers,
 // each in a numbered slot. The agent uses a buffer only while it executes a request that names the

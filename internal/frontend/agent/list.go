@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -159,9 +160,11 @@ func watchListing(ctx context.Context, prefix string, timeout time.Duration) (co
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
 	go func() {
 		var last int64
+		start := time.Now()
 		for syncutil.Sleep(w.ctx, timeout) {
 			items := w.items.Load()
-			if items == last && !w.paused.Load() {
+			inOutage := outage.Since(ctx, start) < timeout
+			if items == last && !w.paused.Load() && !inOutage {
 				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; "+
 					"kvctl cluster health shows whether a node or the bucket is failing",
 					prefix, context.DeadlineExceeded, timeout))

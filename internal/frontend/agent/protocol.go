@@ -99,7 +99,7 @@ func (q *request) read(r io.Reader) (err error) {
 	n := binary.NativeEndian.Uint32(q.header[4:])
 	q.timeout = time.Duration(binary.NativeEndian.Uint64(q.header[8:]))
 	revisionSize := binary.NativeEndian.Uint32(q.header[16:])
-	if n == 0 || n > maxFields || q.slot >= numSlots || q.timeout <= 0 {
+	if n == 0 || n > maxFields || q.slot >= numSlots || q.timeout < 0 {
 		return errMalformed
 	}
 	if q.lengths, err = readInto(q.lengths, r, 4*int(n)); err != nil {
@@ -158,7 +158,8 @@ type response struct {
 	Failures []*failure  `json:"failures,omitempty"` // individual keys failed
 	Logs     []logRecord `json:"logs,omitempty"`
 	More     bool        `json:"more,omitempty"`    // another part of the response follows
-	Interim  bool        `json:"interim,omitempty"` // it carries only Logs, and is no part of the response
+	Interim  bool        `json:"interim,omitempty"` // it is no part of the response
+	Outage   string      `json:"outage,omitempty"`  // why the request waits for the origin
 }
 
 func (r *response) reset() {
@@ -182,7 +183,7 @@ func (r *response) recordKey(index int, err error) {
 
 func (r *response) encode() ([]byte, error) {
 	binary.NativeEndian.PutUint32(r.buf, uint32(len(r.buf)-responseHeaderSize))
-	if r.Result == nil && r.Error == nil && r.Failures == nil && r.Logs == nil && !r.More {
+	if r.Result == nil && r.Error == nil && r.Failures == nil && r.Logs == nil && !r.More && !r.Interim {
 		return r.buf, nil
 	}
 	trailer, err := json.Marshal(r)

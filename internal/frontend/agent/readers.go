@@ -29,7 +29,7 @@ func (c *conn) open(ctx context.Context) error {
 		return err
 	}
 	// The reader outlives this request, which may cancel only the lookup.
-	lifetime, cancel := context.WithCancel(context.Background())
+	lifetime, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	detach := context.AfterFunc(ctx, cancel)
 	r, err := c.client.Open(lifetime, c.req.field(0), core.WithConsistency(c.req.consistency))
 	if !detach() {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -59,7 +60,7 @@ func (c *conn) tag(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
+	ctx, cancel := outage.WithTimeout(ctx, c.req.timeout)
 	defer cancel()
 	name := string(c.req.field(0))
 	id, err := view.Tag(ctx, name, view.Revision())

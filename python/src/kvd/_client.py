@@ -59,6 +59,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+DEFAULT_TIMEOUT = 60
 _PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
 _REVISION_ID = re.compile("[0-9a-f]{16}")
 
@@ -89,6 +90,8 @@ class Client:
             one request for each batch of keys, or for each few MiB of a large value. A listing,
             or a read into the shared memory of `kvd.torch`, may take longer for as long as it makes
             progress. Such a read also waits until the nodes give up on a bucket that hangs.
+            The default is 60 seconds, which pause while a bucket that has worked is down. Calls
+            then log the reason, and wait until it is back or they are interrupted.
         transport: How values are read. Fallbacks are reported to the logger "kvd".
         require_rdma: Fail unless every reachable node can be read through an RDMA device.
         cluster_id: Fail unless the cluster has this ID.
@@ -118,7 +121,7 @@ class Client:
         endpoints: str | Iterable[str] | None = None,
         consistency: Consistency | None = None,
         revision: StrPath | None = None,
-        timeout: Duration = 60,
+        timeout: Duration | None = None,
         transport: Transport = "auto",
         require_rdma: bool = False,
         cluster_id: str | None = None,
@@ -168,13 +171,14 @@ class Client:
             "writable": writable,
             "local": local,
             "endpoints": endpoints if isinstance(endpoints, str) else ",".join(endpoints),
-            "timeout": encode_duration("timeout", timeout),
+            "timeout": encode_duration("timeout", DEFAULT_TIMEOUT if timeout is None else timeout),
+            "await_origin": timeout is None,
             "transport": transport,
             "allow_plaintext_token": allow_plaintext_token,
             "allow_plaintext_reads": allow_plaintext_reads,
             "timeline": _timeline,
         }
-        flags = ("tls", "require_", "allow_", "writable", "local")
+        flags = ("tls", "require_", "allow_", "await_", "writable", "local")
         for name, value in settings.items():
             kind = bool if name.startswith(flags) else str
             if name != "timeout" and not isinstance(value, kind | None):
@@ -783,6 +787,11 @@ class Client:
         view._is_view = True
         return view
 
+    def _limited(self, limit_ns: int) -> Client:
+        """Return a view whose timeout is at most `limit_ns`, and holds while the bucket is down."""
+        timeout_ns = self._scope.timeout_ns or self._pool.timeout_ns
+        return self._view(timeout_ns=min(timeout_ns, limit_ns))
+
     def _sibling(self, namespace: str) -> Client:
         """Return a client that reads another namespace or URL, with the same settings."""
         if not isinstance(namespace, str):
@@ -793,6 +802,8 @@ class Client:
         other._is_view = False
         other._revision_name = ""
         changes = {"namespace": namespace, "writable": False, "timeline": ""}
+        if self._scope.timeout_ns:  # opening a URL can wait for the bucket too
+            changes["await_origin"] = False
         other._pool = Pool(self._pool._settings | changes)
         other._pool.run(lambda connection: None)
         return other

@@ -29,6 +29,7 @@ from ._errors import (
     from_failure,
 )
 from ._log import log
+from ._threads import raise_if_canceled
 
 T = TypeVar("T")
 Fields = Sequence[bytes | bytearray | memoryview]
@@ -38,6 +39,8 @@ MAX_KEYS = 4096
 """The largest number of keys in one request."""
 COPY_SLOT = 3
 """The last buffer slot. Callers never get views of it, so it is always available for reads."""
+OUTAGE_LOG_SECONDS = 30
+"""The time between the warnings about one outage."""
 
 _ATTEMPTS = 3
 _MAX_IDLE = 32
@@ -93,7 +96,7 @@ class Scope(NamedTuple):
     revision: bytes = b""
     """The agent's reference to a revision, or empty for a live read."""
     timeout_ns: int = 0
-    """Zero selects the client's timeout."""
+    """Zero selects the client's timeout. No other pauses while the bucket is down."""
 
     @property
     def revision_id(self) -> str | None:
@@ -115,7 +118,6 @@ class Connection:
 
     def __init__(self, timeout_ns: int, environment: str | None = None) -> None:
         self._environment = environment  # see _agent.connect
-        self._timeout_ns = timeout_ns
         self._timeout = math.ceil(timeout_ns / 1e9)  # whole seconds tolerate scheduling delays
         self._socket = _new_socket(self._timeout)
         self._poller = select.poll()
@@ -153,7 +155,6 @@ class Connection:
         """Return one value and the failures, without the overhead of a batch."""
         slot, buffer = self.buffer(buffer_size)
         level, revision, timeout = scope
-        timeout = timeout or self._timeout_ns
         header = _ONE_KEY.pack(Op.GET, level, slot, 2, timeout, len(revision), 0, len(key))
         self._write(header + revision + key)
         body, trailer = self.receive()
@@ -232,8 +233,7 @@ class Connection:
     ) -> None:
         fields = (b"" if args is None else json.dumps(args).encode(), *fields)
         count = len(fields)
-        timeout = scope.timeout_ns or self._timeout_ns
-        fixed = op, scope.level, slot, count, timeout, len(scope.revision)
+        fixed = op, scope.level, slot, count, scope.timeout_ns, len(scope.revision)
         header = struct.pack(f"BBHIqI{count}I", *fixed, *map(len, fields))
         self._write(b"".join((header, scope.revision, *fields)))
 
@@ -268,6 +268,9 @@ class Connection:
             self.ready = "more" not in trailer and "interim" not in trailer
             for record in trailer.get("logs", ()):
                 _emit(**record)
+            if "outage" in trailer:
+                raise_if_canceled()
+                _outage_warning.emit(trailer["outage"])
             if "error" in trailer:
                 raise from_failure(trailer["error"])
             if "interim" not in trailer:
@@ -344,6 +347,22 @@ class Connection:
 def _emit(time: str, level: str, msg: str, sdk: str = "", **attributes: object) -> None:
     details = "".join(f" {name}={value!r}" for name, value in attributes.items())
     log.log(_LOG_LEVELS.get(level, logging.INFO), "%s%s", msg, details)
+
+
+class _OutageWarning:
+    """Says why calls wait, at one rate however many of them there are."""
+
+    def __init__(self) -> None:
+        self._due = 0.0
+
+    def emit(self, cause: str) -> None:
+        now = time.monotonic()
+        if now >= self._due:
+            self._due = now + OUTAGE_LOG_SECONDS
+            log.warning("waiting until the bucket is back; timeout= would limit this: %s", cause)
+
+
+_outage_warning = _OutageWarning()
 
 
 class Pool:

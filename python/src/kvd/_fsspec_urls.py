@@ -13,7 +13,14 @@ import threading
 from collections.abc import Callable
 
 from ._client import Client
-from ._errors import InvalidError, NotFoundError, NotListedError, OriginError, UnknownRevisionError
+from ._errors import (
+    Error,
+    InvalidError,
+    NotFoundError,
+    NotListedError,
+    OriginError,
+    UnknownRevisionError,
+)
 
 
 def to_path(url: str) -> str:
@@ -28,6 +35,11 @@ def to_url(path: str) -> str:
 
 def is_url(path: str) -> bool:
     return path.partition("/")[0].endswith(":")
+
+
+def is_prefix(path: str) -> bool:
+    """Report whether a path lies inside a bucket, where no directory exists without files."""
+    return is_url(path) and not path.startswith("file:") and path.count("/") > 1
 
 
 def _contains(directory: str, path: str) -> bool:
@@ -84,9 +96,20 @@ class Roots:
         try:
             return self._open(directory)
         except OriginError as error:
-            if type(error) is not OriginError:  # a denial or an outage
-                raise
-            raise NotFoundError(str(error)) from error
+            # A missing directory gives this class, but so does an origin that has never answered.
+            if type(error) is OriginError and self._is_missing(directory):
+                raise NotFoundError(str(error)) from error
+            raise
+
+    def _is_missing(self, directory: str) -> bool:
+        """Report whether the listing of an ancestor shows that a file system lacks a directory."""
+        ancestor = directory
+        while ancestor.startswith("file:/"):
+            ancestor = posixpath.dirname(ancestor)
+            prefix = directory[len(ancestor) + 1 :] + "/"
+            with contextlib.suppress(Error), self._connect(to_url(ancestor)) as client:
+                return not any(client.list(prefix, delimiter="/", limit=1))
+        return False
 
     def _open(self, directory: str) -> str:
         with self._connect(to_url(directory)) as client:

@@ -73,7 +73,8 @@ class Prefetcher:
 
     def __init__(self, client: Client) -> None:
         self._pool = client._pool
-        self._scope = client._scope
+        # A request that waits for the bucket gets notices, which `close` would take for its end.
+        self._scope = client._limited(client._pool.timeout_ns)._scope
         self._connection: Connection | None = None  # carries the request; closing it cancels that
 
     def start(self, ranges: Iterable[EncodedRange], release: Iterable[EncodedRange] = ()) -> None:

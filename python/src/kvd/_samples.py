@@ -340,7 +340,7 @@ def _index_listings(client: Client) -> Iterator[Client]:
     prefix = encode_key(INDEX_PREFIX)
     timeout_ns = client._scope.timeout_ns
     try:
-        current = Listing(client._view(timeout_ns=min(timeout_ns, _LIST_TIMEOUT_NS)), prefix)
+        current = Listing(client._limited(_LIST_TIMEOUT_NS), prefix)
     except UnavailableError:
         for stored in sorted(client.revisions(), key=lambda each: each.created, reverse=True):
             if INDEX_PREFIX.startswith(stored.prefix):
@@ -377,7 +377,7 @@ def _check_surroundings(source: Source, selection: Selection) -> None:
         return
     # A job that is running now has no bearing on a chosen revision, and a cached one must open
     # while the bucket is down.
-    view = client._view(timeout_ns=min(client._scope.timeout_ns, _LIST_TIMEOUT_NS))
+    view = client._limited(_LIST_TIMEOUT_NS)
     with contextlib.suppress(UnavailableError):
         check_outside_tables(view, prefix, kinds)
 

@@ -11,7 +11,6 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from typing import Any, TypeVar
 
@@ -22,6 +21,7 @@ from fsspec.core import get_compression
 from ._client import Client
 from ._errors import (
     ConflictError,
+    DeniedError,
     Error,
     InvalidError,
     NotFoundError,
@@ -29,7 +29,8 @@ from ._errors import (
     UnknownNamespaceError,
 )
 from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile
-from ._fsspec_urls import Roots, is_url, to_path, to_url
+from ._fsspec_urls import Roots, is_prefix, is_url, to_path, to_url
+from ._threads import thread_pool
 from ._types import Info, write_options
 
 __all__ = ["KvdFileSystem"]
@@ -149,6 +150,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         try:
             yield self._client(root), key
         except (NotFoundError, UnknownNamespaceError) as error:
+            if isinstance(error, UnknownNamespaceError) and is_url(root):
+                raise  # the cluster has dropped its cache, which says nothing about the bucket
             raise FileNotFoundError(errno.ENOENT, str(error), path) from error
 
     def _client(self, root: str) -> Client:
@@ -175,7 +178,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _map(self, call: Callable[..., T], *arguments: Iterable[Any]) -> list[T]:
         """Like `map`, but make up to `batch_size` calls at the same time."""
-        with ThreadPoolExecutor(self.batch_size) as threads:
+        with thread_pool(self.batch_size) as threads:
             return list(threads.map(call, *arguments))
 
     def flush(self, path: str, **options: Any) -> None:
@@ -200,7 +203,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return _directory(path)
         with self._resolve(path) as (client, key):
             if not key:
-                return _directory(path)
+                return self._root_info(client, path)
             with contextlib.suppress(NotFoundError):
                 return _details(path, key, client.stat(key))
             if path in self._empty_directories or any(
@@ -208,6 +211,26 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             ):
                 return _directory(path)
             raise NotFoundError(key)
+
+    def _root_info(self, client: Client, root: str) -> Details:
+        """Describe the path of a root. A prefix of a bucket can be opened whatever is there."""
+        if not is_prefix(root) or root in self._empty_directories:
+            return _directory(root)
+        if any(client.list(delimiter="/", limit=1)):
+            return _directory(root)
+        if root != self._writable:
+            # Only a client of the parent can see a file of this name. If the caller's grant begins
+            # here, then it names a directory.
+            parent, _, name = root.rpartition("/")
+            with contextlib.suppress(DeniedError), self._probe(to_url(parent) + "/") as above:
+                return _details(root, name, above.stat(name))
+        raise NotFoundError(f"{to_url(root)} has no files")
+
+    def _check_file(self, path: str, key: str) -> None:
+        """Raise an error if the path of a file turns out to be a root."""
+        if not key:
+            self.info(path)  # it may be absent, or a file that the cluster cannot serve
+            raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
 
     def modified(self, path: str, **_: Any) -> datetime:
         """Return when the file was written, in UTC. In a cache namespace, the bucket's time."""
@@ -251,8 +274,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _stat(self, path: str, attributes: bool = False) -> Info:
         try:
             with self._resolve(path) as (client, key):
-                if key:
-                    return client.stat(key, attributes=attributes)
+                self._check_file(path, key)
+                return client.stat(key, attributes=attributes)
         except FileNotFoundError:
             if not self.isdir(path):
                 raise
@@ -429,8 +452,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if if_version is not None and mode != "wb":
             raise InvalidError(f"if_version requires mode 'wb', not {mode!r}")
         with self._resolve(path) as (client, key):
-            if not key:
-                raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
+            self._check_file(path, key)
             if mode == "rb":
                 reader = client.open(key)
                 cache_type = cache_type or self.default_cache_type
@@ -461,8 +483,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
     ) -> bytes:
         with self._resolve(path) as (client, key):
-            if not key:
-                raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
+            self._check_file(path, key)
             if not start and end is None:
                 return client.get(key)
             with client.open(key) as file:
@@ -777,8 +798,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _key(self, path: str) -> str:
         """Return the key of a path that must name a file."""
         key = self._split(path)[1]
-        if not key:
-            raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
+        self._check_file(path, key)
         return key
 
     def rm_file(self, path: str) -> None:

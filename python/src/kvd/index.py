@@ -19,7 +19,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
+from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, as_completed
 from typing import TypeVar
 
 from . import _survey, _unpack
@@ -45,12 +45,12 @@ from ._formats import (
 from ._outage import OutagePolicy
 from ._selection import check_outside_jobs, check_outside_tables, is_metadata, list_files, url_of
 from ._survey import File
+from ._threads import thread_pool
 from ._types import Info
 
 T = TypeVar("T")
 R = TypeVar("R")
 
-_OUTAGE_SECONDS = 600
 _SURVEY_THREADS = 16
 _IN_PLACE = Suffixes(TAR.suffixes.data + JSON_LINES.suffixes.data)
 # Tar files often have their metadata in Parquet files, which therefore count only on request.
@@ -94,7 +94,7 @@ def _samples_before_runs(offsets: array.array[int]) -> list[int]:
 def _index_file(data: Client, indexes: Client, file: File) -> Index:
     """Store the index of a file, and its copy if it needs one."""
     file_id = index_id(data, file.info, file.columns)
-    outages = OutagePolicy(data, _OUTAGE_SECONDS)
+    outages = OutagePolicy(data)
     if needs_copy(file.kind, file.key):
         offsets, schema = outages.run(_write_copy, data, indexes, file, copy_key(file_id))
         samples = len(offsets) - 1
@@ -106,7 +106,7 @@ def _index_file(data: Client, indexes: Client, file: File) -> Index:
     offsets.extend(_samples_before_runs(offsets))
     if sys.byteorder == "big":
         offsets.byteswap()
-    OutagePolicy(indexes, _OUTAGE_SECONDS).run(indexes.put, index.key, b"".join([offsets, schema]))
+    OutagePolicy(indexes).run(indexes.put, index.key, b"".join([offsets, schema]))
     return index
 
 
@@ -184,8 +184,8 @@ def _check_flags(files: list[File], args: argparse.Namespace) -> None:
 
 def _read_each(data: Client, read: Callable[[Client, T], R], files: list[T]) -> list[R]:
     """Call a function that reads a little of a file, for several files at a time."""
-    outages = OutagePolicy(data, _OUTAGE_SECONDS)
-    with ThreadPoolExecutor(_SURVEY_THREADS) as threads:
+    outages = OutagePolicy(data)
+    with thread_pool(_SURVEY_THREADS) as threads:
         return list(threads.map(functools.partial(outages.run, read, data), files))
 
 

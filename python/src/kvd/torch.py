@@ -25,7 +25,7 @@ import torch.utils.data
 from numpy.typing import DTypeLike
 
 from . import _tar
-from ._client import Client, warn_of_skipped_names
+from ._client import DEFAULT_TIMEOUT, Client, warn_of_skipped_names
 from ._compat import LOADER_STATE, check_state
 from ._errors import (
     BadSampleError,
@@ -117,7 +117,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
             client's, or else what the bucket has now, which lacks writes that await their upload.
         timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
-            retries, and logs the reason to the logger "kvd".
+            retries, and logs the reason to the logger "kvd". The default is ten minutes. Unless the
+            client has a timeout, there is then no limit for a bucket that has worked.
         views: Pass values to `transform` as `memoryview` instead of `bytes`, which saves a copy.
             See `Client.get_views`. Views that remain in the sample are copied to `bytes`.
         skip_invalid: Start even if the origin has names under the prefix that kvd cannot serve,
@@ -140,7 +141,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         transform: Callable[[str, Any], T] | None = None,
         *,
         revision: str | os.PathLike[str] | None = None,
-        timeout: Duration = 600,
+        timeout: Duration | None = None,
         views: bool = False,
         skip_invalid: bool = False,
     ) -> None:
@@ -148,7 +149,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             raise TypeError(f"url must be a string or a kvd.Client, not {type(url).__name__}")
         if callable(keys):
             raise TypeError("the second argument selects keys; pass a function as transform=")
-        client = Client(url) if isinstance(url, str) else url
+        client_timeout = None if timeout is None else DEFAULT_TIMEOUT
+        client = Client(url, timeout=client_timeout) if isinstance(url, str) else url
         self._transform = transform
         self._views = views
         self._parent_placement = 0, 1
@@ -446,7 +448,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         *,
         all_files: bool = False,
         revision: str | os.PathLike[str] | None = None,
-        timeout: Duration = 600,
+        timeout: Duration | None = None,
         skip_invalid: bool = False,
     ) -> None:
         if all_files and is_valid_file:
@@ -612,7 +614,7 @@ class _IndexedDataset(_FileDataset[T]):
         index: str | Client,
         pattern: str | None = None,
         revision: str | os.PathLike[str] | None = None,
-        timeout: Duration = 600,
+        timeout: Duration | None = None,
         views: bool = False,
         skip_invalid: bool = False,
     ) -> None:
@@ -737,7 +739,7 @@ class ParquetDataset(_IndexedDataset[T]):
         pattern: str | None = None,
         arrays: bool = False,
         revision: str | os.PathLike[str] | None = None,
-        timeout: Duration = 600,
+        timeout: Duration | None = None,
         skip_invalid: bool = False,
     ) -> None:
         if isinstance(columns, str | bytes):
@@ -806,7 +808,7 @@ class TokenDataset(_FileDataset[T]):
         vocab_size: int | None = None,
         pattern: str | None = None,
         revision: str | os.PathLike[str] | None = None,
-        timeout: Duration = 600,
+        timeout: Duration | None = None,
         skip_invalid: bool = False,
     ) -> None:
         self._length = operator.index(length)

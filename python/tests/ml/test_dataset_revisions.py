@@ -3,6 +3,7 @@
 import io
 import itertools
 import pickle
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -297,6 +298,16 @@ def test_epoch_waits_out_an_outage(s3, key, write, caplog, monkeypatch, failure)
     assert "available again" in caplog.text
 
 
+def test_default_wait_for_the_bucket_has_no_limit(s3, key, write, monkeypatch):
+    monkeypatch.setattr("kvd._client.DEFAULT_TIMEOUT", 6)
+    monkeypatch.setattr("kvd._outage._DEFAULT_TIMEOUT", 1)
+    write({"a": b"1"})
+    dataset = Dataset("s3", key + "/", number)
+    s3.set_faults(Failure="unavailable")
+    threading.Timer(8, s3.set_faults).start()
+    assert flatten(DataLoader(dataset, 1)) == [1]
+
+
 def test_wait_is_limited(s3, key, write):
     write({"a": b"a"})
     dataset = Dataset(kvd.Client("s3"), key + "/", timeout=1)
@@ -308,7 +319,7 @@ def test_wait_is_limited(s3, key, write):
 def test_denied_origin_fails_at_once(s3, key, write):
     write({"a": b"a"})
     dataset = Dataset(kvd.Client("s3"), key + "/")
-    s3.set_faults(Failure="denied")
+    s3.set_faults(DenyPrefix=f"{key}/a")
     with pytest.raises(kvd.OriginDeniedError):
         dataset[0]
 
