@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -51,6 +52,8 @@ type monitor struct {
 	ctx    context.Context // of the probes
 	cancel context.CancelFunc
 	prober syncutil.Group
+	// answered is set once the origin has answered. The origins of all requesters share it.
+	answered *atomic.Bool
 
 	mu       sync.Mutex
 	inFlight int
@@ -63,13 +66,12 @@ type monitor struct {
 	probing     bool
 	probes      int  // in flight
 	recovered   bool // an outage has ended, and end has not reported that yet
-	answered    bool // at any time
 	losses      lossRate
 }
 
 func newMonitor() *monitor {
 	ctx, cancel := context.WithCancel(context.Background())
-	return &monitor{ctx: ctx, cancel: cancel}
+	return &monitor{ctx: ctx, cancel: cancel, answered: new(atomic.Bool)}
 }
 
 func (m *monitor) close() {
@@ -123,12 +125,6 @@ func (m *monitor) inOutageLocked() bool {
 	return errors.Is(m.failure, ErrUnavailable) && time.Since(m.silentSince) >= outageAfter
 }
 
-func (m *monitor) hasAnswered() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.answered
-}
-
 // begin records the start of an attempt.
 func (m *monitor) begin() {
 	m.mu.Lock()
@@ -148,7 +144,7 @@ func (m *monitor) progress() {
 
 func (m *monitor) progressLocked() {
 	m.recovered = m.recovered || m.inOutageLocked()
-	m.answered = true
+	m.answered.Store(true)
 	m.failure = nil
 	m.silentSince = time.Now()
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -12,10 +13,11 @@ import (
 // requests. It has its own [Origin] for each URL, so that its denials, outages and limits affect no other.
 // It is safe for concurrent use.
 type Requester struct {
-	id     string
-	store  Store
-	ctx    context.Context
-	cancel context.CancelFunc
+	id       string
+	store    Store
+	ctx      context.Context
+	cancel   context.CancelFunc
+	answered *atomic.Bool // see Requesters
 
 	mu      sync.Mutex
 	origins map[string]*Origin // by URL; nil once the requester has been removed
@@ -86,6 +88,7 @@ func (o *Origin) For(ctx context.Context) *Origin {
 		}
 		own := newOrigin(o.url, o.location, driver, o.partitions.memory)
 		own.classifier = r.store.Classifier
+		own.monitor.answered = r.answered
 		own.mayBeEmpty = o.mayBeEmpty
 		own.LimitConnections(o.partitions.connections)
 		r.origins[o.url] = own
@@ -95,13 +98,17 @@ func (o *Origin) For(ctx context.Context) *Origin {
 
 // Requesters is the set of a node's requesters. It is safe for concurrent use, and its zero value is empty.
 type Requesters struct {
+	// answered is set once any requester has got an answer. A local cache serves one service, so a requester
+	// that arrives during an outage has not mistyped the endpoint.
+	answered atomic.Bool
+
 	mu   sync.Mutex
 	byID map[string]*Requester
 }
 
 // Add adds a requester that reads from a store, until remove is called. The ID must not be in use.
 func (s *Requesters) Add(id string, store Store) (remove func()) {
-	r := &Requester{id: id, store: store, origins: map[string]*Origin{}}
+	r := &Requester{id: id, store: store, answered: &s.answered, origins: map[string]*Origin{}}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	s.mu.Lock()
 	defer s.mu.Unlock()

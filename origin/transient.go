@@ -40,7 +40,7 @@ type Classifier struct {
 
 // HasWorked reports whether the origin, or another one in its store, is known to have served a request.
 func (o *Origin) HasWorked() bool {
-	return o.monitor.hasAnswered() || (o.classifier != nil && o.classifier.worked.Load())
+	return o.monitor.answered.Load() || (o.classifier != nil && o.classifier.worked.Load())
 }
 
 // An outageError is an ErrUnavailable of an origin that has worked.
