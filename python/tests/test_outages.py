@@ -102,8 +102,8 @@ def test_bucket_that_never_worked_is_an_error(bucket, no_cluster, failure):
     assert_all_fail(bucket, failure, {name: calls[name] for name in ("exists", "get", "kvctl")})
 
 
-# A node gives up on a request that stalls only after ten seconds.
-@pytest.mark.parametrize(("failure", "timeout"), [("unavailable", TIMEOUT), ("stall", 20)])
+# A node gives up on a read that stalls after 10 s, and on a new writer's checks after 23 s.
+@pytest.mark.parametrize(("failure", "timeout"), [("unavailable", TIMEOUT), ("stall", 30)])
 def test_job_outlasts_an_outage(bucket, either, caplog, monkeypatch, failure, timeout):
     monkeypatch.setattr("kvd._client.DEFAULT_TIMEOUT", timeout)
     bucket.put("data/large", LARGE, {})

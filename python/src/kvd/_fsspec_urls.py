@@ -21,6 +21,7 @@ from ._errors import (
     OriginError,
     UnknownRevisionError,
 )
+from ._threads import raise_if_canceled
 
 
 def to_path(url: str) -> str:
@@ -72,6 +73,7 @@ class Roots:
         with self._lock:
             root = self._closest(path)
             if root not in self._roots:
+                raise_if_canceled()  # or each thread in turn would ask a bucket that is down
                 root = self._discover(path)
                 self._roots.add(root)
             return root

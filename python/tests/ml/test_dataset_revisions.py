@@ -299,12 +299,13 @@ def test_epoch_waits_out_an_outage(s3, key, write, caplog, monkeypatch, failure)
 
 
 def test_default_wait_for_the_bucket_has_no_limit(s3, key, write, monkeypatch):
-    monkeypatch.setattr("kvd._client.DEFAULT_TIMEOUT", 6)
+    # Each node tries for three seconds, and only the last may know that the bucket has worked.
+    monkeypatch.setattr("kvd._client.DEFAULT_TIMEOUT", 12)
     monkeypatch.setattr("kvd._outage._DEFAULT_TIMEOUT", 1)
     write({"a": b"1"})
     dataset = Dataset("s3", key + "/", number)
     s3.set_faults(Failure="unavailable")
-    threading.Timer(8, s3.set_faults).start()
+    threading.Timer(14, s3.set_faults).start()
     assert flatten(DataLoader(dataset, 1)) == [1]
 
 
