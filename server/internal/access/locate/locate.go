@@ -133,13 +133,15 @@ func (r request) errNoGrant(url string) error {
 	if r.writable {
 		verb, rights = "write to", "read,write"
 	}
-	scope := url
-	if r.caller.Token.GrantsURL(meta.RightRead, url) {
-		scope = cmp.Or(r.bounds.Containing(url), url)
-	}
-	remedy := fmt.Sprintf("ask an operator for the grant %s:%s", scope, rights)
-	if inside := r.caller.Token.GrantedInside(url); len(inside) > 0 {
+	var remedy string
+	switch inside := r.caller.Token.GrantedInside(url); {
+	case len(inside) > 0:
 		remedy = "open one of its grants instead, such as " + inside[0]
+	case r.caller.Token.GrantsURL(meta.RightRead, url):
+		remedy = fmt.Sprintf("ask an operator for the grant %s:%s", cmp.Or(r.bounds.Containing(url), url), rights)
+	default:
+		remedy = fmt.Sprintf("ask an operator for the grant %s:%s, or for a wider one if that URL names a file "+
+			"or lies inside another grant", url, rights)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v may not %s %s; %s", r.caller, verb, url, remedy)
 }
