@@ -138,6 +138,7 @@ func (s *Store) resolveTag(
 		return nil, fmt.Errorf("%w %.80q: that tag does not exist at %s or above it",
 			kvd.ErrUnknownRevision, name, s.origin()+scope)
 	}
+	slices.SortFunc(tags, func(a, b *kvdv1.TaggedRevision) int { return cmp.Compare(a.GetUrl(), b.GetUrl()) })
 	first := tags[0]
 	for _, other := range tags[1:] {
 		if other.GetUrl() != first.GetUrl() || other.GetRevision().GetId() != first.GetRevision().GetId() {
