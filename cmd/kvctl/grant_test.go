@@ -63,7 +63,8 @@ func TestNewBoundaryWaitsForUploads(t *testing.T) {
 	} {
 		withSlowBucket(t, func(t *testing.T, b *slowBucket) {
 			b.mustRun("-n s3://b/runs put slow weights")
-			stderr, code := b.run(line + " --timeout 2s")
+			// The time ends between two attempts. During one, the outcome would be unknown.
+			stderr, code := b.run(line + " --timeout 2125ms")
 			require.Equal(t, exitUnavailable, code, stderr)
 			require.Contains(t, stderr, "kvctl flush s3://b/runs/")
 

@@ -49,7 +49,7 @@ func TestUntil(t *testing.T) {
 	}
 }
 
-func TestPollThatNoLeaderAcceptsIsWoken(t *testing.T) {
+func TestPollThatNoLeaderAcceptsCanBeRetried(t *testing.T) {
 	for name, refuse := range map[string]func(context.Context) error{
 		"hung":        func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() },
 		"unavailable": func(context.Context) error { return status.Error(codes.Unavailable, "no leader") },
@@ -66,12 +66,8 @@ func TestPollThatNoLeaderAcceptsIsWoken(t *testing.T) {
 			cfg := sessiontest.Config(fake, &clienttest.Net{Cluster: fake, Transport: "fake"})
 			cluster := sessiontest.Dial(t, cfg)
 			began := time.Now()
-			p, err := Key(t.Context(), cluster, []byte("k"))
-			require.NoError(t, err, name)
-			defer p.Close()
-			event, err := p.Wait(t.Context(), nil)
-			require.NoError(t, err, name)
-			require.Equal(t, Woken, event, name)
+			_, err := Key(t.Context(), cluster, []byte("k"))
+			require.ErrorIs(t, err, kvd.ErrUnavailable, name)
 			require.Equal(t, cfg.CallTimeout, time.Since(began), name)
 		})
 	}

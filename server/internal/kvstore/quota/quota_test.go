@@ -128,7 +128,7 @@ func (f *fixture) apply(op *kvdv1.NamespaceOp) {
 	b := f.meta.NewBatch()
 	defer b.Discard()
 	cmd := &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}}
-	_, err := meta.State{Namespaces: f.cfg.Namespaces}.ApplyCommand(b, 0, cmd)
+	_, err := meta.State{Namespaces: f.cfg.Namespaces, Tokens: meta.NewTokens(nil)}.ApplyCommand(b, 0, cmd)
 	require.NoError(f.t, err)
 }
 
