@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/test/testutil"
 )
 
 func TestWithTimeout(t *testing.T) {
@@ -22,7 +24,7 @@ func TestWithTimeout(t *testing.T) {
 		"deadline":   {tracked: true, outage: time.Hour, deadline: 2 * timeout, want: 2 * timeout},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				start := time.Now()
 				parent, cancel := context.WithTimeout(t.Context(), test.deadline)
 				defer cancel()
