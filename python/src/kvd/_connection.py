@@ -396,7 +396,8 @@ class Pool:
         self.local = threading.local()  # what each thread keeps until the client is closed
 
     def __getstate__(self) -> dict[str, Any]:
-        state = {**vars(self), "_idle": [], "locks": set(), "_anchor": None, "local": None}
+        state = dict(vars(self))
+        state.update(_idle=[], locks=set(), _anchor=None, local=None)
         del state["_store_variables"]
         return state
 
