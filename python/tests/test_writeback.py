@@ -112,10 +112,21 @@ def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
     assert not any(runs.list())
 
 
-def test_front_ends_declare_directories(cluster, runs, write, store, key):
+def block(client, file):
+    """Cause a conflict, for which the upload of the file's next change has to wait."""
+    client.put(file.name, b"first")
+    client.flush()
+    with client.open(file.name, "ab") as log:  # logs are uploaded late
+        log.write(b"ours")
+    file.write_bytes(b"theirs")
+    with pytest.raises(kvd.OriginConflictError):
+        client.flush()
+
+
+def test_front_ends_declare_directories(cluster, runs, store, key):
     root = f"file://{store}/{key}"
-    write({"stuck/taken/file": b"theirs"})
     with kvd.Client(f"{root}/stuck", writable=True) as stuck:
+        block(stuck, store / key / "stuck/taken")
         stuck.put("taken", b"x")
         with pytest.raises(kvd.OriginConflictError):
             stuck.flush()
@@ -143,7 +154,8 @@ def test_front_ends_declare_directories(cluster, runs, write, store, key):
 @pytest.mark.parametrize("first", ["data", "latest"])
 def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, store, key, first):
     (store / f"{key}-data").write_bytes(b"sample")
-    write({"latest": b"100", "taken/file": b"theirs"})
+    write({"latest": b"100"})
+    block(runs, store / key / "taken")
     runs.put("taken", b"blocks the uploads")
     runs.put("latest", b"200")
     urls = {"data": f"file://{store}/{key}-data", "latest": f"file://{store}/{key}/latest"}
@@ -156,13 +168,14 @@ def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, sto
 
 
 def test_clients_move_into_a_new_namespace(cluster, write, store, key):
-    write({"data": b"sample", "runs/latest": b"100", "runs/taken/file": b"theirs"})
+    write({"data": b"sample", "runs/latest": b"100"})
     url = f"file://{store}/{key}"
     earlier = fsspec.filesystem("kvd", timeout=5, skip_instance_cache=True)
     assert earlier.cat_file(f"{url}/data") == b"sample"
     with kvd.Client(url), kvd.Client(f"{url}/runs") as inside:
         cluster.kvctl("namespace", "create", f"n{key}", f"--origin={url}/runs", "--writable")
         with kvd.Client(f"n{key}") as runs:
+            block(runs, store / key / "runs/taken")
             runs.put("taken", b"blocks the uploads")
             runs.put("latest", b"200")
         with kvd.Client(f"{url}/runs") as client:
@@ -192,8 +205,8 @@ def test_fsspec_changes_nothing_from_above_a_namespace(cluster, write, store, ke
     assert [path.partition(f"{key}/")[2] for path in fs.find(url)] == names
 
 
-def test_fsspec_transaction_uploads_in_order(cluster, runs, write, store, key):
-    write({"data/file": b"blocks the upload of data"})
+def test_fsspec_transaction_uploads_in_order(cluster, runs, store, key):
+    block(runs, store / key / "data")
     fs = fsspec.filesystem("kvd", skip_instance_cache=True)
     large = bytes(9 << 20)
     # This file may overtake the data, and its upload shows that the marker has had the time to.
