@@ -219,9 +219,14 @@ func (m *Manager) locationOf(ctx context.Context, req *kvdv1.OpenSessionRequest)
 // OpenSession opens a session and serves its event stream until the client or the node ends it.
 func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
 	err := m.openSession(req, stream)
-	if req.GetUrl() != "" && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
+	switch reason := rpcerr.ReasonOf(err); {
+	case req.GetUrl() != "" && reason == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 10*time.Millisecond,
 			"the URL's namespace has just changed; the next attempt finds the new one")
+	case reason == kvdv1.ErrorDetail_REASON_NOT_SAVED:
+		// The directory has been acquired, so the next attempt succeeds, as those of the job's other ranks do.
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 10*time.Millisecond,
+			"%s", rpcerr.Item(err).GetMessage())
 	}
 	return err
 }

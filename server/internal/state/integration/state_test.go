@@ -284,6 +284,19 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 	})
 }
 
+func TestFirstWriterOfADirectoryOutlastsAnOutageOfTheState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		setHook(c.states, failWith(origin.ErrUnavailable))
+		c.cfg.Writable = true
+		writer := c.dial("s3://files/other/")
+		setHook(c.states, nil)
+		require.NoError(t, c.save(writer, "model"))
+		require.NoError(t, c.flush(writer, time.Minute))
+		require.True(t, s.has("other/model"))
+	})
+}
+
 func TestUnreachableState(t *testing.T) {
 	hooks := map[string]requestHook{
 		"hung":   neverAnswer,
