@@ -328,7 +328,6 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Controller: n.cluster.Controller,
 		Sessions:   n.access.Sessions,
 		KV:         n.store.KV,
-		Queues:     n.store.Queues(),
 		Quotas:     n.store.Quotas,
 		Replicas:   n.store.Replicas,
 		Snapshots:  n.store.Snapshots,

@@ -28,6 +28,7 @@ const (
 	OwnershipOp_ACTION_ACQUIRE        OwnershipOp_Action = 1 // Fails if another namespace serves the prefix.
 	OwnershipOp_ACTION_BEGIN_RELEASE  OwnershipOp_Action = 2
 	OwnershipOp_ACTION_FINISH_RELEASE OwnershipOp_Action = 3 // Fails if a part of the prefix was acquired since the release began.
+	OwnershipOp_ACTION_DROP           OwnershipOp_Action = 4 // Drops the namespace. Fails if that owns a key that is not part of the release.
 )
 
 // Enum value maps for OwnershipOp_Action.
@@ -37,12 +38,14 @@ var (
 		1: "ACTION_ACQUIRE",
 		2: "ACTION_BEGIN_RELEASE",
 		3: "ACTION_FINISH_RELEASE",
+		4: "ACTION_DROP",
 	}
 	OwnershipOp_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED":    0,
 		"ACTION_ACQUIRE":        1,
 		"ACTION_BEGIN_RELEASE":  2,
 		"ACTION_FINISH_RELEASE": 3,
+		"ACTION_DROP":           4,
 	}
 )
 
@@ -128,7 +131,7 @@ func (x PrefixUse_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PrefixUse_Kind.Descriptor instead.
 func (PrefixUse_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{6, 0}
 }
 
 // WriteOwnership says which keys a cache namespace owns: those under a marked directory, except those under
@@ -323,6 +326,86 @@ func (x *ChangeOwnershipResponse) GetApplied() bool {
 	return false
 }
 
+type DropCleanRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DropCleanRequest) Reset() {
+	*x = DropCleanRequest{}
+	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DropCleanRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DropCleanRequest) ProtoMessage() {}
+
+func (x *DropCleanRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DropCleanRequest.ProtoReflect.Descriptor instead.
+func (*DropCleanRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DropCleanRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+type DropCleanResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DropCleanResponse) Reset() {
+	*x = DropCleanResponse{}
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DropCleanResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DropCleanResponse) ProtoMessage() {}
+
+func (x *DropCleanResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DropCleanResponse.ProtoReflect.Descriptor instead.
+func (*DropCleanResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
+}
+
 type ReleaseRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -333,7 +416,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -345,7 +428,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -358,7 +441,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReleaseRequest) GetNamespaceId() uint32 {
@@ -386,7 +469,7 @@ type PrefixUse struct {
 
 func (x *PrefixUse) Reset() {
 	*x = PrefixUse{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -398,7 +481,7 @@ func (x *PrefixUse) String() string {
 func (*PrefixUse) ProtoMessage() {}
 
 func (x *PrefixUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -411,7 +494,7 @@ func (x *PrefixUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixUse.ProtoReflect.Descriptor instead.
 func (*PrefixUse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PrefixUse) GetKind() PrefixUse_Kind {
@@ -438,21 +521,25 @@ const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\breleased\x18\x05 \x03(\tR\breleased\x12%\n" +
 	"\x0erelease_prefix\x18\x03 \x01(\tR\rreleasePrefix\x12\x1d\n" +
 	"\n" +
-	"release_id\x18\x04 \x01(\x06R\treleaseIdJ\x04\b\x01\x10\x02\"\x9e\x02\n" +
+	"release_id\x18\x04 \x01(\x06R\treleaseIdJ\x04\b\x01\x10\x02\"\xaf\x02\n" +
 	"\vOwnershipOp\x122\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x1a.kvd.v1.OwnershipOp.ActionR\x06action\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\tR\x06prefix\x12\x16\n" +
 	"\x06marked\x18\x04 \x01(\tR\x06marked\x12\x1d\n" +
 	"\n" +
-	"release_id\x18\x05 \x01(\x06R\treleaseId\"i\n" +
+	"release_id\x18\x05 \x01(\x06R\treleaseId\"z\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eACTION_ACQUIRE\x10\x01\x12\x18\n" +
 	"\x14ACTION_BEGIN_RELEASE\x10\x02\x12\x19\n" +
-	"\x15ACTION_FINISH_RELEASE\x10\x03\"3\n" +
+	"\x15ACTION_FINISH_RELEASE\x10\x03\x12\x0f\n" +
+	"\vACTION_DROP\x10\x04\"3\n" +
 	"\x17ChangeOwnershipResponse\x12\x18\n" +
-	"\aapplied\x18\x01 \x01(\bR\aapplied\"K\n" +
+	"\aapplied\x18\x01 \x01(\bR\aapplied\"5\n" +
+	"\x10DropCleanRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x13\n" +
+	"\x11DropCleanResponse\"K\n" +
 	"\x0eReleaseRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"\xd2\x01\n" +
@@ -465,10 +552,11 @@ const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\tKIND_LOCK\x10\x02\x12\x0f\n" +
 	"\vKIND_UPLOAD\x10\x03\x12\x17\n" +
 	"\x13KIND_BLOCKED_UPLOAD\x10\x04\x12\r\n" +
-	"\tKIND_LOSS\x10\x052\xbb\x01\n" +
+	"\tKIND_LOSS\x10\x052\xfd\x01\n" +
 	"\tOwnership\x12>\n" +
 	"\x06Change\x12\x13.kvd.v1.OwnershipOp\x1a\x1f.kvd.v1.ChangeOwnershipResponse\x124\n" +
-	"\aRelease\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUse\x128\n" +
+	"\aRelease\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUse\x12@\n" +
+	"\tDropClean\x12\x18.kvd.v1.DropCleanRequest\x1a\x19.kvd.v1.DropCleanResponse\x128\n" +
 	"\vFindWriters\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
@@ -484,27 +572,31 @@ func file_kvd_v1_ownership_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_ownership_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_kvd_v1_ownership_proto_goTypes = []any{
 	(OwnershipOp_Action)(0),         // 0: kvd.v1.OwnershipOp.Action
 	(PrefixUse_Kind)(0),             // 1: kvd.v1.PrefixUse.Kind
 	(*WriteOwnership)(nil),          // 2: kvd.v1.WriteOwnership
 	(*OwnershipOp)(nil),             // 3: kvd.v1.OwnershipOp
 	(*ChangeOwnershipResponse)(nil), // 4: kvd.v1.ChangeOwnershipResponse
-	(*ReleaseRequest)(nil),          // 5: kvd.v1.ReleaseRequest
-	(*PrefixUse)(nil),               // 6: kvd.v1.PrefixUse
+	(*DropCleanRequest)(nil),        // 5: kvd.v1.DropCleanRequest
+	(*DropCleanResponse)(nil),       // 6: kvd.v1.DropCleanResponse
+	(*ReleaseRequest)(nil),          // 7: kvd.v1.ReleaseRequest
+	(*PrefixUse)(nil),               // 8: kvd.v1.PrefixUse
 }
 var file_kvd_v1_ownership_proto_depIdxs = []int32{
 	0, // 0: kvd.v1.OwnershipOp.action:type_name -> kvd.v1.OwnershipOp.Action
 	1, // 1: kvd.v1.PrefixUse.kind:type_name -> kvd.v1.PrefixUse.Kind
 	3, // 2: kvd.v1.Ownership.Change:input_type -> kvd.v1.OwnershipOp
-	5, // 3: kvd.v1.Ownership.Release:input_type -> kvd.v1.ReleaseRequest
-	5, // 4: kvd.v1.Ownership.FindWriters:input_type -> kvd.v1.ReleaseRequest
-	4, // 5: kvd.v1.Ownership.Change:output_type -> kvd.v1.ChangeOwnershipResponse
-	6, // 6: kvd.v1.Ownership.Release:output_type -> kvd.v1.PrefixUse
-	6, // 7: kvd.v1.Ownership.FindWriters:output_type -> kvd.v1.PrefixUse
-	5, // [5:8] is the sub-list for method output_type
-	2, // [2:5] is the sub-list for method input_type
+	7, // 3: kvd.v1.Ownership.Release:input_type -> kvd.v1.ReleaseRequest
+	5, // 4: kvd.v1.Ownership.DropClean:input_type -> kvd.v1.DropCleanRequest
+	7, // 5: kvd.v1.Ownership.FindWriters:input_type -> kvd.v1.ReleaseRequest
+	4, // 6: kvd.v1.Ownership.Change:output_type -> kvd.v1.ChangeOwnershipResponse
+	8, // 7: kvd.v1.Ownership.Release:output_type -> kvd.v1.PrefixUse
+	6, // 8: kvd.v1.Ownership.DropClean:output_type -> kvd.v1.DropCleanResponse
+	8, // 9: kvd.v1.Ownership.FindWriters:output_type -> kvd.v1.PrefixUse
+	6, // [6:10] is the sub-list for method output_type
+	2, // [2:6] is the sub-list for method input_type
 	2, // [2:2] is the sub-list for extension type_name
 	2, // [2:2] is the sub-list for extension extendee
 	0, // [0:2] is the sub-list for field type_name
@@ -521,7 +613,7 @@ func file_kvd_v1_ownership_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_ownership_proto_rawDesc), len(file_kvd_v1_ownership_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

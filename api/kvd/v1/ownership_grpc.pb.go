@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Ownership_Change_FullMethodName      = "/kvd.v1.Ownership/Change"
 	Ownership_Release_FullMethodName     = "/kvd.v1.Ownership/Release"
+	Ownership_DropClean_FullMethodName   = "/kvd.v1.Ownership/DropClean"
 	Ownership_FindWriters_FullMethodName = "/kvd.v1.Ownership/FindWriters"
 )
 
@@ -35,6 +36,8 @@ type OwnershipClient interface {
 	// Release makes a namespace give up a prefix, unless that is in use. The leader of the namespace's
 	// upload queue serves it.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error)
+	// DropClean drops a namespace, unless its origin lacks some of its writes. The same leader serves it.
+	DropClean(ctx context.Context, in *DropCleanRequest, opts ...grpc.CallOption) (*DropCleanResponse, error)
 	// FindWriters reports whether a client that can write under a prefix has a session with the node.
 	FindWriters(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error)
 }
@@ -67,6 +70,16 @@ func (c *ownershipClient) Release(ctx context.Context, in *ReleaseRequest, opts 
 	return out, nil
 }
 
+func (c *ownershipClient) DropClean(ctx context.Context, in *DropCleanRequest, opts ...grpc.CallOption) (*DropCleanResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DropCleanResponse)
+	err := c.cc.Invoke(ctx, Ownership_DropClean_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *ownershipClient) FindWriters(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PrefixUse)
@@ -88,6 +101,8 @@ type OwnershipServer interface {
 	// Release makes a namespace give up a prefix, unless that is in use. The leader of the namespace's
 	// upload queue serves it.
 	Release(context.Context, *ReleaseRequest) (*PrefixUse, error)
+	// DropClean drops a namespace, unless its origin lacks some of its writes. The same leader serves it.
+	DropClean(context.Context, *DropCleanRequest) (*DropCleanResponse, error)
 	// FindWriters reports whether a client that can write under a prefix has a session with the node.
 	FindWriters(context.Context, *ReleaseRequest) (*PrefixUse, error)
 	mustEmbedUnimplementedOwnershipServer()
@@ -105,6 +120,9 @@ func (UnimplementedOwnershipServer) Change(context.Context, *OwnershipOp) (*Chan
 }
 func (UnimplementedOwnershipServer) Release(context.Context, *ReleaseRequest) (*PrefixUse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
+}
+func (UnimplementedOwnershipServer) DropClean(context.Context, *DropCleanRequest) (*DropCleanResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DropClean not implemented")
 }
 func (UnimplementedOwnershipServer) FindWriters(context.Context, *ReleaseRequest) (*PrefixUse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindWriters not implemented")
@@ -166,6 +184,24 @@ func _Ownership_Release_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Ownership_DropClean_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DropCleanRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OwnershipServer).DropClean(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Ownership_DropClean_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OwnershipServer).DropClean(ctx, req.(*DropCleanRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Ownership_FindWriters_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReleaseRequest)
 	if err := dec(in); err != nil {
@@ -198,6 +234,10 @@ var Ownership_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Release",
 			Handler:    _Ownership_Release_Handler,
+		},
+		{
+			MethodName: "DropClean",
+			Handler:    _Ownership_DropClean_Handler,
 		},
 		{
 			MethodName: "FindWriters",

@@ -118,6 +118,7 @@ var allowedCallers = map[string][]string{
 
 	kvdv1.Ownership_Change_FullMethodName:      {whoNode},
 	kvdv1.Ownership_Release_FullMethodName:     {whoNode},
+	kvdv1.Ownership_DropClean_FullMethodName:   {whoNode},
 	kvdv1.Ownership_FindWriters_FullMethodName: {whoNode},
 
 	kvdv1.Cluster_EvictURL_FullMethodName:         writers,
@@ -369,6 +370,7 @@ func callMethod(
 		kvdv1.Cleanup_GetActivity_FullMethodName, kvdv1.Cleanup_Trim_FullMethodName,
 		kvdv1.Cleanup_Erase_FullMethodName, kvdv1.Cleanup_Resume_FullMethodName,
 		kvdv1.Ownership_Change_FullMethodName, kvdv1.Ownership_Release_FullMethodName,
+		kvdv1.Ownership_DropClean_FullMethodName,
 		kvdv1.Ownership_FindWriters_FullMethodName, kvdv1.WriteBack_Depart_FullMethodName,
 		kvdv1.Holder_Progress_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace

@@ -93,6 +93,7 @@ func Open(cfg Config) *Components {
 		Shards:   cfg.Store.Shards,
 		Catalogs: cfg.Cache.Catalogs,
 		Queues:   c.WriteBack,
+		Backlogs: cfg.Store.Queues(),
 		Origins:  cfg.Cache.ReadThrough,
 		Sessions: cfg.Access.Sessions,
 		State:    cfg.State,

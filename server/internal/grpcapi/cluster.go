@@ -258,12 +258,11 @@ func (s clusterService) UpdateNamespace(
 func (s clusterService) DropNamespace(
 	ctx context.Context, req *kvdv1.DropNamespaceRequest,
 ) (*kvdv1.DropNamespaceResponse, error) {
-	if !req.GetForce() {
-		if err := s.backend().Queues.CheckClean(ctx, req.GetNamespaceId()); err != nil {
-			return nil, err
-		}
+	drop := s.backend().Ownership.DropNamespace
+	if req.GetForce() {
+		drop = s.backend().Meta.DropNamespace
 	}
-	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, s.backend().Meta.DropNamespace)
+	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, drop)
 }
 
 func (s clusterService) EvictURL(ctx context.Context, req *kvdv1.EvictURLRequest) (*kvdv1.EvictURLResponse, error) {

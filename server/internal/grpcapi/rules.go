@@ -117,6 +117,7 @@ var rules = map[string]rule{
 
 	kvdv1.Ownership_Change_FullMethodName:      {audience: peers},
 	kvdv1.Ownership_Release_FullMethodName:     {audience: peers},
+	kvdv1.Ownership_DropClean_FullMethodName:   {audience: peers},
 	kvdv1.Ownership_FindWriters_FullMethodName: {audience: peers},
 
 	kvdv1.Cluster_EvictURL_FullMethodName:         {audience: clients, audited: true},

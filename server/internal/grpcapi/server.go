@@ -126,7 +126,6 @@ type Backend struct {
 	Holder     *holder.Service
 	State      *state.Service
 	Sessions   *clientsession.Manager
-	Queues     kv.Queues
 	Quotas     *quota.Manager
 	Meta       *meta.Client
 	Registrar  *membership.Registrar

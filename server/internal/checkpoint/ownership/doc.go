@@ -38,6 +38,9 @@
 // Suppose that a writer is cut off from all nodes while an operator grants its directory to a team. Nothing is lost,
 // because the directory had no dirty change. When the writer returns, its changes are refused.
 //
+// An operator may also drop a namespace that has idle writers ([Service.DropNamespace]). The leader takes steps 1 and 2
+// for all keys and checks that none is dirty. The meta group then drops the namespace, unless the release was canceled.
+//
 // # Invariants
 //
 //  1. A key with a record lies in a written directory, which is external in any default namespace that has a client

@@ -84,22 +84,10 @@ func (s *Service) release(
 	if !meta.OwnsAny(s.cfg.Meta.Latest(ctx, ns), req.GetPrefix()) {
 		return &kvdv1.PrefixUse{}, nil
 	}
-	op := &kvdv1.OwnershipOp{
-		Action:      kvdv1.OwnershipOp_ACTION_BEGIN_RELEASE,
-		NamespaceId: ns.GetId(),
-		Prefix:      req.GetPrefix(),
-		ReleaseId:   rand.Uint64() | 1,
-	}
-	if _, err := s.Change(ctx, op); err != nil {
+	releaseID, err := s.beginRelease(ctx, ns, req.GetPrefix())
+	if err != nil {
 		return nil, err
 	}
-	if err := s.cfg.Meta.CatchUp(ctx); err != nil {
-		return nil, err
-	}
-	if err := g.writes.Acquire(ctx, allWrites); err != nil {
-		return nil, err
-	}
-	g.writes.Release(allWrites)
 	if use, err := s.findUse(ctx, ns, req); err != nil || inUse(use) {
 		return use, err
 	}
@@ -112,13 +100,36 @@ func (s *Service) release(
 	resp, err := s.Change(ctx, &kvdv1.OwnershipOp{
 		Action:      kvdv1.OwnershipOp_ACTION_FINISH_RELEASE,
 		NamespaceId: ns.GetId(),
-		ReleaseId:   op.GetReleaseId(),
+		ReleaseId:   releaseID,
 	})
 	if !resp.GetApplied() {
 		// A client has canceled the release, as by writing. The next attempt finds out whether it is still there.
 		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: req.GetPrefix()}, err
 	}
 	return &kvdv1.PrefixUse{}, nil
+}
+
+// beginRelease takes the first two steps of a release, and returns its ID. No write under the prefix is then in flight,
+// and the next one cancels the release. The caller holds gate.releasing.
+func (s *Service) beginRelease(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (uint64, error) {
+	op := &kvdv1.OwnershipOp{
+		Action:      kvdv1.OwnershipOp_ACTION_BEGIN_RELEASE,
+		NamespaceId: ns.GetId(),
+		Prefix:      prefix,
+		ReleaseId:   rand.Uint64() | 1,
+	}
+	if _, err := s.Change(ctx, op); err != nil {
+		return 0, err
+	}
+	if err := s.cfg.Meta.CatchUp(ctx); err != nil {
+		return 0, err
+	}
+	g := s.gateOf(ns.GetId())
+	if err := g.writes.Acquire(ctx, allWrites); err != nil {
+		return 0, err
+	}
+	g.writes.Release(allWrites)
+	return op.GetReleaseId(), nil
 }
 
 // findUse looks for the writers, dirty changes and unacknowledged losses that keep a prefix from being released.

@@ -44,6 +44,12 @@ type Queues interface {
 	AnnounceMark(context.Context, *kvdv1.NamespaceInfo)
 }
 
+// Backlogs reads any upload queue. kv.Queues implements it.
+type Backlogs interface {
+	// CheckClean returns nil if the origin has every write to a namespace that was committed before the call.
+	CheckClean(ctx context.Context, namespace uint32) error
+}
+
 // Origins prepares origins for writing. readthrough.Service implements it.
 type Origins interface {
 	// PrepareDir checks that a directory of a namespace's origin is writable, and is not written by any of the
@@ -79,6 +85,7 @@ type Config struct {
 	Shards   Shards
 	Catalogs *catalog.Store
 	Queues   Queues
+	Backlogs Backlogs
 	Origins  Origins
 	Sessions Sessions
 	State    State

@@ -46,6 +46,7 @@ type fixture struct {
 	localWriter, remoteWriter writer
 	dirty, locked             atomic.Bool
 	onForget                  func() (forgotten bool)
+	onClean                   func() // runs when CheckClean has found no dirty change
 
 	queueErr, originErr, leaseErr, saveErr error
 }
@@ -70,6 +71,7 @@ func newFixture(t *testing.T) *fixture {
 		replica:  clustertest.StartReplica(t),
 		outer:    c.CreateNamespace(&kvdv1.NamespaceInfo{Name: "outer", Origin: "s3://runs/", BucketDefault: true}),
 		onForget: func() bool { return true },
+		onClean:  func() {},
 	}
 	kvdv1.RegisterOwnershipServer(f.peer, New(Config{Sessions: &f.remoteWriter}))
 	n := c.StartNode(self)
@@ -81,6 +83,7 @@ func newFixture(t *testing.T) *fixture {
 		Shards:   f,
 		Catalogs: n.Catalogs,
 		Queues:   f,
+		Backlogs: f,
 		Origins:  f,
 		Sessions: &f.localWriter,
 		State:    f,
@@ -100,6 +103,14 @@ func (f *fixture) FindChanges(context.Context, *kvdv1.NamespaceInfo, string) (*k
 		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_BLOCKED_UPLOAD}, nil
 	}
 	return &kvdv1.PrefixUse{}, f.queueErr
+}
+
+func (f *fixture) CheckClean(context.Context, uint32) error {
+	if f.dirty.Load() {
+		return rpcerr.New(reasonInUse, "the upload queue is not empty")
+	}
+	f.onClean()
+	return nil
 }
 
 func (f *fixture) RevokeLocks(context.Context, uint32, string) (bool, error) {
@@ -371,5 +382,43 @@ func TestTrimWaitsForAnAdmittedWrite(t *testing.T) {
 
 		require.NoError(t, f.write(sharedKey))
 		require.True(t, isWritten())
+	})
+}
+
+func TestDropLosesNoConcurrentWrite(t *testing.T) {
+	writeAfterCheck := func(n int) func(*fixture) {
+		return func(f *fixture) {
+			f.onClean = func() {
+				if n--; n == 0 {
+					require.NoError(f.t, f.write(sharedKey))
+					f.dirty.Store(true)
+				}
+			}
+		}
+	}
+	clustertest.RunCases(t, map[string]func(*fixture){
+		"after the first check": writeAfterCheck(1),
+		"after the last check":  writeAfterCheck(2),
+		"in flight": func(f *fixture) {
+			done, err := f.Admit(f.t.Context(), f.outer, sharedKey)
+			require.NoError(f.t, err)
+			time.AfterFunc(100*time.Millisecond, func() {
+				f.dirty.Store(true)
+				done()
+			})
+		},
+	}, func(t *testing.T, startWrite func(*fixture)) {
+		f := newFixture(t)
+		startWrite(f)
+		req := &kvdv1.DropNamespaceRequest{NamespaceId: f.outer.GetId()}
+		_, err := f.DropNamespace(t.Context(), req)
+		require.Error(t, err)
+		require.Equal(t, []string{"outer"}, f.owners())
+
+		f.dirty.Store(false)
+		_, err = f.DropNamespace(t.Context(), req)
+		require.NoError(t, err)
+		require.Empty(t, f.owners())
+		require.Error(t, f.write(sharedKey))
 	})
 }

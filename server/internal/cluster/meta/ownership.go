@@ -94,7 +94,7 @@ func (c *Client) ChangeOwnership(ctx context.Context, op *kvdv1.OwnershipOp) (*k
 	return Serve(ctx, c, kvdv1.Ownership_Change_FullMethodName, op,
 		func(ctx context.Context, op *kvdv1.OwnershipOp) (*kvdv1.ChangeOwnershipResponse, error) {
 			r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Ownership: op})
-			if err == nil && r.Info == nil {
+			if err == nil && r.Info == nil && op.GetAction() != kvdv1.OwnershipOp_ACTION_DROP {
 				err = errDropped(op.GetNamespaceId())
 			}
 			return &kvdv1.ChangeOwnershipResponse{Applied: !r.Refused}, err
@@ -107,6 +107,14 @@ func (n *Namespaces) changeOwnership(
 	have := n.ByID(op.GetNamespaceId())
 	if have == nil {
 		return NamespaceResult{}, nil
+	}
+	if op.GetAction() == kvdv1.OwnershipOp_ACTION_DROP {
+		o := have.GetOwnership()
+		isReleasingAll := o.GetReleaseId() != 0 && o.GetReleaseId() == op.GetReleaseId() && o.GetReleasePrefix() == ""
+		if OwnsAny(have, "") && !isReleasingAll {
+			return NamespaceResult{Info: have, Refused: true}, nil
+		}
+		return n.drop(b, have.GetId())
 	}
 	ns := withOwnership(have, bounds.Excluded(have), op)
 	if ns == nil {
