@@ -41,8 +41,8 @@ func TestFormatMustBeInRange(t *testing.T) {
 
 // Raising a minimum would also retire its fixtures, so no other test would fail.
 func TestFirstReleaseStaysSupported(t *testing.T) {
-	require.EqualValues(t, 24, Protocol.Min)
-	require.EqualValues(t, 11, DataDir.Min)
+	require.EqualValues(t, 25, Protocol.Min)
+	require.EqualValues(t, 12, DataDir.Min)
 	require.EqualValues(t, 3, State.Min)
 	require.EqualValues(t, 6, Backup.Min)
 	require.EqualValues(t, 2, RevisionFile.Min)
