@@ -3,6 +3,7 @@ package access_test
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"testing"
 	"time"
@@ -370,7 +371,6 @@ func callMethod(
 		kvdv1.Cleanup_GetActivity_FullMethodName, kvdv1.Cleanup_Trim_FullMethodName,
 		kvdv1.Cleanup_Erase_FullMethodName, kvdv1.Cleanup_Resume_FullMethodName,
 		kvdv1.Ownership_Change_FullMethodName, kvdv1.Ownership_Release_FullMethodName,
-		kvdv1.Ownership_DropClean_FullMethodName,
 		kvdv1.Ownership_FindWriters_FullMethodName, kvdv1.WriteBack_Depart_FullMethodName,
 		kvdv1.Holder_Progress_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
@@ -469,6 +469,8 @@ func callMethod(
 		_, err = cluster.Usage(ctx, &kvdv1.UsageRequest{})
 	case kvdv1.Cluster_UpdateNamespace_FullMethodName:
 		_, err = cluster.UpdateNamespace(ctx, &kvdv1.UpdateNamespaceRequest{NamespaceId: 1})
+	case kvdv1.Ownership_DropClean_FullMethodName:
+		_, err = kvdv1.NewOwnershipClient(conn).DropClean(ctx, &kvdv1.DropCleanRequest{NamespaceId: math.MaxUint32})
 	case kvdv1.Cluster_DropNamespace_FullMethodName:
 		_, err = cluster.DropNamespace(ctx, &kvdv1.DropNamespaceRequest{})
 	case kvdv1.Cluster_TransferLeader_FullMethodName:
