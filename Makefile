@@ -65,7 +65,7 @@ endif
 # PKGS names the slowest packages first, so that the others run beside them.
 SLOWEST_PKGS = ./internal/sdk/object ./rdma/shm ./origin/cloud ./server/internal/checkpoint/writeback ./storage/engine ./storage/arena
 # The tests of CLUSTER_PKGS start clusters, and take minutes together. test leaves them to test-cluster.
-CLUSTER_PKGS = $(addprefix ./server/internal/,checkpoint cache access kvstore cluster state/integration) \
+CLUSTER_PKGS = $(addprefix ./server/internal/,checkpoint cache cache/evictable access kvstore cluster state/integration) \
 	./internal/frontend/mount/filesystem ./internal/frontend/s3gateway ./test/jobsim ./test/sim ./test/sdk
 PKGS        ?= $(CLUSTER_PKGS) $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little

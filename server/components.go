@@ -260,12 +260,8 @@ func (n *Node) openGroups(messages kvstore.MessageSender) error {
 	return nil
 }
 
-// openDiskTier returns the cache of chunks on the node's drives, or nil if the node has no object
-// store to cache.
+// openDiskTier returns the cache of chunks on the node's drives.
 func (n *Node) openDiskTier() *diskcache.Cache {
-	if len(n.cfg.Stores) == 0 {
-		return nil
-	}
 	return cache.OpenDisk(cache.DiskConfig{
 		Config: diskcache.Config{
 			Dirs:     n.cfg.DiskCacheDirs,
@@ -302,6 +298,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Replicas:       n.store,
 		RoutesChanged:  n.store.RoutesChanged,
 		Cache:          n.cache.ReadThrough,
+		Evictor:        n.cache.Evictable,
 		Creator:        n.api,
 		State:          n.state,
 		Ownership:      n.api,
@@ -320,6 +317,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Ownership:      n.checkpoint.Ownership,
 		Pieces:         n.checkpoint.Directory,
 		Cache:          n.cache.ReadThrough,
+		Evictor:        n.cache.Evictable,
 	})
 	n.cache.OpenServices(n.store.KV, n.checkpoint.Reader, n.state)
 	n.api.SetBackend(&grpcapi.Backend{
@@ -336,6 +334,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Arena:      n.store.Arena,
 		Cache:      n.cache.Server,
 		Revisions:  n.cache.Revisions,
+		Evictable:  n.cache.Evictable,
 		State:      n.state,
 		Pieces:     n.checkpoint.Manager,
 		Holder:     n.checkpoint.Holder,

@@ -41,7 +41,9 @@ type NamespaceSpec struct {
 	// StorageQuota limits the total size of keys and values, in bytes and before replication. With
 	// an Origin, it limits the disk tier and, separately, the write-back values. Zero means no limit.
 	StorageQuota uint64
-	// Evict deletes rarely used keys when StorageQuota is reached, instead of rejecting writes.
+	// Evict makes the namespace a cache for values that can be computed again. A large value has one copy, in the
+	// cache tier, and any value may be evicted to meet StorageQuota, which is required. A get returns the latest
+	// value or ErrNotFound, but Stat and List may name one that is lost. Backups keep only the settings.
 	Evict bool
 	// RequireTLS rejects plaintext RPCs and, unless PlaintextReads is set, unencrypted one-sided
 	// reads.

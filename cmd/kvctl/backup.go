@@ -53,6 +53,7 @@ began. Writes continue during the backup, so different shards reflect different 
 The backup contains keys, values, expiration times, namespaces and token hashes, but not key
 versions, the root token or node configuration. It is compressed and checksummed, but not
 encrypted. It is written to FILE.partial with mode 0600 and renamed when complete.
+Of a namespace with --evict, it contains only the settings.
 
 For this command, --timeout limits the time without progress and defaults to 1m.`,
 		Example: `  kvctl backup /backups/kvd-$(date +%F).kvdbak
@@ -164,6 +165,12 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 			fmt.Fprintf(cmd.ErrOrStderr(),
 				"warning: neither the backup nor the origin has the last %s of %s; run kvctl -n %s flush\n",
 				plural(uint64(n), "change"), objecturl.Describe(name), shellword.Quote(name))
+		}
+	}
+	for _, ns := range b.cluster.GetNamespaces() {
+		if ns.GetEvict() {
+			fmt.Fprintf(cmd.ErrOrStderr(),
+				"note: namespace %s evicts, so the backup has its settings but none of its values\n", ns.GetName())
 		}
 	}
 	return omittedError("backup: saved", b.omitted)

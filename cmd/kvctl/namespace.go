@@ -84,7 +84,7 @@ Without a URL, the namespace stores values in the cluster itself.` + boundaryHel
 	cmd.Flags().BoolVar(&spec.Writable, "writable", false,
 		"accept writes and deletes in a namespace with --origin, and repeat them there in the background")
 	cmd.Flags().BoolVar(&spec.Evict, "evict", false,
-		"when the storage quota is reached, delete cold keys instead of rejecting writes")
+		"keep values in the cache tier, which may evict or lose them; needs --storage-quota")
 	addLimitFlags(cmd, &spec)
 	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject requests without TLS, "+
 		"and disable unencrypted READs over the network (the verbs transport, or tcp without TLS)")
@@ -403,7 +403,7 @@ func settingsText(n admin.Namespace) string {
 	add(n.DefaultTTL > 0, "default TTL "+ttlText(n.DefaultTTL))
 	add(n.MemoryQuota > 0, "memory quota "+humanize.IBytes(n.MemoryQuota)+" per node")
 	add(n.StorageQuota > 0, "storage quota "+humanize.IBytes(n.StorageQuota))
-	add(n.Evict, "evicts cold keys")
+	add(n.Evict, "evicts")
 	add(n.RequireTLS, "TLS required")
 	add(n.PlaintextReads, "plaintext READs allowed")
 	return strings.Join(lines, "\n")

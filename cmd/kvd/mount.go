@@ -258,6 +258,10 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return explainSource(err, source, s.revision)
 	}
 	defer func() { _ = c.Close() }()
+	if c.Evicts() {
+		return cliflags.Usagef("mount %s: the namespace evicts, so files could vanish; "+
+			"mount a URL or a namespace without --evict", source)
+	}
 	if cfg.AllowOther && c.Unconfined() {
 		return cliflags.Usagef("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
 			"could read any file that its user can; start the cluster with --credentials, or stop it to use the local cache",

@@ -204,7 +204,7 @@ func (c *Cluster) AwaitListed(nodes ...int) {
 					return true
 				}
 				r := n.Cluster.Registry.Find(id)
-				return r != nil && (r.GetCacheBytes() > 0 || len(n.Config.Stores) == 0)
+				return r.GetCacheBytes() > 0
 			})
 		}
 	}

@@ -1,7 +1,6 @@
 package arena
 
 import (
-	"math"
 	"slices"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -82,21 +81,6 @@ func (n *Namespace) accessLocked() uint32 {
 // idleLocked returns the number of accesses to the arena since the object was last read or written.
 // The count wraps around, so a long-unused object looks recently used for a short while.
 func (n *Namespace) idleLocked(b block) uint32 { return n.a.accesses.Load() - b.slab.accessed[b.i] }
-
-// Rank returns a score for how likely the key is to be read again. Keys in memory score highest and
-// are ordered by their last use. Other keys are ordered by their number of recent reads.
-func (s *Shard) Rank(key []byte) uint64 {
-	h := s.hash(key)
-	s.n.mu.Lock()
-	defer s.n.mu.Unlock()
-	if b, ok := s.findLocked(h, key); ok {
-		return math.MaxUint64 - uint64(s.n.idleLocked(b))
-	}
-	if s.n.mu.history == nil {
-		return 0
-	}
-	return uint64(s.n.mu.history.counts.count(uint32(h.Hi >> 32)))
-}
 
 // randomLocked returns a number in [0, limit) from a fixed sequence, which keeps simulations
 // deterministic.

@@ -301,6 +301,29 @@ func (c *Cache) Store(ctx context.Context, k Key, data []byte, evicts Eviction) 
 	return d.store(ctx, &h, data, evicts)
 }
 
+// Enqueue is like Store for a new chunk, but waits only until it is queued. It can be read from then on.
+func (c *Cache) Enqueue(ctx context.Context, k Key, data []byte, evicts Eviction) error {
+	h := k.hash()
+	d := c.choose(&h)
+	if d == nil {
+		return ErrNoDrive
+	}
+	_, _, err := d.awaitQueued(ctx, &h, data, evicts)
+	return err
+}
+
+// Loading reports whether a drive has yet to load its index, so that a chunk that is not found may still appear.
+func (c *Cache) Loading() bool {
+	return slices.ContainsFunc(c.drives, func(d *drive) bool {
+		select {
+		case <-d.opened:
+			return false
+		default:
+			return d.fault.Load() == nil
+		}
+	})
+}
+
 // Release makes a chunk one of the first to be evicted, until it is next used.
 func (c *Cache) Release(k Key) {
 	h := k.hash()

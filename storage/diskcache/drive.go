@@ -41,6 +41,9 @@ type namespace struct {
 
 	warmUntil time.Time // zero unless the namespace is warm; see fairshare.go
 	claim     float64   // as a part of the drive, when a victim was last chosen
+
+	exclusive bool  // see Cache.MarkExclusive
+	withheld  int64 // if exclusive, the bytes of the drive's capacity that are beyond its fair share
 }
 
 // A drive stores chunks in one directory. Only its writer goroutine changes files and adds or

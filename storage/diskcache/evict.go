@@ -244,10 +244,11 @@ func (d *drive) survey(s *segment, owned func(layout.KeyHash) bool) []class {
 	var sizes [inUse + 1]float64
 	d.visit(s, func(slot int) {
 		e := &s.entries[slot]
+		placement := layout.KeyHash{Lo: uint64(e.fingerprint.placement) << 32}
 		switch {
-		case e.deleted() || !owned(layout.KeyHash{Lo: uint64(e.fingerprint.placement) << 32}) || d.supersededLocked(s, slot):
+		case e.deleted() || now.since(e.accessed) >= obsoleteAge:
 			classes[slot] = obsolete
-		case now.since(e.accessed) >= obsoleteAge:
+		case !s.ns.exclusive && (!owned(placement) || d.supersededLocked(s, slot)):
 			classes[slot] = obsolete
 		case !s.ns.reuse.inUse(e.accessed, now):
 			classes[slot] = unused

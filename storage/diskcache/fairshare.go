@@ -24,6 +24,34 @@ func (c *Cache) MarkWarm(id uint32) {
 	}
 }
 
+// MarkExclusive records that no other node has the namespace's chunks, so none of them counts as a duplicate,
+// whatever Config.Owned says. The mark is not stored on disk.
+func (c *Cache) MarkExclusive(id uint32) {
+	for _, d := range c.drives {
+		d.updateNamespace(id, func(ns *namespace) { ns.exclusive = true })
+	}
+}
+
+// FairShare returns the bytes that are due to an exclusive namespace, as of about a second ago.
+func (c *Cache) FairShare(id uint32) (bytes int64) {
+	for _, d := range c.drives {
+		d.updateNamespace(id, func(ns *namespace) { bytes += max(d.capacity.Load()-ns.withheld, 0) })
+	}
+	return bytes
+}
+
+// updateFairShares computes the results of FairShare. It runs on the writer goroutine.
+func (d *drive) updateFairShares() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, ns := range d.namespaces {
+		if ns.exclusive {
+			share := d.fairShareLocked(demand{ns: ns}, d.cache.now())
+			ns.withheld = d.capacity.Load() - int64(share*float64(d.limit))
+		}
+	}
+}
+
 func (ns *namespace) markWarm() { ns.warmUntil = time.Now().Add(warmPeriod) }
 
 func (ns *namespace) isWarm() bool { return !ns.warmUntil.IsZero() }
@@ -46,6 +74,12 @@ func (s *segment) isClaimed(now instant) bool {
 // If the demand exceeds the drive's limits, there is such a segment unless the demand alone exceeds
 // the fair share.
 func (d *drive) unprotectedLocked(want demand, now instant) segmentFilter {
+	share := d.fairShareLocked(want, now)
+	return func(s *segment) bool { return s.ns.claim > share || !s.isClaimed(now) }
+}
+
+// fairShareLocked updates the claims, and returns the part of the drive that is due to a demand's namespace.
+func (d *drive) fairShareLocked(want demand, now instant) float64 {
 	// Small chunks fill the index before the drive, so a segment counts for the largest part that it
 	// takes of any limit.
 	maxSize := float64(max(d.limit, 1))
@@ -69,8 +103,7 @@ func (d *drive) unprotectedLocked(want demand, now instant) segmentFilter {
 			others = append(others, ns.claim)
 		}
 	}
-	share := fairShare(others)
-	return func(s *segment) bool { return s.ns.claim > share || !s.isClaimed(now) }
+	return fairShare(others)
 }
 
 // fairShare returns the part of a drive that is due to a namespace that wants all of it, given the

@@ -217,27 +217,40 @@ func (d *drive) put(k *hashedKey, data []byte) bool {
 	return w != nil
 }
 
-func (d *drive) store(ctx context.Context, k *hashedKey, data []byte, evicts Eviction) error {
+// awaitQueued is like enqueue, but waits for room in the queue.
+func (d *drive) awaitQueued(
+	ctx context.Context, k *hashedKey, data []byte, evicts Eviction,
+) (_ *write, added bool, _ error) {
 	for {
 		w, added, shrunk := d.enqueue(k, data, evicts)
 		if w != nil {
-			select {
-			case <-w.done:
-			case <-ctx.Done():
-				return ctx.Err()
-			}
-			if !added && errors.Is(w.err, ErrFull) {
-				continue // the writer may have declined another caller's write before it could evict more
-			}
-			return w.err
+			return w, added, nil
 		}
 		if shrunk == nil {
-			return ErrNoDrive
+			return nil, false, ErrNoDrive
 		}
 		select {
 		case <-shrunk:
 		case <-ctx.Done():
+			return nil, false, ctx.Err()
+		}
+	}
+}
+
+func (d *drive) store(ctx context.Context, k *hashedKey, data []byte, evicts Eviction) error {
+	for {
+		w, added, err := d.awaitQueued(ctx, k, data, evicts)
+		if err != nil {
+			return err
+		}
+		select {
+		case <-w.done:
+		case <-ctx.Done():
 			return ctx.Err()
+		}
+		// The writer may have declined another caller's write before it could evict more.
+		if added || !errors.Is(w.err, ErrFull) {
+			return w.err
 		}
 	}
 }

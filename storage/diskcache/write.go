@@ -144,6 +144,7 @@ func (d *drive) tidy() error {
 	if err := d.checkSpace(); err != nil {
 		return err
 	}
+	d.updateFairShares()
 	for _, s := range unsaved {
 		if err := d.saveIndex(s); err != nil {
 			return err

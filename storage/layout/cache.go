@@ -112,6 +112,8 @@ const (
 	objectName = iota
 	questionName
 	attributesName
+	evictableName
+	evictableChunkName
 )
 
 func (s CacheScope) name(kind, number uint64, key []byte, version string) ValueID {

@@ -19,13 +19,14 @@ const (
 	ChunkPrefix = "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff" +
 		"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"
 
-	chunkKeySize   = len(ChunkPrefix) + len(ValueID{}) + 8
-	manifestFormat = 1
-	cachedFormat   = 2
-	composedFormat = 3
-	borrowedFormat = 4
-	manifestSize   = 45
-	cachedSize     = 29 // size of an origin object's manifest, excluding its version string
+	chunkKeySize    = len(ChunkPrefix) + len(ValueID{}) + 8
+	manifestFormat  = 1
+	cachedFormat    = 2
+	composedFormat  = 3
+	borrowedFormat  = 4
+	evictableFormat = 5
+	manifestSize    = 45
+	cachedSize      = 29 // size of an origin object's manifest, excluding its version string
 	// maxValueSize keeps offset arithmetic from overflowing.
 	maxValueSize = 1 << 60
 )
@@ -48,8 +49,9 @@ type Manifest struct {
 	Size      int64 // length of the value in bytes
 	ChunkSize int   // length of every chunk but the last; zero for a composed value
 	ID        ValueID
-	Digest    [16]byte // hash of the whole value, or zero if it is unknown
-	Extents   []Extent // nil for a plain value; set by Compose
+	Digest    [16]byte  // hash of the whole value, or zero if it is unknown
+	Extents   []Extent  // nil for a plain value; set by Compose
+	Receipts  []Receipt // one for each chunk of an evictable value, and otherwise nil
 
 	// These fields are set only for an origin object.
 	InOrigin      bool
@@ -91,6 +93,12 @@ func (m Manifest) Encode() []byte {
 	for _, e := range m.Extents {
 		b = e.append(b)
 	}
+	if m.Evictable() {
+		b[0] = evictableFormat
+	}
+	for _, r := range m.Receipts {
+		b = r.append(b)
+	}
 	return b
 }
 
@@ -107,7 +115,7 @@ func DecodeManifest(b []byte) (Manifest, error) {
 	switch {
 	case len(b) > manifestSize && b[0] == composedFormat:
 		return decodeComposed(b)
-	case len(b) == manifestSize && b[0] == manifestFormat:
+	case len(b) == manifestSize && b[0] == manifestFormat, len(b) > manifestSize && b[0] == evictableFormat:
 		m.Digest = [16]byte(b[29:])
 	case len(b) >= cachedSize && b[0] == cachedFormat:
 		m.InOrigin = true
@@ -132,6 +140,9 @@ func DecodeManifest(b []byte) (Manifest, error) {
 	m.Size = int64(size)
 	m.ChunkSize = int(chunkSize)
 	m.ID = ValueID(b[13:])
+	if b[0] == evictableFormat {
+		return m.withReceipts(b[manifestSize:])
+	}
 	return m, nil
 }
 

@@ -38,8 +38,10 @@ const (
 	FlagImmutable uint8 = 1 << 0
 	// FlagManifest means that the value is an encoded Manifest.
 	FlagManifest uint8 = 1 << 1
-	// FlagLocal marks a cached chunk of an origin object. It is indexed in LocalShard.
+	// FlagLocal marks a cached chunk. It is indexed in LocalShard.
 	FlagLocal uint8 = 1 << 2
+	// FlagEvictable marks a record of a namespace that evicts.
+	FlagEvictable uint8 = 1 << 3
 )
 
 // Place is an address in registered memory. Offset is in bytes and is a multiple of Unit.

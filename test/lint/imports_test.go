@@ -31,7 +31,7 @@ var layers = map[string][]string{
 	"server/internal/kvstore": {
 		"fsm", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
 	},
-	"server/internal/cache":      {"chunks", "catalog", "readthrough", "jobs"},
+	"server/internal/cache":      {"chunks", "catalog", "readthrough", "evictable", "jobs"},
 	"server/internal/checkpoint": {"pieces", "holder", "writeback"},
 	"server/internal/grpcapi":    {"activity"},
 
@@ -173,7 +173,7 @@ func checkLayers(from, to string) error {
 var clusterTested = []string{
 	"internal/sdk/blob", "internal/sdk/lock", "internal/sdk/object", "internal/sdk/revision",
 	"server/internal/access", "server/internal/cache", "server/internal/checkpoint", "server/internal/cluster",
-	"server/internal/kvstore", "server/internal/state/integration",
+	"server/internal/cache/evictable", "server/internal/kvstore", "server/internal/state/integration",
 }
 
 // checkTestImport is checkImport for a test file.

@@ -176,6 +176,9 @@ func (m *model) expectInRevision(key string) expectation {
 func (m *model) mayBeGone(e expectation) bool {
 	current := m.current(e.key)
 	replaced := func(v *value) bool { return v != nil && (current == nil || v.id != current.id) }
+	if m.spec.Evict {
+		return e.fixed
+	}
 	return m.hasOrigin() && e.fixed && slices.ContainsFunc(e.values, replaced)
 }
 

@@ -226,7 +226,7 @@ func (w *world) compose() {
 	defer dst.Abort()
 	w.writePieces(sdk, dst, pieces)
 
-	if w.oneIn(4) && !c.fails {
+	if w.oneIn(4) && !c.fails && !w.model.spec.Evict {
 		offset, length := w.pickRange(len(data))
 		v.data = data[offset:][:length]
 		w.logf("Rewind, and keep %d bytes at %d", length, offset)
@@ -267,6 +267,10 @@ func (w *world) multipart() {
 	u := &blob{key: pick(w, keys), parts: map[int][]byte{}}
 	u.attributes.contentType = pick(w, []string{"", "text/plain"})
 	m, err := sdk.CreateMultipart(w.ctx, []byte(u.key), core.ContentType(u.attributes.contentType))
+	if w.model.spec.Evict {
+		w.requireError(err, kvd.ErrInvalid)
+		return
+	}
 	require.NoError(w.t, err)
 	u.id = m.ID()
 	w.logf("%s: CreateMultipart %s: %s", sdk.name, u.key, u.id)
@@ -406,7 +410,7 @@ func (w *world) append() {
 	c := w.pickCondition(key)
 	w.logf("%s: Append %d bytes to %s: %v %v", sdk.name, len(tail), key, v, c)
 	info, err := sdk.Append(w.ctx, []byte(key), tail, c.options...)
-	if w.model.spec.Immutable && old != nil && !c.fails {
+	if w.model.spec.Evict || (w.model.spec.Immutable && old != nil && !c.fails) {
 		w.requireError(err, kvd.ErrInvalid)
 		return
 	}

@@ -319,6 +319,7 @@ type SessionOpened struct {
 	Protocol             uint32    `protobuf:"varint,61,opt,name=protocol,proto3" json:"protocol,omitempty"` // The newest protocol version that the node supports.
 	// The URL of the service at which the node reaches the origin. It is empty for a provider's public one.
 	OriginEndpoint string `protobuf:"bytes,62,opt,name=origin_endpoint,json=originEndpoint,proto3" json:"origin_endpoint,omitempty"`
+	Evict          bool   `protobuf:"varint,70,opt,name=evict,proto3" json:"evict,omitempty"` // See NamespaceInfo.evict.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -561,6 +562,13 @@ func (x *SessionOpened) GetOriginEndpoint() string {
 		return x.OriginEndpoint
 	}
 	return ""
+}
+
+func (x *SessionOpened) GetEvict() bool {
+	if x != nil {
+		return x.Evict
+	}
+	return false
 }
 
 // Topology carries the changes since the session opened or since the previous Topology event. The
@@ -1746,7 +1754,7 @@ type NamespaceInfo struct {
 	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
 	// namespace it limits the disk tier. Zero means no limit.
 	StorageQuotaBytes uint64 `protobuf:"varint,11,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
-	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"` // At the storage quota, delete cold keys instead of rejecting writes.
+	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"` // Values may be evicted, and large ones are only in the cache tier. Never changes.
 	// Every grant of write permission on the namespace permits writing to its origin, and clients need not ask
 	// for that when they open it. Otherwise only grants on URLs do.
 	Writable        bool   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`
@@ -1976,7 +1984,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\x89\b\n" +
+	"\x05event\"\x9f\b\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -2018,7 +2026,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x17cluster_created_unix_ms\x184 \x01(\x03R\x14clusterCreatedUnixMs\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1a\n" +
 	"\bprotocol\x18= \x01(\rR\bprotocol\x12'\n" +
-	"\x0forigin_endpoint\x18> \x01(\tR\x0eoriginEndpoint\"\x84\x01\n" +
+	"\x0forigin_endpoint\x18> \x01(\tR\x0eoriginEndpoint\x12\x14\n" +
+	"\x05evict\x18F \x01(\bR\x05evict\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +

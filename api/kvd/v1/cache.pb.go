@@ -1005,7 +1005,11 @@ type FetchRequest_Chunk struct {
 	Range   *ByteRange             `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"` // The part to return, in the modes that return data. Unset means all.
 	// Set instead of key and version for a chunk that is in a piece. Its size is then its own. The piece's
 	// holders take the place of the origin. A request has either only such chunks or none.
-	BlobId        []byte `protobuf:"bytes,6,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
+	BlobId []byte `protobuf:"bytes,6,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
+	// The layout.Receipt of a chunk in a namespace that evicts. Such a chunk has a key, its value's ID as
+	// blob_id, and its own size.
+	Owner         uint64 `protobuf:"varint,7,opt,name=owner,proto3" json:"owner,omitempty"`
+	Nonce         uint64 `protobuf:"fixed64,8,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1080,6 +1084,20 @@ func (x *FetchRequest_Chunk) GetBlobId() []byte {
 		return x.BlobId
 	}
 	return nil
+}
+
+func (x *FetchRequest_Chunk) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
+}
+
+func (x *FetchRequest_Chunk) GetNonce() uint64 {
+	if x != nil {
+		return x.Nonce
+	}
+	return 0
 }
 
 type FetchResponse_Result struct {
@@ -1226,7 +1244,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
 	"\bverified\x18\b \x01(\bR\bverified\x12\x15\n" +
-	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"\xf0\x04\n" +
+	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"\x9c\x05\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1235,14 +1253,16 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"read_ahead\x18\x06 \x01(\bR\treadAhead\x12\x1a\n" +
 	"\brevision\x18\x14 \x01(\tR\brevision\x12\x16\n" +
-	"\x06random\x18\x1e \x01(\bR\x06random\x1a\x9f\x01\n" +
+	"\x06random\x18\x1e \x01(\bR\x06random\x1a\xcb\x01\n" +
 	"\x05Chunk\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
 	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x17\n" +
-	"\ablob_id\x18\x06 \x01(\fR\x06blobId\"\xc7\x01\n" +
+	"\ablob_id\x18\x06 \x01(\fR\x06blobId\x12\x14\n" +
+	"\x05owner\x18\a \x01(\x04R\x05owner\x12\x14\n" +
+	"\x05nonce\x18\b \x01(\x06R\x05nonce\"\xc7\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +

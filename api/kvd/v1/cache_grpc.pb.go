@@ -30,7 +30,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Cache serves namespaces that have an origin. All requests are safe to retry.
+// Cache serves namespaces that have an origin, and the chunks of all others. All requests are safe to retry.
 //
 // Methods that may wait for the origin return a stream. The node sends a heartbeat several times per
 // second until it sends a response with done set, so a client can tell a slow origin from a hung node.
@@ -153,7 +153,7 @@ type Cache_MaintainClient = grpc.ServerStreamingClient[FetchResponse]
 // All implementations must embed UnimplementedCacheServer
 // for forward compatibility.
 //
-// Cache serves namespaces that have an origin. All requests are safe to retry.
+// Cache serves namespaces that have an origin, and the chunks of all others. All requests are safe to retry.
 //
 // Methods that may wait for the origin return a stream. The node sends a heartbeat several times per
 // second until it sends a response with done set, so a client can tell a slow origin from a hung node.

@@ -166,6 +166,7 @@ const (
 	ErrorDetail_REASON_OUTCOME_UNKNOWN      ErrorDetail_Reason = 6  // The write may or may not have been applied.
 	ErrorDetail_REASON_EXHAUSTED            ErrorDetail_Reason = 7  // Out of memory, disk or queue space; back off and retry.
 	ErrorDetail_REASON_QUOTA_EXCEEDED       ErrorDetail_Reason = 40 // The write would exceed the namespace's storage quota.
+	ErrorDetail_REASON_GARBAGE_LIMIT        ErrorDetail_Reason = 45 // Too much of the namespace awaits garbage collection; back off and retry.
 	ErrorDetail_REASON_DENIED               ErrorDetail_Reason = 8
 	ErrorDetail_REASON_SESSION_CLOSED       ErrorDetail_Reason = 9 // The client must open a new session.
 	ErrorDetail_REASON_LAYOUT_VERSION       ErrorDetail_Reason = 10
@@ -212,6 +213,7 @@ var (
 		6:  "REASON_OUTCOME_UNKNOWN",
 		7:  "REASON_EXHAUSTED",
 		40: "REASON_QUOTA_EXCEEDED",
+		45: "REASON_GARBAGE_LIMIT",
 		8:  "REASON_DENIED",
 		9:  "REASON_SESSION_CLOSED",
 		10: "REASON_LAYOUT_VERSION",
@@ -255,6 +257,7 @@ var (
 		"REASON_OUTCOME_UNKNOWN":      6,
 		"REASON_EXHAUSTED":            7,
 		"REASON_QUOTA_EXCEEDED":       40,
+		"REASON_GARBAGE_LIMIT":        45,
 		"REASON_DENIED":               8,
 		"REASON_SESSION_CLOSED":       9,
 		"REASON_LAYOUT_VERSION":       10,
@@ -2549,14 +2552,15 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"N\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1b\n" +
-	"\topened_at\x18\x02 \x01(\x04R\bopenedAt\"\xf5\t\n" +
+	"\topened_at\x18\x02 \x01(\x04R\bopenedAt\"\x8f\n" +
+	"\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
 	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\x12-\n" +
 	"\x12origin_credentials\x18\x04 \x01(\bR\x11originCredentials\x12#\n" +
-	"\rorigin_outage\x18\x05 \x01(\bR\foriginOutage\"\x96\b\n" +
+	"\rorigin_outage\x18\x05 \x01(\bR\foriginOutage\"\xb0\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2566,7 +2570,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x16REASON_VALUE_TOO_LARGE\x10\x05\x12\x1a\n" +
 	"\x16REASON_OUTCOME_UNKNOWN\x10\x06\x12\x14\n" +
 	"\x10REASON_EXHAUSTED\x10\a\x12\x19\n" +
-	"\x15REASON_QUOTA_EXCEEDED\x10(\x12\x11\n" +
+	"\x15REASON_QUOTA_EXCEEDED\x10(\x12\x18\n" +
+	"\x14REASON_GARBAGE_LIMIT\x10-\x12\x11\n" +
 	"\rREASON_DENIED\x10\b\x12\x19\n" +
 	"\x15REASON_SESSION_CLOSED\x10\t\x12\x19\n" +
 	"\x15REASON_LAYOUT_VERSION\x10\n" +

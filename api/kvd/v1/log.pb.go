@@ -361,6 +361,7 @@ type PutOp struct {
 	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
 	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WriteBackKey.
 	SourceKey      []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
+	Evictable      bool                   `protobuf:"varint,13,opt,name=evictable,proto3" json:"evictable,omitempty"`                                   // Whether the namespace evicts.
 	Increment      *Increment             `protobuf:"bytes,18,opt,name=increment,proto3" json:"increment,omitempty"`                                    // See PutRequest.increment.
 	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
@@ -490,6 +491,13 @@ func (x *PutOp) GetSourceKey() []byte {
 		return x.SourceKey
 	}
 	return nil
+}
+
+func (x *PutOp) GetEvictable() bool {
+	if x != nil {
+		return x.Evictable
+	}
+	return false
 }
 
 func (x *PutOp) GetIncrement() *Increment {
@@ -1741,7 +1749,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
 	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\xab\x06\n" +
+	"\x02op\"\xc9\x06\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1758,7 +1766,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	" \x01(\x03R\x0emodifiedUnixMs\x12)\n" +
 	"\aarrival\x18\v \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1d\n" +
 	"\n" +
-	"source_key\x18\f \x01(\fR\tsourceKey\x12/\n" +
+	"source_key\x18\f \x01(\fR\tsourceKey\x12\x1c\n" +
+	"\tevictable\x18\r \x01(\bR\tevictable\x12/\n" +
 	"\tincrement\x18\x12 \x01(\v2\x11.kvd.v1.IncrementR\tincrement\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +

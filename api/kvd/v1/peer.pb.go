@@ -2402,11 +2402,13 @@ func (x *ReplicaStats) GetApplying() bool {
 }
 
 type ExchangeUsageRequest struct {
-	state         protoimpl.MessageState  `protogen:"open.v1"`
-	Leading       map[uint32]*StoredBytes `protobuf:"bytes,1,rep,name=leading,proto3" json:"leading,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By shard.
-	ExcludeShards []uint32                `protobuf:"varint,2,rep,packed,name=exclude_shards,json=excludeShards,proto3" json:"exclude_shards,omitempty"`                                   // Those that the caller has replicas of.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState  `protogen:"open.v1"`
+	Leading        map[uint32]*StoredBytes `protobuf:"bytes,1,rep,name=leading,proto3" json:"leading,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By shard.
+	ExcludeShards  []uint32                `protobuf:"varint,2,rep,packed,name=exclude_shards,json=excludeShards,proto3" json:"exclude_shards,omitempty"`                                   // Those that the caller has replicas of.
+	NodeId         uint64                  `protobuf:"varint,10,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	AvailableBytes int64                   `protobuf:"varint,11,opt,name=available_bytes,json=availableBytes,proto3" json:"available_bytes,omitempty"` // The disk space into which those replicas can grow.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ExchangeUsageRequest) Reset() {
@@ -2453,11 +2455,27 @@ func (x *ExchangeUsageRequest) GetExcludeShards() []uint32 {
 	return nil
 }
 
+func (x *ExchangeUsageRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *ExchangeUsageRequest) GetAvailableBytes() int64 {
+	if x != nil {
+		return x.AvailableBytes
+	}
+	return 0
+}
+
 type ExchangeUsageResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Others        *StoredBytes           `protobuf:"bytes,1,opt,name=others,proto3" json:"others,omitempty"` // The sum over all shards but the excluded ones.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Others *StoredBytes           `protobuf:"bytes,1,opt,name=others,proto3" json:"others,omitempty"` // The sum over all shards but the excluded ones.
+	// How many more bytes, spread evenly over the shards, a majority of each shard's replicas can store.
+	AvailableBytes int64 `protobuf:"varint,10,opt,name=available_bytes,json=availableBytes,proto3" json:"available_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ExchangeUsageResponse) Reset() {
@@ -2497,12 +2515,20 @@ func (x *ExchangeUsageResponse) GetOthers() *StoredBytes {
 	return nil
 }
 
+func (x *ExchangeUsageResponse) GetAvailableBytes() int64 {
+	if x != nil {
+		return x.AvailableBytes
+	}
+	return 0
+}
+
 // StoredBytes is what counts against storage quotas, by namespace ID.
 type StoredBytes struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Physical      map[uint32]int64       `protobuf:"bytes,1,rep,name=physical,proto3" json:"physical,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	Logical       map[uint32]int64       `protobuf:"bytes,2,rep,name=logical,proto3" json:"logical,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Counts shared chunks once per value.
-	Chunks        map[uint32]int64       `protobuf:"bytes,3,rep,name=chunks,proto3" json:"chunks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`   // The chunks in the shards, whether or not a value needs them.
+	Logical       map[uint32]int64       `protobuf:"bytes,2,rep,name=logical,proto3" json:"logical,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`    // Counts shared chunks once per value.
+	Chunks        map[uint32]int64       `protobuf:"bytes,3,rep,name=chunks,proto3" json:"chunks,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`      // The chunks in the shards, whether or not a value needs them.
+	Unneeded      map[uint32]int64       `protobuf:"bytes,10,rep,name=unneeded,proto3" json:"unneeded,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // See fsm.Usage.UnneededBytes.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2554,6 +2580,13 @@ func (x *StoredBytes) GetLogical() map[uint32]int64 {
 func (x *StoredBytes) GetChunks() map[uint32]int64 {
 	if x != nil {
 		return x.Chunks
+	}
+	return nil
+}
+
+func (x *StoredBytes) GetUnneeded() map[uint32]int64 {
+	if x != nil {
+		return x.Unneeded
 	}
 	return nil
 }
@@ -2756,19 +2789,26 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\bapplying\x18\x06 \x01(\bR\bapplying\x1a9\n" +
 	"\vCopiesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x95\x02\n" +
 	"\x14ExchangeUsageRequest\x12C\n" +
 	"\aleading\x18\x01 \x03(\v2).kvd.v1.ExchangeUsageRequest.LeadingEntryR\aleading\x12%\n" +
-	"\x0eexclude_shards\x18\x02 \x03(\rR\rexcludeShards\x1aO\n" +
+	"\x0eexclude_shards\x18\x02 \x03(\rR\rexcludeShards\x12\x17\n" +
+	"\anode_id\x18\n" +
+	" \x01(\x04R\x06nodeId\x12'\n" +
+	"\x0favailable_bytes\x18\v \x01(\x03R\x0eavailableBytes\x1aO\n" +
 	"\fLeadingEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
-	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.StoredBytesR\x05value:\x028\x01\"D\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.StoredBytesR\x05value:\x028\x01\"m\n" +
 	"\x15ExchangeUsageResponse\x12+\n" +
-	"\x06others\x18\x01 \x01(\v2\x13.kvd.v1.StoredBytesR\x06others\"\xf5\x02\n" +
+	"\x06others\x18\x01 \x01(\v2\x13.kvd.v1.StoredBytesR\x06others\x12'\n" +
+	"\x0favailable_bytes\x18\n" +
+	" \x01(\x03R\x0eavailableBytes\"\xf1\x03\n" +
 	"\vStoredBytes\x12=\n" +
 	"\bphysical\x18\x01 \x03(\v2!.kvd.v1.StoredBytes.PhysicalEntryR\bphysical\x12:\n" +
 	"\alogical\x18\x02 \x03(\v2 .kvd.v1.StoredBytes.LogicalEntryR\alogical\x127\n" +
-	"\x06chunks\x18\x03 \x03(\v2\x1f.kvd.v1.StoredBytes.ChunksEntryR\x06chunks\x1a;\n" +
+	"\x06chunks\x18\x03 \x03(\v2\x1f.kvd.v1.StoredBytes.ChunksEntryR\x06chunks\x12=\n" +
+	"\bunneeded\x18\n" +
+	" \x03(\v2!.kvd.v1.StoredBytes.UnneededEntryR\bunneeded\x1a;\n" +
 	"\rPhysicalEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a:\n" +
@@ -2776,6 +2816,9 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a9\n" +
 	"\vChunksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a;\n" +
+	"\rUnneededEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012\xda\x06\n" +
 	"\x04Peer\x124\n" +
@@ -2806,7 +2849,7 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*WriteRecordRequest)(nil),       // 0: kvd.v1.WriteRecordRequest
 	(*Identity)(nil),                 // 1: kvd.v1.Identity
@@ -2854,30 +2897,31 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	nil,                              // 43: kvd.v1.StoredBytes.PhysicalEntry
 	nil,                              // 44: kvd.v1.StoredBytes.LogicalEntry
 	nil,                              // 45: kvd.v1.StoredBytes.ChunksEntry
-	(*Command)(nil),                  // 46: kvd.v1.Command
-	(Role)(0),                        // 47: kvd.v1.Role
-	(*NodeRecord)(nil),               // 48: kvd.v1.NodeRecord
-	(*NamespaceInfo)(nil),            // 49: kvd.v1.NamespaceInfo
-	(*TokenRecord)(nil),              // 50: kvd.v1.TokenRecord
-	(*StateLease)(nil),               // 51: kvd.v1.StateLease
-	(*ShardReport)(nil),              // 52: kvd.v1.ShardReport
-	(*ShardRecord)(nil),              // 53: kvd.v1.ShardRecord
-	(*GetRequest)(nil),               // 54: kvd.v1.GetRequest
-	(*GetResponse)(nil),              // 55: kvd.v1.GetResponse
-	(*WriteResponse)(nil),            // 56: kvd.v1.WriteResponse
+	nil,                              // 46: kvd.v1.StoredBytes.UnneededEntry
+	(*Command)(nil),                  // 47: kvd.v1.Command
+	(Role)(0),                        // 48: kvd.v1.Role
+	(*NodeRecord)(nil),               // 49: kvd.v1.NodeRecord
+	(*NamespaceInfo)(nil),            // 50: kvd.v1.NamespaceInfo
+	(*TokenRecord)(nil),              // 51: kvd.v1.TokenRecord
+	(*StateLease)(nil),               // 52: kvd.v1.StateLease
+	(*ShardReport)(nil),              // 53: kvd.v1.ShardReport
+	(*ShardRecord)(nil),              // 54: kvd.v1.ShardRecord
+	(*GetRequest)(nil),               // 55: kvd.v1.GetRequest
+	(*GetResponse)(nil),              // 56: kvd.v1.GetResponse
+	(*WriteResponse)(nil),            // 57: kvd.v1.WriteResponse
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
-	46, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
+	47, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
 	2,  // 1: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
-	47, // 2: kvd.v1.Identity.role:type_name -> kvd.v1.Role
+	48, // 2: kvd.v1.Identity.role:type_name -> kvd.v1.Role
 	39, // 3: kvd.v1.PeerProgressMap.by_node:type_name -> kvd.v1.PeerProgressMap.ByNodeEntry
 	1,  // 4: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	48, // 5: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	49, // 5: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
 	1,  // 6: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
 	3,  // 7: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.PeerProgress
-	48, // 8: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	48, // 9: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	48, // 10: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
+	49, // 8: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	49, // 9: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	49, // 10: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
 	1,  // 11: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
 	11, // 12: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
 	10, // 13: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
@@ -2888,68 +2932,69 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	1,  // 18: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
 	15, // 19: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
 	1,  // 20: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	48, // 21: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	49, // 21: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
 	1,  // 22: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
 	7,  // 23: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
-	48, // 24: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	49, // 24: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
 	23, // 25: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
-	48, // 26: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
-	48, // 27: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	49, // 26: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	49, // 27: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
 	1,  // 28: kvd.v1.GetMetadataRequest.from:type_name -> kvd.v1.Identity
 	28, // 29: kvd.v1.GetMetadataResponse.metadata:type_name -> kvd.v1.Metadata
-	49, // 30: kvd.v1.Metadata.namespaces:type_name -> kvd.v1.NamespaceInfo
-	50, // 31: kvd.v1.Metadata.tokens:type_name -> kvd.v1.TokenRecord
-	48, // 32: kvd.v1.Metadata.nodes:type_name -> kvd.v1.NodeRecord
+	50, // 30: kvd.v1.Metadata.namespaces:type_name -> kvd.v1.NamespaceInfo
+	51, // 31: kvd.v1.Metadata.tokens:type_name -> kvd.v1.TokenRecord
+	49, // 32: kvd.v1.Metadata.nodes:type_name -> kvd.v1.NodeRecord
 	40, // 33: kvd.v1.Metadata.shards:type_name -> kvd.v1.Metadata.ShardsEntry
-	51, // 34: kvd.v1.Metadata.lease:type_name -> kvd.v1.StateLease
+	52, // 34: kvd.v1.Metadata.lease:type_name -> kvd.v1.StateLease
 	1,  // 35: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
 	1,  // 36: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
 	35, // 37: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
 	1,  // 38: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
 	1,  // 39: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
 	1,  // 40: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	52, // 41: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	52, // 42: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	53, // 41: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	53, // 42: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
 	41, // 43: kvd.v1.ReplicaStats.copies:type_name -> kvd.v1.ReplicaStats.CopiesEntry
 	42, // 44: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
 	38, // 45: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
 	43, // 46: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
 	44, // 47: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
 	45, // 48: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
-	3,  // 49: kvd.v1.PeerProgressMap.ByNodeEntry.value:type_name -> kvd.v1.PeerProgress
-	53, // 50: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
-	38, // 51: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
-	5,  // 52: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	8,  // 53: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	13, // 54: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	19, // 55: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	21, // 56: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	24, // 57: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	26, // 58: kvd.v1.Peer.GetMetadata:input_type -> kvd.v1.GetMetadataRequest
-	29, // 59: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	31, // 60: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	33, // 61: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	36, // 62: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
-	54, // 63: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
-	0,  // 64: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
-	6,  // 65: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	12, // 66: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	18, // 67: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	20, // 68: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	22, // 69: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	25, // 70: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	27, // 71: kvd.v1.Peer.GetMetadata:output_type -> kvd.v1.GetMetadataResponse
-	30, // 72: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	32, // 73: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	34, // 74: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	37, // 75: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
-	55, // 76: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
-	56, // 77: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
-	65, // [65:78] is the sub-list for method output_type
-	52, // [52:65] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	46, // 49: kvd.v1.StoredBytes.unneeded:type_name -> kvd.v1.StoredBytes.UnneededEntry
+	3,  // 50: kvd.v1.PeerProgressMap.ByNodeEntry.value:type_name -> kvd.v1.PeerProgress
+	54, // 51: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
+	38, // 52: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	5,  // 53: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	8,  // 54: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	13, // 55: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	19, // 56: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	21, // 57: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	24, // 58: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	26, // 59: kvd.v1.Peer.GetMetadata:input_type -> kvd.v1.GetMetadataRequest
+	29, // 60: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	31, // 61: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	33, // 62: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	36, // 63: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	55, // 64: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
+	0,  // 65: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
+	6,  // 66: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	12, // 67: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	18, // 68: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	20, // 69: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	22, // 70: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	25, // 71: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	27, // 72: kvd.v1.Peer.GetMetadata:output_type -> kvd.v1.GetMetadataResponse
+	30, // 73: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	32, // 74: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	34, // 75: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	37, // 76: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	56, // 77: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
+	57, // 78: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
+	66, // [66:79] is the sub-list for method output_type
+	53, // [53:66] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2969,7 +3014,7 @@ func file_kvd_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   46,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -925,10 +925,11 @@ type ConfirmCopiesResponse struct {
 	Synced []bool `protobuf:"varint,1,rep,packed,name=synced,proto3" json:"synced,omitempty"`
 	// Changes whenever an earlier answer may no longer hold: at each start, and when the node finds a
 	// copy damaged, or a drive fails or recovers. It is read before the copies are examined.
-	Generation uint64   `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Departing  bool     `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"`      // The node is about to stop and may not return, so others should take its copies.
-	Stalled    []uint64 `protobuf:"fixed64,10,rep,packed,name=stalled,proto3" json:"stalled,omitempty"` // The IDs of the copies that could not be examined, because their drives hang.
-	Stopping   bool     `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`        // The node is departing, and takes no more copies.
+	Generation     uint64   `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Departing      bool     `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"`                                  // The node is about to stop and may not return, so others should take its copies.
+	Stalled        []uint64 `protobuf:"fixed64,10,rep,packed,name=stalled,proto3" json:"stalled,omitempty"`                             // The IDs of the copies that could not be examined, because their drives hang.
+	Stopping       bool     `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                                    // The node is departing, and takes no more copies.
+	AvailableBytes int64    `protobuf:"varint,20,opt,name=available_bytes,json=availableBytes,proto3" json:"available_bytes,omitempty"` // The space that the working drives have for more copies.
 	// These are set only in the answer to a request without assignments.
 	OpenNamespaces []uint32 `protobuf:"varint,5,rep,packed,name=open_namespaces,json=openNamespaces,proto3" json:"open_namespaces,omitempty"` // The writable namespaces in which a client that may write has a session.
 	Receiving      bool     `protobuf:"varint,6,opt,name=receiving,proto3" json:"receiving,omitempty"`                                        // Chunks of a writer have arrived in the last few seconds.
@@ -999,6 +1000,13 @@ func (x *ConfirmCopiesResponse) GetStopping() bool {
 		return x.Stopping
 	}
 	return false
+}
+
+func (x *ConfirmCopiesResponse) GetAvailableBytes() int64 {
+	if x != nil {
+		return x.AvailableBytes
+	}
+	return 0
 }
 
 func (x *ConfirmCopiesResponse) GetOpenNamespaces() []uint32 {
@@ -1464,7 +1472,7 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\x0fuploads_blocked\x18F \x01(\bR\x0euploadsBlocked\"\x15\n" +
 	"\x13PrepareCopyResponse\"L\n" +
 	"\x14ConfirmCopiesRequest\x124\n" +
-	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\xea\x01\n" +
+	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\x93\x02\n" +
 	"\x15ConfirmCopiesResponse\x12\x16\n" +
 	"\x06synced\x18\x01 \x03(\bR\x06synced\x12\x1e\n" +
 	"\n" +
@@ -1474,6 +1482,7 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\astalled\x18\n" +
 	" \x03(\x06R\astalled\x12\x1a\n" +
 	"\bstopping\x18\x04 \x01(\bR\bstopping\x12'\n" +
+	"\x0favailable_bytes\x18\x14 \x01(\x03R\x0eavailableBytes\x12'\n" +
 	"\x0fopen_namespaces\x18\x05 \x03(\rR\x0eopenNamespaces\x12\x1c\n" +
 	"\treceiving\x18\x06 \x01(\bR\treceiving\"\x12\n" +
 	"\x10PullCopyResponse\"\xfd\x03\n" +

@@ -78,6 +78,8 @@ var names = [variants]string{
 
 	OldAnswerContradicts:    "old-answer-contradicts",
 	OldAnswerOutlivesRecord: "old-answer-outlives-record",
+
+	EvictedResurfaces: "evicted-resurfaces",
 }
 
 var active atomic.Uint64 // bit set of enabled variants

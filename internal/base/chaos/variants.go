@@ -123,5 +123,7 @@ const (
 	OldAnswerContradicts
 	// OldAnswerOutlivesRecord removes records without ending the clients' use of earlier answers.
 	OldAnswerOutlivesRecord
+	// EvictedResurfaces answers a get of an absent key with the evictable value that the client has last read.
+	EvictedResurfaces
 	variants // number of variants
 )

@@ -38,6 +38,9 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	if f, ok := v.(FieldFunc); ok {
 		return f.split(Parts(data))
 	}
+	if p, ok := v.(*Pooled); ok {
+		return p.unmarshal(data)
+	}
 	m, ok := v.(proto.Message)
 	if !ok || data.Len() <= minCodecBytes {
 		return c.CodecV2.Unmarshal(data, v)

@@ -42,6 +42,9 @@ func (bucketBackend) ListBuckets(
 		if strings.Contains(ns.Name, revisionSeparator) {
 			continue // as a bucket, this name means a revision
 		}
+		if ns.Evict {
+			continue
+		}
 		if core.IsURL(ns.Name) {
 			continue // a URL becomes a bucket only once an operator names it
 		}

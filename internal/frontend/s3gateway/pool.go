@@ -2,6 +2,7 @@ package s3gateway
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"strconv"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/internal/sdk/promstats"
@@ -93,6 +95,12 @@ func (p *pool) dial(e *entry, serial int) {
 	cfg.Timeline, e.err = p.timeline.of(p.ctx, cfg)
 	if e.err == nil {
 		e.client, e.err = core.Dial(p.ctx, cfg)
+	}
+	if e.err == nil && e.client.Evicts() {
+		_ = e.client.Close()
+		e.client = nil
+		e.err = fmt.Errorf("%w: namespace %s evicts, so it is no bucket; use the SDK, or a namespace without --evict",
+			kvd.ErrInvalid, cfg.Namespace)
 	}
 	if e.err != nil {
 		p.evict(e)

@@ -2,12 +2,13 @@
 //
 // A value is divided into chunks of about 1 MiB, and a chunk into blocks of 32 KiB that each have a
 // checksum. The value's manifest, which package object has already looked up, names the chunks. A
-// chunk is of one of three kinds, which differ in the nodes that serve it:
+// chunk is of one of four kinds, which differ in the nodes that serve it:
 //
 //   - A cached chunk belongs to an object of an origin. Any node can load it, but clients ask its
 //     owner, which they find by rendezvous hashing. Four neighboring chunks, a run, have the same owner.
 //   - A written chunk belongs to a value that is stored in pieces. It counts as cached, but its
 //     owner loads it from a node that holds the piece.
+//   - An evictable chunk counts as cached too, but only the node to which it was put has it (put.go).
 //   - A replicated chunk is on the replicas of its shard. Only the leader keeps it in memory.
 //
 // A [Reader] takes each request as a [Range] and answers it with a [Result]. A part is the share of a

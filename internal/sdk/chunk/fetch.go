@@ -93,6 +93,12 @@ func (p *part) wanted() *kvdv1.FetchRequest_Chunk {
 		c.Key = nil
 		c.BlobId = p.ID[:]
 		c.Index = p.Index
+	case p.evictable():
+		c.Key = p.valueKey
+		c.BlobId = p.ID[:]
+		c.Index = p.Index
+		c.Owner = p.manifest.Receipts[p.Index].Owner
+		c.Nonce = p.manifest.Receipts[p.Index].Nonce
 	case p.cached():
 		c.Key = p.valueKey
 		c.Version = []byte(p.manifest.OriginVersion)

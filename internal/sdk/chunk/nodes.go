@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -31,7 +32,7 @@ func (r *Reader) placeAll(parts []part) []*part {
 
 // place sets the fields that say where a part is. One without a manifest is cached metadata.
 func (r *Reader) place(p *part) {
-	if p.manifest != nil && !p.manifest.Cached() && !p.written() {
+	if p.manifest != nil && !p.manifest.Cached() && !p.written() && !p.evictable() {
 		p.key = layout.ChunkKey(p.ID, p.Index)
 		hash, sh := r.cluster.Namespace().HashKey(p.key)
 		p.hash = hash
@@ -43,6 +44,9 @@ func (r *Reader) place(p *part) {
 		p.valueKey = []byte(p.manifest.OriginKey)
 	}
 	p.cacheKey = layout.MakeCacheKey(p.ID, p.Index)
+	if p.evictable() {
+		p.cacheKey = r.Scope().EvictableKey(p.manifest.EvictableChunk(string(p.valueKey), p.Index))
+	}
 	p.key = p.cacheKey[:]
 	p.hash = layout.HashKey(r.cluster.Namespace().Seed, p.key)
 	if p.written() {
@@ -56,11 +60,14 @@ func (r *Reader) place(p *part) {
 // score ranks the nodes to ask for a part. Any node can fetch a cached chunk. A replicated one is on
 // the replicas of its shard, of which only the leader keeps it in memory.
 func (r *Reader) score(p *part, n *session.Node) float64 {
+	if p.evictable() && errors.Is(p.Err, kvd.ErrChanged) {
+		return 0 // The key's leader has said so, and other nodes would only ask it again.
+	}
 	if n == p.through {
 		return math.MaxFloat64
 	}
 	if p.cached() {
-		return owner.Score(n, p.placement)
+		return p.ownerScore(n)
 	}
 	if n.Idle() {
 		return 0 // awaitLeaders has connected to the replicas
@@ -74,6 +81,15 @@ func (r *Reader) score(p *part, n *session.Node) float64 {
 		}
 	}
 	return p.placement.Score(n.ID, 1)
+}
+
+// ownerScore ranks a node as the owner of a cached part. An evictable chunk is where its receipt says. Other nodes
+// may have a way to that one, and otherwise find out whether the chunk is lost.
+func (p *part) ownerScore(n *session.Node) float64 {
+	if p.evictable() && n.ID == p.manifest.Receipts[p.Index].Owner {
+		return math.MaxFloat64 / 2 // below the host's node
+	}
+	return owner.Score(n, p.placement)
 }
 
 func (r *Reader) leads(s *session.Session, shard uint32) bool {

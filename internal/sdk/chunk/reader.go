@@ -234,7 +234,9 @@ func (p *part) fetchSize() int {
 }
 
 // hasOwners reports whether a value's chunks are read like cached ones, rather than from replicas.
-func hasOwners(m *layout.Manifest) bool { return m.Cached() || m.ID.InPieces() }
+func hasOwners(m *layout.Manifest) bool { return m.Cached() || m.ID.InPieces() || m.Evictable() }
+
+func (p *part) evictable() bool { return p.manifest != nil && p.manifest.Evictable() }
 
 // cached reports whether a part has an owner, which gets it from an origin or from the holders of a piece.
 func (p *part) cached() bool { return p.shard == layout.LocalShard }

@@ -8,8 +8,6 @@ import (
 	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/failover"
-	"github.com/kvd-io/kvd/internal/sdk/owner"
-	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -54,12 +52,11 @@ func (r *Reader) chooseThrough(ctx context.Context, parts []*part) {
 		if !p.shareable() {
 			continue
 		}
-		score := func(n *session.Node) float64 { return owner.Score(n, p.placement) }
-		best := failover.Best(nodes, score)
+		best := failover.Best(nodes, p.ownerScore)
 		if best == nil || slices.Contains(local, best) || !r.cluster.Members.OverSocket(ctx, best, local) {
 			continue
 		}
-		p.through = failover.Best(local, score)
+		p.through = failover.Best(local, p.ownerScore)
 	}
 }
 

@@ -67,6 +67,7 @@ type Remote struct {
 	Blobs     kvdv1.BlobsClient
 	Pieces    kvdv1.PiecesClient
 	Holder    kvdv1.HolderClient
+	Evictable kvdv1.EvictableClient
 	Cache     kvdv1.CacheClient
 	Revisions kvdv1.RevisionsClient
 	WriteBack kvdv1.WriteBackClient
@@ -79,6 +80,8 @@ type Remote struct {
 	// BulkHolder is like Holder, but spreads concurrent requests over several connections, and may send
 	// one twice.
 	BulkHolder kvdv1.HolderClient
+	// BulkEvictable is to Evictable what BulkHolder is to Holder.
+	BulkEvictable kvdv1.EvictableClient
 
 	cc      grpc.ClientConnInterface
 	reach   *reachability // belongs to cc
@@ -185,9 +188,12 @@ func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reacha
 		Pieces:     kvdv1.NewPiecesClient(bound),
 		Holder:     kvdv1.NewHolderClient(bound),
 		BulkHolder: kvdv1.NewHolderClient(bulk),
-		Cache:      kvdv1.NewCacheClient(bound),
-		Revisions:  kvdv1.NewRevisionsClient(bound),
-		WriteBack:  kvdv1.NewWriteBackClient(bound),
+
+		Evictable:     kvdv1.NewEvictableClient(bound),
+		BulkEvictable: kvdv1.NewEvictableClient(bulk),
+		Cache:         kvdv1.NewCacheClient(bound),
+		Revisions:     kvdv1.NewRevisionsClient(bound),
+		WriteBack:     kvdv1.NewWriteBackClient(bound),
 	}
 }
 

@@ -71,6 +71,9 @@ func (c *Client) Unconfined() bool { return c.objects.Info().Unconfined }
 // Immutable reports whether the namespace lets each key be written only once.
 func (c *Client) Immutable() bool { return c.objects.Info().Immutable }
 
+// Evicts reports whether the namespace may remove values at any time.
+func (c *Client) Evicts() bool { return c.objects.Info().Evicts }
+
 // Reopen makes c and its views count as dialed now, for a new user of a shared Client. See
 // client.Config.MaxAge.
 func (c *Client) Reopen() { c.latest().objects.Reopen() }

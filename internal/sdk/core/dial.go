@@ -49,6 +49,7 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 		Chunks:          chunk.NewReader(cluster),
 		ReadAhead:       chunk.NewBudget(cfg.ReadAheadBytes),
 		Writes:          write.NewSender(cluster, window, records),
+		Owners:          chunk.NewOwners(cluster, window),
 		Blobs:           blob.NewClient(cluster, window),
 		Locks:           locks,
 		Reservations:    lock.NewReservations(locks),

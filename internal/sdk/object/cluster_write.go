@@ -45,11 +45,7 @@ func (ns *Namespace) inlineLimit() int {
 
 // commit sends a put of either an inline value or the manifest of chunks that have been stored.
 func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest *layout.Manifest) (uint64, error) {
-	req := ns.putRequest(p.key, inline, &p.WriteOptions)
-	if manifest != nil {
-		req.Value = manifest.Encode()
-		req.Manifest = true
-	}
+	req := withManifest(ns.putRequest(p.key, inline, &p.WriteOptions), manifest)
 	if ns.WritesBack() && p.sourceKey != nil {
 		req.SourceKey = ns.Info().StoredKey(p.sourceKey)
 		req.Source = p.source
@@ -106,6 +102,15 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 		Directory:       ns.Info().DirectoryOf(key),
 		Timeline:        ns.Info().Timeline,
 	}
+}
+
+// withManifest makes a manifest the value of a request, unless it is nil.
+func withManifest(req *kvdv1.PutRequest, manifest *layout.Manifest) *kvdv1.PutRequest {
+	if manifest != nil {
+		req.Value = manifest.Encode()
+		req.Manifest = true
+	}
+	return req
 }
 
 // putCondition returns the complete condition of a put, or nil.

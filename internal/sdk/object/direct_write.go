@@ -263,7 +263,7 @@ func (directDestination) writeMany(_ context.Context, b *write.Batch) []kvd.Writ
 				r.Err = conn.WithContextError(notSent, cause)
 				return nil
 			}
-			r.Version, r.Err = b.Write(e)
+			r.Version, r.Err = b.Write(i)
 			if errors.Is(r.Err, context.DeadlineExceeded) || errors.Is(r.Err, kvd.ErrOutcomeUnknown) {
 				return r.Err
 			}

@@ -55,6 +55,7 @@
 //
 // # Other protocols
 //
+//   - evictable.go writes the values of a namespace that evicts.
 //   - freshness.go explains how recent an answer must be.
 //   - open.go explains how a Reader avoids a version that can no longer be read.
 //   - live_list.go merges the origin's listing with the records.

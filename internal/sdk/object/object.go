@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/blob"
@@ -72,6 +73,7 @@ type Layers struct {
 	Chunks    *chunk.Reader
 	ReadAhead *chunk.Budget // shared by all Readers
 	Writes    *write.Sender
+	Owners    *chunk.Owners
 	Blobs     *blob.Client
 	Locks     *lock.Table
 	MaxAge    time.Duration // see freshness.go
@@ -99,6 +101,9 @@ func NewNamespace(l Layers) *Namespace {
 	ns := &Namespace{layers: l, chunks: l.Chunks}
 	ns.destination = clusterDestination{ns}
 	info := l.Cluster.Namespace()
+	if info.Evicts {
+		ns.destination = evictableDestination{clusterDestination{ns}}
+	}
 	if info.Origin == "" {
 		ns.finder = &replicatedFinder{cluster: l.Cluster, records: l.Records}
 		return ns
@@ -147,10 +152,13 @@ func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) 
 // fits. It starts over if the value is replaced and its chunks are removed during the read.
 func (ns *Namespace) Get(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
 	record, err := ns.finder.lookup(ctx, key, dst, opts)
-	if err != nil || record.Manifest == nil {
-		return record, err
+	if err == nil && record.Manifest != nil {
+		record, err = ns.getChunked(ctx, &Object{Key: key, Record: record}, dst)
 	}
-	return ns.getChunked(ctx, &Object{Key: key, Record: record}, dst)
+	if chaos.Enabled && chaos.Broken(chaos.EvictedResurfaces) {
+		return ns.resurface(key, record, err)
+	}
+	return record, err
 }
 
 func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (read.Record, error) {

@@ -63,7 +63,7 @@ func (ns *Namespace) space() space {
 
 // manifest returns the manifest of a replicated large value, and nil for any other value.
 func (r *Reader) manifest() *layout.Manifest {
-	if r.object.Manifest == nil || r.object.Manifest.Cached() {
+	if r.object.Manifest == nil || r.object.Manifest.Cached() || r.object.Manifest.Evictable() {
 		return nil
 	}
 	return r.object.Manifest

@@ -207,21 +207,29 @@ func (ns *Namespace) immutable() bool { return ns.Info().Immutable }
 
 // PutMany stores the entries as write.Sender.WriteMany does.
 func (ns *Namespace) PutMany(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
-	batch := &write.Batch{Entries: entries}
-	batch.Write = func(e kvd.Entry) (uint64, error) {
-		return ns.putValue(ctx, put{key: e.Key, WriteOptions: opts, bulk: true}, e.Value)
+	if d, ok := ns.destination.(evictableDestination); ok {
+		return d.putMany(ctx, entries, opts)
 	}
-	// Only putValue reports invalid options, and writes under a lock or to a namespace with an origin.
-	if opts.check() == nil && ns.Info().Origin == "" && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil {
-		batch.Request = func(e kvd.Entry) *kvdv1.PutRequest { return ns.putRequest(e.Key, e.Value, &opts) }
+	batch := &write.Batch{Entries: entries}
+	batch.Write = func(i int) (uint64, error) {
+		return ns.putValue(ctx, put{key: entries[i].Key, WriteOptions: opts, bulk: true}, entries[i].Value)
+	}
+	if ns.batchesPuts(&opts) {
+		batch.Request = func(i int) *kvdv1.PutRequest { return ns.putRequest(entries[i].Key, entries[i].Value, &opts) }
 		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, &opts) }
 	}
 	return ns.destination.writeMany(ctx, batch)
 }
 
+// batchesPuts reports whether puts can be sent together. Only a single put reports invalid options, and writes under
+// a lock or to a namespace with an origin.
+func (ns *Namespace) batchesPuts(opts *WriteOptions) bool {
+	return opts.check() == nil && ns.Info().Origin == "" && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil
+}
+
 // DeleteMany is like PutMany, but deletes the entries' keys.
 func (ns *Namespace) DeleteMany(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
 	batch := &write.Batch{Entries: entries}
-	batch.Write = func(e kvd.Entry) (uint64, error) { return ns.Delete(ctx, e.Key, opts) }
+	batch.Write = func(i int) (uint64, error) { return ns.Delete(ctx, entries[i].Key, opts) }
 	return ns.destination.writeMany(ctx, batch)
 }

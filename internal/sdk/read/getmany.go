@@ -95,7 +95,7 @@ func (m *multiGet) shardState(sh *session.Shard) *shardState {
 
 // needsLeader reports whether a round must read the shard's keys from its leader.
 func (m *multiGet) needsLeader(sh *session.Shard) bool {
-	if m.Consistency == Linearizable && !m.cluster.Namespace().Immutable {
+	if m.Consistency == Linearizable && !m.cluster.Namespace().HitsAreCurrent() {
 		return true
 	}
 	state := m.states[sh]

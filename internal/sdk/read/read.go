@@ -66,7 +66,7 @@ func (r *readCall) get() error {
 	if why := r.whyDisabled(); why != reasonNone {
 		return r.overGRPC(why)
 	}
-	if r.cluster.Namespace().Immutable && r.Consistency == Linearizable {
+	if r.cluster.Namespace().HitsAreCurrent() && r.Consistency == Linearizable {
 		if ok, err := r.immutable(); ok {
 			return err
 		}

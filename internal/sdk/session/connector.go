@@ -196,6 +196,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		Name:       o.GetNamespace(),
 		Prefix:     o.GetPrefix(),
 		Immutable:  o.GetImmutable(),
+		Evicts:     o.GetEvict(),
 		OneSided:   o.GetOneSided(),
 		Seed:       o.GetHashSeed(),
 		Shards:     o.GetShards(),

@@ -27,6 +27,7 @@ type Namespace struct {
 	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush
 	Endpoint   string          // of the origin's service; empty for a provider's public one
 	Immutable  bool
+	Evicts     bool
 	OneSided   bool
 	Seed       uint64
 	Shards     uint32
@@ -49,6 +50,10 @@ func (ns *Namespace) Source() string {
 	}
 	return "cache of " + ns.Origin
 }
+
+// HitsAreCurrent reports whether a value that any replica has is the key's current one. An immutable key can
+// get another value after an eviction.
+func (ns *Namespace) HitsAreCurrent() bool { return ns.Immutable && !ns.Evicts }
 
 // Shard returns the shard with the given ID. IDs start at 1.
 func (ns *Namespace) Shard(id uint32) *Shard { return &ns.shardState[id] }

@@ -39,12 +39,12 @@ const (
 // A Batch is a list of writes, and the functions that define what each of them does.
 type Batch struct {
 	Entries []kvd.Entry // a delete has no Value
-	// Write performs one entry on its own.
-	Write func(kvd.Entry) (version uint64, err error)
+	// Write performs entry i on its own.
+	Write func(i int) (version uint64, err error)
 
 	// Request, if set, returns the put for an entry that is small enough to be sent together with
 	// others. Outcome interprets the response to such a put.
-	Request func(kvd.Entry) *kvdv1.PutRequest
+	Request func(i int) *kvdv1.PutRequest
 	Outcome func(*kvdv1.WriteResponse) (version uint64, err error)
 }
 
@@ -58,7 +58,7 @@ func (s *Sender) small(b *Batch, e kvd.Entry) bool {
 func (s *Sender) writeRun(ctx context.Context, b *Batch, r *writeRun, results []kvd.WriteResult) {
 	if len(r.indexes) == 1 {
 		i := r.indexes[0]
-		results[i].Version, results[i].Err = b.Write(b.Entries[i])
+		results[i].Version, results[i].Err = b.Write(i)
 		return
 	}
 	_ = s.window.Do(ctx, r.bytes, func() error { return s.putRun(ctx, b, r, results) })
@@ -162,7 +162,7 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []kv
 	defer cancel()
 	calls := make([]*writeCall, 0, len(r.indexes))
 	for j, i := range r.indexes {
-		w := s.newPut(b.Request(b.Entries[i]))
+		w := s.newPut(b.Request(i))
 		w.bulk = true
 		if w.ticket, err = w.nextTicket(registration); err != nil {
 			failWrites(results, r.indexes[j:], err)

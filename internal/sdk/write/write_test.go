@@ -286,7 +286,7 @@ func TestBatchSkipsFullShard(t *testing.T) {
 		writes := 0
 		results := f.c.WriteMany(t.Context(), &Batch{
 			Entries: []kvd.Entry{{Key: []byte("a")}, {Key: []byte("a")}},
-			Write: func(kvd.Entry) (uint64, error) {
+			Write: func(int) (uint64, error) {
 				writes++
 				return 0, kvd.ErrReadOnly
 			},

@@ -99,6 +99,7 @@ type SessionsConfig struct {
 	// RoutesChanged is notified whenever a leader, a replica or a member may have changed.
 	RoutesChanged syncutil.Signal
 	Cache         clientsession.Cache
+	Evictor       clientsession.Evictor
 	Creator       locate.Creator
 	State         locate.State
 	Ownership     clientsession.Ownership
@@ -117,6 +118,7 @@ func (a *Access) OpenSessions(cfg SessionsConfig) {
 		Stores:         cfg.Stores,
 		Arena:          cfg.Arena,
 		Cache:          cfg.Cache,
+		Evictor:        cfg.Evictor,
 		Ownership:      cfg.Ownership,
 		Members:        c.Members,
 		Namespaces:     c.Meta,

@@ -6,6 +6,7 @@
 //   - Package chunks reads chunks from other nodes.
 //   - Package catalog stores each namespace's revisions, which are immutable listings of its
 //     origin.
+//   - Package evictable keeps the values of namespaces that evict in the same memory and drives.
 //   - Package jobs runs the jobs that list and warm.
 package cache
 
@@ -23,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cache/evictable"
 	"github.com/kvd-io/kvd/server/internal/cache/jobs"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cluster"
@@ -32,12 +34,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Config configures a Cache. All fields except Disk are required.
+// Config configures a Cache. All fields are required.
 type Config struct {
 	Cluster *cluster.Cluster
 	Store   *kvstore.Store
 	Limiter *admission.Limiter
-	// Disk is the disk tier, or nil if the node has no object stores to cache. The Cache closes it.
+	// Disk is the disk tier. The Cache closes it.
 	Disk *diskcache.Cache
 	// Archive stores the indexes of each origin's object listings in a bucket, so that they survive
 	// the loss of the cluster.
@@ -72,10 +74,11 @@ type Cache struct {
 	cfg Config
 
 	// Open sets these fields.
-	Disk        *diskcache.Cache // nil if the node has no object stores to cache
+	Disk        *diskcache.Cache
 	Chunks      *chunks.Reader
 	Catalogs    *catalog.Store
 	ReadThrough *readthrough.Service
+	Evictable   *evictable.Service
 
 	// OpenServices sets these fields.
 	Server    *readthrough.Server
@@ -128,6 +131,7 @@ func Open(cfg Config) *Cache {
 		ListNamespaces: cfg.Cluster.Namespaces.List,
 		Catalogs:       c.Catalogs,
 		Arena:          cfg.Store.Arena,
+		ArenaBytes:     cfg.ArenaBytes,
 		Disk:           cfg.Disk,
 		Members:        members,
 		Owned:          func() func(layout.KeyHash) bool { return OwnedChunks(members) },
@@ -138,6 +142,24 @@ func Open(cfg Config) *Cache {
 		Logger:         cfg.Logger,
 		Metrics:        cfg.Metrics,
 	})
+	c.Evictable = evictable.New(evictable.Config{
+		NodeID:     members.NodeID(),
+		Spec:       members.Spec(),
+		ChunkGrace: cfg.ChunkGrace,
+		HeapBytes:  cfg.Memory.Heap,
+		Namespaces: cfg.Cluster.Namespaces,
+		Meta:       cfg.Cluster.Meta,
+		Members:    members,
+		Tiers:      c.ReadThrough,
+		Replicas:   cfg.Store.Replicas,
+		Shards:     cfg.Store.Shards,
+		Usage:      cfg.Store.Quotas,
+		Router:     cfg.Cluster.Router,
+		Peers:      c.Chunks,
+		Limiter:    cfg.Limiter,
+		Life:       cfg.Life,
+		Logger:     logutil.RateLimited(cfg.Logger),
+	})
 	c.registerCapacity()
 	return c
 }
@@ -147,7 +169,7 @@ func Open(cfg Config) *Cache {
 // written to writable namespaces, and the service that saves listings outside the cluster.
 func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.Pieces, state jobs.State) {
 	cfg := c.cfg
-	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)
+	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces, c.Evictable)
 	c.Revisions = jobs.New(jobs.Config{
 		NodeID:      cfg.Cluster.Members.NodeID(),
 		JobRequests: cfg.Memory.JobRequests(),
@@ -168,7 +190,10 @@ func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.P
 }
 
 // Start starts the background tasks of a node that is serving. They end when the node stops.
-func (c *Cache) Start() { c.cfg.Life.Go(c.Revisions.Run) }
+func (c *Cache) Start() {
+	c.cfg.Life.Go(c.Revisions.Run)
+	c.Evictable.Start()
+}
 
 // Tick performs the periodic tasks that never wait for another node. Call it every second.
 func (c *Cache) Tick() {
@@ -180,9 +205,6 @@ func (c *Cache) Tick() {
 // is known. The cluster assigns cached chunks to nodes in proportion to capacity. Drives that are
 // out of use still count, because lowering the capacity would reassign chunks to other nodes.
 func (c *Cache) registerCapacity() {
-	if c.Disk == nil {
-		return
-	}
 	var total uint64
 	for _, d := range c.Disk.Drives() {
 		if d.Capacity == 0 {
@@ -198,8 +220,6 @@ func (c *Cache) registerCapacity() {
 func (c *Cache) Close() error {
 	c.ReadThrough.Close()
 	err := c.Chunks.Close()
-	if c.Disk != nil {
-		c.Disk.Close()
-	}
+	c.Disk.Close()
 	return err
 }

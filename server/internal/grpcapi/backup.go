@@ -231,17 +231,18 @@ func (b *backupService) ReadExport(
 	return r, nil
 }
 
-// scanWithoutChunks is like snap.KeyValues, but skips two kinds of keys. The first is the chunks
+// scanWithoutChunks is like snap.KeyValues, but skips three kinds of keys. The first is the chunks
 // into which large values are split, which sort last in each namespace. The second is the records
 // of objects that clients wrote for upload to a bucket. Restoring those records would upload the
-// objects again, out of order, and could overwrite newer data.
+// objects again, out of order, and could overwrite newer data. The third is all keys of the namespaces
+// that evict.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
 ) (err error) {
 	for more := true; more && err == nil; {
 		more = false
 		err = snap.KeyValues(after, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
-			if layout.IsChunkKey(key) {
+			if layout.IsChunkKey(key) || v.Flags&layout.FlagEvictable != 0 {
 				after = &engine.Position{Namespace: namespace + 1}
 				more = true
 				return false, nil

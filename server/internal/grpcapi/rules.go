@@ -46,6 +46,9 @@ type rule struct {
 	// memory before the request body is read, so that an overloaded node can reject the request
 	// without buffering it.
 	requestBytes int64
+	// pooled marks a unary method of the Backend that retains no part of its large requests, so that their
+	// memory can be reused.
+	pooled bool
 }
 
 // rules has the access rule of every method, by its full name. A method without a rule is denied.
@@ -91,6 +94,21 @@ var rules = map[string]rule{
 	kvdv1.Cache_Browse_FullMethodName:        {audience: clients},
 	kvdv1.Cache_GetVersioning_FullMethodName: {audience: clients},
 	kvdv1.Cache_Maintain_FullMethodName:      {audience: peers},
+
+	kvdv1.Evictable_PutChunks_FullMethodName: {
+		audience:      clients,
+		selfAdmitting: true,
+		requestBytes:  layout.ChunkSize,
+		pooled:        true,
+	},
+	kvdv1.Evictable_RenewChunks_FullMethodName:   {audience: clients},
+	kvdv1.Evictable_FindStored_FullMethodName:    {audience: peers},
+	kvdv1.Evictable_Release_FullMethodName:       {audience: peers},
+	kvdv1.Evictable_FindCommitted_FullMethodName: {audience: peers},
+	kvdv1.Evictable_ReportMissing_FullMethodName: {audience: peers},
+	kvdv1.Evictable_Sample_FullMethodName:        {audience: peers},
+	kvdv1.Evictable_Remove_FullMethodName:        {audience: peers},
+	kvdv1.Evictable_Report_FullMethodName:        {audience: peers},
 
 	kvdv1.Revisions_RunJob_FullMethodName:    {audience: clients, audited: true},
 	kvdv1.Revisions_CancelJob_FullMethodName: {audience: clients, audited: true},

@@ -28,6 +28,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/grpc/stats"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
@@ -118,6 +119,7 @@ type Backend struct {
 	KV         *kv.Service
 	Cache      *readthrough.Server
 	Revisions  *jobs.Service
+	Evictable  kvdv1.EvictableServer
 	WriteBack  *writeback.Service
 	Ownership  *ownership.Service
 	Cleanup    *cleanup.Service
@@ -251,6 +253,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	s.registerBackend(r, &kvdv1.Holder_ServiceDesc, func(b *Backend) any { return b.Holder })
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
+	s.registerBackend(r, &kvdv1.Evictable_ServiceDesc, func(b *Backend) any { return b.Evictable })
 	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })
 	s.registerBackend(r, &kvdv1.Ownership_ServiceDesc, func(b *Backend) any { return b.Ownership })
 	s.registerBackend(r, &kvdv1.Cleanup_ServiceDesc, func(b *Backend) any { return b.Cleanup })
@@ -272,6 +275,7 @@ func (s *Server) registerBackend(r grpc.ServiceRegistrar, desc *grpc.ServiceDesc
 	d.Methods = slices.Clone(d.Methods)
 	d.Streams = slices.Clone(d.Streams)
 	for i, m := range d.Methods {
+		pooled := rules["/"+d.ServiceName+"/"+m.MethodName].pooled
 		d.Methods[i].Handler = func(
 			_ any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,
 		) (any, error) {
@@ -279,7 +283,16 @@ func (s *Server) registerBackend(r grpc.ServiceRegistrar, desc *grpc.ServiceDesc
 			if b == nil {
 				return nil, rpcerr.ErrStarting
 			}
-			return m.Handler(component(b), ctx, decode, next)
+			if !pooled {
+				return m.Handler(component(b), ctx, decode, next)
+			}
+			var request protoalias.Pooled
+			defer request.Free()
+			decodePooled := func(v any) error {
+				request.Message = v.(proto.Message)
+				return decode(&request)
+			}
+			return m.Handler(component(b), ctx, decodePooled, next)
 		}
 	}
 	// Unlike the unary handlers, the stream handlers need not check that s.backend() is non-nil,

@@ -239,7 +239,6 @@ func (s *Store) openShards() {
 	})
 	s.Quotas = quota.New(quota.Config{
 		NodeID:     c.Members.NodeID(),
-		Shards:     int(c.Members.Spec().GetShards()),
 		Namespaces: c.Namespaces,
 		Arena:      s.Arena,
 		Replicas:   s.Replicas,
@@ -285,6 +284,7 @@ type KVConfig struct {
 	WriteBack kv.WriteBack
 	Ownership kv.Ownership
 	Pieces    kv.Pieces
+	Evictor   kv.Evictor
 	Cache     quota.Cache
 }
 
@@ -305,6 +305,7 @@ func (s *Store) OpenKV(cfg KVConfig) {
 		WriteBack:      cfg.WriteBack,
 		Ownership:      cfg.Ownership,
 		Pieces:         cfg.Pieces,
+		Evictor:        cfg.Evictor,
 		Logger:         s.cfg.Logger,
 		Metrics:        s.cfg.Metrics,
 	})

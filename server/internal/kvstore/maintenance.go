@@ -82,12 +82,12 @@ func (s *Store) sweep(ctx context.Context) {
 	}
 }
 
-// EnforceQuotas evicts keys from namespaces that exceed their storage quotas, and removes the
+// EnforceQuotas refreshes the usage that counts against storage quotas, and removes the
 // remaining data of dropped namespaces. Call it every quota.Interval, from one goroutine.
 func (s *Store) EnforceQuotas(ctx context.Context) {
 	err := errors.Join(s.Quotas.Reconcile(ctx), s.KV.AbortDropped(ctx, s.cluster.Namespaces.Dropped))
 	if err != nil && ctx.Err() == nil {
-		s.cfg.Logger.Info("failed to delete keys over a storage quota or in a dropped namespace; will retry", "err", err)
+		s.cfg.Logger.Info("failed to delete the keys of a dropped namespace; will retry", "err", err)
 	}
 }
 

@@ -209,17 +209,3 @@ func TestDefaultTTLSparesRenamedAndAppendedValues(t *testing.T) {
 		require.Equal(t, info.Expires, edited.Expires, "changing attributes keeps the expiry time")
 	})
 }
-
-// Deleting a renamed value frees its quota only later. Eviction must not go on in the meantime.
-func TestEvictionOfRenamedValues(t *testing.T) {
-	withQuotas(t, 3, func(t *testing.T, ctx context.Context, c *servertest.LargeValueFixture) {
-		a, id := c.UseNamespace(admin.NamespaceSpec{Name: "a", StorageQuota: testQuota, Evict: true})
-		for i := range 12 {
-			c.Store("tmp", servertest.RandomValue(2*twentieth))
-			_, err := c.Client.Rename(ctx, []byte("tmp"), numberedKey(i))
-			require.NoError(t, err)
-		}
-		time.Sleep(20 * time.Second)
-		require.InDelta(t, 8, usageOf(t, a, id).Keys, 2)
-	})
-}

@@ -26,6 +26,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// An Evictor learns which keys are in use in the namespaces that evict. evictable.Service implements it.
+type Evictor interface {
+	// NoteReads records the reads of the keys with the given layout.KeyTags.
+	NoteReads(ns *kvdv1.NamespaceInfo, tags []uint64)
+}
+
 // Cache describes the chunks (parts of the origin's objects) that this node caches.
 // readthrough.Service implements it.
 type Cache interface {
@@ -77,6 +83,7 @@ type Config struct {
 
 	Arena      *arena.Arena
 	Cache      Cache
+	Evictor    Evictor
 	Ownership  Ownership
 	Members    Membership
 	Namespaces Namespaces
@@ -322,6 +329,7 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		Origin:         ns.GetOrigin(),
 		Writable:       writable,
 		Immutable:      ns.GetImmutable(),
+		Evict:          ns.GetEvict(),
 		OneSided:       ns.GetOneSided() && s.canRead,
 		Shards:         spec.GetShards(),
 		HashSeed:       spec.GetHashSeed(),
@@ -536,6 +544,10 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	if s.canRead && m.cfg.Arena != nil {
 		memory := m.cfg.Arena.OpenNamespace(s.namespace.GetId())
 		resp.SpareMemory = memory.RecordReads(req.GetHits(), req.GetUsage().GetReadBytes())
+	}
+	if s.canRead && s.namespace.GetEvict() {
+		m.cfg.Evictor.NoteReads(s.namespace, req.GetHits())
+		resp.SpareMemory = false // The evictor needs prompt reports, however much memory there is.
 	}
 	return resp, nil
 }

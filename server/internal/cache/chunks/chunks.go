@@ -1,8 +1,9 @@
 // Package chunks is the client with which a node reads chunks from other nodes. It performs no
-// authorization. There are three kinds of chunks:
+// authorization. There are four kinds of chunks:
 //
 //   - A cached chunk is part of an origin's object. It is read from its owner (owners.go), a relay
 //     (relay.go) or a previous owner. Package readthrough explains those roles.
+//   - An evictable chunk is read like a cached one, but only the owner in its receipt has it.
 //   - A write-back chunk is part of a piece, and is read from the piece's holders (writeback.go).
 //   - A replicated chunk is read from a replica of its Raft group (replicated.go).
 //

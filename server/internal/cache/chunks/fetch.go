@@ -42,6 +42,10 @@ type Read struct {
 // set, and the caller must load it itself.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
+	if read.Namespace.GetEvict() {
+		r.fromRecordedOwners(ctx, read, pending)
+		return
+	}
 	// The error can be ignored, because CallOwners also stores it in the Err field of each chunk
 	// that could not be read.
 	_ = r.CallOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
@@ -49,6 +53,23 @@ func (r *Reader) FromOwners(ctx context.Context, read Read) {
 			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ, read, owned)
 		}
 	})
+}
+
+// fromRecordedOwners is FromOwners for evictable chunks. No other node can take the place of their owners, so
+// whatever one attempt does not get is left to the caller.
+func (r *Reader) fromRecordedOwners(ctx context.Context, read Read, pending []*Chunk) {
+	for _, c := range pending {
+		c.Node = Node{ID: c.Receipt.Owner}
+	}
+	byNode(pending, func(node uint64, batch []*Chunk) {
+		isPeer := node != r.cfg.NodeID && r.cfg.Members.Node(node) != nil
+		if isPeer && r.cfg.Health.Of(node).State() != nodehealth.Failed {
+			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, batch)
+		}
+	})
+	for _, c := range pending {
+		c.Err = nil
+	}
 }
 
 // HasPreviousOwners reports whether this node joined the cluster after a namespace was created.

@@ -59,6 +59,8 @@ type Chunk struct {
 	// [WriteBackChunk]). It is zero for an origin object.
 	Blob  layout.ValueID
 	Index int64
+	// Receipt is set, along with Blob and Object.Key, for a chunk of an evictable value.
+	Receipt layout.Receipt
 	// Range is the part of the chunk to read, or nil for all of it.
 	Range *kvdv1.ByteRange
 	// Tier is where the chunk was found, such as in memory, on disk or in the origin.
@@ -67,12 +69,14 @@ type Chunk struct {
 	Used bool
 }
 
+func (c *Chunk) evictable() bool { return c.Receipt.Owner != 0 }
+
 // Size returns the length in bytes of the chunk, or of its Range.
 func (c *Chunk) Size() int {
 	if c.Range != nil {
 		return int(c.Range.GetLength())
 	}
-	if c.Blob.InPieces() {
+	if c.Blob.InPieces() || c.evictable() {
 		return int(c.Object.Size)
 	}
 	m := layout.Manifest{Size: c.Object.Size, ChunkSize: layout.ChunkSize}
@@ -157,8 +161,10 @@ func NewRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk)
 			Size:    c.Object.Size,
 			Index:   c.Index,
 			Range:   c.Range,
+			Owner:   c.Receipt.Owner,
+			Nonce:   c.Receipt.Nonce,
 		}
-		if c.Blob.InPieces() {
+		if c.Blob.InPieces() || c.evictable() {
 			wanted.BlobId = c.Blob[:]
 		}
 		req.Chunks = append(req.Chunks, wanted)

@@ -1,6 +1,7 @@
 package chunks
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
@@ -47,7 +48,7 @@ func (r *Reader) FromRelays(ctx context.Context, read Read) {
 	namespace := read.Namespace.GetId()
 	relayed := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool {
 		c.Node = r.relay(nodes, namespace, c)
-		owner := ownerOf(nodes, r.placementOf(namespace, c))
+		owner := cmp.Or(c.Receipt.Owner, ownerOf(nodes, r.placementOf(namespace, c)))
 		return c.Node.ID == 0 || c.Node.ID == r.cfg.NodeID || c.Node.ID == owner || owner == r.cfg.NodeID
 	})
 	byNode(relayed, func(node uint64, batch []*Chunk) {

@@ -11,6 +11,9 @@ import (
 // diskKey returns the key of a chunk in the disk cache. The disk cache also holds records of an
 // object's size, version and metadata. For those, c.object has a key but an empty version.
 func (st *store) diskKey(c *chunk) diskcache.Key {
+	if c.evictable() {
+		return st.evictableDiskKey(c.key, c.size)
+	}
 	k := diskcache.Key{
 		Namespace: st.namespace, ID: c.key, Size: c.size,
 		Placement: st.placement(c), Index: c.index,
@@ -26,9 +29,6 @@ func (st *store) diskKey(c *chunk) diskcache.Key {
 
 // Drives returns the status of the node's cache drives.
 func (s *Service) Drives() []*kvdv1.CacheDrive {
-	if s.cfg.Disk == nil {
-		return nil
-	}
 	var drives []*kvdv1.CacheDrive
 	for _, d := range s.cfg.Disk.Drives() {
 		drive := &kvdv1.CacheDrive{Dir: d.Dir, CapacityBytes: uint64(d.Capacity), UsedBytes: uint64(d.Bytes)}
@@ -45,10 +45,6 @@ func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
 	f := promauto.With(r)
 	stats := disk.Stats
 	drives := disk.Drives
-	if disk == nil {
-		stats = func() diskcache.Stats { return diskcache.Stats{} }
-		drives = func() []diskcache.DriveStatus { return nil }
-	}
 	counter := func(name, help string, value func() uint64) {
 		f.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, func() float64 { return float64(value()) })
 	}

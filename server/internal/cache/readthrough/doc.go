@@ -53,7 +53,8 @@
 //
 // Fetch also serves two kinds of chunks that do not come from an origin, because they need the same
 // slots: those of replicated values (replicated.go), and those of large values that were written to
-// a writable namespace and are stored in pieces (writeback.go).
+// a writable namespace and are stored in pieces (writeback.go). The chunks that clients put into a
+// namespace that evicts share the tiers too (evictable.go).
 //
 // # Invariants
 //

@@ -35,9 +35,6 @@ func (s *Service) Erase(
 	s.mu.Unlock()
 	s.replaceStores(namespaces)
 	s.overflow.clear()
-	if s.cfg.Disk == nil {
-		return nil
-	}
 	return s.cfg.Disk.Erase(ctx, func(id uint32) bool { return slices.Contains(namespaces, id) || dropped(id) })
 }
 
@@ -86,10 +83,8 @@ func (s *Service) replaceStores(namespaces []uint32) {
 // CachedBytes returns the size of each namespace's chunks in the disk tier.
 func (s *Service) CachedBytes() map[uint32]int64 {
 	sizes := map[uint32]int64{}
-	if s.cfg.Disk != nil {
-		for id, usage := range s.cfg.Disk.Namespaces() {
-			sizes[id] = usage.Bytes
-		}
+	for id, usage := range s.cfg.Disk.Namespaces() {
+		sizes[id] = usage.Bytes
 	}
 	return sizes
 }

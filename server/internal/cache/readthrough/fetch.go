@@ -31,6 +31,8 @@ type chunk struct {
 	indexID uint64
 	// blob is set instead of object for a write-back chunk.
 	blob layout.ValueID
+	// receipt is set, along with blob and object.Key, for an evictable chunk.
+	receipt layout.Receipt
 	// revision is the ID of the revision that the client has opened, if any.
 	revision string
 	index    int64
@@ -78,12 +80,13 @@ type Server struct {
 	*Service
 	replicas Replicas
 	pieces   Pieces
+	losses   Losses
 }
 
 // NewServer returns a Server that serves cached origin objects from s, replicated values from
 // replicas, and the large values of writable namespaces from pieces.
-func NewServer(s *Service, replicas Replicas, pieces Pieces) *Server {
-	return &Server{Service: s, replicas: replicas, pieces: pieces}
+func NewServer(s *Service, replicas Replicas, pieces Pieces, losses Losses) *Server {
+	return &Server{Service: s, replicas: replicas, pieces: pieces, losses: losses}
 }
 
 // Fetch implements kvdv1.CacheServer. A stream carries one request at a time and is reused, like an
@@ -132,16 +135,18 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_REPLICATED {
 		return s.fetchReplicated(stream, ns, req, r)
 	}
-	st, err := s.store(ns)
+	st, backing, err := s.backingOf(ns, req)
 	if err != nil {
 		return err
 	}
-	backing := s.backingOf(st, req)
 
 	var serve func(*fetch) error
 	switch req.GetMode() {
 	case kvdv1.FetchRequest_MODE_READ:
 		serve = serveAsOwner
+		if ns.GetEvict() {
+			serve = serveAsHostCache // A client that cannot reach a chunk's owner asks another node.
+		}
 	case kvdv1.FetchRequest_MODE_READ_THROUGH:
 		serve = serveAsHostCache
 	case kvdv1.FetchRequest_MODE_RELAY:
@@ -149,6 +154,9 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	case kvdv1.FetchRequest_MODE_READ_CACHED:
 		serve = serveStored
 	case kvdv1.FetchRequest_MODE_PREFETCH, kvdv1.FetchRequest_MODE_RELEASE:
+		if ns.GetEvict() {
+			return errNoOrigin(ns)
+		}
 		return s.serveHint(stream, st, req)
 	default:
 		return rpcerr.Invalid("only a job can warm, locate or evict chunks")
@@ -175,13 +183,21 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	return serve(f)
 }
 
-// backingOf returns where a request's chunks come from on a miss: the origin, or their holders. A
-// request never mixes the two.
-func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
-	if wanted := req.GetChunks(); len(wanted) > 0 && len(wanted[0].GetBlobId()) > 0 {
-		return writeBackChunks{store: st, pieces: s.pieces}
+// backingOf returns a namespace's store, and where a request's chunks come from on a miss. A request never mixes
+// kinds of chunks.
+func (s *Server) backingOf(ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest) (*store, backingStore, error) {
+	if ns.GetEvict() {
+		st := s.evictableStore(ns)
+		return st, evictableChunks{store: st, losses: s.losses}, nil
 	}
-	return st
+	st, err := s.store(ns)
+	if err != nil {
+		return nil, nil, err
+	}
+	if wanted := req.GetChunks(); len(wanted) > 0 && len(wanted[0].GetBlobId()) > 0 {
+		return st, writeBackChunks{store: st, pieces: s.pieces}, nil
+	}
+	return st, st, nil
 }
 
 // expectSlots prepares slots for cache misses that total size bytes, plus those of other waiting

@@ -99,9 +99,7 @@ func (n *namespaceMetrics) countRead(c *chunk) {
 // served from the origin and the bytes that were not found in memory. The last two count only data
 // sent to clients, so they exclude warm-ups. It also takes the reads of listings out of u's hits.
 func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
-	if s.cfg.Disk != nil {
-		u.DiskTierBytes = uint64(s.cfg.Disk.Namespaces()[u.GetNamespaceId()].Bytes)
-	}
+	u.DiskTierBytes = uint64(s.cfg.Disk.Namespaces()[u.GetNamespaceId()].Bytes)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if st := s.mu.stores[u.GetNamespaceId()]; st != nil {

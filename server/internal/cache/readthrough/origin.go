@@ -292,6 +292,9 @@ func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 	defer s.mu.Unlock()
 	var faults []*kvdv1.OriginFault
 	for _, st := range s.mu.stores {
+		if st.origin == nil {
+			continue
+		}
 		if f := st.origin.raw.Fault(); f != nil {
 			faults = append(faults, &kvdv1.OriginFault{
 				Namespace: st.origin.counts.name, Origin: st.origin.raw.URL(),
@@ -308,6 +311,12 @@ func (s *Service) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, st := range s.mu.stores {
+		st.closeOrigin()
+	}
+}
+
+func (st *store) closeOrigin() {
+	if st.origin != nil {
 		st.origin.raw.Close()
 	}
 }

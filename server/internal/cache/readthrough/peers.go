@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -72,6 +73,10 @@ type peerRead struct {
 
 // peerRequest returns the form in which package chunks requests the chunk from other nodes.
 func (c *chunk) peerRequest() *chunks.Chunk {
+	if c.evictable() {
+		object := origin.Object{Key: c.object.Key, Size: int64(c.size)}
+		return &chunks.Chunk{Object: object, Blob: c.blob, Index: c.index, Receipt: c.receipt}
+	}
 	if c.written() {
 		return chunks.WriteBackChunk(c.blob, c.index, c.size)
 	}

@@ -50,7 +50,8 @@ type Config struct {
 	Namespaces auth.Namespaces
 	Catalogs   *catalog.Store
 	Arena      *arena.Arena
-	Disk       *diskcache.Cache // may be nil if the node has no object stores to cache
+	ArenaBytes uint64
+	Disk       *diskcache.Cache
 	Chunks     *chunks.Reader
 	Members    Members
 	Limiter    *admission.Limiter
@@ -123,7 +124,7 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	namespace := ns.GetId()
 	if ns.GetOrigin() == "" {
-		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
+		return nil, errNoOrigin(ns)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -139,9 +140,19 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	return s.addStoreLocked(ns, &meteredOrigin{o, counts, s.cfg.Logger}), nil
 }
 
-// addStoreLocked gives a namespace a new store.
+func errNoOrigin(ns *kvdv1.NamespaceInfo) error {
+	return rpcerr.Invalid("namespace %s has no origin", ns.GetName())
+}
+
+// addStoreLocked gives a namespace a new store. The origin is nil if the namespace evicts.
 func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *store {
 	namespace := ns.GetId()
+	var counts *namespaceMetrics
+	if o != nil {
+		counts = o.counts
+	} else {
+		counts = s.metrics.forNamespace(ns.GetName())
+	}
 	st := &store{
 		namespace:         namespace,
 		scope:             layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
@@ -150,7 +161,7 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 		cluster:           s.cfg.Chunks,
 		disk:              s.cfg.Disk,
 		memory:            s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
-		counts:            o.counts,
+		counts:            counts,
 		log:               s.cfg.Logger,
 		owned:             s.cfg.Owned,
 		namespaces:        s.cfg.ListNamespaces,
@@ -227,9 +238,6 @@ func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), 
 func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 	s.overflow.expire()
 	s.resumeExpired()
-	if s.cfg.Disk == nil {
-		return
-	}
 	for _, id := range s.cfg.Disk.NamespaceIDs() {
 		if ns := namespaces.ByID(id); ns != nil {
 			s.applyQuota(ns)
@@ -254,7 +262,7 @@ func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 			continue
 		}
 		st.close()
-		st.origin.raw.Close()
+		st.closeOrigin()
 		delete(s.mu.stores, id)
 	}
 	return open
@@ -273,6 +281,10 @@ func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	quota := float64(ns.GetStorageQuotaBytes())
 	if own > 0 {
 		quota *= own / total
+	}
+	if ns.GetEvict() {
+		s.cfg.Disk.MarkExclusive(ns.GetId())
+		quota = evictableDiskQuota(quota)
 	}
 	s.cfg.Disk.SetQuota(ns.GetId(), int64(math.Ceil(min(quota, math.MaxInt64/2))))
 }

@@ -25,7 +25,7 @@ import (
 type store struct {
 	namespace  uint32
 	scope      layout.CacheScope
-	origin     *meteredOrigin
+	origin     *meteredOrigin // nil if the namespace evicts
 	catalogs   *catalog.Store
 	cluster    *chunks.Reader
 	disk       *diskcache.Cache

@@ -333,6 +333,9 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 	if op.GetSource() != nil {
 		return s.putFromSource(b, index, now, op)
 	}
+	if op.GetManifest() && op.GetEvictable() {
+		return s.putEvictable(b, index, now, op)
+	}
 	if op.GetManifest() {
 		return s.commitBlob(b, index, now, op)
 	}
@@ -398,6 +401,9 @@ func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) erro
 		return err
 	}
 	s.usage.add(namespace, key, chargedSize(v, size), -1)
+	if v.Flags&layout.FlagEvictable != 0 {
+		return s.removeEvictable(b, namespace, key, v)
+	}
 	id, rec, err := blobOf(b, v)
 	if rec.GetState() != stateStored {
 		return err
@@ -445,11 +451,14 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 	return x.Size == y.Size && x.Digest == y.Digest && x.Digest != [16]byte{}
 }
 
-// ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks and
-// the keys that are uploaded to an origin. hasBlobs reports whether the snapshot may contain
-// large values.
+// ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks,
+// evictable values and the keys that are uploaded to an origin. hasBlobs reports whether the snapshot
+// may contain large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasBlobs bool, err error) {
 	m = snap.Meta()
+	if err := subtractEvictables(snap, &m); err != nil {
+		return m, false, err
+	}
 	err = errors.Join(subtractWriteBackKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
 		m.Keys--

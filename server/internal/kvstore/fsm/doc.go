@@ -35,6 +35,7 @@
 //   - writers.go: write deduplication, which applies a retried write only once.
 //   - blobs.go: large values, which are written as blobs, shared by reference and collected by
 //     package sweeper. references.go and multipart.go add details.
+//   - evictable.go: the records of namespaces that evict.
 //   - writeback.go: the upload queue, which holds the changes that a bucket has yet to get. It
 //     also defines stubs, tombstones and the watermark.
 //   - rollback.go: discarding lost changes, and refusing the clients that wrote beside them.

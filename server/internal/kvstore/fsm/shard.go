@@ -55,13 +55,14 @@ type Shard struct {
 	*StateMachine
 	Number uint32
 
-	cfg     ShardConfig
-	writers *writers
-	spaces  atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
-	retired atomic.Bool
-	usage   usageTable
-	outline queueOutline
-	losses  lossCache
+	cfg      ShardConfig
+	writers  *writers
+	spaces   atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
+	retired  atomic.Bool
+	usage    usageTable
+	outline  queueOutline
+	losses   lossCache
+	obsolete obsoleteValues
 
 	// lastWrite is indexed by key hash. Each element holds the log index of the latest write to any
 	// key that hashes to it, which lets Readmit detect a stale value without reading the engine.
@@ -199,6 +200,9 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = usage.addPieces(s.Store); err != nil {
 		return err
 	}
+	if err = usage.addEvictables(s.Store); err != nil {
+		return err
+	}
 	s.usage.set(&usage)
 	s.outline.set(&outline)
 	for id, l := range loads {
@@ -217,6 +221,9 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkWriterRecord(it)
 	case auxBlob, auxChunk, auxHold, auxReference, auxMultipart, auxPart:
 		return checkBlobItem(it)
+	case auxEvictable:
+		_, _, err := decodeEvictable(it.Key, it.Value)
+		return err
 	case auxPiece:
 		return checkPieceItem(it)
 	case auxChange, auxClean:
@@ -398,6 +405,9 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		if err := dropExpiry(b, op.GetNamespaceId(), op.GetKey(), old.Expiry); err != nil {
 			return WriteResult{}, err
 		}
+	}
+	if err := s.addEvictable(b, now, op.GetNamespaceId(), op.GetKey(), v); err != nil {
+		return WriteResult{}, err
 	}
 	return s.store(b, index, op.GetNamespaceId(), op.GetKey(), v)
 }

@@ -19,8 +19,11 @@ func newValue(op *kvdv1.PutOp, index uint64, now int64) engine.Value {
 		ModTime:    cmp.Or(op.GetModifiedUnixMs(), now),
 		Attributes: op.GetAttributes(),
 	}
-	if op.GetImmutable() {
+	if op.GetImmutable() && !op.GetEvictable() {
 		v.Flags |= layout.FlagImmutable
+	}
+	if op.GetEvictable() {
+		v.Flags |= layout.FlagEvictable
 	}
 	if op.GetManifest() {
 		v.Flags |= layout.FlagManifest

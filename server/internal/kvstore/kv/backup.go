@@ -73,8 +73,11 @@ func (s *Service) Import(
 			continue
 		}
 		ns, err := s.checkKey(ctx, p, meta.RightWrite, it)
-		if err := cmp.Or(err, s.checkContents(it)); err != nil {
+		if err := cmp.Or(err, s.checkContents(ns, it)); err != nil {
 			return nil, err
+		}
+		if ns.GetEvict() {
+			return nil, errEvicts(ns, "restored keys")
 		}
 		if layout.IsWriteBackKey(it.GetKey()) {
 			return nil, rpcerr.Invalid("a backup cannot contain the write-back keys of a namespace with an origin")

@@ -42,6 +42,9 @@ func (s *Service) BeginBlob(
 	if err != nil {
 		return nil, err
 	}
+	if ns.GetEvict() {
+		return nil, errEvicts(ns, "replicated or multipart blobs")
+	}
 	if layout.IsWriteBackKey(req.GetKey()) {
 		change := &kvdv1.Change{Key: req.GetKey(), Directory: req.GetDirectory()}
 		if err := s.checkLosses(ns, req.GetTimeline(), change); err != nil {
@@ -181,6 +184,9 @@ func (s *Service) PutChunk(
 	if err != nil {
 		return nil, err
 	}
+	if ns.GetEvict() {
+		return nil, errEvicts(ns, "replicated chunks")
+	}
 	// A namespace that caches an origin does not accept chunks from clients through this call.
 	// Operators are exempt, because they use the call to restore the namespace's stored listing of
 	// the origin from a backup.
@@ -222,14 +228,17 @@ type valueRequest interface {
 }
 
 // checkContents validates an inline value or the manifest of a blob.
-func (s *Service) checkContents(req valueRequest) error {
+func (s *Service) checkContents(ns *kvdv1.NamespaceInfo, req valueRequest) error {
 	if !req.GetManifest() {
 		return s.checkValue(req.GetValue())
 	}
-	if m, err := layout.DecodeManifest(req.GetValue()); err != nil {
+	switch m, err := layout.DecodeManifest(req.GetValue()); {
+	case err != nil:
 		return rpcerr.Invalid("%v", err)
-	} else if m.Cached() {
+	case m.Cached():
 		return rpcerr.Invalid("only cluster nodes, not clients, can create the manifest of an origin object")
+	case m.Evictable() != ns.GetEvict():
+		return rpcerr.Invalid("the manifest is for another kind of namespace; use the SDK")
 	}
 	return nil
 }

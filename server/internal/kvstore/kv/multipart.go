@@ -31,7 +31,7 @@ func (s *Service) CommitPart(
 	number := req.GetPart().GetNumber()
 	m, err := layout.DecodeManifest(req.GetPart().GetManifest())
 	switch {
-	case err != nil || m.Cached():
+	case err != nil || m.Cached() || m.Evictable():
 		return nil, rpcerr.Invalid("part %d has an invalid manifest", number)
 	case number < 1 || number > layout.MaxParts:
 		return nil, rpcerr.Invalid("part number is %d; it must be 1 to %d", number, layout.MaxParts)

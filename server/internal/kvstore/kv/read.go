@@ -77,6 +77,9 @@ func (s *Service) readValue(
 	if !ok || s.expired(v.Expiry) {
 		return resp, nil
 	}
+	if ns.GetEvict() {
+		s.cfg.Evictor.NoteRead(ns, req.GetKey())
+	}
 	resp.Found = true
 	resp.Value = v.Data
 	resp.Version = v.Version

@@ -134,6 +134,7 @@ type Config struct {
 	Limiter    *admission.Limiter
 	Audit      *audit.Log
 	Quotas     Quotas
+	Evictor    Evictor
 	Permits    Permits
 	WriteBack  WriteBack
 	Ownership  Ownership

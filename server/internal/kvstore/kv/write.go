@@ -32,13 +32,17 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	if err != nil {
 		return nil, err
 	}
-	return s.put(ctx, p, ns, op, now)
+	resp, err := s.put(ctx, p, ns, op, now)
+	if ns.GetEvict() && resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		s.cfg.Evictor.NoteWrite(ctx, ns, req.GetKey())
+	}
+	return resp, err
 }
 
 // StartPut is like Put but adds the write to batch b instead of waiting for it to commit. Unless
 // StartPut returns an error, the done callback receives the outcome; see raft.Batch.Add. StartPut
 // blocks only if the namespace is unknown to this node or has a storage quota. It must not be used
-// for a namespace that writes to an origin, because acknowledging such a write may have to wait.
+// for a namespace that writes to an origin or evicts, because acknowledging such a write may have to wait.
 func (s *Service) StartPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
 ) (_ *raft.Proposal, err error) {
@@ -90,7 +94,7 @@ func (s *Service) checkPut(
 	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
 		return nil, nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
 	}
-	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req), s.checkQuota(ns, req)); err != nil {
+	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(ns, req), s.checkQuota(ns, req)); err != nil {
 		return nil, nil, err
 	}
 	attributes, err := checkAttributes(req)
@@ -108,12 +112,16 @@ func (s *Service) checkPut(
 		Precondition:   req.GetPrecondition(),
 		Writer:         req.GetWriter(),
 		Immutable:      ns.GetImmutable(),
+		Evictable:      ns.GetEvict(),
 		Owner:          p.Owner(),
 		Attributes:     req.GetAttributes(),
 		ModifiedUnixMs: req.GetModifiedUnixMs(),
 	}
 	op.LockedAt = req.GetLockedAt()
 	op.ReservedBy = req.GetReservedBy()
+	if op.GetEvictable() && op.GetManifest() {
+		s.bindManifest(op)
+	}
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = s.deadlineMs(int64(min(ttl, maxTTLMs)))
 	}
@@ -319,6 +327,9 @@ func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) err
 	if req.GetManifest() {
 		m, _ := layout.DecodeManifest(req.GetValue()) // validated by checkContents
 		size += m.OwnBytes()
+	}
+	if ns.GetEvict() {
+		return s.cfg.Evictor.CheckPut(ns, int64(len(req.GetKey()))+size)
 	}
 	return s.cfg.Quotas.Check(ns, int64(len(req.GetKey()))+size, r.UsageOf(ns.GetId(), req.GetKey()))
 }

@@ -9,7 +9,6 @@ package quota
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -63,7 +62,6 @@ type Members interface {
 // Config configures a Manager. All fields are required.
 type Config struct {
 	NodeID     uint64
-	Shards     int // number of data shards in the cluster
 	Namespaces *meta.Namespaces
 	Arena      *arena.Arena
 	Replicas   Replicas
@@ -80,7 +78,6 @@ type Config struct {
 type Manager struct {
 	cfg        Config
 	view       atomic.Pointer[view]
-	cursors    map[cursorKey][]byte // the last key examined for deletion
 	aggregator aggregator
 }
 
@@ -93,7 +90,7 @@ type view struct {
 
 // New returns a Manager.
 func New(cfg Config) *Manager {
-	m := &Manager{cfg: cfg, cursors: map[cursorKey][]byte{}}
+	m := &Manager{cfg: cfg}
 	m.view.Store(&view{local: cfg.Replicas.All()})
 	return m
 }
@@ -121,25 +118,16 @@ func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
 	for _, r := range replicas {
 		u := r.Usage(namespace)
 		sum.Bytes += u.Bytes
-		sum.LogicalBytes += u.LogicalBytes
 		sum.ChunkBytes += u.ChunkBytes
 	}
 	return sum
 }
 
-// clusterBytes returns the bytes that count against a namespace's quota.
-func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
+// Used returns the bytes that count against a namespace's quota.
+func (m *Manager) Used(ns *kvdv1.NamespaceInfo) int64 {
 	v := m.view.Load()
 	local := usageIn(v.local, ns.GetId())
-	stored := local.Bytes + v.remote.GetPhysical()[ns.GetId()]
-	if !ns.GetEvict() {
-		return stored
-	}
-	// Chunks that a deleted value shared with other values still count as stored until the grace
-	// period for the value's readers is over. Use the total size of the live values if that is
-	// lower. Otherwise eviction would see no effect from its deletions, and would delete more keys
-	// than necessary.
-	return min(stored, local.LogicalBytes+v.remote.GetLogical()[ns.GetId()])
+	return local.Bytes + v.remote.GetPhysical()[ns.GetId()]
 }
 
 func (m *Manager) leading() []*replica.Replica {
@@ -153,17 +141,13 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	if quota == 0 || size <= replaced {
 		return nil
 	}
-	used := m.clusterBytes(ns)
-	switch {
-	case size > quota || (!ns.GetEvict() && used+size-replaced > quota):
+	used := m.Used(ns)
+	if size > quota || used+size-replaced > quota {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
 			"%s uses %s of its %s storage quota and has no room for %s; "+
 				"delete keys or run kvctl namespace set %s --storage-quota SIZE",
 			objecturl.Describe(ns.GetName()), humanize.IBytes(uint64(used)), humanize.IBytes(uint64(quota)),
 			humanize.IBytes(uint64(size)), shellword.Quote(ns.GetName()))
-	case used > quota+quota/4:
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval/4,
-			"%s is evicting keys to meet its storage quota; retry later", objecturl.Describe(ns.GetName()))
 	}
 	return nil
 }
@@ -211,9 +195,9 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 	return u
 }
 
-// Reconcile refreshes the usage, evicts keys from namespaces that exceed their quotas, and deletes
-// the data of dropped namespaces. A later call continues any unfinished work.
-func (m *Manager) Reconcile(ctx context.Context) (err error) {
+// Reconcile refreshes the usage and deletes the data of dropped namespaces. A later call continues
+// any unfinished work.
+func (m *Manager) Reconcile(ctx context.Context) error {
 	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
 		return limit(ns) == 0
 	})
@@ -222,10 +206,5 @@ func (m *Manager) Reconcile(ctx context.Context) (err error) {
 		v.remote = m.exchange(ctx, limited, v.local)
 	}
 	m.view.Store(v)
-	for _, ns := range limited {
-		if ns.GetEvict() {
-			err = errors.Join(err, m.evict(ctx, ns))
-		}
-	}
-	return errors.Join(err, m.purge(ctx))
+	return m.purge(ctx)
 }

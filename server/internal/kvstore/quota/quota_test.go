@@ -36,7 +36,6 @@ type fixture struct {
 	*Manager
 	raft.Transport
 	grpc.ClientConnInterface
-	beforeRemove func()
 
 	t      *testing.T
 	shard  *replica.Replica
@@ -58,7 +57,7 @@ func (f *fixture) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc
 	}
 	remote := map[uint32]int64{1: int64(f.remote)}
 	resp.(*kvdv1.ExchangeUsageResponse).Others = &kvdv1.StoredBytes{
-		Physical: remote, Logical: remote, Chunks: map[uint32]int64{1: f.remoteChunks},
+		Physical: remote, Chunks: map[uint32]int64{1: f.remoteChunks},
 	}
 	return nil
 }
@@ -93,7 +92,6 @@ func newFixture(t *testing.T) *fixture {
 	testutil.Eventually(t, "leadership", func() bool { return f.shard.ServedTerm() != 0 })
 	f.Manager = New(Config{
 		NodeID:     1,
-		Shards:     2,
 		Namespaces: meta.NewNamespaces(a),
 		Arena:      a,
 		Life:       lifecycle.New(log),
@@ -113,9 +111,6 @@ func (f *fixture) MetaLeader() raft.NodeID { return 2 }
 func (f *fixture) ConnTo(uint64) grpc.ClientConnInterface { return f }
 
 func (f *fixture) Remove(_ context.Context, _ *replica.Replica, op *kvdv1.ExpireOp) error {
-	if f.beforeRemove != nil {
-		f.beforeRemove()
-	}
 	return f.submit(&kvdv1.Command{Op: &kvdv1.Command_Expire{Expire: op}})
 }
 
@@ -145,31 +140,28 @@ func (f *fixture) fill(namespace uint32, n int) {
 }
 
 func TestCheck(t *testing.T) {
-	const exceeded, retry = kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED, kvdv1.ErrorDetail_REASON_EXHAUSTED
+	const exceeded = kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.create(&kvdv1.NamespaceInfo{StorageQuotaBytes: 1000})
 		f.fill(1, 4)
 		for name, tc := range map[string]struct {
-			evict          bool
 			origin         string
 			remote         int
 			size, replaced int64
 			want           kvdv1.ErrorDetail_Reason
 		}{
-			"exact fit":             {remote: 500, size: 100},
-			"one byte over":         {remote: 500, size: 101, want: exceeded},
-			"overwrite fits":        {remote: 500, size: 200, replaced: 100},
-			"no growth over quota":  {remote: 5000, size: 100, replaced: 100},
-			"hung peer":             {remote: hung, size: 600},
-			"cache namespace":       {origin: "o", size: 5000},
-			"eviction keeps up":     {evict: true, remote: 850, size: 100},
-			"eviction falls behind": {evict: true, remote: 851, size: 100, want: retry},
-			"can never fit":         {evict: true, size: 1001, want: exceeded},
+			"exact fit":            {remote: 500, size: 100},
+			"one byte over":        {remote: 500, size: 101, want: exceeded},
+			"overwrite fits":       {remote: 500, size: 200, replaced: 100},
+			"no growth over quota": {remote: 5000, size: 100, replaced: 100},
+			"hung peer":            {remote: hung, size: 600},
+			"cache namespace":      {origin: "o", size: 5000},
+			"can never fit":        {size: 1001, want: exceeded},
 		} {
 			f.remote = tc.remote
 			require.NoError(t, f.Reconcile(t.Context()), name)
-			ns := &kvdv1.NamespaceInfo{Id: 1, StorageQuotaBytes: 1000, Evict: tc.evict, Origin: tc.origin}
+			ns := &kvdv1.NamespaceInfo{Id: 1, StorageQuotaBytes: 1000, Origin: tc.origin}
 			require.Equal(t, tc.want, rpcerr.ReasonOf(f.Check(ns, tc.size, tc.replaced)), name)
 		}
 	})

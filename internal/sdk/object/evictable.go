@@ -1,0 +1,308 @@
+package object
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/api/kvd"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/write"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// In a namespace that evicts, a put passes the chunks of a large value to their owners, and then commits a manifest
+// with their receipts. Reads need nothing special: a node reports a chunk as gone only after its record has been
+// removed, so the value looks as if it had been deleted during the read.
+
+const (
+	// A batch is stored and committed in groups of about this size, which bounds its uncommitted chunks.
+	evictableGroupBytes   = 32 << 20
+	evictableGroupEntries = 1024
+	// maxDraftRuns limits the runs of chunks that a draft has in flight.
+	maxDraftRuns = 8
+)
+
+// errEvicts refuses an operation that builds on bytes which may vanish at any time.
+var errEvicts = fmt.Errorf("%w: the namespace evicts; put the whole value, or use a namespace without --evict",
+	kvd.ErrInvalid)
+
+// evictableDestination is the destination of a namespace that evicts.
+type evictableDestination struct{ clusterDestination }
+
+func (d evictableDestination) isLarge(size int64) bool {
+	return size > int64(min(d.ns.inlineLimit(), layout.MaxEvictableInline))
+}
+
+func (d evictableDestination) newValue(key []byte) *evictableValue {
+	v := &evictableValue{chunkSize: min(d.ns.inlineLimit(), layout.ChunkSize)}
+	v.Key = bytes.Clone(key)       // A renewal may outlast the call.
+	_, _ = rand.Read(v.WriteID[:]) // never fails
+	return v
+}
+
+func (evictableDestination) openBase(context.Context, []byte) (*Reader, error) { return nil, errEvicts }
+
+func (d evictableDestination) put(ctx context.Context, p put, value []byte) (uint64, error) {
+	if !d.isLarge(int64(len(value))) {
+		return d.ns.commit(ctx, &p, value, nil)
+	}
+	result := d.putGroup(ctx, []kvd.Entry{{Key: p.key, Value: value}}, p.WriteOptions)[0]
+	return result.Version, result.Err
+}
+
+func (d evictableDestination) putMany(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
+	results := make([]kvd.WriteResult, 0, len(entries))
+	for len(entries) > 0 {
+		n, size := 0, 0
+		for ; n < min(len(entries), evictableGroupEntries) && size < evictableGroupBytes; n++ {
+			size += len(entries[n].Value)
+		}
+		results = append(results, d.putGroup(ctx, entries[:n], opts)...)
+		entries = entries[n:]
+	}
+	return results
+}
+
+// putGroup stores the chunks of all entries together, and then commits their records together.
+func (d evictableDestination) putGroup(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
+	lockLosses := new(d.ns.layers.Locks.State().Losses)
+	results := make([]kvd.WriteResult, len(entries))
+	values := make([]*evictableValue, len(entries)) // nil for a small one
+	var puts []*chunk.Put
+	for i, e := range entries {
+		if err := cmp.Or(opts.check(), d.ns.CheckPut(e.Key)); err != nil {
+			results[i].Err = fmt.Errorf("put: %w", err)
+		} else if d.isLarge(int64(len(e.Value))) {
+			values[i] = d.newValue(e.Key)
+			_, results[i].Err = values[i].extend(e.Value)
+			puts = append(puts, values[i].puts...)
+		}
+	}
+	putter := d.ns.layers.Owners.NewPutter(ctx)
+	defer putter.Close()
+	putter.Put(ctx, puts)
+
+	var records []kvd.Entry
+	var manifests []*layout.Manifest
+	var positions []int
+	for i, e := range entries {
+		var m *layout.Manifest
+		if results[i].Err == nil && values[i] != nil {
+			m, results[i].Err = values[i].manifest(layout.Digest(e.Value))
+			e.Value = nil
+		}
+		if results[i].Err == nil {
+			records = append(records, e)
+			manifests = append(manifests, m)
+			positions = append(positions, i)
+		}
+	}
+	template := put{WriteOptions: opts, bulk: true, lockLosses: lockLosses}
+	for j, result := range d.commitMany(ctx, template, records, manifests) {
+		results[positions[j]] = result
+	}
+	return results
+}
+
+// commitMany is like Namespace.commit for each entry and its manifest, which is nil for a small value.
+func (d evictableDestination) commitMany(
+	ctx context.Context, template put, entries []kvd.Entry, manifests []*layout.Manifest,
+) []kvd.WriteResult {
+	ns := d.ns
+	opts := &template.WriteOptions
+	batch := &write.Batch{Entries: entries}
+	batch.Write = func(i int) (uint64, error) {
+		p := template
+		p.key = entries[i].Key
+		return ns.commit(ctx, &p, entries[i].Value, manifests[i])
+	}
+	if ns.batchesPuts(opts) && ns.layers.Locks.State().Losses == *template.lockLosses {
+		batch.Request = func(i int) *kvdv1.PutRequest {
+			return withManifest(ns.putRequest(entries[i].Key, entries[i].Value, opts), manifests[i])
+		}
+		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, opts) }
+	}
+	return d.writeMany(ctx, batch)
+}
+
+// An evictableValue collects the chunks of a large value.
+type evictableValue struct {
+	chunk.Value
+	chunkSize int
+	size      int64
+	puts      []*chunk.Put
+}
+
+// extend appends data, which must be whole chunks unless it ends the value, and returns its puts.
+func (v *evictableValue) extend(data []byte) ([]*chunk.Put, error) {
+	v.size += int64(len(data))
+	if limit := int64(v.chunkSize) * layout.MaxEvictableChunks; v.size > limit {
+		return nil, fmt.Errorf("put: %w: a namespace that evicts takes at most %d bytes; split the value",
+			kvd.ErrValueTooLarge, limit)
+	}
+	first := len(v.puts)
+	for part := range slices.Chunk(data, v.chunkSize) {
+		v.puts = append(v.puts, &chunk.Put{Value: &v.Value, Index: int64(len(v.puts)), Data: part, MinValueSize: v.size})
+	}
+	return v.puts[first:], nil
+}
+
+// manifest returns the manifest to commit once all puts have their outcomes, or their first error.
+func (v *evictableValue) manifest(digest [16]byte) (*layout.Manifest, error) {
+	m := &layout.Manifest{Size: v.size, ChunkSize: v.chunkSize, ID: v.WriteID, Digest: digest}
+	for _, put := range v.puts {
+		if put.Err != nil {
+			return nil, put.Err
+		}
+		m.Receipts = append(m.Receipts, put.Receipt)
+	}
+	return m, nil
+}
+
+// An evictableDraft fills one run of chunks while it sends the previous ones.
+type evictableDraft struct {
+	dest   evictableDestination
+	ctx    context.Context
+	fail   context.CancelCauseFunc
+	put    *put
+	putter *chunk.Putter
+	sends  errgroup.Group
+
+	value      *evictableValue
+	digest     *xxh3.Hasher
+	run        *[]byte // the bytes after those of value; from protoalias.Buffers, or nil
+	written    int64
+	committing bool
+}
+
+func (d evictableDestination) create(ctx context.Context, p *put) (draft, error) {
+	p.bulk = true
+	p.lockLosses = new(d.ns.layers.Locks.State().Losses)
+	dr := &evictableDraft{dest: d, put: p, value: d.newValue(p.key), digest: xxh3.New()}
+	dr.putter = d.ns.layers.Owners.NewPutter(ctx)
+	dr.ctx, dr.fail = context.WithCancelCause(ctx)
+	dr.sends.SetLimit(maxDraftRuns)
+	return dr, nil
+}
+
+func (d *evictableDraft) Write(p []byte) (n int, err error) {
+	runBytes := layout.RunChunks * d.value.chunkSize
+	for n < len(p) && err == nil {
+		if d.run == nil {
+			d.run = protoalias.Buffers.Get(runBytes)
+			*d.run = (*d.run)[:0]
+		}
+		part := p[n:min(len(p), n+runBytes-len(*d.run))]
+		*d.run = append(*d.run, part...)
+		_, _ = d.digest.Write(part) // never fails
+		d.written += int64(len(part))
+		n += len(part)
+		if len(*d.run) == runBytes {
+			err = d.sendRun()
+		}
+	}
+	return n, err
+}
+
+// sendRun starts to send the buffered bytes. It returns the error of an earlier run, if there is one.
+func (d *evictableDraft) sendRun() error {
+	run := d.run
+	if run == nil {
+		return nil
+	}
+	d.run = nil
+	puts, err := d.value.extend(*run)
+	if err != nil {
+		return err
+	}
+	d.sends.Go(func() error {
+		defer protoalias.Buffers.Put(run)
+		d.putter.Put(d.ctx, puts)
+		for _, put := range puts {
+			put.Data = nil
+			if put.Err != nil {
+				d.fail(put.Err)
+				return context.Cause(d.ctx)
+			}
+		}
+		return nil
+	})
+	return context.Cause(d.ctx)
+}
+
+func (d *evictableDraft) size() int64 { return d.written }
+
+// share never shares chunks, because each belongs to one key.
+func (*evictableDraft) share(*Reader, int64, int64) (bool, error) { return false, nil }
+
+func (*evictableDraft) rewind() (*Reader, error) { return nil, fmt.Errorf("rewind: %w", errEvicts) }
+
+func (d *evictableDraft) commit() (info Info, err error) {
+	digest := d.digest.Sum128().Bytes()
+	var inline []byte
+	var m *layout.Manifest
+	if d.dest.isLarge(d.written) {
+		if m, err = d.finish(digest); err != nil {
+			return Info{}, err
+		}
+	} else if d.run != nil {
+		inline = bytes.Clone(*d.run)
+		protoalias.Buffers.Put(d.run)
+		d.run = nil
+	}
+	d.committing = true
+	defer d.fail(nil)
+	defer d.putter.Close()
+	info = Info{Size: d.written, Digest: digest, ETag: layout.ETag(digest)}
+	info.Version, err = d.dest.ns.commit(d.ctx, d.put, inline, m)
+	return info, err
+}
+
+// finish waits until all chunks are stored, and returns their manifest.
+func (d *evictableDraft) finish(digest [16]byte) (*layout.Manifest, error) {
+	if err := d.sendRun(); err != nil {
+		return nil, err
+	}
+	if err := d.sends.Wait(); err != nil {
+		return nil, err
+	}
+	return d.value.manifest(digest)
+}
+
+func (d *evictableDraft) abort() {
+	if d.committing {
+		return // The commit may still take effect.
+	}
+	d.fail(nil)
+	_ = d.sends.Wait()
+	d.putter.Abort()
+}
+
+// lastRead holds the value that a Namespace has last read for each key, for chaos.EvictedResurfaces.
+var lastRead sync.Map
+
+// resurface implements chaos.EvictedResurfaces, given the correct result of a get.
+func (ns *Namespace) resurface(key []byte, record read.Record, err error) (read.Record, error) {
+	id := [...]any{ns, string(key)}
+	if err == nil && record.Manifest != nil && record.Manifest.Evictable() {
+		kept := record
+		kept.Data = bytes.Clone(record.Data)
+		lastRead.Store(id, kept)
+	}
+	if old, ok := lastRead.Load(id); ok && errors.Is(err, kvd.ErrNotFound) {
+		return old.(read.Record), nil
+	}
+	return record, err
+}

@@ -1,0 +1,183 @@
+package evictable
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// One node, the evictor, chooses the values to evict from all shards of a namespace. A share of the limit for each
+// shard would not do, because a single value can exceed it. The evictor works in rounds. In each, it asks every
+// shard for its usage, its new records and a sample of the others, lets the policy choose, and has the shards remove
+// the chosen versions. It stores nothing, and two evictors at once would at worst remove too much.
+
+// evictorShard returns the shard whose leader is a namespace's evictor.
+func (s *Service) evictorShard(ns *kvdv1.NamespaceInfo) uint32 {
+	return 1 + ns.GetId()%s.cfg.Spec.GetShards()
+}
+
+// An evictor holds what the rounds of one namespace pass on to each other.
+type evictor struct {
+	turn chan struct{} // a semaphore that guards the other fields
+
+	policy     *policy
+	cursors    []cursor         // by shard; element 0 is unused
+	capacities map[uint64]int64 // as last reported, by node ID
+}
+
+// A cursor holds the versions at which the next kvdv1.SampleRequest to a shard continues.
+type cursor struct{ writtenAfter, sampleFrom uint64 }
+
+func newEvictor(p *policy, shards uint32) *evictor {
+	return &evictor{
+		turn:       make(chan struct{}, 1),
+		policy:     p,
+		cursors:    make([]cursor, shards+1),
+		capacities: map[uint64]int64{},
+	}
+}
+
+// capacity returns the namespace's share of all caches. A node that is down counts for as long as it is a member,
+// because the values that it owns count too.
+func (e *evictor) capacity(nodes []*kvdv1.NodeRecord) (total int64) {
+	maps.DeleteFunc(e.capacities, func(id uint64, _ int64) bool { return !isMember(meta.FindNode(nodes, id)) })
+	for _, node := range nodes {
+		if isMember(node) {
+			own := cmp.Or(e.capacities[node.GetNodeId()], int64(node.GetCacheBytes()), unlimited)
+			total = min(total+own, unlimited)
+		}
+	}
+	return total
+}
+
+// Report implements kvdv1.EvictableServer.
+func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.EvictorResponse, error) {
+	ns, err := s.lookUp(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.leading(s.evictorShard(ns)); err != nil {
+		return nil, err
+	}
+	e := s.stateOf(ns).evictor
+	select {
+	case e.turn <- struct{}{}:
+		defer func() { <-e.turn }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	e.capacities[req.GetNodeId()] = req.GetCapacityBytes()
+	nodes, _ := s.cfg.Members.Nodes()
+	capacity := e.capacity(nodes)
+	for _, tag := range req.GetReads() {
+		e.policy.noteRead(layout.KeyTag(tag))
+	}
+	again := req.GetOverLimit() || req.GetLastWrite() != 0
+	for start := time.Now(); again && time.Since(start) < interval; {
+		again, err = s.runRound(ctx, e, req, limitOf(ns, capacity))
+		if err != nil {
+			return nil, err
+		}
+	}
+	return &kvdv1.EvictorResponse{CapacityBytes: capacity}, nil
+}
+
+// runRound evicts some of a namespace's excess, and reports whether another round may have more to do.
+func (s *Service) runRound(ctx context.Context, e *evictor, req *kvdv1.EvictorReport, limit int64) (bool, error) {
+	total := usage{limit: limit}
+	var written []record
+	samples := make([][]record, len(e.cursors))
+	for shard, resp := range s.sampleShards(ctx, req.GetNamespaceId(), e.cursors) {
+		total.keys += resp.GetKeys()
+		total.bytes += resp.GetChargedBytes()
+		samples[shard] = s.withTags(resp.GetSample())
+		for _, r := range s.withTags(resp.GetWritten()) {
+			written = append(written, r)
+			e.cursors[shard].writtenAfter = r.GetVersion()
+		}
+	}
+	sortWrites(written, layout.KeyTag(req.GetLastWrite()))
+	victims := e.policy.choose(total, written, slices.Concat(samples...))
+	if total.bytes <= limit {
+		return false, nil
+	}
+	for shard, sample := range samples {
+		// The next sample begins with the first record that is still worth evicting.
+		if i := slices.IndexFunc(sample, e.policy.isCold); i >= 0 {
+			e.cursors[shard].sampleFrom = sample[i].GetVersion()
+		} else if len(sample) > 0 {
+			e.cursors[shard].sampleFrom = sample[len(sample)-1].GetVersion() + 1
+		}
+	}
+	return len(victims) > 0, s.removeFromShards(ctx, req.GetNamespaceId(), victims)
+}
+
+// sortWrites orders the records of different shards by time. Clocks differ, so the key that the reporting node has
+// just written comes last in any case.
+func sortWrites(written []record, last layout.KeyTag) {
+	timeOf := func(r record) int64 {
+		if r.tag == last {
+			return math.MaxInt64
+		}
+		return r.GetWrittenUnixMs()
+	}
+	slices.SortStableFunc(written, func(a, b record) int { return cmp.Compare(timeOf(a), timeOf(b)) })
+}
+
+func (s *Service) withTags(records []*kvdv1.EvictableRecord) []record {
+	tagged := make([]record, len(records))
+	for i, r := range records {
+		tagged[i] = record{r, s.tagOf(r.GetKey())}
+	}
+	return tagged
+}
+
+// sampleShards returns the responses by shard. One that does not answer counts as empty, so that an outage evicts
+// nothing from the others.
+func (s *Service) sampleShards(ctx context.Context, namespace uint32, cursors []cursor) []*kvdv1.SampleResponse {
+	responses := make([]*kvdv1.SampleResponse, len(cursors))
+	var calls sync.WaitGroup
+	for shard := uint32(1); int(shard) < len(cursors); shard++ {
+		req := &kvdv1.SampleRequest{
+			NamespaceId:  namespace,
+			Shard:        shard,
+			WrittenAfter: cursors[shard].writtenAfter,
+			SampleFrom:   cursors[shard].sampleFrom,
+		}
+		calls.Go(func() {
+			responses[shard], _ = router.Call(ctx, s.cfg.Router, routeTo(shard),
+				kvdv1.Evictable_Sample_FullMethodName, req, s.Sample)
+		})
+	}
+	calls.Wait()
+	return responses
+}
+
+func (s *Service) removeFromShards(ctx context.Context, namespace uint32, victims []record) error {
+	byShard := map[uint32][]*kvdv1.EvictableRecord{}
+	for _, r := range victims {
+		byShard[r.tag.Shard()] = append(byShard[r.tag.Shard()], r.EvictableRecord)
+	}
+	var calls errgroup.Group
+	for shard, records := range byShard {
+		for batch := range slices.Chunk(records, sampleSize) {
+			req := &kvdv1.RemoveRecordsRequest{NamespaceId: namespace, Shard: shard, Records: batch}
+			calls.Go(func() error {
+				_, err := router.Call(ctx, s.cfg.Router, routeTo(shard), kvdv1.Evictable_Remove_FullMethodName, req, s.Remove)
+				return err
+			})
+		}
+	}
+	return calls.Wait()
+}

@@ -1,0 +1,140 @@
+package evictable
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// PutChunks implements kvdv1.EvictableServer.
+func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*kvdv1.PutChunksResponse, error) {
+	release, err := s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(proto.Size(req)))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := s.authorize(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if err := checkChunks(req); err != nil {
+		return nil, err
+	}
+	resp := &kvdv1.PutChunksResponse{NodeId: s.cfg.NodeID, Nonces: make([]uint64, len(req.GetChunks()))}
+	rest := req.GetData()
+	for i, c := range req.GetChunks() {
+		data := rest[:c.GetSize()]
+		rest = rest[len(data):]
+		if err := s.checkFits(ns, c.GetMinValueSize()); err != nil {
+			resp.Refusal = rpcerr.Item(err).GetMessage()
+			continue
+		}
+		resp.Nonces[i], err = s.putChunk(ctx, ns, c, data)
+		if err != nil {
+			return nil, err
+		}
+	}
+	// The threshold is above the mean that limitOf allows, so some node is below it.
+	capacity := s.cfg.Tiers.Capacity(ns)
+	resp.NearlyFull = s.cfg.Tiers.CachedBytes()[ns.GetId()] > capacity-capacity/10
+	return resp, nil
+}
+
+// checkChunks returns a status error unless a request's chunks are well-formed and add up to its data.
+func checkChunks(req *kvdv1.PutChunksRequest) error {
+	if n := len(req.GetChunks()); n > layout.MaxCacheBatch {
+		return rpcerr.Invalid("put chunks: the request has %d; the limit is %d", n, layout.MaxCacheBatch)
+	}
+	total := 0
+	for _, c := range req.GetChunks() {
+		validIndex := c.GetIndex() >= 0 && c.GetIndex() < layout.MaxEvictableChunks
+		if !validIndex || c.GetSize() == 0 || c.GetSize() > layout.ChunkSize {
+			return rpcerr.Invalid("put chunks: invalid index %d or size %d", c.GetIndex(), c.GetSize())
+		}
+		total += int(c.GetSize())
+	}
+	if total != len(req.GetData()) {
+		return rpcerr.Invalid("put chunks: they have %d bytes, but the request has %d", total, len(req.GetData()))
+	}
+	return nil
+}
+
+// putChunk stores one chunk, and returns the nonce of its receipt.
+func (s *Service) putChunk(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, put *kvdv1.PutChunksRequest_Chunk, data []byte,
+) (uint64, error) {
+	id, err := s.valueID(ctx, ns, put.GetValue())
+	if err != nil {
+		return 0, err
+	}
+	if layout.ValueSum(data) != put.GetChecksum() {
+		return 0, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"put chunks: one has reached node %d with a wrong checksum; check the network", s.cfg.NodeID)
+	}
+	c := layout.EvictableChunk{
+		Key:     string(put.GetValue().GetKey()),
+		Value:   id,
+		Index:   put.GetIndex(),
+		Size:    len(data),
+		Receipt: layout.Receipt{Owner: s.cfg.NodeID, Nonce: newNonce()},
+	}
+	uncommitted := s.stateOf(ns).uncommitted
+	if uncommitted.full() {
+		return 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, interval/4,
+			"put chunks: node %d has too many uncommitted ones in namespace %s; retry later", s.cfg.NodeID, ns.GetName())
+	}
+	if err := s.cfg.Tiers.PutChunk(ctx, ns, c, data); err != nil {
+		s.cfg.Tiers.DropChunk(ns, c)
+		return 0, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"put chunks on node %d: %v; run kvctl cluster health", s.cfg.NodeID, err)
+	}
+	uncommitted.add(c, time.Now().Add(s.cfg.ChunkGrace))
+	return c.Nonce, nil
+}
+
+// newNonce returns a random number other than zero.
+func newNonce() uint64 {
+	var b [8]byte
+	_, _ = rand.Read(b[:]) // never fails
+	return max(binary.LittleEndian.Uint64(b[:]), 1)
+}
+
+// valueID returns the ID of a value that the caller is writing.
+func (s *Service) valueID(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, v *kvdv1.UncommittedValue,
+) (id layout.ValueID, err error) {
+	if len(v.GetKey()) == 0 || len(v.GetKey()) > layout.MaxKeySize || len(v.GetWriteId()) != len(id) {
+		return id, rpcerr.Invalid("a value's key or write ID has an invalid length; use the SDK")
+	}
+	scope := layout.CacheScope{Seed: s.cfg.Spec.GetHashSeed(), Namespace: ns.GetId()}
+	return scope.EvictableID(auth.FromContext(ctx).Owner(), v.GetKey(), layout.ValueID(v.GetWriteId())), nil
+}
+
+// RenewChunks implements kvdv1.EvictableServer.
+func (s *Service) RenewChunks(ctx context.Context, req *kvdv1.RenewChunksRequest) (*kvdv1.RenewChunksResponse, error) {
+	ns, err := s.authorize(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	deadline := time.Now()
+	if !req.GetAbort() {
+		deadline = deadline.Add(s.cfg.ChunkGrace)
+	}
+	for _, v := range req.GetValues() {
+		id, err := s.valueID(ctx, ns, v)
+		if err != nil {
+			return nil, err
+		}
+		s.stateOf(ns).uncommitted.setDeadline(id, deadline)
+	}
+	return &kvdv1.RenewChunksResponse{}, nil
+}

@@ -1,0 +1,206 @@
+package evictable
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Each node reports to a namespace's evictor which keys it has seen read and written, and how much it can store.
+// It does so every interval, and at once when a put takes the namespace over its limit.
+
+const (
+	// idleInterval is the time between the reports of a node that has seen no reads or writes.
+	idleInterval = 3 * interval
+	// maxReportedReads limits the reads in one report. Further ones are ignored.
+	maxReportedReads = 1 << 18
+	// maxEvictionWait limits how long an eviction delays the acknowledgment of a put.
+	maxEvictionWait = 500 * time.Millisecond
+	// unlimited stands for a capacity that is not known. It leaves room for arithmetic.
+	unlimited = 1 << 60
+)
+
+// A reporter collects a node's next report for one namespace. It is safe for concurrent use.
+type reporter struct {
+	capacity atomic.Int64 // from the evictor's latest response
+
+	mu        sync.Mutex
+	reads     []uint64
+	lastWrite layout.KeyTag
+	sent      time.Time
+	sending   bool
+	// requested is closed when the next report has ended. It is nil unless somebody has asked for one.
+	requested chan struct{}
+}
+
+func newReporter() *reporter {
+	r := &reporter{}
+	r.capacity.Store(unlimited)
+	return r
+}
+
+func (r *reporter) noteReads(tags []uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, tag := range tags {
+		if isRecord := layout.KeyTag(tag).Shard() != layout.LocalShard; isRecord && len(r.reads) < maxReportedReads {
+			r.reads = append(r.reads, tag)
+		}
+	}
+}
+
+func (r *reporter) noteWrite(tag layout.KeyTag) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.lastWrite = tag
+}
+
+func (r *reporter) due() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.reads) > 0 || r.lastWrite != 0 || time.Since(r.sent) >= idleInterval
+}
+
+// request asks for a report that begins after the call. If start is true, the caller must start a sender.
+func (r *reporter) request() (ended <-chan struct{}, start bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.requested == nil {
+		r.requested = make(chan struct{})
+	}
+	start = !r.sending
+	r.sending = true
+	return r.requested, start
+}
+
+// next returns the requested report, and the channel to close afterwards. If there is none, the sender must exit.
+func (r *reporter) next() (report *kvdv1.EvictorReport, ended chan<- struct{}) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.requested == nil {
+		r.sending = false
+		return nil, nil
+	}
+	report = &kvdv1.EvictorReport{Reads: r.reads, LastWrite: uint64(r.lastWrite)}
+	ended = r.requested
+	r.reads = nil
+	r.lastWrite = 0
+	r.requested = nil
+	r.sent = time.Now()
+	return report, ended
+}
+
+// limitOf returns the bytes that a namespace may hold, given its share of all caches. An eighth of that is left for
+// uneven hashing, and for the released chunks whose space the disk tier has yet to reclaim.
+func limitOf(ns *kvdv1.NamespaceInfo, capacity int64) int64 {
+	return int64(min(ns.GetStorageQuotaBytes(), uint64(capacity-capacity/8)))
+}
+
+// limit returns this node's view of a namespace's limit.
+func (s *Service) limit(ns *kvdv1.NamespaceInfo) int64 {
+	return limitOf(ns, s.stateOf(ns).reporter.capacity.Load())
+}
+
+func (s *Service) overLimit(ns *kvdv1.NamespaceInfo) bool { return s.cfg.Usage.Used(ns) > s.limit(ns) }
+
+// checkFits returns a status error if a value would not fit even in an empty namespace.
+func (s *Service) checkFits(ns *kvdv1.NamespaceInfo, size int64) error {
+	limit := s.limit(ns)
+	if size <= limit {
+		return nil
+	}
+	remedy := fmt.Sprintf("run kvctl namespace set %s --storage-quota SIZE", shellword.Quote(ns.GetName()))
+	if uint64(limit) < ns.GetStorageQuotaBytes() {
+		remedy = "add cache nodes or drives"
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+		"the value and its record exceed the %s that namespace %s can hold; %s",
+		humanize.IBytes(uint64(limit)), ns.GetName(), remedy)
+}
+
+// CheckPut implements kv.Evictor. It delays puts while the evictor is far behind or cannot be reached.
+func (s *Service) CheckPut(ns *kvdv1.NamespaceInfo, size int64) error {
+	if err := s.checkFits(ns, size); err != nil {
+		return err
+	}
+	if limit := s.limit(ns); s.cfg.Usage.Used(ns) > limit+limit/4 {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 10*time.Millisecond,
+			"namespace %s is evicting values to meet its storage quota; retry later", ns.GetName())
+	}
+	return nil
+}
+
+// NoteRead implements kv.Evictor.
+func (s *Service) NoteRead(ns *kvdv1.NamespaceInfo, key []byte) {
+	s.NoteReads(ns, []uint64{uint64(s.tagOf(key))})
+}
+
+// NoteReads implements clientsession.Evictor.
+func (s *Service) NoteReads(ns *kvdv1.NamespaceInfo, tags []uint64) {
+	s.stateOf(ns).reporter.noteReads(tags)
+}
+
+// NoteWrite implements kv.Evictor.
+func (s *Service) NoteWrite(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte) {
+	s.changed.Notify()
+	s.stateOf(ns).reporter.noteWrite(s.tagOf(key))
+	if !s.overLimit(ns) {
+		return
+	}
+	select {
+	case <-s.requestReport(ns):
+	case <-time.After(maxEvictionWait):
+	case <-ctx.Done():
+	}
+}
+
+func (s *Service) reportIfDue(_ context.Context, ns *kvdv1.NamespaceInfo) {
+	if s.stateOf(ns).reporter.due() || s.seesExcess(ns) {
+		s.requestReport(ns)
+	}
+}
+
+// seesExcess is like overLimit, but false on a node without replicas, whose view only repeats that of the others.
+func (s *Service) seesExcess(ns *kvdv1.NamespaceInfo) bool {
+	return len(s.cfg.Replicas.All()) > 0 && s.overLimit(ns)
+}
+
+// requestReport returns a channel that is closed when a new report has ended. Concurrent callers share that.
+func (s *Service) requestReport(ns *kvdv1.NamespaceInfo) <-chan struct{} {
+	r := s.stateOf(ns).reporter
+	ended, start := r.request()
+	if start {
+		s.cfg.Life.Go(func(ctx context.Context) {
+			for report, ended := r.next(); report != nil; report, ended = r.next() {
+				s.sendReport(ctx, ns, report)
+				close(ended)
+			}
+		})
+	}
+	return ended
+}
+
+func (s *Service) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, report *kvdv1.EvictorReport) {
+	report.NamespaceId = ns.GetId()
+	report.NodeId = s.cfg.NodeID
+	report.CapacityBytes = s.cfg.Tiers.Capacity(ns)
+	report.OverLimit = s.seesExcess(ns)
+	// One attempt must outlast the evictor's own requests to a shard that is down.
+	route := router.Route{Shard: s.evictorShard(ns), Timeout: 5 * callTimeout}
+	resp, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Evictable_Report_FullMethodName, report, s.Report)
+	if err == nil {
+		s.stateOf(ns).reporter.capacity.Store(resp.GetCapacityBytes())
+	} else if ctx.Err() == nil {
+		s.cfg.Logger.Info("failed to reach a namespace's evictor; will retry", "namespace", ns.GetName(), "err", err)
+	}
+}

@@ -1,0 +1,261 @@
+package evictable
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// interval is the period of all background work.
+	interval = time.Second
+	// callTimeout limits a request to a shard's leader.
+	callTimeout = 2 * time.Second
+	// maxChunkSet limits the chunks in a request to another node.
+	maxChunkSet = 512
+
+	minHeapBytes = 256 << 20
+	// The keys' history and each namespace's uncommitted values may take about these parts of the heap.
+	historyShare     = 16
+	uncommittedShare = 32
+)
+
+// Tiers stores chunks in this node's memory and on its drives. readthrough.Service implements and documents it.
+type Tiers interface {
+	PutChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, data []byte) error
+	MayHaveChunk(*kvdv1.NamespaceInfo, layout.EvictableChunk) bool
+	DropChunk(*kvdv1.NamespaceInfo, layout.EvictableChunk)
+	Capacity(*kvdv1.NamespaceInfo) int64
+	CachedBytes() map[uint32]int64
+}
+
+// Replicas lists this node's replicas. replica.Manager implements it.
+type Replicas interface {
+	Get(shard uint32) *replica.Replica
+	All() []*replica.Replica
+}
+
+// Shards reads and changes the shards that this node leads. kv.Shards implements it.
+type Shards interface {
+	ShardOf(key []byte) uint32
+	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+	Remove(context.Context, *replica.Replica, *kvdv1.ExpireOp) error
+}
+
+// Usage estimates the bytes that count against a namespace's quota. quota.Manager implements it.
+type Usage interface {
+	Used(*kvdv1.NamespaceInfo) int64
+}
+
+// Meta reads the cluster's metadata. meta.Client implements it.
+type Meta interface {
+	auth.Namespaces
+	CatchUp(context.Context) error
+}
+
+// Members describes the cluster's nodes. membership.Manager implements it.
+type Members interface {
+	Node(id uint64) *kvdv1.NodeRecord
+	Nodes() ([]*kvdv1.NodeRecord, uint64)
+	SinceLastSeen(id uint64) (time.Duration, bool)
+}
+
+// Peers sends a request to another node, and ends it if that node hangs. chunks.Reader implements it.
+type Peers interface {
+	Call(ctx context.Context, node uint64, request func(context.Context, grpc.ClientConnInterface) error) error
+}
+
+// Config configures a Service. All fields except HeapBytes are required.
+type Config struct {
+	NodeID uint64
+	Spec   *kvdv1.ClusterSpec
+	// ChunkGrace is how long an uncommitted value is kept without being renewed.
+	ChunkGrace time.Duration
+	HeapBytes  uint64
+
+	Namespaces *meta.Namespaces
+	Meta       Meta
+	Members    Members
+	Tiers      Tiers
+	Replicas   Replicas
+	Shards     Shards
+	Usage      Usage
+	Router     *router.Router
+	Peers      Peers
+	Limiter    *admission.Limiter
+	Life       *lifecycle.State
+	Logger     *slog.Logger
+}
+
+// Service implements kvdv1.EvictableServer. It is safe for concurrent use.
+type Service struct {
+	kvdv1.UnimplementedEvictableServer
+	cfg     Config
+	started time.Time
+	history *history
+	// changed is notified when a value may have become obsolete.
+	changed syncutil.Signal
+
+	mu         sync.Mutex
+	namespaces map[uint32]*namespace
+}
+
+// A namespace is this node's state for one namespace that evicts.
+type namespace struct {
+	uncommitted *uncommittedValues
+	reporter    *reporter
+	evictor     *evictor // idle unless this node leads the namespace's evictorShard
+}
+
+// New returns a Service, which does nothing in the background until Start is called.
+func New(cfg Config) *Service {
+	cfg.HeapBytes = max(cfg.HeapBytes, minHeapBytes)
+	return &Service{
+		cfg:        cfg,
+		started:    time.Now(),
+		history:    newHistory(int(cfg.HeapBytes / historyShare)),
+		changed:    syncutil.NewSignal(),
+		namespaces: map[uint32]*namespace{},
+	}
+}
+
+// Start starts the background tasks, which end when the node stops.
+func (s *Service) Start() {
+	s.cfg.Life.Go(s.runReleases)
+	s.everyInterval(s.sweep)
+	s.everyInterval(s.reportIfDue)
+}
+
+// everyInterval calls task periodically for each namespace that evicts.
+func (s *Service) everyInterval(task func(context.Context, *kvdv1.NamespaceInfo)) {
+	s.cfg.Life.Go(func(ctx context.Context) {
+		for syncutil.Sleep(ctx, interval) {
+			s.forgetDropped()
+			var tasks sync.WaitGroup
+			for _, ns := range s.cfg.Namespaces.List() {
+				if ns.GetEvict() {
+					tasks.Go(func() { task(ctx, ns) })
+				}
+			}
+			tasks.Wait()
+		}
+	})
+}
+
+func (s *Service) forgetDropped() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.namespaces, func(id uint32, _ *namespace) bool { return s.cfg.Namespaces.Dropped(id) })
+}
+
+// stateOf returns the state of a namespace, and creates it on first use.
+func (s *Service) stateOf(ns *kvdv1.NamespaceInfo) *namespace {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	id := ns.GetId()
+	if s.namespaces[id] == nil {
+		s.namespaces[id] = &namespace{
+			uncommitted: newUncommittedValues(int(s.cfg.HeapBytes / uncommittedShare)),
+			reporter:    newReporter(),
+			evictor:     newEvictor(newPolicy(id, s.history), s.cfg.Spec.GetShards()),
+		}
+	}
+	return s.namespaces[id]
+}
+
+// authorize is like lookUp for a client, which must be allowed to write.
+func (s *Service) authorize(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
+	if _, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Meta, meta.RightWrite, id); err != nil {
+		return nil, err
+	}
+	return s.lookUp(ctx, id)
+}
+
+// lookUp returns a namespace that evicts, or a status error.
+func (s *Service) lookUp(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
+	ns, err := s.cfg.Meta.NamespaceByID(ctx, id)
+	if err == nil && !ns.GetEvict() {
+		return nil, rpcerr.Invalid("%s does not evict, so its cache takes no puts; use the SDK",
+			objecturl.Describe(ns.GetName()))
+	}
+	return ns, err
+}
+
+// leading returns this node's replica of a shard if that serves as the leader, without asking a quorum.
+func (s *Service) leading(shard uint32) (*replica.Replica, error) {
+	r := s.cfg.Replicas.Get(shard)
+	if r == nil {
+		return nil, rpcerr.NoReplica(shard)
+	}
+	if r.ServedTerm() == 0 {
+		return nil, rpcerr.NotLeader(shard, r.Raft)
+	}
+	return r, nil
+}
+
+func (s *Service) tagOf(key []byte) layout.KeyTag {
+	hash := layout.HashKey(s.cfg.Spec.GetHashSeed(), key)
+	return hash.Tag(hash.Shard(s.cfg.Spec.GetShards()))
+}
+
+func routeTo(shard uint32) router.Route { return router.Route{Shard: shard, Timeout: callTimeout} }
+
+// callOwner is like router.Call for a request to one node.
+func callOwner[Resp any](
+	ctx context.Context, s *Service, owner uint64,
+	method string, req *kvdv1.ChunkSet, handler func(context.Context, *kvdv1.ChunkSet) (*Resp, error),
+) (*Resp, error) {
+	if owner == s.cfg.NodeID {
+		return handler(ctx, req)
+	}
+	resp := new(Resp)
+	return resp, s.cfg.Peers.Call(ctx, owner, func(ctx context.Context, conn grpc.ClientConnInterface) error {
+		return conn.Invoke(ctx, method, req, resp)
+	})
+}
+
+func newChunkSet(namespace uint32, chunks ...layout.EvictableChunk) *kvdv1.ChunkSet {
+	set := &kvdv1.ChunkSet{NamespaceId: namespace}
+	for _, c := range chunks {
+		set.Chunks = append(set.Chunks, encodeChunk(c))
+	}
+	return set
+}
+
+func encodeChunk(c layout.EvictableChunk) *kvdv1.EvictableChunk {
+	return &kvdv1.EvictableChunk{
+		Key:     []byte(c.Key),
+		ValueId: c.Value[:],
+		Index:   c.Index,
+		Size:    uint32(c.Size),
+		Owner:   c.Owner,
+		Nonce:   c.Nonce,
+	}
+}
+
+func decodeChunk(encoded *kvdv1.EvictableChunk) layout.EvictableChunk {
+	c := layout.EvictableChunk{
+		Key:     string(encoded.GetKey()),
+		Index:   encoded.GetIndex(),
+		Size:    int(encoded.GetSize()),
+		Receipt: layout.Receipt{Owner: encoded.GetOwner(), Nonce: encoded.GetNonce()},
+	}
+	copy(c.Value[:], encoded.GetValueId())
+	return c
+}

@@ -1,0 +1,104 @@
+package evictable
+
+import (
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+)
+
+// This file holds what a shard's leader does for the evictor.
+
+const (
+	// sampleSize is the number of records in a shard's sample, and the most that one log entry removes.
+	sampleSize = 128
+	// maxWrittenBytes limits the size of the new records in a response.
+	maxWrittenBytes = 1 << 20
+)
+
+// A scanFunc is fsm.Shard.ScanEvictable for one namespace.
+type scanFunc func(from uint64, f func(*kvdv1.EvictableRecord) bool) error
+
+// Sample implements kvdv1.EvictableServer.
+func (s *Service) Sample(_ context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
+	r, err := s.leading(req.GetShard())
+	if err != nil {
+		return nil, err
+	}
+	scan := func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
+		return r.ScanEvictable(req.GetNamespaceId(), from, f)
+	}
+	u := r.Usage(req.GetNamespaceId())
+	resp := &kvdv1.SampleResponse{Keys: u.Keys, ChargedBytes: u.Bytes}
+	// The new records are read last. One that was only in the sample would look as if it had never been used.
+	resp.Sample, err = readSample(scan, req.GetSampleFrom())
+	if err == nil {
+		resp.Written, err = readNewest(scan, req.GetWrittenAfter(), r.AppliedIndex())
+	}
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	return resp, nil
+}
+
+// readSample returns up to sampleSize records from a version on, continuing with the oldest after the newest.
+func readSample(scan scanFunc, from uint64) (sample []*kvdv1.EvictableRecord, err error) {
+	add := func(r *kvdv1.EvictableRecord) bool {
+		sample = append(sample, r)
+		return len(sample) < sampleSize
+	}
+	if err := scan(from, add); err != nil || len(sample) == sampleSize {
+		return sample, err
+	}
+	err = scan(0, func(r *kvdv1.EvictableRecord) bool { return r.GetVersion() < from && add(r) })
+	return sample, err
+}
+
+// readNewest returns the records after a version. If there are too many, as for a new evictor, it bisects the versions
+// up to the applied index for a start from which some are left, but not too many.
+func readNewest(scan scanFunc, after, applied uint64) ([]*kvdv1.EvictableRecord, error) {
+	low, high := after, applied
+	for start := after; ; start = (low + high) / 2 {
+		var page []*kvdv1.EvictableRecord
+		size := 0
+		err := scan(start+1, func(r *kvdv1.EvictableRecord) bool {
+			page = append(page, r)
+			size += proto.Size(r)
+			return size <= maxWrittenBytes
+		})
+		switch {
+		case err != nil || high <= low+1:
+			return page, err
+		case size > maxWrittenBytes:
+			low = start
+		case len(page) == 0 && start > after:
+			high = start
+		default:
+			return page, nil
+		}
+	}
+}
+
+// Remove implements kvdv1.EvictableServer.
+func (s *Service) Remove(ctx context.Context, req *kvdv1.RemoveRecordsRequest) (*kvdv1.RemoveRecordsResponse, error) {
+	r, err := s.leading(req.GetShard())
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.RemoveRecordsResponse{}, s.remove(ctx, r, req.GetNamespaceId(), req.GetRecords()...)
+}
+
+// remove deletes the keys that still have the records' versions.
+func (s *Service) remove(
+	ctx context.Context, r *replica.Replica, namespace uint32, records ...*kvdv1.EvictableRecord,
+) error {
+	defer s.changed.Notify()
+	op := &kvdv1.ExpireOp{Evict: true}
+	for _, rec := range records {
+		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{NamespaceId: namespace, Key: rec.GetKey(), Version: rec.GetVersion()})
+	}
+	return s.cfg.Shards.Remove(ctx, r, op)
+}

@@ -1,0 +1,142 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Evictable values
+//
+// In a namespace that evicts, a large value has no blob: its chunks are in the cache tier, and its manifest is
+// stored like a small value. Package evictable has the overview. The shard does two things for that package. It
+// lists the namespace's records in the order in which they were written, and its leader collects the manifests
+// that are no longer stored, so that their chunks can be released.
+
+const auxEvictable = 'E' // namespace ID | version -> EvictableRecord
+
+func evictableKey(namespace uint32, version uint64) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(nil, namespace), version)
+}
+
+// putEvictable is like put for the manifest of an evictable value.
+func (s *Shard) putEvictable(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
+	m, err := decodeManifest(op.GetValue())
+	if err != nil {
+		return WriteResult{}, err
+	}
+	r, err := s.put(b, index, now, op)
+	if err != nil || r.Version == index {
+		return r, err
+	}
+	// The put has stored nothing. Its chunks are still needed if an earlier put has committed them.
+	v, _, _, err := statWithManifest(b, op.GetNamespaceId(), op.GetKey())
+	if current, _ := manifestOf(v); err == nil && current.ID != m.ID {
+		s.noteObsolete(op.GetNamespaceId(), op.GetKey(), m)
+	}
+	return r, err
+}
+
+// addEvictable lists a new value if it is evictable, and adds its chunks to the usage.
+func (s *Shard) addEvictable(b *engine.Batch, now int64, namespace uint32, key []byte, v engine.Value) error {
+	if v.Flags&layout.FlagEvictable == 0 {
+		return nil
+	}
+	m, _ := manifestOf(v)
+	s.usage.addEvictable(namespace, m.Size, +1)
+	return putRecord(b, auxEvictable, evictableKey(namespace, v.Version), &kvdv1.EvictableRecord{
+		Key:           key,
+		Version:       v.Version,
+		WrittenUnixMs: now,
+		ChargedBytes:  int64(len(key)) + chargedSize(v, len(v.Data)) + m.Size,
+		InlineBytes:   int64(len(v.Data)),
+		ChunkBytes:    m.Size,
+	})
+}
+
+// removeEvictable undoes addEvictable.
+func (s *Shard) removeEvictable(b *engine.Batch, namespace uint32, key []byte, v engine.Value) error {
+	if m, ok := manifestOf(v); ok {
+		s.usage.addEvictable(namespace, m.Size, -1)
+		s.noteObsolete(namespace, key, m)
+	}
+	return b.DeleteAux(auxEvictable, evictableKey(namespace, v.Version))
+}
+
+func (t *usageTable) addEvictable(namespace uint32, chunkBytes, sign int64) {
+	t.update(namespace, Usage{Bytes: chunkBytes, LogicalBytes: chunkBytes}, sign)
+}
+
+func (t *usageTable) addEvictables(store *engine.Group) error {
+	return store.ScanAux(auxEvictable, nil, nil, visitEvictable(func(namespace uint32, r *kvdv1.EvictableRecord) bool {
+		t.addEvictable(namespace, r.GetChunkBytes(), +1)
+		return true
+	}))
+}
+
+// subtractEvictables takes the evictable values out of a snapshot's counts.
+func subtractEvictables(snap *engine.Snapshot, m *engine.Meta) error {
+	return snap.Aux(auxEvictable, visitEvictable(func(_ uint32, r *kvdv1.EvictableRecord) bool {
+		m.Keys--
+		m.Bytes -= uint64(len(r.GetKey())) + uint64(r.GetInlineBytes())
+		return true
+	}))
+}
+
+// ScanEvictable calls f for a namespace's records in the order of their versions, beginning at a version, until
+// f returns false.
+func (s *Shard) ScanEvictable(namespace uint32, from uint64, f func(*kvdv1.EvictableRecord) bool) error {
+	prefix := binary.BigEndian.AppendUint32(nil, namespace)
+	visit := visitEvictable(func(_ uint32, r *kvdv1.EvictableRecord) bool { return f(r) })
+	return s.Store.ScanAux(auxEvictable, prefix, evictableKey(namespace, from), visit)
+}
+
+// visitEvictable adapts f to a scan of auxEvictable.
+func visitEvictable(f func(namespace uint32, r *kvdv1.EvictableRecord) bool) func(key, value []byte) (bool, error) {
+	return func(key, value []byte) (bool, error) {
+		namespace, r, err := decodeEvictable(key, value)
+		return err == nil && f(namespace, r), err
+	}
+}
+
+func decodeEvictable(key, value []byte) (namespace uint32, r *kvdv1.EvictableRecord, err error) {
+	if len(key) != len(evictableKey(0, 0)) {
+		return 0, nil, fmt.Errorf("%w: malformed key in the list of evictable values", engine.ErrCorrupt)
+	}
+	r = &kvdv1.EvictableRecord{}
+	return binary.BigEndian.Uint32(key), r, decodeRecord(value, r)
+}
+
+// An ObsoleteValue is an evictable value that was replaced, removed or refused.
+type ObsoleteValue struct {
+	Namespace uint32
+	Key       string
+	Manifest  layout.Manifest
+}
+
+type obsoleteValues struct {
+	mu     sync.Mutex
+	values []ObsoleteValue
+}
+
+func (s *Shard) noteObsolete(namespace uint32, key []byte, m layout.Manifest) {
+	if s.ServedTerm() == 0 {
+		return
+	}
+	s.obsolete.mu.Lock()
+	defer s.obsolete.mu.Unlock()
+	s.obsolete.values = append(s.obsolete.values, ObsoleteValue{namespace, string(key), m})
+}
+
+// TakeObsolete returns the values that have become obsolete since the last call, while this replica was the leader.
+func (s *Shard) TakeObsolete() []ObsoleteValue {
+	s.obsolete.mu.Lock()
+	defer s.obsolete.mu.Unlock()
+	values := s.obsolete.values
+	s.obsolete.values = nil
+	return values
+}
