@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from ._buffer import SharedBuffer
 from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Op, Pool, Scope
-from ._errors import AgentError, NotFoundError, from_failure
+from ._errors import AgentError, ChangedError, NotFoundError, from_failure
 from ._files import Reader
 
 T = TypeVar("T")
@@ -166,14 +166,29 @@ class Fetcher:
 
     def _stream(self, key: bytes) -> Any:
         try:
-            reader = Reader(self._pool, key, self._scope)
+            return self._read_whole(key, self._read_value)
         except NotFoundError:
             if self._default is RAISE:
                 raise
             return self._default
-        with reader:
-            if not self._views:
-                return reader.read()
-            view = memoryview(bytearray(reader.size))
-            reader.readinto(view)
-            return view
+
+    def _read_value(self, reader: Reader) -> Any:
+        if not self._views:
+            return reader.read()
+        view = memoryview(bytearray(reader.size))
+        reader.readinto(view)
+        return view
+
+    def _read_whole(self, key: bytes, read: Callable[[Reader], T]) -> T:
+        """Pass a large value to `read`. Like any get, start over if that version is gone."""
+        scope = self._scope
+        failed = None
+        while True:
+            with Reader(self._pool, key, scope) as reader:
+                try:
+                    return read(reader)
+                except ChangedError:
+                    if reader.info.version == failed:  # a revision has no other version
+                        raise
+                    failed = reader.info.version
+            scope = scope._replace(level=0)  # a stale read could find the same version again

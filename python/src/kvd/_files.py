@@ -133,7 +133,7 @@ class Reader(io.BufferedReader):
     """A seekable binary file that reads one version of a value. See `Client.open`.
 
     If the key is overwritten or deleted, that version stays readable for a grace period. After
-    that, reads raise `ChangedError`.
+    that, reads raise `ChangedError`. In a namespace that evicts, they may do so at any time.
     """
 
     info: Info

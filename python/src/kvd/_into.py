@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ._batch import Fetcher, batched
 from ._connection import MAX_KEYS, SPAN, Op, Pool, Scope
 from ._errors import InvalidError, from_failure
-from ._files import Reader
 from ._ranges import EncodedRange, RangeFetcher
 from ._segment import Segment, find
 from ._types import decode_key, holds_objects
@@ -133,8 +132,7 @@ class _Copier(Fetcher):
         """Leave a large value to `copy`, which knows where it belongs."""
 
     def _read_large(self, key: bytes, out: memoryview) -> int:
-        with Reader(self._pool, key, self._scope) as reader:
-            return reader.readinto(_reserve(key, reader.size, out))
+        return self._read_whole(key, lambda r: r.readinto(_reserve(key, r.size, out)))
 
 
 def _copy(key: bytes, value: memoryview, out: memoryview) -> int:
