@@ -4,6 +4,7 @@ import (
 	"context"
 	"math/bits"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/kvd-io/kvd/rdma/bufpool"
@@ -28,6 +29,9 @@ type prefetch struct {
 	unshared atomic.Bool // either run or the last reference has finished with buf
 	observed atomic.Bool // the stream has adapted to the result
 	evicted  atomic.Bool // a deferred chunk has left memory, so each unbuffered read might load it again
+
+	copiedMu sync.Mutex
+	copied   *prefetch // the latest deferred range that was copied for small reads; may be nil
 }
 
 // bufferSize returns the memory that a buffer of n bytes takes on the heap.
@@ -83,12 +87,35 @@ func (f *prefetch) rangeAt(pos int64) (rg Range, deferred bool) {
 	return rg, f.results[i].deferred
 }
 
+// readCopied fills dst with the bytes at off if f.copied has them all, and reports whether it has.
+func (f *prefetch) readCopied(dst []byte, off int64) bool {
+	f.copiedMu.Lock()
+	defer f.copiedMu.Unlock()
+	c := f.copied
+	if c == nil || off < c.start || off+int64(len(dst)) > c.end {
+		return false
+	}
+	copy(dst, c.buf.Bytes[off-c.start:])
+	return true
+}
+
+// setCopied replaces f.copied, and takes over the caller's reference to c, which may be nil.
+func (f *prefetch) setCopied(c *prefetch) {
+	f.copiedMu.Lock()
+	defer f.copiedMu.Unlock()
+	if f.copied != nil {
+		f.copied.release()
+	}
+	f.copied = c
+}
+
 func (f *prefetch) retain() { f.refs.Add(1) }
 
 // release drops a reference. Dropping the last one cancels the read.
 func (f *prefetch) release() {
 	if f.refs.Add(-1) == 0 {
 		f.cancel()
+		f.setCopied(nil)
 		f.releaseBuffer()
 	}
 }

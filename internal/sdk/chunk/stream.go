@@ -3,6 +3,7 @@ package chunk
 import (
 	"bytes"
 	"context"
+	"errors"
 	"io"
 	"math/bits"
 	"sync"
@@ -79,7 +80,6 @@ type Stream struct {
 	mu        sync.Mutex // never held while a call waits for bytes
 	scan      scanDetector
 	ahead     readAhead
-	copied    *prefetch   // the latest deferred range that was copied for small reads; may be nil
 	source    source      // of the latest bytes
 	coldUntil int64       // until ahead.clock gets here, bytes are expected to come from the origin
 	resetAt   int64       // ahead.clock at the latest reset; earlier reads do not count toward a window
@@ -292,6 +292,9 @@ func (s *Stream) readDirect(ctx context.Context, p []byte, off int64, kind acces
 	}
 	began := time.Now()
 	result := s.reader.Read(ctx, []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, access: kind}})[0]
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return result.Err // Unlike a timeout, this says nothing about the windows, which other reads may need.
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.observeLocked(result, false)
@@ -313,7 +316,7 @@ func (s *Stream) readPrefetched(ctx context.Context, f *prefetch, p []byte, off 
 		case !deferred:
 			copy(dst, rg.Dst)
 		case buffered || f.evicted.Load():
-			err = s.copyBuffered(ctx, rg, dst)
+			err = s.copyBuffered(ctx, f, rg, dst)
 		default:
 			err = s.copyUnbuffered(ctx, f, rg, dst)
 		}
@@ -335,36 +338,18 @@ func (s *Stream) copyUnbuffered(ctx context.Context, f *prefetch, rg Range, dst 
 }
 
 // copyBuffered is like copyUnbuffered, but reads the whole range and keeps it for the following reads.
-func (s *Stream) copyBuffered(ctx context.Context, rg Range, dst []byte) error {
-	s.mu.Lock()
-	if c := s.copied; c != nil && c.start <= rg.Offset && rg.end() <= c.end {
-		copy(dst, c.buf.Bytes[rg.Offset-c.start:])
-		s.mu.Unlock()
+func (s *Stream) copyBuffered(ctx context.Context, f *prefetch, rg Range, dst []byte) error {
+	if f.readCopied(dst, rg.Offset) {
 		return nil
 	}
-	s.mu.Unlock()
-
 	buffer := s.readDeferred(ctx, rg)
-	defer buffer.release()
-	if buffer.result.Err != nil {
-		return buffer.result.Err
+	if err := buffer.result.Err; err != nil {
+		buffer.release()
+		return err
 	}
 	copy(dst, buffer.buf.Bytes)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.ahead.holds(rg.Offset) { // otherwise the stream may be closed, and would never release it
-		s.dropCopiedLocked()
-		buffer.retain()
-		s.copied = buffer
-	}
+	f.setCopied(buffer)
 	return nil
-}
-
-func (s *Stream) dropCopiedLocked() {
-	if s.copied != nil {
-		s.copied.release()
-		s.copied = nil
-	}
 }
 
 // readDeferred reads a deferred range into a buffer of its own, which unlike the prefetch's is likely to be
@@ -609,7 +594,6 @@ func (s *Stream) resetLocked() {
 // releaseLocked returns the stream's memory and its share of the budget.
 func (s *Stream) releaseLocked() {
 	s.ahead.drop(func(readAheadEntry) bool { return true })
-	s.dropCopiedLocked()
 	s.extra = 0
 	if s.idle != nil {
 		s.idle.Stop()

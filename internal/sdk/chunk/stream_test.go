@@ -542,6 +542,40 @@ func TestStreamSurvivesFailures(t *testing.T) {
 	})
 }
 
+func TestCanceledReadKeepsWindows(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		s := src.open()
+		src.scan(s, 0, 2*mib, 256*kib)
+		before := prefetches(s)
+		require.NotZero(t, before)
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, err := s.ReadAt(ctx, make([]byte, kib), 20*mib)
+		require.ErrorIs(t, err, context.Canceled)
+		require.Equal(t, before, prefetches(s))
+	})
+}
+
+func TestScansThatTakeTurnsCopyOnce(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		const turn, length = 16 * kib, mib
+		src.defers = allChunks
+		src.source = fromNodeMemory
+		src.parallelism = 2
+		s := src.open()
+		src.scan(s, 0, 2*mib, 256*kib)
+		src.scan(s, 10*mib, 16*mib, 256*kib)
+		before := src.fetched()
+		for done := 0; done < length; done += turn {
+			for _, start := range []int{2 * mib, 16 * mib} {
+				src.scan(s, start+done, start+done+turn, turn/4)
+			}
+		}
+		// Each scan prefetches and copies the two chunks that it touches.
+		require.LessOrEqual(t, src.fetched()-before, 2*4*length)
+	})
+}
+
 func TestFailedPrefetchDoesNotSurviveASeek(t *testing.T) {
 	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		s := src.open()
