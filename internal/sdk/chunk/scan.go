@@ -35,8 +35,10 @@ const (
 	// maxDisorder is how many times its own size a read may be ahead of an interval that it continues. The
 	// kernel sends a mount several reads at once, and none for the pages that it has.
 	maxDisorder = 4
-	// minSkips is the number of short forward seeks in a row that random samples are unlikely to make.
+	// minSkips is the number of short forward seeks in a row from which their gaps may count as read.
 	minSkips = 6
+	// gapTolerance is how much the gaps between records of one size differ, because a mount reads whole pages.
+	gapTolerance = 4 << 10
 )
 
 // An access says how a read relates to the earlier ones.
@@ -95,27 +97,54 @@ type pattern struct {
 	scanned    int64  // growth of the interval if that is a scan, and otherwise zero
 }
 
+// A strideDetector recognizes a reader that visits each record of a file in turn, as one does that maps a
+// model's tensors before it reads them. Samples in sorted order also skip forward, but by random distances,
+// whereas records have few sizes. Only the first seeks from the start of a value are compared, because a long
+// series of samples would sooner or later look regular. The zero value is ready for use.
+type strideDetector struct {
+	ruledOut bool    // the reader has begun elsewhere, or has gone back
+	gaps     []int64 // of the first minSkips seeks
+	repeats  int     // how many of those equal an earlier one
+	skips    int     // short seeks since the latest long one
+}
+
+// observe records a read at off after one that ended at pos, and reports whether the gap counts as read.
+func (d *strideDetector) observe(pos, off, maxSkip int64) bool {
+	gap := off - pos
+	if gap < 0 || (pos == 0 && off > 0) {
+		d.ruledOut = true
+	}
+	if d.ruledOut || gap == 0 {
+		return false
+	}
+	if len(d.gaps) < minSkips {
+		equal := func(earlier int64) bool { return max(gap-earlier, earlier-gap) <= gapTolerance }
+		if slices.ContainsFunc(d.gaps, equal) {
+			d.repeats++
+		}
+		d.gaps = append(d.gaps, gap)
+	}
+	d.skips++
+	if gap > maxSkip {
+		d.skips = 0
+	}
+	return d.skips >= minSkips && d.repeats >= minSkips/2
+}
+
 // A scanDetector tells scans from samples. The zero value is ready for use.
 type scanDetector struct {
 	intervals  []interval // least recently read first
 	sinceSeek  interval   // the reads since the latest seek
 	sequential int64      // their bytes, from the read on that has made them worth reading ahead
-	skips      int        // short forward seeks since any other seek
+	strides    strideDetector
 }
 
 // observe records a read of size bytes at off. maxSkip is the largest gap that takes less time to read than
-// to seek over. Once a reader keeps skipping such gaps, they count as read.
+// to seek over. Once a reader skips such gaps regularly, they count as read.
 func (d *scanDetector) observe(off, size, maxSkip int64) pattern {
 	read := interval{start: off, end: off + size, first: size}
-	gap := off - d.sinceSeek.end
-	switch {
-	case gap < 0 || gap > maxSkip:
-		d.skips = 0
-	case gap > 0:
-		d.skips++
-	}
-	if d.skips >= minSkips {
-		read.start -= gap
+	if d.strides.observe(d.sinceSeek.end, off, maxSkip) {
+		read.start = d.sinceSeek.end
 	}
 
 	p := pattern{seek: len(d.intervals) == 0 || read.start != d.sinceSeek.end, advance: read.length()}

@@ -1,6 +1,7 @@
 package chunk
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -17,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/testutil"
@@ -31,8 +33,9 @@ const (
 )
 
 // A coldCache is a RangeReader that loads chunks from an origin as a node does. Only the origin's latency takes
-// time, and no data is moved.
+// time, and no data is moved: prefetches defer their copies, which then do nothing.
 type coldCache struct {
+	buffers *bufpool.Pool
 	latency time.Duration
 
 	mu        sync.Mutex
@@ -44,11 +47,14 @@ type coldCache struct {
 
 func (*coldCache) Parallelism() int { return minRequests }
 
-func (*coldCache) Buffers() *bufpool.Pool { return nil }
+func (c *coldCache) Buffers() *bufpool.Pool { return c.buffers }
 
 func (c *coldCache) Read(ctx context.Context, ranges []Range) []Result {
+	if ranges[0].purpose == forDeferredCopy {
+		return []Result{{source: fromSharedMemory}}
+	}
 	wait, loading := c.load(appendParts(nil, ranges))
-	result := Result{source: fromNodeMemory}
+	result := Result{source: fromNodeMemory, deferred: ranges[0].purpose == forPrefetch}
 	if wait > 0 {
 		result.source = fromOrigin
 		select {
@@ -87,6 +93,20 @@ func (c *coldCache) load(parts []part) (wait time.Duration, loading []int64) {
 	}
 	return wait, loading
 }
+
+// A sharedSink is an allocator whose sinks are all the same memory. Allocating gigabytes would take minutes
+// under the race detector.
+type sharedSink struct {
+	rdma.Initiator
+	rdma.Allocator
+	bytes []byte
+}
+
+func (s sharedSink) AllocSink(int) (rdma.Sink, error) { return s, nil }
+
+func (s sharedSink) Bytes() []byte { return s.bytes }
+
+func (sharedSink) Free() error { return nil }
 
 // A trace is a sequence of reads of a value.
 type trace struct {
@@ -133,15 +153,19 @@ type cost struct {
 func (tr *trace) replay(t *testing.T, latency time.Duration, limit cost) {
 	testutil.Bubble(t, func(t *testing.T) {
 		cache := &coldCache{latency: latency, arrivals: map[int64]time.Time{}, missed: map[int64]bool{}}
+		cache.buffers = bufpool.New(sharedSink{bytes: make([]byte, bufpool.SegmentBytes)}, gib, nil)
+		require.NotNil(t, cache.buffers)
+		defer cache.buffers.Close()
 		budget := NewBudget(machine.Size{}.ClientBytes())
 		manifest := &layout.Manifest{Size: tr.size, ChunkSize: layout.ChunkSize, InOrigin: true}
 		s := NewStream(t.Context(), cache, budget, nil, manifest)
 		began := time.Now()
 		var read float64
+		var dst []byte
 		for _, r := range tr.reads {
-			_, release, err := s.Borrow(t.Context(), r.off, int(r.size))
+			dst = slices.Grow(dst, int(r.size))
+			_, err := s.ReadAt(t.Context(), dst[:r.size], r.off)
 			require.NoError(t, err)
-			release()
 			read += float64(r.size)
 			synctest.Wait()
 		}
@@ -314,5 +338,25 @@ func TestGeneratedReaders(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) { test.trace.replay(t, nearOrigin, test.limit) })
+	}
+}
+
+// HDF5 requires the indices of a batch in order, and other readers sort them to save seeks.
+func TestSortedSamplesFetchNoGaps(t *testing.T) {
+	header := strided(4*kib, 4*kib, 4*kib)
+	for _, test := range []struct {
+		size  int64
+		limit cost // a second miss in a chunk, or a large one, loads all of it
+	}{
+		{size: 4 * kib, limit: cost{trips: 270000, fetched: 40, requested: 1.01}},
+		{size: 110 * kib, limit: cost{trips: 9600, fetched: 2.5, requested: 1.01}},
+	} {
+		t.Run(fmt.Sprint(test.size), func(t *testing.T) {
+			sorted := samples(gib, test.size, test.size, 1)
+			slices.SortFunc(sorted.reads, func(a, b traceRead) int { return cmp.Compare(a.off, b.off) })
+			for _, tr := range []trace{sorted, header.then(sorted)} {
+				tr.replay(t, farOrigin, test.limit)
+			}
+		})
 	}
 }
