@@ -16,7 +16,8 @@ import (
 // (window.go). Normally each part is a frame on the connection's own socket, the primary. But one socket
 // cannot fill a link whose flows are limited. Once the connection has had a backlog for backlogTime, the
 // parts therefore become stripes, each of which travels alone on an auxiliary connection (package connpool).
-// The target treats that like any other connection of the same session.
+// The target treats that like any other connection of the same session. The primary goes on carrying one frame
+// of a stripe's size at a time, so it is silent only if it has stalled.
 //
 // Stripes count against the same window as frames. If flows are limited, each arrives promptly, so the
 // window grows, and with it the number of connections. If the link itself is full, stripes are late, and the
@@ -24,8 +25,8 @@ import (
 //
 // These invariants keep the guarantees of rdma.Conn:
 //
-//  1. The READs of a batch from its first fence or control record on take the primary, and no frame of a
-//     batch is sent while it has stripes in flight. A fenced READ thus samples after all earlier ones.
+//  1. The READs of a batch from its first fence or control record on take the primary, and none of them
+//     is sent while the batch has stripes in flight. A fenced READ thus samples after all earlier ones.
 //  2. A batch ends with a frame on the primary, if only for one byte. It is thus completed by the goroutine
 //     that reads the primary, which its waiter may be, and it fails if the primary has been revoked.
 //  3. A stripe that fails or stalls is repeated on the primary, once its connection is closed and can no
@@ -76,22 +77,24 @@ func (s *sender) releaseLocked() {
 	if s.auxiliaries != nil && now.Sub(s.mu.backlogSince) >= backlogTime {
 		s.mu.stripeUntil = now.Add(stripingTime)
 	}
+	striping := now.Before(s.mu.stripeUntil)
 	for i := 0; i < len(s.mu.held) && s.mu.window.room() > 0; {
 		w := s.mu.held[i]
-		if w.unordered() > 0 {
-			if now.Before(s.mu.stripeUntil) && s.startStripeLocked(w, now) {
-				continue
-			}
-			if s.mu.stripes > 0 {
-				return // The end of a stripe frees its connection.
-			}
+		unordered := w.unordered() > 0
+		switch {
+		case unordered && s.mu.stripes > 0 && s.mu.frames == 0:
+			reads, t := s.cutStripeLocked(w, now)
+			s.bulkFrameLocked(w, reads, t)
+		case unordered && striping:
+			striping = s.startStripeLocked(w, now)
+		case w.stripes > 0 || (unordered && s.mu.stripes > 0):
+			i++ // The batch goes on when a stripe or frame ends.
+		case unordered:
 			s.mu.window.useOneSocket()
+			s.nextFrameLocked(w, now)
+		default:
+			s.nextFrameLocked(w, now)
 		}
-		if w.stripes > 0 {
-			i++
-			continue
-		}
-		s.nextFrameLocked(w, now)
 	}
 }
 
@@ -108,11 +111,26 @@ func (s *sender) nextFrameLocked(w *work, now time.Time) {
 	}
 	var reads []rdma.Read
 	reads, w.unsent = cut(w.unsent, count, size)
-	last := len(w.unsent) == 0
+	s.bulkFrameLocked(w, reads, win.send(totalBytes(reads), now))
+}
+
+// bulkFrameLocked sends READs that have been cut from a held batch on the primary.
+func (s *sender) bulkFrameLocked(w *work, reads []rdma.Read, t ticket) {
+	last := len(w.unsent) == 0 && w.stripes == 0
 	if last {
 		s.removeHeldLocked(w)
 	}
-	s.frameLocked(entry{w: w, reads: reads, ticket: win.send(totalBytes(reads), now), last: last})
+	s.mu.frames++
+	s.frameLocked(entry{w: w, reads: reads, ticket: t, last: last})
+}
+
+// cutStripeLocked takes one socket's share of the window from a held batch.
+func (s *sender) cutStripeLocked(w *work, now time.Time) (reads []rdma.Read, t ticket) {
+	size := s.mu.window.stripe(s.auxiliaries.Size())
+	reads, w.unsent = cut(w.unsent, min(w.unordered(), maxFrameReads), size)
+	t = s.mu.window.send(totalBytes(reads), now)
+	t.striped = true
+	return reads, t
 }
 
 // startStripeLocked requests the next part of a held batch on an auxiliary connection, if one is idle.
@@ -121,14 +139,10 @@ func (s *sender) startStripeLocked(w *work, now time.Time) bool {
 	if !ok {
 		return false
 	}
-	win := &s.mu.window
-	size := win.stripe(s.auxiliaries.Capacity())
-	var reads []rdma.Read
-	reads, w.unsent = cut(w.unsent, min(w.unordered(), maxFrameReads), size)
-	t := win.send(totalBytes(reads), now)
+	reads, t := s.cutStripeLocked(w, now)
 	w.stripes++
 	s.mu.stripes++
-	win.sockets = max(win.sockets, s.mu.stripes)
+	s.mu.window.sockets = max(s.mu.window.sockets, s.mu.stripes)
 	s.stripes.Go(func() { s.runStripe(aux, w, reads, t) })
 	return true
 }
@@ -181,7 +195,14 @@ func (s *sender) removeHeldLocked(w *work) {
 // received returns a frame's bytes to the window.
 func (s *sender) received(t ticket) {
 	took, link := s.measure(t, s.c)
-	s.update(func() { s.mu.window.receive(t, took, link) })
+	s.update(func() {
+		s.mu.frames--
+		if t.striped {
+			s.mu.window.receiveStripe(t, took, link)
+		} else {
+			s.mu.window.receive(t, took, link)
+		}
+	})
 }
 
 // measure returns the arguments of window.receive for a frame or stripe that has just arrived over via.

@@ -3,6 +3,7 @@ package tcp
 import (
 	"bytes"
 	"context"
+	"sync"
 	"testing"
 	"time"
 
@@ -119,6 +120,45 @@ func TestFenceWaitsForStripes(t *testing.T) {
 	release()
 	r.requireRegion(b)
 	require.Equal(t, r.memory.Bytes()[:8], b.Reads[1].Dst)
+}
+
+func TestPrimaryWorksBesideASmallPool(t *testing.T) {
+	r := newBoundRig(t, Provider{MaxConnections: auxiliaryDivisor}) // allows one auxiliary connection
+	_, release := r.stallNextStripe()
+	releasePrimary := stall(r.conn)
+	first := r.postRegion()
+	s := &r.conn.send
+	s.mu.Lock()
+	requested := len(s.mu.buf) > 0
+	s.mu.Unlock()
+	releasePrimary()
+	require.True(t, requested, "the primary is idle")
+	r.requireRegion(r.postRegion())
+	release()
+	r.requireRegion(first)
+}
+
+func TestStripesDoNotHideAStalledPrimary(t *testing.T) {
+	r := newBoundRig(t, Provider{})
+	aux, ok := r.conn.send.auxiliaries.Get(t.Context())
+	require.True(t, ok)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
+	var traffic sync.WaitGroup
+	defer traffic.Wait()
+	defer cancel()
+	traffic.Go(func() {
+		for ctx.Err() == nil {
+			stripe := newBatch(rdma.Read{Region: 1, Dst: make([]byte, minStripe)})
+			aux.start(stripe, nil)
+			stripe.Wait(ctx, 0)
+		}
+	})
+
+	stall(r.conn)
+	b := newBatch(rdma.Read{Region: 1, Dst: make([]byte, 8)})
+	r.conn.Post(b)
+	require.False(t, b.Wait(ctx, 100*time.Millisecond))
+	require.NoError(t, ctx.Err(), "the wait lasted as long as the stripes")
 }
 
 func TestRevocationEndsStripes(t *testing.T) {

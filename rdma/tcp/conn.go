@@ -117,7 +117,13 @@ func (c *conn) HasRegion(id rdma.RegionID) bool { return c.regions.Get(id) != ni
 // Synchronous implements rdma.Conn.
 func (c *conn) Synchronous() bool { return false }
 
-// LinkInfo implements rdma.Metered.
+// A socketLink is the rdma.Metered of a batch. Every batch ends on its connection's own socket, so traffic on the
+// auxiliary connections must not extend its time.
+type socketLink struct{ sock *net.TCPConn }
+
+func (l socketLink) LinkInfo() tcpinfo.Info { return tcpinfo.Of(l.sock) }
+
+// LinkInfo implements rdma.Metered. Any of the sockets shows that the target is alive.
 func (c *conn) LinkInfo() tcpinfo.Info {
 	info := tcpinfo.Of(c.sock)
 	if pool := c.send.auxiliaries; pool != nil {
@@ -261,7 +267,7 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 	if !c.auxiliary {
 		b.SetWaiter(c.waitFunc)
 	}
-	b.SetLink(c)
+	b.SetLink(socketLink{c.sock})
 	flusher, err := c.send.queue(w, query)
 	if err != nil {
 		c.outstanding.Add(-1)

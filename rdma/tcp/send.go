@@ -50,6 +50,7 @@ type sender struct {
 
 		window       window
 		held         []*work   // bulk batches that lack their last frame, oldest first
+		frames       int       // of bulk batches, in flight on the primary
 		stripes      int       // in flight
 		backlogSince time.Time // since when bulk READs have been outstanding
 		stripeUntil  time.Time

@@ -49,17 +49,22 @@ type window struct {
 
 // A ticket records the window's state when a frame was sent. It is zero for a small batch.
 type ticket struct {
-	bytes  int
-	queued int // the bytes in flight, including the frame's
-	sent   time.Time
+	bytes   int
+	queued  int // the bytes in flight, including the frame's
+	sent    time.Time
+	striped bool // other sockets share the window
 }
 
 func (w *window) room() int { return w.limit - w.inFlight }
 
 func (w *window) step() int { return max(minStep, w.limit/windowSteps) }
 
-// stripe returns the size of a stripe if the given number of sockets share the window.
-func (w *window) stripe(sockets int) int { return max(minStripe, w.limit/max(sockets, 1)) }
+// stripe returns the size of a stripe, given the number of auxiliary connections that are open and that may be.
+// While more may be opened, a third of the window is left for them.
+func (w *window) stripe(open, capacity int) int {
+	sockets := min((1+open)*3/2, 1+capacity)
+	return max(minStripe, w.limit/sockets)
+}
 
 // useOneSocket reduces a window that several sockets have carried to the share of one.
 func (w *window) useOneSocket() {

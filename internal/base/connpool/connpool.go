@@ -31,6 +31,9 @@ const (
 
 	// idleTime is how long an unused connection stays open.
 	idleTime = 5 * time.Second
+	// maxStall is how long callers wait in a line that does not move. The requests that have the connections
+	// may be waiting for something that theirs do not need.
+	maxStall = 2 * time.Second
 	// redialDelay is how long a pool opens no connection after it has failed to open one.
 	redialDelay = 10 * time.Second
 	// maintenanceInterval is how often a pool that has or wants connections adjusts to its share.
@@ -88,7 +91,8 @@ type Pool[C Conn] struct {
 	idle     []idleConn[C] // those of open that no caller has, least recently used first
 	dialing  int
 	redialAt time.Time
-	waiters  []chan C // the calls of Get, oldest first
+	waiters  []chan C  // the calls of Get, oldest first
+	movedAt  time.Time // when the pool last became busy, or gave out a connection
 
 	maintained bool // maintain is running
 	asked      bool // a caller has wanted a connection since the last maintenance
@@ -133,11 +137,12 @@ func (p *Pool[C]) tryGetLocked() (c C, ok bool) {
 	last := len(p.idle) - 1
 	c = p.idle[last].conn
 	p.idle = slices.Delete(p.idle, last, last+1)
+	p.movedAt = time.Now()
 	return c, true
 }
 
-// Get is like TryGet, but waits in line for as long as the pool has or is opening any connection, or
-// until ctx is done.
+// Get is like TryGet, but waits in line for as long as the pool has or is opening any connection, the line
+// moves, and ctx is not done.
 func (p *Pool[C]) Get(ctx context.Context) (c C, ok bool) {
 	p.mu.Lock()
 	if c, ok = p.tryGetLocked(); ok {
@@ -162,14 +167,15 @@ func (p *Pool[C]) Get(ctx context.Context) (c C, ok bool) {
 	return c, ok
 }
 
-// serveWaitersLocked gives the idle connections to waiters, and ends their wait if none can come.
+// serveWaitersLocked gives the idle connections to waiters, and ends their wait if none is likely to come.
 func (p *Pool[C]) serveWaitersLocked() {
 	for len(p.waiters) > 0 && len(p.idle) > 0 {
 		p.waiters[0] <- p.idle[0].conn
 		p.waiters = p.waiters[1:]
+		p.movedAt = time.Now()
 		p.idle = slices.Delete(p.idle, 0, 1)
 	}
-	if len(p.open)+p.dialing == 0 {
+	if len(p.open)+p.dialing == 0 || time.Since(p.movedAt) > maxStall {
 		for _, turn := range p.waiters {
 			close(turn)
 		}
@@ -221,11 +227,11 @@ func (p *Pool[C]) Conns() []C {
 	return slices.Clone(p.open)
 }
 
-// Capacity returns the number of connections that the pool has or may open now.
-func (p *Pool[C]) Capacity() int {
+// Size returns the number of connections that the pool has, and the number that it may have now.
+func (p *Pool[C]) Size() (open, capacity int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.capacityLocked()
+	return len(p.open), p.capacityLocked()
 }
 
 func (p *Pool[C]) capacityLocked() int {
@@ -261,6 +267,7 @@ func (p *Pool[C]) setBusyLocked(busy bool) {
 	switch {
 	case busy && !p.busy:
 		p.budget.busyPools.Add(1)
+		p.movedAt = time.Now()
 	case !busy && p.busy:
 		p.budget.busyPools.Add(-1)
 	}
@@ -274,6 +281,7 @@ func (p *Pool[C]) maintain() {
 		inUse := len(p.open) - len(p.idle)
 		p.setBusyLocked(p.asked || inUse+p.dialing > 0)
 		p.asked = false
+		p.serveWaitersLocked()
 		p.closeIdleLocked()
 		needed = p.busy || len(p.open) > 0
 		p.maintained = needed

@@ -147,3 +147,20 @@ func TestWaitEnds(t *testing.T) {
 		require.Zero(t, budget.busyPools.Load())
 	})
 }
+
+func TestHungRequestsDoNotBlockOthers(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		p := newPeer(t, new(Budget))
+		for range MaxPerPool {
+			p.pool.Get(t.Context())
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		began := time.Now()
+		for range 3 {
+			_, ok := p.pool.Get(ctx)
+			require.False(t, ok)
+		}
+		require.WithinDuration(t, began.Add(maxStall), time.Now(), maintenanceInterval, "only the first waits")
+	})
+}
