@@ -28,7 +28,9 @@ func (c bulkConn) Invoke(ctx context.Context, method string, req, resp any, opts
 	pool := c.reach.auxiliaries
 	if aux, ok := pool.Get(ctx); ok {
 		err := aux.invoke(ctx, method, req, resp, opts...)
-		if isResponse(err) {
+		// A node that is not ready uses the same code as a broken connection, but adds details.
+		refused := len(status.Convert(err).Details()) > 0
+		if isResponse(err) || refused || ctx.Err() != nil {
 			pool.Put(aux)
 			return err
 		}

@@ -11,6 +11,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -70,6 +72,36 @@ func TestBulkRequestsSurviveTheirConnection(t *testing.T) {
 				c.fault(<-dialed)
 				running.Wait()
 				require.EqualValues(t, requests+c.repeated, holder.writes.Load())
+			})
+		})
+	}
+}
+
+type unreadyHolder struct {
+	kvdv1.UnimplementedHolderServer
+}
+
+func (unreadyHolder) Write(context.Context, *kvdv1.WriteChunksRequest) (*kvdv1.WriteChunksResponse, error) {
+	detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY}
+	refusal, err := status.New(codes.Unavailable, "not ready").WithDetails(detail)
+	if err != nil {
+		return nil, err
+	}
+	return nil, refusal.Err()
+}
+
+func TestConnectionSurvivesItsBulkRequests(t *testing.T) {
+	for name, holder := range map[string]kvdv1.HolderServer{"refused": unreadyHolder{}, "canceled": &slowHolder{}} {
+		t.Run(name, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
+				r, dialed := serveHolder(t, holder)
+				for range 3 {
+					ctx, cancel := context.WithCancel(t.Context())
+					time.AfterFunc(time.Millisecond, cancel)
+					_, err := r.BulkHolder.Write(ctx, &kvdv1.WriteChunksRequest{})
+					require.Error(t, err)
+				}
+				require.Len(t, dialed, 1)
 			})
 		})
 	}
