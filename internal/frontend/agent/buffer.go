@@ -84,6 +84,9 @@ const bufferIdleTime = 30 * time.Second
 // A bufferPool allocates and registers the buffers of one backend. It reuses the registered ones, because a
 // loader starts new workers for each epoch, and registering a buffer takes longer than filling it. A reused
 // buffer holds only data that was read or written with the same credentials.
+//
+// Idle buffers may never fit again, so they give way to new ones: the pool keeps no more memory locked than
+// its connections have used at once.
 type bufferPool struct {
 	devices  registrar
 	log      *slog.Logger
@@ -91,6 +94,8 @@ type bufferPool struct {
 
 	mu   sync.Mutex
 	idle []*idleBuffer // oldest first
+	used int           // bytes of the reusable buffers that connections have
+	peak int           // the maximum of used
 }
 
 type idleBuffer struct {
@@ -118,10 +123,32 @@ func (p *bufferPool) get(size int) (b buffer, fd int, err error) {
 	if b.deregister != nil {
 		if fd, err := b.share(); err == nil {
 			b.pool = p
+			for _, surplus := range p.admit(size) {
+				surplus.unmap()
+			}
 			return b, fd, nil
 		}
 	}
 	return b, b.mapping.TakeFD(), nil
+}
+
+// admit counts a new buffer as used. It removes and returns the idle buffers that must give way.
+func (p *bufferPool) admit(size int) (surplus []buffer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.used += size
+	p.peak = max(p.peak, p.used)
+	room := p.peak - p.used
+	for i, idle := range slices.Backward(p.idle) {
+		if len(idle.mem) <= room {
+			room -= len(idle.mem)
+			continue
+		}
+		idle.expiry.Stop()
+		p.idle = slices.Delete(p.idle, i, i+1)
+		surplus = append(surplus, idle.buffer)
+	}
+	return surplus
 }
 
 // reuse is like get for an idle buffer. It prefers the newest, so that a surplus expires.
@@ -135,6 +162,7 @@ func (p *bufferPool) reuse(size int) (b buffer, fd int, ok bool) {
 		if fd, err := idle.share(); err == nil {
 			idle.expiry.Stop()
 			p.idle = slices.Delete(p.idle, i, i+1)
+			p.used += size
 			return idle.buffer, fd, true
 		}
 	}
@@ -162,6 +190,7 @@ func (p *bufferPool) register(b *buffer) {
 func (p *bufferPool) put(b buffer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.used -= len(b.mem)
 	idle := &idleBuffer{buffer: b}
 	idle.expiry = time.AfterFunc(bufferIdleTime, func() { p.expire(idle) })
 	p.idle = append(p.idle, idle)

@@ -105,3 +105,17 @@ func TestBufferPool(t *testing.T) {
 		require.NoError(t, unix.Munmap(kept))
 	})
 }
+
+func TestIdleBuffersGiveWay(t *testing.T) {
+	device := &limitedDevice{limit: 1 << 30}
+	pool := &bufferPool{devices: device, log: slog.New(slog.DiscardHandler)}
+	defer pool.drain()
+	// A buffer grows, and is then replaced again and again because forked children keep it.
+	for _, kib := range []int{16, 32, 64, 64, 64} {
+		b, fd, err := pool.get(kib << 10)
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = unix.Close(fd) })
+		b.free()
+		require.EqualValues(t, kib<<10, device.bytes.Load())
+	}
+}
