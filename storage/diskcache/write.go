@@ -225,7 +225,7 @@ func (d *drive) writeQueued() error {
 }
 
 // countWritable returns how many leading writes can go to the drive together: as many of the first buffer as
-// fit in a batch, and then only whole buffers.
+// fit in a batch, and then only whole buffers that may evict the same.
 func (d *drive) countWritable(ns *namespace, writes []*write) (n int) {
 	limits := d.segmentLimits(ns)
 	size := 0
@@ -237,10 +237,12 @@ func (d *drive) countWritable(ns *namespace, writes []*write) (n int) {
 	}
 	// The queue must have room to refill meanwhile, and a segment ends early if a write does not fit.
 	maxSize := min(d.writeSize, d.queue.limit/2, int(limits.size/4))
+	evicts := d.eviction(writes[:n])
 	for n < len(writes) {
 		next := writes[n].buffer
 		size = alignUp(size) + next.size
-		if next.namespace() != ns.id || size > maxSize || n+len(next.writes) > limits.entries {
+		alike := next.namespace() == ns.id && d.eviction(next.writes) == evicts
+		if !alike || size > maxSize || n+len(next.writes) > limits.entries {
 			break
 		}
 		n += len(next.writes)
@@ -248,19 +250,26 @@ func (d *drive) countWritable(ns *namespace, writes []*write) (n int) {
 	return n
 }
 
+// eviction returns the most that any of the writes may evict.
+func (d *drive) eviction(writes []*write) (evicts Eviction) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, w := range writes {
+		evicts = max(evicts, w.evicts)
+	}
+	return evicts
+}
+
 // writeTogether writes or declines the writes that countWritable has chosen.
 func (d *drive) writeTogether(ns *namespace, writes []*write) error {
-	want := demand{ns: ns, entries: len(writes)}
+	want := demand{ns: ns, entries: len(writes), evicts: d.eviction(writes)}
 	size := 0
-	d.mu.Lock()
 	for i, w := range writes {
 		if i > 0 && w.buffer != writes[i-1].buffer {
 			size = alignUp(size)
 		}
 		size += len(w.record)
-		want.evicts = max(want.evicts, w.evicts)
 	}
-	d.mu.Unlock()
 	want.size = int64(alignUp(size) + len(writes)*entrySize)
 	for _, w := range writes {
 		w.encoded.Wait()

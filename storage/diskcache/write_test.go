@@ -68,6 +68,34 @@ func TestBacklogIsWrittenTogether(t *testing.T) {
 	}
 }
 
+// One chunk of a warm-up must not let a backlog of ordinary misses evict chunks that are in use.
+func TestBacklogDoesNotShareEvictions(t *testing.T) {
+	const bufferSize, capacity = 64 << 10, 256 << 20
+	cfg := Config{
+		Dirs:       []string{"a"},
+		FS:         &faultFS{FS: vfs.NewMem(), sizes: map[string]int64{"a": capacity}},
+		Capacity:   func(int64) int64 { return capacity },
+		QueueBytes: minBuffers * bufferSize,
+	}
+	testutil.Bubble(t, func(t *testing.T) {
+		d := newDrive(newShared(cfg), "a")
+		require.NoError(t, d.open())
+		defer d.unload()
+		d.writeSize = maxWriteSize
+		var writes []*write
+		for i, evicts := range []Eviction{evictFair, evictFair, EvictAny, evictFair} {
+			k := key(1, i)
+			k.Size = bufferSize * 2 / 3 // a buffer holds one
+			hashed := k.hash()
+			w, _, _ := d.enqueue(&hashed, contents(k), evicts)
+			writes = append(writes, w)
+		}
+		ns := d.namespaceLocked(1)
+		require.Equal(t, 2, d.countWritable(ns, writes))
+		require.Equal(t, 1, d.countWritable(ns, writes[2:]))
+	})
+}
+
 // BenchmarkFill stores whole chunks on one drive from many goroutines, as a warm-up does.
 func BenchmarkFill(b *testing.B) {
 	c := Open(Config{Dirs: []string{b.TempDir()}, Capacity: func(int64) int64 { return 8 << 30 }})
