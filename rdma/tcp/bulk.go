@@ -165,7 +165,8 @@ func (s *sender) runStripe(aux *conn, w *work, reads []rdma.Read, t ticket) {
 	s.update(func() {
 		w.stripes--
 		s.mu.stripes--
-		s.mu.window.receiveStripe(t, took, link)
+		queued := s.mu.requestDelay.observe(t.sent, b.Work.(*work).executed)
+		s.mu.window.receiveStripe(t, took, queued, link)
 		if b.Err() != nil && !w.canceled {
 			at := w.unordered()
 			w.unsent = slices.Insert(w.unsent, at, reads...)
@@ -193,12 +194,13 @@ func (s *sender) removeHeldLocked(w *work) {
 }
 
 // received returns a frame's bytes to the window.
-func (s *sender) received(t ticket) {
+func (s *sender) received(t ticket, executed timestamp) {
 	took, link := s.measure(t, s.c)
 	s.update(func() {
 		s.mu.frames--
+		queued := s.mu.requestDelay.observe(t.sent, executed)
 		if t.striped {
-			s.mu.window.receiveStripe(t, took, link)
+			s.mu.window.receiveStripe(t, took, queued, link)
 		} else {
 			s.mu.window.receive(t, took, link)
 		}

@@ -54,6 +54,8 @@ type work struct {
 	b   *rdma.Batch
 	err error // first error in any frame; owned by the goroutine reading the socket
 
+	executed timestamp // that of the last frame, once the batch has completed
+
 	query bool // the request may not have been flushed; see rdma.Querier
 
 	flags uint8 // of the batch's frames; guarded by sender.mu

@@ -208,8 +208,8 @@ func (r *receiver) begin(h response) error {
 	r.dst = r.seg
 	r.checksummed = e.query || needsChecksum(read.Region)
 	r.sum = h.sum
-	if !r.checksummed && h.sum != 0 {
-		return fmt.Errorf("%w: unexpected payload checksum %#x", errProtocol, h.sum)
+	if r.index == 0 && r.off == 0 && !r.checksummed {
+		e.executed = timestamp(h.sum)
 	}
 	if length == 0 {
 		return r.advance(0)
@@ -254,12 +254,13 @@ func (r *receiver) failFrame(e *entry, code uint8) error {
 
 func (r *receiver) frameDone(e *entry) {
 	if e.ticket.bytes > 0 {
-		r.c.send.received(e.ticket)
+		r.c.send.received(e.ticket, e.executed)
 	}
 	if e.canceled && e.w.err == nil {
 		e.w.err = fmt.Errorf("tcp: %w", context.Canceled)
 	}
 	if e.last {
+		e.w.executed = e.executed
 		r.finished = append(r.finished, e.w)
 	}
 	r.head++

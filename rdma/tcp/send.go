@@ -25,6 +25,7 @@ type entry struct {
 	seq      uint32
 	reads    []rdma.Read
 	ticket   ticket
+	executed timestamp // when the target began to execute the frame; set by the receiver
 	query    bool
 	last     bool // the last frame of the batch
 	canceled bool // the frame stands in for the rest of the batch
@@ -49,6 +50,7 @@ type sender struct {
 		flushing bool    // a goroutine is responsible for writing buf
 
 		window       window
+		requestDelay oneWayDelay
 		held         []*work   // bulk batches that lack their last frame, oldest first
 		frames       int       // of bulk batches, in flight on the primary
 		stripes      int       // in flight

@@ -7,6 +7,7 @@ import (
 	"os"
 	"runtime"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -44,7 +45,8 @@ type session struct {
 	next int    // index of the current READ
 	done uint64 // bytes of the current READ copied so far
 
-	sent int // bytes written by the current execute call; limits how long it holds locks
+	sent int       // bytes written by the current execute call; limits how long it holds locks
+	now  timestamp // when execute was last called
 
 	reads, queries uint64 // counts not yet added to the target's statistics
 }
@@ -154,6 +156,7 @@ func (s *session) execute() (more bool, err error) {
 	ep.d.memory.RLock()
 	defer ep.d.memory.RUnlock()
 	s.sent = 0
+	s.now = toTimestamp(time.Now())
 	for {
 		if s.size == 0 {
 			s.req, s.size, err = parseRequest(s.in[s.r:s.w])
@@ -241,7 +244,7 @@ func (s *session) fileAt(id rdma.RegionID, offset uint64) fileOffset {
 // what the socket does not accept is copied to the output. Unless there is a file that holds src, src
 // is therefore fully read before the next READ.
 func (s *session) sendSegment(src []byte, last bool, file fileOffset) {
-	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq, length: uint32(len(src))}
+	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq, length: uint32(len(src)), sum: uint32(s.now)}
 	if last {
 		h.code = codeLast
 	}
@@ -268,7 +271,7 @@ func (s *session) sendSegment(src []byte, last bool, file fileOffset) {
 func (s *session) segment(src []byte, last, checksummed bool) {
 	at := len(s.out)
 	s.out = slices.Grow(s.out, responseHeaderSize+len(src))[:at+responseHeaderSize+len(src)]
-	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq}
+	h := response{kind: kindData, index: uint16(s.next), seq: s.req.seq, sum: uint32(s.now)}
 	if last {
 		h.code = codeLast
 	}

@@ -99,13 +99,14 @@ func (w *window) receive(t ticket, took time.Duration, link tcpinfo.Info) {
 // A stripe may be late because of its own flow, so it scales only its own share of the window.
 //
 // The kernel keeps the backlog of one socket out of the link's queue, but not that of many. If two nodes
-// read from each other, the requests of each thus wait behind the stripes of the other, and both see the
-// same delay. With a fixed target, the one that began later would never get its share. A smaller window
-// therefore tolerates more delay, as in Swift (Kumar et al., SIGCOMM 2020).
-func (w *window) receiveStripe(t ticket, took time.Duration, link tcpinfo.Info) {
+// read from each other, the requests of each thus wait behind the stripes of the other, and the one that began
+// later would leave its own direction half idle. requestDelay, the part of took for which the request was
+// queued, therefore does not count. A smaller window also tolerates more delay, so that windows which see the
+// same delay converge, as in Swift (Kumar et al., SIGCOMM 2020).
+func (w *window) receiveStripe(t ticket, took, requestDelay time.Duration, link tcpinfo.Info) {
 	tolerance := 1 + math.Sqrt(referenceWindow/float64(w.limit))
 	delay := min(time.Duration(tolerance*float64(minStripeDelay)), maxStripeDelay)
-	allowed := delay + 2*link.MinRTT
+	allowed := delay + min(requestDelay, maxStripeDelay) + 2*link.MinRTT
 	scale := min(allowed.Seconds()/took.Seconds(), 2)
 	limit := w.limit + int(float64(t.bytes)*(scale-1))
 	w.inFlight -= t.bytes

@@ -53,7 +53,7 @@ func TestWindowFollowsTheLink(t *testing.T) {
 
 func TestOneSlowFlowKeepsTheWindow(t *testing.T) {
 	w := window{limit: referenceWindow}
-	w.receiveStripe(w.send(minStripe, time.Time{}), time.Second, tcpinfo.Info{RTT: time.Second})
+	w.receiveStripe(w.send(minStripe, time.Time{}), time.Second, 0, tcpinfo.Info{RTT: time.Second})
 	require.InDelta(t, referenceWindow, w.limit, minStripe)
 }
 
@@ -65,12 +65,24 @@ func TestOppositeWindowsConverge(t *testing.T) {
 	for elapsed := time.Duration(0); elapsed < time.Second; {
 		took := time.Duration(max(early.limit, late.limit)) * time.Second / bytesPerSecond
 		for _, w := range []*window{early, late} {
-			w.receiveStripe(w.send(w.limit, time.Time{}), took, tcpinfo.Info{RTT: took})
+			w.receiveStripe(w.send(w.limit, time.Time{}), took, 0, tcpinfo.Info{RTT: took})
 		}
 		elapsed += took
 	}
 	require.InEpsilon(t, early.limit, late.limit, 0.05)
 	require.InEpsilon(t, bytesPerSecond*targetDelay.Seconds(), early.limit, 0.2)
+}
+
+// The partner's stripes delay each request, but the limited flows of the responses have room.
+func TestDelayedRequestsKeepTheWindow(t *testing.T) {
+	const sockets, bytesPerSecond, flowBytesPerSecond = 25, 8_000_000, 500_000
+	w := window{limit: minWindow}
+	var took time.Duration
+	for range 20 {
+		took = targetDelay + time.Duration(w.limit/sockets)*time.Second/flowBytesPerSecond
+		w.receiveStripe(w.send(w.limit, time.Time{}), took, targetDelay, tcpinfo.Info{RTT: took})
+	}
+	require.Greater(t, float64(w.limit)/took.Seconds(), 0.75*bytesPerSecond)
 }
 
 func TestBusyCPUKeepsFramesLarge(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 )
 
 // protocolVersion is the version of the wire format, including the handshake.
-const protocolVersion = 4
+const protocolVersion = 5
 
 const (
 	requestHeaderSize  = 20
@@ -169,7 +169,7 @@ type response struct {
 	index  uint16 // index of the READ in the request frame
 	length uint32 // payload size
 	seq    uint32 // sequence number of the request frame
-	sum    uint32 // payload checksum, or 0 if there is none
+	sum    uint32 // payload checksum; data that needs none has the timestamp of its execution instead
 }
 
 // needsChecksum reports whether the transport must checksum data from the given region. Objects and

@@ -207,14 +207,11 @@ func TestReceiverCorruption(t *testing.T) {
 		require.ErrorIs(t, feed(c, stream, directSize), errProtocol, "byte %d", at)
 		require.False(t, batches[0].Completed())
 	}
-	// Data from regions other than the control region must not carry a checksum.
+	// Data from regions other than the control region has a timestamp instead of a checksum.
 	c, batches := pendingConn([]int{8})
 	batches[0].Reads[0].Region = 1
-	require.ErrorIs(t, feed(c, responseStream(0, []int{8}, 8), 100), errProtocol)
-	c, batches = pendingConn([]int{8})
-	batches[0].Reads[0].Region = 1
 	frame := append(make([]byte, responseHeaderSize), "anything"...)
-	response{kind: kindData, code: codeLast}.finish(frame, false)
+	response{kind: kindData, code: codeLast, sum: 7}.finish(frame, false)
 	require.NoError(t, feed(c, frame, 100))
 	require.True(t, batches[0].Completed())
 }
