@@ -391,7 +391,8 @@ func settingsText(n admin.Namespace) string {
 			lines = append(lines, text)
 		}
 	}
-	add(n.Origin == "", "replicated")
+	add(n.Origin == "" && !n.Evict, "replicated")
+	add(n.Evict, "evicts")
 	add(n.Origin == n.Name, "cache")
 	add(n.Origin != "" && n.Origin != n.Name, "cache of "+n.Origin)
 	add(n.Writable, "writable")
@@ -403,7 +404,6 @@ func settingsText(n admin.Namespace) string {
 	add(n.DefaultTTL > 0, "default TTL "+ttlText(n.DefaultTTL))
 	add(n.MemoryQuota > 0, "memory quota "+humanize.IBytes(n.MemoryQuota)+" per node")
 	add(n.StorageQuota > 0, "storage quota "+humanize.IBytes(n.StorageQuota))
-	add(n.Evict, "evicts")
 	add(n.RequireTLS, "TLS required")
 	add(n.PlaintextReads, "plaintext READs allowed")
 	return strings.Join(lines, "\n")

@@ -254,7 +254,7 @@ func (w *writeStream) start(
 func (w *writeStream) mayBlock(frame *kvdv1.WriteFrame) bool {
 	put := frame.GetPut()
 	ns := w.srv.backend().Meta.Namespaces.ByID(cmp.Or(put.GetNamespaceId(), frame.GetDelete().GetNamespaceId()))
-	return ns == nil || ns.GetOrigin() != "" || (put != nil && ns.GetStorageQuotaBytes() != 0)
+	return ns == nil || ns.GetOrigin() != "" || (put != nil && ns.GetStorageQuotaBytes() != 0 && !ns.GetEvict())
 }
 
 // execute performs one write and waits for it.

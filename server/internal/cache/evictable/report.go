@@ -151,17 +151,22 @@ func (s *Service) NoteReads(ns *kvdv1.NamespaceInfo, tags []uint64) {
 }
 
 // NoteWrite implements kv.Evictor.
-func (s *Service) NoteWrite(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte) {
+func (s *Service) NoteWrite(ns *kvdv1.NamespaceInfo, key []byte, acknowledge func()) {
 	s.changed.Notify()
 	s.stateOf(ns).reporter.noteWrite(s.tagOf(key))
 	if !s.overLimit(ns) {
+		acknowledge()
 		return
 	}
-	select {
-	case <-s.requestReport(ns):
-	case <-time.After(maxEvictionWait):
-	case <-ctx.Done():
-	}
+	reported := s.requestReport(ns)
+	s.cfg.Life.Go(func(ctx context.Context) {
+		defer acknowledge()
+		select {
+		case <-reported:
+		case <-time.After(maxEvictionWait):
+		case <-ctx.Done():
+		}
+	})
 }
 
 func (s *Service) reportIfDue(_ context.Context, ns *kvdv1.NamespaceInfo) {

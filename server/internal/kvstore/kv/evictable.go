@@ -1,8 +1,6 @@
 package kv
 
 import (
-	"context"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -12,10 +10,16 @@ import (
 type Evictor interface {
 	// CheckPut returns a status error if a record that counts for the given bytes cannot be put.
 	CheckPut(ns *kvdv1.NamespaceInfo, size int64) error
-	// NoteWrite records the put of a key, and waits briefly for the eviction that it makes necessary.
-	NoteWrite(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte)
+	// NoteWrite records the put of a key, and calls acknowledge after any eviction that this makes necessary, or a
+	// brief wait for it. It does not block.
+	NoteWrite(ns *kvdv1.NamespaceInfo, key []byte, acknowledge func())
 	// NoteRead records that a key was read.
 	NoteRead(ns *kvdv1.NamespaceInfo, key []byte)
+}
+
+// concernsEvictor reports whether a put's response must wait for Evictor.NoteWrite.
+func concernsEvictor(ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse) bool {
+	return ns.GetEvict() && resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
 }
 
 // bindManifest replaces the write ID in the manifest of an evictable value by the value's ID.

@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -33,16 +34,19 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 		return nil, err
 	}
 	resp, err := s.put(ctx, p, ns, op, now)
-	if ns.GetEvict() && resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		s.cfg.Evictor.NoteWrite(ctx, ns, req.GetKey())
+	if concernsEvictor(ns, resp) {
+		acknowledged := syncutil.NewSignal()
+		s.cfg.Evictor.NoteWrite(ns, req.GetKey(), acknowledged.Notify)
+		<-acknowledged
 	}
 	return resp, err
 }
 
 // StartPut is like Put but adds the write to batch b instead of waiting for it to commit. Unless
 // StartPut returns an error, the done callback receives the outcome; see raft.Batch.Add. StartPut
-// blocks only if the namespace is unknown to this node or has a storage quota. It must not be used
-// for a namespace that writes to an origin or evicts, because acknowledging such a write may have to wait.
+// blocks only if the namespace is unknown to this node or has a storage quota and does not evict. It
+// must not be used for a namespace that writes to an origin, because acknowledging such a write may
+// have to wait.
 func (s *Service) StartPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
 ) (_ *raft.Proposal, err error) {
@@ -64,7 +68,11 @@ func (s *Service) StartPut(
 	return s.startWrite(b, op.GetKey(), putCommand(op, now), func(resp *kvdv1.WriteResponse, err error) {
 		release()
 		s.countPut(ns, size, resp)
-		done(resp, err)
+		if concernsEvictor(ns, resp) {
+			s.cfg.Evictor.NoteWrite(ns, op.GetKey(), func() { done(resp, err) })
+		} else {
+			done(resp, err)
+		}
 	})
 }
 
