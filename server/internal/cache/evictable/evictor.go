@@ -107,7 +107,7 @@ func (s *Service) runRound(ctx context.Context, e *evictor, req *kvdv1.EvictorRe
 			e.cursors[shard].writtenAfter = r.GetVersion()
 		}
 	}
-	sortWrites(written, layout.KeyTag(req.GetLastWrite()))
+	sortWrites(written, req)
 	victims := e.policy.choose(total, written, slices.Concat(samples...))
 	if total.bytes <= limit {
 		return false, nil
@@ -123,11 +123,11 @@ func (s *Service) runRound(ctx context.Context, e *evictor, req *kvdv1.EvictorRe
 	return len(victims) > 0, s.removeFromShards(ctx, req.GetNamespaceId(), victims)
 }
 
-// sortWrites orders the records of different shards by time. Clocks differ, so the key that the reporting node has
-// just written comes last in any case.
-func sortWrites(written []record, last layout.KeyTag) {
+// sortWrites orders the records of different shards by time. Clocks differ, so a put that waits for the report
+// comes last in any case. Any other may have been acknowledged an interval ago.
+func sortWrites(written []record, report *kvdv1.EvictorReport) {
 	timeOf := func(r record) int64 {
-		if r.tag == last {
+		if report.GetOverLimit() && r.tag == layout.KeyTag(report.GetLastWrite()) {
 			return math.MaxInt64
 		}
 		return r.GetWrittenUnixMs()

@@ -118,3 +118,13 @@ func TestReadNewestEndsWithTheNewest(t *testing.T) {
 		require.EqualValues(t, newest, page[len(page)-1].GetVersion())
 	}
 }
+
+func TestOnlyAWaitingPutOverridesTheClocks(t *testing.T) {
+	early := record{&kvdv1.EvictableRecord{WrittenUnixMs: 1}, 1}
+	late := record{&kvdv1.EvictableRecord{WrittenUnixMs: 2}, 2}
+	for waits, want := range map[bool]record{false: late, true: early} {
+		written := []record{late, early}
+		sortWrites(written, &kvdv1.EvictorReport{LastWrite: uint64(early.tag), OverLimit: waits})
+		require.Equal(t, want.tag, written[1].tag)
+	}
+}

@@ -37,6 +37,7 @@ type reporter struct {
 	mu        sync.Mutex
 	reads     []uint64
 	lastWrite layout.KeyTag
+	overLimit bool // as of lastWrite, whose put then waits for the report
 	sent      time.Time
 	sending   bool
 	// requested is closed when the next report has ended. It is nil unless somebody has asked for one.
@@ -59,10 +60,11 @@ func (r *reporter) noteReads(tags []uint64) {
 	}
 }
 
-func (r *reporter) noteWrite(tag layout.KeyTag) {
+func (r *reporter) noteWrite(tag layout.KeyTag, overLimit bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.lastWrite = tag
+	r.overLimit = overLimit
 }
 
 func (r *reporter) due() bool {
@@ -91,7 +93,7 @@ func (r *reporter) next() (report *kvdv1.EvictorReport, ended chan<- struct{}) {
 		r.sending = false
 		return nil, nil
 	}
-	report = &kvdv1.EvictorReport{Reads: r.reads, LastWrite: uint64(r.lastWrite)}
+	report = &kvdv1.EvictorReport{Reads: r.reads, LastWrite: uint64(r.lastWrite), OverLimit: r.overLimit}
 	ended = r.requested
 	r.reads = nil
 	r.lastWrite = 0
@@ -153,8 +155,9 @@ func (s *Service) NoteReads(ns *kvdv1.NamespaceInfo, tags []uint64) {
 // NoteWrite implements kv.Evictor.
 func (s *Service) NoteWrite(ns *kvdv1.NamespaceInfo, key []byte, acknowledge func()) {
 	s.changed.Notify()
-	s.stateOf(ns).reporter.noteWrite(s.tagOf(key))
-	if !s.overLimit(ns) {
+	overLimit := s.overLimit(ns)
+	s.stateOf(ns).reporter.noteWrite(s.tagOf(key), overLimit)
+	if !overLimit {
 		acknowledge()
 		return
 	}
@@ -199,7 +202,9 @@ func (s *Service) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, repor
 	report.NamespaceId = ns.GetId()
 	report.NodeId = s.cfg.NodeID
 	report.CapacityBytes = s.cfg.Tiers.Capacity(ns)
-	report.OverLimit = s.seesExcess(ns)
+	if report.GetLastWrite() == 0 {
+		report.OverLimit = s.seesExcess(ns)
+	}
 	// One attempt must outlast the evictor's own requests to a shard that is down.
 	route := router.Route{Shard: s.evictorShard(ns), Timeout: 5 * callTimeout}
 	resp, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Evictable_Report_FullMethodName, report, s.Report)
