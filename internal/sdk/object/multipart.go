@@ -60,9 +60,6 @@ func (ns *Namespace) checkMultipart(key []byte) error {
 	if err := ns.destination.requireCluster(); err != nil {
 		return err
 	}
-	if ns.Info().Evicts {
-		return errEvicts
-	}
 	return ns.CheckPut(key)
 }
 
