@@ -128,6 +128,22 @@ func TestEvictOwnSparesOtherNamespaces(t *testing.T) {
 	})
 }
 
+func TestExclusiveChunksAreNoDuplicates(t *testing.T) {
+	ownsNothing := func() func(layout.KeyHash) bool { return func(layout.KeyHash) bool { return false } }
+	run(t, Config{Capacity: chunks(fits), Owned: ownsNothing}, func(t *testing.T, c *fixture) {
+		c.MarkExclusive(1)
+		c.MarkWarm(1)
+		exclusive := keys(1, 0, fits/4)
+		c.epoch(exclusive)
+		c.epoch(keys(2, 0, 2*fits))
+		require.Equal(t, len(exclusive), c.count(exclusive))
+
+		c.MarkExclusive(3)
+		time.Sleep(2 * tidyInterval)
+		require.InEpsilon(t, c.Drives()[0].Capacity*3/4, c.FairShare(3), 0.1)
+	})
+}
+
 func TestObsoleteChunksGoFirst(t *testing.T) {
 	// In both cases, the obsolete chunks are spread over the segments and were written last.
 	oldest := keys(1, 0, 100)

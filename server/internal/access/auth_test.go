@@ -117,6 +117,16 @@ var allowedCallers = map[string][]string{
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
 
+	kvdv1.Evictable_PutChunks_FullMethodName:     writers,
+	kvdv1.Evictable_RenewChunks_FullMethodName:   writers,
+	kvdv1.Evictable_FindStored_FullMethodName:    {whoNode},
+	kvdv1.Evictable_Release_FullMethodName:       {whoNode},
+	kvdv1.Evictable_FindCommitted_FullMethodName: {whoNode},
+	kvdv1.Evictable_ReportMissing_FullMethodName: {whoNode},
+	kvdv1.Evictable_Sample_FullMethodName:        {whoNode},
+	kvdv1.Evictable_Remove_FullMethodName:        {whoNode},
+	kvdv1.Evictable_Report_FullMethodName:        {whoNode},
+
 	kvdv1.Ownership_Change_FullMethodName:      {whoNode},
 	kvdv1.Ownership_Release_FullMethodName:     {whoNode},
 	kvdv1.Ownership_DropClean_FullMethodName:   {whoNode},
@@ -372,6 +382,10 @@ func callMethod(
 		kvdv1.Cleanup_Erase_FullMethodName, kvdv1.Cleanup_Resume_FullMethodName,
 		kvdv1.Ownership_Change_FullMethodName, kvdv1.Ownership_Release_FullMethodName,
 		kvdv1.Ownership_FindWriters_FullMethodName, kvdv1.WriteBack_Depart_FullMethodName,
+		kvdv1.Evictable_PutChunks_FullMethodName, kvdv1.Evictable_RenewChunks_FullMethodName,
+		kvdv1.Evictable_FindStored_FullMethodName, kvdv1.Evictable_Release_FullMethodName,
+		kvdv1.Evictable_FindCommitted_FullMethodName, kvdv1.Evictable_ReportMissing_FullMethodName,
+		kvdv1.Evictable_Sample_FullMethodName, kvdv1.Evictable_Remove_FullMethodName, kvdv1.Evictable_Report_FullMethodName,
 		kvdv1.Holder_Progress_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
