@@ -52,7 +52,7 @@ def main(url, run):
     trainer = kvd.transformers.Trainer(model, arguments, train_loader=loader)
     if revision is None and trainer.is_world_process_zero():
         dataset.save_revision(revision_file)
-    trainer.train(resume_from_checkpoint=any(Path(run).glob("checkpoint-*")))
+    trainer.train(resume_from_checkpoint=kvd.transformers.last_complete_checkpoint(run))
 
 
 if __name__ == "__main__":

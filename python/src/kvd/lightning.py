@@ -164,8 +164,10 @@ class _TrackLoader(_Callback):
             batches.current.increment_by(trainer.num_training_batches - batches.current.ready)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        # Lightning can end an epoch early, as it does for limit_train_batches.
-        if self._loader.epoch < trainer.current_epoch:
+        # Lightning can end an epoch early, as it does for limit_train_batches, and a hook may have
+        # taken some batches. Either way, Lightning's count decides.
+        progress = self._loader._pipeline.progress
+        if progress.is_unfinished or progress.epoch < trainer.current_epoch:
             self._loader.set_epoch(trainer.current_epoch)
 
     def on_train_batch_end(self, *args: Any, **kwargs: Any) -> None:
@@ -198,7 +200,7 @@ class _Loader(DataLoader):
     """The state from before the latest batch, until the model has trained on that batch."""
 
     def state_dict(self) -> dict[str, Any]:
-        return self.state_before_step or super().state_dict()
+        return self.state_before_step or self._state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if state.get("last_step_interrupted"):
@@ -221,7 +223,7 @@ class _Loader(DataLoader):
     def __iter__(self) -> Iterator[Any]:
         batches = super().__iter__()
         for batch in batches:
-            state = super().state_dict()
+            state = self._state()
             if state["position"] == state["size"]:
                 next(batches, None)
                 state["last_step_interrupted"] = True

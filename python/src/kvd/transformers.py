@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import io
 import itertools
+import json
 import math
 import operator
 import os
+import re
+import zipfile
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import torch
 import transformers
 from accelerate.utils import gather, pad_across_processes, recursively_apply
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import get_last_checkpoint
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from ._errors import InvalidError
+from ._log import log
 from .torch import DataLoader, GroupedDataset
 
-__all__ = ["Trainer"]
+__all__ = ["Trainer", "last_complete_checkpoint"]
 
 _STATE_KEY = "kvd.torch.DataLoader"
 
@@ -37,11 +43,40 @@ _UNSUPPORTED = {
     "dataloader_prefetch_factor": "give the loader prefetch_factor=",
     "dispatch_batches": "let each rank read its own batches",
     "eval_use_gather_object": "make the predictions and labels tensors",
-    "group_by_length": "give the loader a GroupedDataset",
+    "group_by_length": "order the samples by length, as the guide to datasets shows",
     "include_tokens_per_second": "use include_num_input_tokens_seen",
     "split_batches": "give the loader the batch size of one rank",
     "train_sampling_strategy": "let the loader determine the order",
 }
+
+
+def last_complete_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
+    """Return the path of the latest checkpoint that any Trainer has finished saving, or None.
+
+    Transformers' `get_last_checkpoint` also returns one whose save was interrupted.
+    """
+    try:
+        names = os.listdir(output_dir)
+    except FileNotFoundError:
+        return None
+    matches = (re.fullmatch(f"{PREFIX_CHECKPOINT_DIR}-([0-9]+)", name) for name in names)
+    by_step = {int(match[1]): Path(output_dir, match[0]) for match in matches if match}
+    for _, checkpoint in sorted(by_step.items(), reverse=True):
+        if _is_complete(checkpoint):
+            return str(checkpoint)
+        log.warning("ignoring %s, whose save did not finish", checkpoint)
+    return None
+
+
+def _is_complete(checkpoint: Path) -> bool:
+    """Check the last file that each rank writes, since the ranks do not wait for each other."""
+    try:
+        json.loads((checkpoint / TRAINER_STATE_NAME).read_bytes())
+    except (FileNotFoundError, NotADirectoryError, json.JSONDecodeError):
+        return False
+    # Given a path, is_zipfile would take a failure to read for an incomplete file.
+    random_states = (io.BytesIO(file.read_bytes()) for file in checkpoint.glob("rng_state*.pth"))
+    return all(map(zipfile.is_zipfile, random_states))
 
 
 class Trainer(transformers.Trainer):
@@ -49,6 +84,7 @@ class Trainer(transformers.Trainer):
 
     A job can resume with other ranks, batch sizes and gradient accumulation, as long as a step of
     the optimizer has the same number of samples. With `ignore_data_skip`, the state is not used.
+    `resume_from_checkpoint=True` selects the `last_complete_checkpoint`.
 
     `evaluate` and `predict` take map-style datasets, and give the results of one process with the
     same `per_device_eval_batch_size`. All ranks must be data-parallel for that.
@@ -89,13 +125,18 @@ class Trainer(transformers.Trainer):
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         checkpoint = resume_from_checkpoint
         if checkpoint is True:
-            checkpoint = get_last_checkpoint(self.args.output_dir)  # type: ignore[no-untyped-call]
+            checkpoint = last_complete_checkpoint(str(self.args.output_dir))
+            if checkpoint is None:
+                raise InvalidError(
+                    f"cannot resume: {self.args.output_dir} has no complete checkpoint; to start "
+                    "anew in that case, pass kvd.transformers.last_complete_checkpoint(output_dir)"
+                )
         if checkpoint:
             self._restore_loader(checkpoint)
         else:
             self.train_loader.set_epoch(0)
         self._check_evaluation()
-        return super().train(checkpoint or resume_from_checkpoint, *args, **kwargs)
+        return super().train(checkpoint, *args, **kwargs)
 
     def get_train_dataloader(self) -> Any:
         batches = _TrainingBatches(self.train_loader)
@@ -201,11 +242,6 @@ class _TrainingBatches(torch.utils.data.Dataset[Any]):
 
     def __getitem__(self, index: int) -> Any:
         if index != self._expected:
-            if self._loader._options.shuffle and self._loader._pipeline.progress.is_abandoned:
-                raise InvalidError(
-                    "the Trainer has left an epoch unfinished, and would get the same batches "
-                    "again; call train_loader.set_epoch in the callback that stops the epoch"
-                )
             self._batches = itertools.chain.from_iterable(itertools.repeat(self._loader))
         self._expected = (index + 1) % len(self)
         return next(self._batches)

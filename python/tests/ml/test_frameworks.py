@@ -4,6 +4,7 @@ The tests import their frameworks, because the smoke tests install only accelera
 """
 
 import importlib
+import itertools
 import json
 import os
 import subprocess
@@ -239,10 +240,11 @@ def test_trainer_with_whole_batches_and_bad_samples(tmp_path):
     def run():
         with pytest.raises(kvd.InvalidError, match="per_device_eval_batch_size=1"):
             trainer(eval_batch_size=2).train()
-        with pytest.raises(kvd.InvalidError, match="unfinished"):
-            trainer(callbacks=[StopEpoch()]).train()
+        stopped = trainer(callbacks=[StopEpoch()])
+        stopped.train()
         finished = trainer()
         finished.train()
+        assert stopped.model.seen == finished.model.seen[:2] + finished.model.seen[3:]
         finished.evaluate()
         with pytest.raises(kvd.InvalidError, match="predictions would shift"):
             list(finished.get_test_dataloader(Subset(batches, [2, 2])))
@@ -441,6 +443,15 @@ def test_lightning_ends_epochs_early(tmp_path, package):
         overfitted = train(overfit_batches=2, max_epochs=EPOCHS)
         assert overfitted == overfitted[:2] * EPOCHS
         assert train(batches_per_epoch=2, max_epochs=2) == whole[0:2] + whole[5:7]
+
+        assert train(limit_train_batches=1, max_epochs=5)[:EPOCHS] == whole[::EPOCH_STEPS]
+
+        class Preview(lightning.Callback):
+            def on_fit_start(self, trainer, module):
+                list(itertools.islice(data.loader, 3))
+
+        callbacks = [Preview(), lightning.callbacks.ModelCheckpoint(tmp_path)]
+        assert train(max_epochs=EPOCHS, callbacks=callbacks) == whole
 
         stock = torch.utils.data.DataLoader(range(SAMPLES), STEP_SIZE)
         for steps in 2, 4, 5, 7:

@@ -101,24 +101,67 @@ def test_a_loop_that_saves_its_own_epoch():
     assert epochs(new, 2) == [[], flatten(old)]
 
 
-def test_an_unfinished_epoch_begins_again(caplog):
+@pytest.mark.parametrize("steps", [2, 4, 10])
+def test_an_abandoned_pass_uses_up_its_epoch(steps):
     loader = shuffled()
-    for _ in range(4):
-        next(iter(loader))
-    assert caplog.text.count("the same batches") == 1
+    for epoch, order in enumerate(epochs(shuffled(), 5)):
+        assert loader.epoch == epoch
+        assert next(iter(loader)).tolist() == order[:10]
+        seen = []
+        for batch in islice(loader, steps):
+            assert loader.epoch == epoch
+            seen += batch.tolist()
+        resumed = shuffled()
+        resumed.load_state_dict(loader.state_dict())
+        assert seen + flatten(resumed) == order
+    loader.set_epoch(epoch)
+    assert flatten(loader) == order
 
+
+@pytest.mark.parametrize("kind", [DataLoader, torch.utils.data.DataLoader])
+def test_short_epochs_reach_all_samples(kind):
+    torch.manual_seed(0)
+    loader = kind(range(48), 4, shuffle=True)
+    assert {i for _ in range(30) for i in flatten(islice(loader, 4))} == set(range(48))
+
+
+def test_a_resumed_epoch_can_be_abandoned_or_continued():
     loader = shuffled()
+    first, second = epochs(shuffled(), 2)
+    for start in 0, 30:
+        loader.load_state_dict(loader.state_dict())
+        assert flatten(islice(loader, 3)) == first[start : start + 30]
+    assert flatten(loader) == second
+
+
+def test_repeated_looks_are_an_error(caplog):
+    loader = shuffled()
+    for _ in range(3):
+        next(iter(loader))
     for _ in range(2):
-        batches = iter(loader)
-        seen = flatten(islice(batches, 3))
-    assert seen == flatten(shuffled())[:30]
-    assert epochs(loader, 2) == epochs(shuffled(), 2)
-    assert caplog.text.count("the same batches") == 2
+        with pytest.raises(kvd.InvalidError, match=r"set_epoch\(0\)"):
+            next(iter(loader))
+    for epoch, order in enumerate(epochs(shuffled(), 5)):
+        loader.set_epoch(epoch)
+        assert next(iter(loader)).tolist() == order[:10]
+    assert not caplog.text
+    loader.state_dict()
+    assert "only a look" in caplog.text
+
+
+def test_a_new_pass_supersedes_an_iterator():
+    loader = shuffled()
+    batches = iter(loader)
+    flatten(islice(batches, 3))
+    assert flatten(loader) == epochs(shuffled(), 2)[1]
     with pytest.raises(kvd.InvalidError, match="cannot continue"):
         next(batches)
 
+
+def test_a_loader_that_does_not_shuffle_starts_again():
     validation = DataLoader(range(101), 10)
-    flatten(islice(validation, 3))
+    for steps in 1, 1, 1, 1, 3:
+        flatten(islice(validation, steps))
     assert flatten(validation) == list(range(101))
 
 
@@ -135,7 +178,7 @@ def test_ctrl_c(client, key, data, workers, persistent):
                     os.killpg(0, signal.SIGINT)
         return epochs(loader, 2)
 
-    assert run_ranks(1, run) == [epochs(shuffled(), 2)]
+    assert run_ranks(1, run) == [epochs(shuffled(), 3)[1:]]
 
 
 @pytest.mark.parametrize("workers", [0, 2])

@@ -1,12 +1,12 @@
 """The loader in jobs of several ranks, with data, tensor and pipeline parallelism."""
 
-import contextlib
 import itertools
 import json
 import os
 import random
 import shutil
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -19,7 +19,6 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import BatchSampler, DistributedSampler, Subset, random_split
 
 import kvd
-from kvd._loader.job import Outcomes
 from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
 from ranks import SEED, flatten, gather, global_batches, run_ranks, unpadded
 
@@ -217,76 +216,111 @@ def test_the_last_step():
     run_ranks(3, run)
 
 
-def test_an_epoch_restarts_on_all_ranks_or_with_an_error():
-    def loader_after(*counts):
-        """Return a loader with five steps, of which each rank has taken its count."""
-        loader = DataLoader(range(20), 2, shuffle=True, group=dist.group.WORLD)
-        batches = itertools.islice(loader, counts[dist.get_rank()])
-        for _ in range(max(counts)):
-            next(batches, None)
-            dist.barrier()
-        return loader
+def shuffled(steps=5, group=None):
+    group = group or dist.group.WORLD
+    return DataLoader(range(steps * group.size()), shuffle=True, group=group)
+
+
+def take(loader, steps=None):
+    return flatten(itertools.islice(loader, steps))
+
+
+def train(loader, steps=None, group=None):
+    """Like `take`, with a collective in each step."""
+    seen = []
+    for batch in itertools.islice(loader, steps):
+        dist.all_reduce(torch.zeros(1), group=group)
+        seen += batch.tolist()
+    return seen
+
+
+def check_whole_epoch(loader):
+    assert sorted(flatten(gather(train(loader)))) == list(loader.dataset)
+
+
+def test_ranks_in_different_epochs_all_get_an_error():
+    mistakes = take, lambda loader: take(loader, 2), lambda loader: loader.set_epoch(1)
 
     def run():
-        is_first = dist.get_rank() == 0
-        epoch = flatten(loader_after(0, 0))
-        for counts in (3, 3), (2, 4), (1, 0), (2, 1), (3, 0):
-            loader = loader_after(*counts)
-            assert (flatten(loader), loader.epoch) == (epoch, 1), counts
-
-        loader = loader_after(4, 5)  # Ctrl-C reaches the second rank after its last batch
-        for _ in range(2 if is_first else 0):
-            with pytest.raises(kvd.InvalidError, match=r"out of step.*set_epoch\(0\)"):
-                flatten(loader)
-        loader.set_epoch(0)
-        assert flatten(loader) == epoch
-
-        loader = loader_after(0, 0)
-        batches = iter(loader)
-        for _ in range(3):
-            next(batches)
+        groups = dist.group.WORLD, dist.new_group()
+        for mistake, group, steps in itertools.product(mistakes, groups, [2, None]):
+            loader = shuffled(group=group)
+            if dist.get_rank() == 0:
+                mistake(loader)
+            for _ in range(2):
+                with pytest.raises(kvd.InvalidError, match=r"epochs 0 and 1.*set_epoch"):
+                    train(loader, steps, group)
+                    train(loader, steps, group)
             dist.barrier()
-        if is_first:  # only this rank leaves its loop
-            next(iter(loader))
-        dist.barrier()
-        if not is_first:
-            with pytest.raises(kvd.InvalidError, match="out of step"):
-                flatten(batches)
+            loader.set_epoch(3)
+            check_whole_epoch(loader)
 
-        loader = loader_after(3, 0)
-        loader.set_epoch(0)
-        assert flatten(loader) == epoch
+    run_ranks(3, run)
+
+
+@pytest.mark.parametrize("steps", [3, 40])
+def test_a_rank_that_leaves_its_loop_alone_is_an_error(steps):
+    def run():
+        loader = shuffled(100)
+        if dist.get_rank() == 0:
+            train(loader, steps)
+        with pytest.raises(kvd.InvalidError, match="epochs 0 and 1"):
+            train(loader)
 
     run_ranks(2, run)
 
 
-@pytest.mark.parametrize(
-    ("events", "is_conflict"),
-    [
-        # A letter is a rank. It begins a pass (<), gets a batch (.), finishes (>) or restarts (!).
-        ("a< a. a. b< b. b> a! a< a. a>", False),
-        ("a< a. a. a! a< a. b< b. b> a>", False),
-        ("a< a. a. a! a< a. b< b. b. b! b< b. a> b>", False),
-        ("a< b< a. b. a. b< b. b> a! a< a>", False),
-        ("a< a. a> a< b< a. b. a. b. b! a! a< b< a> b>", False),
-        ("a< b< a. b. a. b> a!", True),
-        ("a< b< a. b. a. a! b>", True),
-        ("a< a. a. a! a< b< a. b. a. a! b>", True),
-        ("a< a. a. a! a< b< c< b. c. b. b! c>", True),
-    ],
-)
-def test_only_passes_that_overlap_conflict(events, is_conflict):
-    store = dist.HashStore()
-    ranks = {rank: Outcomes(store, "job") for rank in "abc"}
-    refusal = pytest.raises(kvd.InvalidError, match="out of step")
-    with refusal if is_conflict else contextlib.nullcontext():
-        for rank, event in events.split():
-            if event == "<":
-                ranks[rank].begin()
-            elif event == ".":
-                ranks[rank].advance(2)
-            else:
-                ranks[rank].record(0, is_finished=event == ">")
+def test_epochs_are_compared_in_a_loop_without_collectives():
+    def run():
+        turns = dist.new_group()
+        for mistake in take, lambda loader: take(loader, 2), lambda loader: loader.set_epoch(1):
+            loader = shuffled()
+            if dist.get_rank() == 0:
+                mistake(loader)
+            dist.barrier()
+            if dist.get_rank() == 0:
+                take(loader)
+            dist.barrier(turns)
+            if dist.get_rank() == 1:
+                with pytest.raises(kvd.InvalidError, match="epochs 0 and 1"):
+                    take(loader)
+
+    run_ranks(2, run)
+
+
+def test_ranks_that_agree_get_no_error():
+    def run():
+        rank, turns = dist.get_rank(), dist.new_group()
+        for counts in (3, 3, 3), (2, 4, 5), (1, 0, 0):  # where Ctrl-C reaches each rank
+            loader = shuffled()
+            take(loader, counts[rank])
+            check_whole_epoch(loader)
+
+        for steps, epoch in (1, 7), (3, 0), (5, 0):
+            loader = shuffled()
+            take(loader, steps if rank == 0 else 0)
+            loader.set_epoch(epoch)
+            for turn in range(3):  # each rank is several epochs ahead of the next
+                for steps in (3, 5, 2) if turn == rank else ():
+                    take(loader, steps)
+                dist.barrier(turns)
+            check_whole_epoch(loader)
+
+        loader = shuffled(2)
+        batches = itertools.chain.from_iterable(itertools.repeat(loader))
+        with ThreadPoolExecutor(1) as prefetcher:
+            for step in range(12):
+                if step >= rank:
+                    prefetcher.submit(next, batches).result()
+                dist.barrier()
+
+        loader = shuffled(4)
+        for _ in range(8):
+            for step, _ in enumerate(loader):
+                if step % 2:
+                    dist.monitored_barrier()  # which counts twice as much on the first rank
+
+    run_ranks(3, run)
 
 
 def test_a_difference_is_an_error_on_every_rank(corpus):

@@ -1,6 +1,6 @@
 """The implementation of `kvd.torch.DataLoader`.
 
-A job must see each sample once, although its ranks and workers do not communicate during an epoch,
+A job must see each sample once, although its ranks and workers exchange no samples or positions,
 and although it may resume with other numbers of both. So the order is a pure function of the
 dataset and the options, and every process computes the part that it needs.
 
@@ -22,6 +22,7 @@ Four invariants make that correct:
 - The ranks compare everything that the order depends on whenever it is set, which is when they
   create the loader and when they restore it (job.py). If one host has listed ten more files than
   another, their shares would overlap and miss samples. Instead, all ranks raise an error.
+  They compare their epochs while they iterate, without waiting for each other (epochs.py).
 - Every step has its planned number of samples. A bad sample is replaced by one that depends only on
   its ID and the epoch, so skipping needs neither communication nor state (reader.py).
 - The position advances when the training loop receives a batch, and never when a worker reads one

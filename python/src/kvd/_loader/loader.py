@@ -22,8 +22,9 @@ from .._log import log
 from .._ranges import CHUNK_SIZE
 from .._types import require_positive
 from .cache import Hints, LoopTimer, agree_on_owners
+from .epochs import EpochCheck
 from .failures import Failure, OutOfStepError, break_cycle
-from .job import Job, Outcomes, placement
+from .job import Job, placement
 from .layout import BaseDataset, Layout, advise_revisions
 from .order import Component, components_of, continued
 from .padding import AcceleratePass, Padding
@@ -44,14 +45,15 @@ class DataLoader:
     All ranks get equally many batches, of equal sizes, so that no collective waits forever. The
     last step of an epoch therefore repeats fewer samples than there are ranks; see `padding`.
 
-    An unfinished iteration consumes nothing: after `break` or Ctrl-C, the next has the same batches
-    again, so it is safe to look at a batch. Until then, `state_dict` counts those that the caller
-    has received. To get other batches, call `set_epoch`. If only some ranks restart a shuffled
-    epoch after more than one batch, one gets an `InvalidError` before the epoch ends.
+    After `break` or Ctrl-C, the next iteration of a shuffled loader is the next epoch, unless
+    `set_epoch` selects one. Until it begins, `state_dict` has the position in the unfinished epoch.
+    An iteration that takes only one batch is a *look*, and the next begins with that batch again.
+    After three looks in a row, iterating raises `InvalidError` until `set_epoch` is called. So do
+    ranks that take steps together in different epochs. A loader that does not shuffle starts again.
 
     A *bad sample* is one that its dataset fails to decode or transform. The loader puts another in
     its place, which is the same with any ranks and workers, and marks that in `padding`. Errors of
-    kvd, of a system call and of a bucket's client are never skipped: the iterator raises them, and
+    kvd, a system call, a GPU or a bucket's client are never skipped: the iterator raises them, and
     then tries the same batch again. After an error of `collate_fn`, it goes on to the next batch,
     as PyTorch's does, if there is one rank. One of several would then be a batch behind the others,
     so it raises an error that is not an `Exception`.
@@ -170,8 +172,11 @@ class DataLoader:
 
     @property
     def epoch(self) -> int:
-        """The epoch of the next batch, counting from zero."""
-        return self._pipeline.progress.start.epoch
+        """The epoch of the next batch, counting from zero.
+
+        While the iterator of an unfinished epoch exists, it is that epoch.
+        """
+        return self._pipeline.progress.epoch
 
     @property
     def padding(self) -> torch.Tensor:
@@ -220,12 +225,12 @@ class DataLoader:
     def set_epoch(self, epoch: int) -> None:
         """Select the epoch of the next iteration. A restored position in that epoch is kept.
 
-        All ranks must select the same. That is not checked, because this is not a collective.
+        All ranks must select the same. This is not a collective, so only iterating checks that.
         """
         if epoch < 0:
             raise InvalidError(f"epoch must not be negative, got {epoch}")
         self._pipeline.progress.select(operator.index(epoch))
-        self._pipeline.outcomes.resolve()
+        self._pipeline.epoch_check.resolve()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state after the batches that the caller has received.
@@ -233,6 +238,14 @@ class DataLoader:
         It consists of values that JSON can hold, and is equal on all ranks, so any can save it. It
         does not include the state of random transforms.
         """
+        if self._pipeline.progress.counts_look:
+            log.warning(
+                "the loader's state counts the one batch of its latest iteration as used; if that "
+                "was only a look, call loader.set_epoch(loader.epoch) before saving the state"
+            )
+        return self._state()
+
+    def _state(self) -> dict[str, Any]:
         return {
             "format": LOADER_STATE.newest,
             **self._pipeline.state(),
@@ -254,7 +267,7 @@ class DataLoader:
         self._agree_on(lambda: self._restore(state))
 
     def _restore(self, state: Mapping[str, Any]) -> _Pipeline:
-        current = self.state_dict()
+        current = self._state()
         if current.keys() & state.keys():  # otherwise it comes from another library
             check_state(state)
         if missing := sorted(current.keys() - state.keys()):
@@ -313,7 +326,7 @@ class DataLoader:
         is_extended: bool = False,
     ) -> _Pipeline:
         plan = Plan(layout, self._options, self._job.rank, self._owners, components)
-        progress = Progress(plan.size, restored, is_extended)
+        progress = Progress(plan.size, self._options.shuffle, restored, is_extended)
         options = self._torch_options | {"collate_fn": self._collate}
         return _Pipeline(plan, progress, self._job.is_leader, options)
 
@@ -329,7 +342,7 @@ class DataLoader:
         states = self._job.gather(describe)
         self._job.check_equal(states)
         if self._options.shuffle:  # otherwise all epochs have the same batches
-            pipeline.outcomes = self._job.outcomes()
+            pipeline.epoch_check = self._job.epoch_check()
         self._pipeline: _Pipeline = pipeline
         self._revisions: list[str | None] = states[0]["revisions"]
         if self._job.group is None:
@@ -438,7 +451,7 @@ class _Pipeline:
     ) -> None:
         self.plan = plan
         self.progress = progress
-        self.outcomes = Outcomes()
+        self.epoch_check = EpochCheck({})
         self.skipped = 0
         self.has_lost_batch = False
         """Whether this rank has had an error in place of a batch that other ranks have got."""
@@ -521,6 +534,7 @@ class _Pass(Iterator[Any]):
                 "fewer than the others; raise the error in the dataset's transform, where "
                 "max_bad_samples can skip the sample, or handle it inside collate_fn"
             )
+        pipeline.epoch_check.verify()
         if self._token is None:
             self._begin(pipeline)
         if not self._steps:
@@ -550,13 +564,11 @@ class _Pass(Iterator[Any]):
 
     def _begin(self, pipeline: _Pipeline) -> None:
         plan, progress = pipeline.plan, pipeline.progress
-        if progress.is_abandoned:
-            pipeline.outcomes.record(progress.start.epoch, is_finished=False)
-        progress.check_can_begin(plan.options.shuffle)
         self._start = progress.start
         self._steps = range(plan.steps(self._start))
         self._token = progress.begin()
-        pipeline.outcomes.begin()
+        weakref.finalize(self, progress.abandon, self._token)
+        pipeline.epoch_check.begin(self._start.epoch)
         pipeline.skipped = 0
         self._padding.begin_pass()
         if self._informs_accelerate:
@@ -598,10 +610,7 @@ class _Pass(Iterator[Any]):
         """Note that the caller receives a batch."""
         plan, step = pipeline.plan, self._steps.start
         is_last = len(self._steps) == 1
-        if is_last:
-            pipeline.outcomes.record(self._start.epoch, is_finished=True)
-        else:
-            pipeline.outcomes.advance(step + 1)
+        pipeline.epoch_check.claim(step + 1, is_last)
         for bad_sample in batch.bad_samples:
             log.warning("skipping a bad sample: %s", bad_sample.message)
         pipeline.skipped += len(batch.bad_samples)
