@@ -8,6 +8,7 @@ import random
 from itertools import islice
 
 import pytest
+import torch
 import torch.distributed as dist
 from PIL import Image
 from torch.utils.data import Subset
@@ -206,6 +207,7 @@ class ClientError(Exception):
         PermissionError("as s3fs raises it"),
         ClientError("SlowDown"),
         MemoryError(),
+        getattr(torch, "AcceleratorError", torch.OutOfMemoryError)("CUDA error"),
     ],
     ids=repr,
 )
@@ -259,3 +261,23 @@ def test_an_error_that_the_caller_is_handling_does_not_matter(numbers):
         raise FileNotFoundError("there is no checkpoint")
     except FileNotFoundError:
         assert flatten(unpadded(loader)) == without({3})
+
+
+def test_a_gpu_that_cannot_start_is_not_skipped(monkeypatch):
+    monkeypatch.setattr("torch.cuda._is_in_bad_fork", lambda: True)
+    dataset = GroupedDataset(range(2), [[0], [1]], lambda group: group[0] or torch.ones(1).cuda())
+    with pytest.raises(RuntimeError):
+        list(DataLoader(dataset, max_bad_samples=9))
+
+
+def test_a_gpu_that_has_failed_is_not_skipped(monkeypatch):
+    def fail():
+        raise RuntimeError("as PyTorch 2.6 and cuDNN raise it")
+
+    dataset = GroupedDataset(range(2), [[0], [1]], lambda group: group[0] or fail())
+    monkeypatch.setattr("torch.cuda.is_initialized", lambda: True)
+    monkeypatch.setattr("torch.cuda.synchronize", lambda: None)
+    assert flatten(DataLoader(dataset, max_bad_samples=9)) == [1, 1]
+    monkeypatch.setattr("torch.cuda.synchronize", fail)
+    with pytest.raises(RuntimeError):
+        list(DataLoader(dataset, max_bad_samples=9))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import traceback
 from collections.abc import Iterator
 
@@ -18,7 +19,11 @@ _SYSTEM_ERRORS = (
     TimeoutError,
     ImportError,
     MemoryError,
+)
+_DEVICE_ERRORS = (
     torch.OutOfMemoryError,
+    torch.cuda.CudaError,
+    getattr(torch, "AcceleratorError", torch.cuda.CudaError),  # since PyTorch 2.8
 )
 # The modules that define the base classes of the errors of other clients of a bucket.
 _CLIENT_MODULES = {
@@ -34,7 +39,8 @@ def is_sample_error(error: Exception) -> bool:
     """Report whether an error that the caller has just caught is the fault of a sample.
 
     Decoders raise all kinds of errors, including a plain `OSError`. So the sample is at fault
-    unless the error, or one that led to it, comes from kvd, a system call or a bucket's client.
+    unless the error, or one that led to it, comes from kvd, a system call, a GPU or a bucket's
+    client.
     """
     return not any(map(_is_system_error, _causes(error)))
 
@@ -42,10 +48,42 @@ def is_sample_error(error: Exception) -> bool:
 def _is_system_error(error: BaseException) -> bool:
     if isinstance(error, Error):
         return not isinstance(error, BadSampleError)
+    modules = {base.__module__ for base in type(error).__mro__}
+    if isinstance(error, OSError) and "av.error" in modules:
+        return _is_ffmpeg_io_error(error)
     if isinstance(error, OSError) and error.errno is not None:
         return True
-    modules = {base.__module__ for base in type(error).__mro__}
-    return isinstance(error, _SYSTEM_ERRORS) or bool(modules & _CLIENT_MODULES)
+    if isinstance(error, _SYSTEM_ERRORS) or modules & _CLIENT_MODULES:
+        return True
+    return _is_device_error(error)
+
+
+def _is_ffmpeg_io_error(error: OSError) -> bool:
+    """Report whether an error of PyAV may come from a system call.
+
+    FFmpeg also describes bad data with an errno, such as EIO, or with -1, which reads as EPERM. It
+    does its own I/O only for a path or URL. Otherwise PyAV gives a placeholder or a function as the
+    file name, and passes on the errors of a file object as they are.
+    """
+    name = str(error.filename or "<none>")
+    has_file = name != "<none>" and not name.endswith("()")
+    return has_file and error.errno != errno.EPERM
+
+
+def _is_device_error(error: BaseException) -> bool:
+    """Report whether a GPU is at fault. PyTorch often raises a plain `RuntimeError` for that."""
+    if isinstance(error, _DEVICE_ERRORS):
+        return True
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    if any(frame.f_globals is vars(torch.cuda) for frame in frames):
+        return True  # as when CUDA cannot start in a forked worker
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return False
+    try:
+        torch.cuda.synchronize()  # after a kernel has failed, so does every call
+    except RuntimeError:
+        return True
+    return False
 
 
 def _causes(error: Exception) -> Iterator[BaseException]:
