@@ -48,10 +48,13 @@ from ._offsets import Offsets
 from ._permutation import Spans
 from ._ranges import RUN_SIZE, EncodedRange, RangeFetcher
 from ._selection import (
+    Pattern,
+    as_patterns,
     check_one_split,
     check_only_metadata,
     check_outside_jobs,
     check_outside_tables,
+    find_card,
     list_files,
 )
 from ._sources import Listing, Source, run_owners
@@ -190,7 +193,7 @@ class Selection(NamedTuple):
     """The arguments of a dataset that choose its files and columns."""
 
     kind: Format
-    pattern: str | None
+    pattern: Pattern | None
     columns: Sequence[str] | None
     arrays: bool
     revision: str | None
@@ -305,8 +308,8 @@ def _need_copies(kind: Format, files: list[Info]) -> bool:
         in_place.append(file.key)
     if copied and in_place:
         raise InvalidError(
-            f"{copied[0]!r} is compressed, but {in_place[0]!r} is not; select one kind with "
-            "pattern=, and add two datasets to read both"
+            f"{copied[0]!r} is compressed, but {in_place[0]!r} is not; make a dataset of each "
+            "kind with pattern=, and add the two"
         )
     return bool(copied)
 
@@ -386,8 +389,8 @@ def _index_command(source: Source, selection: Selection, index_url: str, unpack:
     words = ["python", "-m", "kvd.index", source.client.namespace, index_url]
     if isinstance(source, Listing) and source.prefix:
         words += "--prefix", decode_key(source.prefix)
-    if selection.pattern:
-        words += "--pattern", selection.pattern
+    for pattern in as_patterns(selection.pattern or []):
+        words += "--pattern", pattern
     if selection.revision:
         words += "--revision", selection.revision
     if unpack:
@@ -405,7 +408,7 @@ class TokenSamples(FileSamples):
     def __init__(
         self,
         source: Source,
-        pattern: str | None,
+        pattern: Pattern | None,
         length: int,
         stride: int,
         dtype: DTypeLike | None,
@@ -478,7 +481,7 @@ class TokenSamples(FileSamples):
             yield np.clip(-(-distances // self._stride), 0, count)
 
 
-def _find_files(source: Source, suffixes: Suffixes, pattern: str | None) -> list[Info]:
+def _find_files(source: Source, suffixes: Suffixes, pattern: Pattern | None) -> list[Info]:
     client = source.client
     if source and not source.revision:
         raise InvalidError(
@@ -490,7 +493,7 @@ def _find_files(source: Source, suffixes: Suffixes, pattern: str | None) -> list
         files, others = list_files(client, prefix, suffixes, pattern)
         if pattern is None:
             check_only_metadata(prefix, files, others, suffixes)
-        check_one_split(client, prefix, files, others)
+        check_one_split(client, prefix, files, others, find_card(client, prefix, files))
         where = f"under {prefix!r} in {client.namespace!r}"
     elif pattern is None:
         files = list(map(client.stat, source.keys()))

@@ -24,7 +24,7 @@ from ._errors import FormatError
 
 Types = dict[str, Any]  # by column, in order
 
-_REMEDY = "choose other columns, or select the files with a prefix or pattern"
+_REMEDY = "choose other columns, or add up datasets whose patterns keep these files apart"
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 _PANDAS_INDEX = re.compile(r"__index_level_[0-9]+__")
 

@@ -1,21 +1,23 @@
-"""Decides which files under a prefix belong to a dataset, from their names alone.
+"""Decides which files under a prefix belong to a dataset, from their names and its card.
 
 A plain listing can have rows that nobody wants to train on, and nothing in the rows would show it:
-those of another split (see _splits.py), those that a table has deleted, or those of a failed task.
+those of another split (_splits.py) or configuration (_cards.py), those that a table has deleted, or
+those of a failed task.
 """
 
 from __future__ import annotations
 
 import collections
+import contextlib
 import fnmatch
 import itertools
 import posixpath
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 
-from . import _splits
+from . import _cards, _splits
 from ._client import Client
-from ._errors import Error, InvalidError, UnavailableError
+from ._errors import ChangedError, Error, InvalidError, NotListedError, UnavailableError
 from ._formats import (
     INDEX_PREFIX,
     JSON_LINES,
@@ -25,7 +27,7 @@ from ._formats import (
     format_of,
     uncompressed_name,
 )
-from ._log import log
+from ._log import counted, log
 from ._types import Info
 
 # The names of files that describe a dataset of any format, in lowercase.
@@ -59,6 +61,16 @@ _MAX_PAGES = 10  # of one directory
 _PAGE_SIZE = 100
 _DIGIT = re.compile("[0-9]")
 
+# How far above a prefix to look for a card. Each level costs a request to the bucket.
+_CARD_LEVELS = 2
+_CARD_TIMEOUT_NS = 5 * 10**9  # for a chosen revision, which must open while the bucket is down
+
+Pattern = str | Sequence[str]
+
+
+def as_patterns(pattern: Pattern) -> Sequence[str]:
+    return [pattern] if isinstance(pattern, str) else pattern
+
 
 def url_of(client: Client) -> str:
     """Return the URL that a client's keys are relative to, with a slash at its end."""
@@ -66,7 +78,7 @@ def url_of(client: Client) -> str:
 
 
 def list_files(
-    client: Client, prefix: str, suffixes: Suffixes, pattern: str | None
+    client: Client, prefix: str, suffixes: Suffixes, pattern: Pattern | None
 ) -> tuple[list[Info], list[Info]]:
     """Return the files under `prefix` that hold samples, and the others.
 
@@ -82,7 +94,8 @@ def list_files(
         if pattern is None:
             matches = _has_suffix(file, suffixes)
         else:
-            matches = fnmatch.fnmatchcase(file.key[len(prefix) :], pattern)
+            name = file.key[len(prefix) :]
+            matches = any(fnmatch.fnmatchcase(name, each) for each in as_patterns(pattern))
         is_hidden = "/." in f"/{file.key}"[len(prefix) :]
         if matches and is_hidden:
             hidden.append(file)
@@ -191,21 +204,114 @@ def check_only_metadata(
     if not unknown:
         return
     largest = max(unknown, key=lambda file: file.size)
-    wanted, names = (_names(files, prefix) for files in (selected or unknown, selected + others))
-    pattern = _splits.exact_pattern("", wanted, names)
-    means = f"as in pattern={pattern!r}" if pattern else "with pattern= or a list of keys"
+    kinds = ((file, format_of(file.key)) for file in unknown)
+    readable = [file for file, kind in kinds if kind and kind.suffixes == suffixes]
+    wanted = selected + readable or unknown
+    names = _names(selected + others, prefix)
+    means = _splits.describe_selection(_names(wanted, prefix), names)
+    if omitted := len(selected) + len(unknown) - len(wanted):
+        remedy = f"convert the {counted(omitted, 'file')} of other formats or, if they hold none,"
+    else:
+        remedy = "leave out any that hold none with a pattern or, to read all,"
     raise InvalidError(
         f"{len(unknown)} of {len(names)} files, such as {largest.key!r}, may hold samples but do "
-        f"not end in {' or '.join(suffixes.data)}; say which files to read, {means}"
+        f"not end in {' or '.join(suffixes.data)}; {remedy} pass {means}"
     )
 
 
-def check_one_split(client: Client, prefix: str, selected: list[Info], others: list[Info]) -> None:
-    """Raise `InvalidError`, with the choices, if the selected files belong to several splits."""
+def find_card(client: Client, prefix: str, files: list[Info]) -> list[_cards.Subset]:
+    """Return the subsets of the nearest card above some files that declares any."""
+    if len(files) < 2:
+        return []
+    url = url_of(client)
+    shared = url + posixpath.commonprefix([file.key for file in files])
+    directories = [shared[: slash.end()] for slash in re.finditer("(?<![:/])/", shared)]
+    levels = shared.count("/", len(url + prefix)) + 1 + _CARD_LEVELS
+    return _first_card(client, reversed(directories[-levels:]))
+
+
+def _first_card(client: Client, directories: Iterable[str]) -> list[_cards.Subset]:
+    is_chosen = bool(client._revision_name)
+    view = client._limited(_CARD_TIMEOUT_NS) if is_chosen else client
+    try:
+        for directory in directories:
+            if subsets := _cards.parse(directory, _read_card(view, directory)):
+                return subsets
+    except UnavailableError as error:
+        if not is_chosen:
+            raise
+        log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
+    return []
+
+
+def _read_card(client: Client, directory: str) -> bytes:
+    """Return the card under a URL, if any. It is the current one unless the revision has it."""
+    url = url_of(client)
+    if directory.startswith(url):
+        with contextlib.suppress(NotListedError, ChangedError):
+            return client.get(directory.removeprefix(url) + _cards.NAME, b"")
+    try:
+        with client._sibling(directory) as parent:
+            return parent._view(timeout_ns=client._scope.timeout_ns).get(_cards.NAME, b"")
+    except UnavailableError:
+        raise
+    except Error as error:  # the caller's rights may end at its URL
+        log.info("cannot look for a dataset card in %s: %s", directory, error)
+        return b""
+
+
+def _declared_files(
+    url: str, names: list[str], card: list[_cards.Subset]
+) -> list[tuple[_cards.Subset, list[str]]]:
+    """Return the subsets that have some of the files whose names follow `url`, with those names."""
+    return [(subset, files) for subset in card if (files := subset.select(url, names))]
+
+
+def check_one_configuration(
+    client: Client, prefix: str, selected: list[Info], others: list[Info], card: list[_cards.Subset]
+) -> None:
+    """Raise `InvalidError`, with the choices, if a card has the files in no one configuration."""
     url = url_of(client) + prefix
-    groups = _splits.group_files(url, _names(selected, prefix))
-    if len(groups) > 1:
-        choices = _splits.describe_choices(groups, _names(selected + others, prefix))
+    declared = _declared_files(url, _names(selected, prefix), card)
+    configurations = collections.defaultdict[str, set[str]](set)
+    for subset, files in declared:
+        configurations[subset.configuration].update(files)
+    if not declared or any(len(files) == len(selected) for files in configurations.values()):
+        return
+    choices = {subset.name: files for subset, files in declared}
+    raise InvalidError(
+        f"the files under {url} are not one of the configurations in {card[0].directory}"
+        f"{_cards.NAME}; give the dataset one of these patterns, and the indexer the same as "
+        "--pattern. To read several, add their datasets:\n"
+        + _splits.describe_choices(choices, _names(selected + others, prefix))
+    )
+
+
+def describe_splits(
+    url: str, names: list[str], all_names: list[str], card: list[_cards.Subset]
+) -> str:
+    """Return the choices if the files mix splits. Those that a card declares override names."""
+    declared = _declared_files(url, names, card)
+    complete = [subset for subset, files in declared if len(files) == len(names)]
+    if any(subset.split for subset in complete):
+        return ""
+    if declared and not complete:
+        choices = {subset.name: files for subset, files in declared}
+        return _splits.describe_choices(choices, all_names)
+    groups = _splits.group_files(url, names)
+    if len(groups) == 1:
+        return ""
+    return _splits.describe_choices(_splits.choices_of(groups), all_names)
+
+
+def check_one_split(
+    client: Client, prefix: str, selected: list[Info], others: list[Info], card: list[_cards.Subset]
+) -> None:
+    """Raise `InvalidError`, with the choices, unless the files are one configuration's split."""
+    check_one_configuration(client, prefix, selected, others, card)
+    url = url_of(client) + prefix
+    all_names = _names(selected + others, prefix)
+    if choices := describe_splits(url, _names(selected, prefix), all_names, card):
         raise InvalidError(
             f"the files under {url} mix splits; choose one of these, or pass a list of keys to "
             f"read several:\n{choices}"
@@ -219,12 +325,14 @@ def _names(files: Iterable[Info], prefix: str) -> list[str]:
 def check_directories(
     client: Client, prefix: str, is_sample: Callable[[str], bool], remedy: str
 ) -> None:
-    """Raise `InvalidError` if a prefix with one file for each sample has tables or several splits.
+    """Raise `InvalidError` if a prefix with one file for each sample is more than one dataset.
 
     There may be a billion files, so it looks only at the directories that are nearest to the
     prefix, which is where datasets keep their splits.
     """
+    _check_no_configurations(client, prefix, remedy)
     queue = collections.deque([prefix])
+    has_branched = False  # whether there may be samples outside the current directory
     for _ in range(_MAX_DIRECTORIES):
         if not queue:
             return
@@ -240,12 +348,27 @@ def check_directories(
                 queue.append(entry.key)
             if entry.is_prefix or (is_sample(entry.key) and not _DESCRIPTION.search(name.lower())):
                 names.append(name)
-        if choices := _splits.sibling_splits(names):
-            listed = ", ".join(repr(directory[:start] + choice) for choice in choices)
-            raise InvalidError(
-                f"the files under {url_of(client)}{prefix} mix splits; choose one of {listed}, "
-                f"or {remedy}"
-            )
+        if splits := _splits.sibling_splits(names):
+            listed = ", ".join(repr(directory[:start] + prefixes[0]) for prefixes in splits)
+            problem = f"the files under {url_of(client)}{prefix} mix splits"
+            if has_branched or any(len(prefixes) > 1 for prefixes in splits):
+                raise InvalidError(f"{problem}, of which {listed} may be only parts; {remedy}")
+            raise InvalidError(f"{problem}; choose one of {listed}, or {remedy}")
+        has_branched = has_branched or len(names) > 1
+
+
+def _check_no_configurations(client: Client, prefix: str, remedy: str) -> None:
+    """Raise `InvalidError` if a prefix is a directory whose card has several configurations."""
+    directory = url_of(client) + prefix
+    if not directory.endswith("/"):
+        directory += "/"
+    card = _first_card(client, [directory])
+    if len({subset.configuration for subset in card}) > 1:
+        lines = "".join(f"\n  {subset.name}: {', '.join(subset.globs)}" for subset in card)
+        raise InvalidError(
+            f"{directory}{_cards.NAME} declares several configurations; choose the directory that "
+            f"has all files of one, or {remedy}:{lines}"
+        )
 
 
 def _browse(client: Client, prefix: str) -> list[Info]:

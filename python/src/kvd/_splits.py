@@ -18,7 +18,7 @@ import glob
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ._formats import uncompressed_name
@@ -41,6 +41,7 @@ _SHARD = re.compile(r"/([\w.]+)-[0-9]{5}-of-[0-9]{5}[^/]*\.[^/]*$")
 # The words after a keyword, as in validation_matched. Those with digits tell shards apart.
 _QUALIFIERS = re.compile(r"([-_. ][A-Za-z]+(?![A-Za-z0-9]))*")
 _MAX_CHOICES = 12
+_MAX_PATTERNS = 32  # of one choice
 
 
 class Split(NamedTuple):
@@ -76,6 +77,7 @@ def group_files(url: str, names: Sequence[str]) -> Groups:
         for name, splits in remaining.items():
             split = next(splits, NO_SPLIT)
             groups[split.name][name] = split
+        _join_other_sources(groups)
         named = groups.keys() - {NO_SPLIT.name}
         if not named:
             return {NO_SPLIT.name: dict.fromkeys(names, NO_SPLIT)}
@@ -83,6 +85,29 @@ def group_files(url: str, names: Sequence[str]) -> Groups:
         if len(named) > 1 or (len(groups) > 1 and (has_whole or not is_within_split)):
             return groups
         is_within_split = True
+
+
+def _join_other_sources(groups: Groups) -> None:
+    """Move the files of no split to the training split, if their names begin in other ways.
+
+    A corpus keeps the names that its sources chose, as in books-0 beside stack-train-0. But
+    stack-holdout-0 would be another split of that source, and so may any file beside train-0.
+    """
+    if "train" not in groups or NO_SPLIT.name not in groups:
+        return
+    sources = {
+        _words(name[: split.end])[:-1] for name, split in groups["train"].items() if split.end
+    }
+    for name in list(groups[NO_SPLIT.name]):
+        words = _words(name)
+        if not any(words[:count] in sources for count in range(len(words) + 1)):
+            groups["train"][name] = groups[NO_SPLIT.name].pop(name)
+    if not groups[NO_SPLIT.name]:
+        del groups[NO_SPLIT.name]
+
+
+def _words(name: str) -> tuple[str, ...]:
+    return tuple(re.findall(f"[^{_DELIMITERS}=]+", name))
 
 
 def _column_of(keyword: re.Match[str]) -> str | None:
@@ -122,27 +147,28 @@ def _splits_in(url: str, name: str, start: int, columns: set[str]) -> list[Split
     ]
 
 
-def describe_choices(groups: Groups, all_names: Sequence[str]) -> str:
-    """Return a line for each split of each directory, with the pattern that selects just that.
+def choices_of(groups: Groups) -> dict[str, list[str]]:
+    """Return the files of each split.
 
-    Directories stay apart because the Hub keeps a dataset's subsets in them, which often overlap.
-    So do validation_matched and validation_mismatched, although the Hub's rules join them.
+    validation_matched and validation_mismatched stay apart, although the Hub's rules join them.
     """
     choices = defaultdict(list)
-    for files in groups.values():
+    for group, files in groups.items():
         for name, split in files.items():
-            qualified = _qualify(name, split)
-            choices[_start_of_pattern(name, qualified), qualified.name].append(name)
+            choices[_qualify(name, split).name or group or "no split"].append(name)
+    return dict(sorted(choices.items()))
+
+
+def describe_choices(choices: Mapping[str, Sequence[str]], all_names: Sequence[str]) -> str:
+    """Return a line for each choice, with the argument that selects all its files and no others."""
     lines = []
-    for (start, split_name), names in sorted(choices.items())[:_MAX_CHOICES]:
-        start = start or glob.escape(posixpath.commonprefix(names))
-        pattern = exact_pattern(start, names, all_names)
-        if not pattern and len(names) == 1:  # its name is the start of another's
-            pattern = glob.escape(names[0])
-        means = f"pattern={pattern!r}" if pattern else f"such as {names[0]!r}"
-        lines.append(f"  {split_name or 'no split'}: {counted(len(names), 'file')}, {means}")
-    if len(choices) > _MAX_CHOICES:
-        lines.append(f"  and {len(choices) - _MAX_CHOICES} more")
+    for choice, names in list(choices.items())[:_MAX_CHOICES]:
+        directories = set(map(posixpath.dirname, names))
+        where = f" in {len(directories)} directories" if len(directories) > 1 else ""
+        means = describe_selection(names, all_names)
+        lines.append(f"  {choice}: {counted(len(names), 'file')}{where}, {means}")
+    if rest := list(choices)[_MAX_CHOICES:]:
+        lines.append(f"  and likewise {', '.join(rest)}")
     return "\n".join(lines)
 
 
@@ -155,27 +181,37 @@ def _qualify(name: str, split: Split) -> Split:
     return Split(split.name + words[0], split.end + words.end())
 
 
-def _start_of_pattern(name: str, split: Split) -> str:
-    """Return a pattern for a name up to its split. It disregards the numbers of shards."""
-    is_delimited = split.end and name.startswith(("/", "-", "_"), split.end)
-    directory, slash, last = name[: split.end].rpartition("/")
-    start = glob.escape(directory + slash) + re.sub("[0-9]+", "*", glob.escape(last))
-    return start + name[split.end] if is_delimited else start
+def describe_selection(wanted: Sequence[str], all_names: Sequence[str]) -> str:
+    """Return the argument of a dataset that selects exactly the `wanted` names."""
+    others = list(set(all_names).difference(wanted))
+    left = set(wanted)
+    patterns: list[str] = []
+    while left:
+        if len(patterns) == _MAX_PATTERNS:
+            return f"a list of their keys, such as {wanted[0]!r}"
+        safe = (each for each in _patterns_for(min(left)) if not fnmatch.filter(others, each))
+        patterns.append(max(safe, key=lambda each: len(fnmatch.filter(left, each))))
+        left.difference_update(fnmatch.filter(left, patterns[-1]))
+    return f"pattern={patterns[0] if len(patterns) == 1 else patterns!r}"
 
 
-def exact_pattern(start: str, wanted: Sequence[str], all_names: Sequence[str]) -> str | None:
-    """Return a pattern of the form START*.SUFFIX that matches only the `wanted` names, if any."""
-    example = posixpath.basename(wanted[0])
-    suffixes = [example[dot.start() :] for dot in re.finditer(r"\.", example)]
-    for suffix in [*reversed(suffixes), ""]:
-        pattern = f"{start}*{glob.escape(suffix)}"
-        if set(fnmatch.filter(all_names, pattern)) == set(wanted):
-            return pattern
-    return None
+def _patterns_for(name: str) -> Iterator[str]:
+    """Yield patterns that match a name, starting with those that are easiest to read."""
+    stem, _ = posixpath.splitext(name[: len(uncompressed_name(name))])
+    suffix = glob.escape(name[len(stem) :])
+    ends = [delimiter.end() for delimiter in re.finditer("[-/]|[_. ](?=[0-9])", stem)]
+    for end in 0, *ends, len(stem.rstrip("0123456789")):
+        yield f"{glob.escape(stem[:end])}*{suffix}"
+    for keyword in _KEYWORD.finditer(stem):
+        delimited = stem[max(keyword.start() - 1, 0) : keyword.end() + 1]
+        yield f"*{delimited}*{suffix}"
+        yield f"*{keyword[0]}*{suffix}"
+    yield "*".join(map(glob.escape, re.split("[0-9]+", name)))
+    yield glob.escape(name)
 
 
-def sibling_splits(names: Sequence[str]) -> list[str]:
-    """Return a prefix for each split among the entries of one directory, if there are several.
+def sibling_splits(names: Sequence[str]) -> list[list[str]]:
+    """Return the prefixes of each split among the entries of one directory, if there are several.
 
     The entries are samples or their classes, in whose names keywords are also ordinary words, as in
     bullet_train/ and test_tube/. So they count only if all entries have one, or if two entries
@@ -189,8 +225,8 @@ def sibling_splits(names: Sequence[str]) -> list[str]:
         splits_by_rest[words].add(_SPLIT_OF_KEYWORD[keyword[0].lower()])
     if all(len(splits) == 1 for splits in splits_by_rest.values()):
         return []
-    prefixes = {
-        name if name.endswith("/") else name[: keyword.end() + 1]
-        for name, keyword in keywords.items()
-    }
-    return sorted(prefixes)[:_MAX_CHOICES]
+    prefixes = defaultdict(set)
+    for name, keyword in keywords.items():
+        prefix = name if name.endswith("/") else name[: keyword.end() + 1].rstrip("0123456789")
+        prefixes[_SPLIT_OF_KEYWORD[keyword[0].lower()]].add(prefix)
+    return sorted(sorted(each) for each in prefixes.values())

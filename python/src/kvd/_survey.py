@@ -1,7 +1,7 @@
 """What `python -m kvd.index` tells its user before it starts, from a listing and Parquet's footers.
 
-Some mistakes break no rule. FineWeb, for one, repeats some rows of data/ in sample/. They are easy
-to see in a table of the directories.
+Some mistakes break no rule. One directory may repeat the rows of another, for example. They are
+easy to see in a table of the directories.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from . import _splits
+from ._cards import Subset
 from ._client import Client
 from ._errors import Error
 from ._formats import PARQUET, Format
 from ._log import counted
+from ._selection import describe_splits
 from ._types import Info
 
 if TYPE_CHECKING:
@@ -61,7 +63,9 @@ def _intern(schema: bytes) -> bytes:
     return schema
 
 
-def report(url: str, prefix: str, files: list[File], left_out: list[Info]) -> Iterator[str]:
+def report(
+    url: str, prefix: str, files: list[File], left_out: list[Info], card: list[Subset]
+) -> Iterator[str]:
     """Yield the lines of a summary."""
     by_name = {file.key[len(prefix) :]: file for file in files}
     groups = _splits.group_files(url + prefix, list(by_name))
@@ -70,10 +74,10 @@ def report(url: str, prefix: str, files: list[File], left_out: list[Info]) -> It
     yield from _directories(splits)
     if left_out:
         yield f"left out {counted(len(left_out), 'file')}, such as {left_out[0].key!r}"
-    if len(groups) > 1:
-        all_names = [*by_name, *(file.key[len(prefix) :] for file in left_out)]
+    all_names = [*by_name, *(file.key[len(prefix) :] for file in left_out)]
+    if choices := describe_splits(url + prefix, list(by_name), all_names, card):
         yield "a dataset reads only one of the splits:"
-        yield _splits.describe_choices(groups, all_names)
+        yield choices
 
 
 def _directories(splits: dict[str, list[File]]) -> Iterator[str]:

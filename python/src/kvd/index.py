@@ -43,7 +43,15 @@ from ._formats import (
     schema_id,
 )
 from ._outage import OutagePolicy
-from ._selection import check_outside_jobs, check_outside_tables, is_metadata, list_files, url_of
+from ._selection import (
+    check_one_configuration,
+    check_outside_jobs,
+    check_outside_tables,
+    find_card,
+    is_metadata,
+    list_files,
+    url_of,
+)
 from ._survey import File
 from ._threads import thread_pool
 from ._types import Info
@@ -195,9 +203,12 @@ def _plan(data: Client, args: argparse.Namespace) -> list[File]:
     kinds = {file.kind for file in files}
     check_outside_tables(data, args.prefix, kinds)
     check_outside_jobs(data, args.prefix, kinds)
+    selected = [file.info for file in files]
+    card = find_card(data, args.prefix, selected)
+    check_one_configuration(data, args.prefix, selected, left_out, card)
     _check_flags(files, args)
     files = _read_each(data, _survey.read_footer, files)
-    for line in _survey.report(url_of(data), args.prefix, files, left_out):
+    for line in _survey.report(url_of(data), args.prefix, files, left_out, card):
         print(line, file=sys.stderr)
     schemas = _survey.merge_schemas(url_of(data), args.prefix, files)
     for schema in dict.fromkeys(schemas.values()):
@@ -241,8 +252,9 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--prefix", default="", help="index only the keys with this prefix")
     parser.add_argument(
         "--pattern",
+        action="append",
         help="index the files that match, such as '*.json'; all but .tar and Parquet files must "
-        "be JSON Lines",
+        "be JSON Lines; can be repeated",
     )
     parser.add_argument(
         "--unpack",

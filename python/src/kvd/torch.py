@@ -113,7 +113,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         keys: A prefix to list, or an iterable of keys or results of `Client.list`.
         transform: Makes a sample from a key and its value. By default, the value is the sample. If
             it raises an exception, the dataset raises a `TransformError` that names the key.
-            Errors of kvd, of a system call and of a bucket's client are raised as they are.
+            Errors of kvd, a system call, a GPU or a bucket's client are raised as they are.
         revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
             client's, or else what the bucket has now, which lacks writes that await their upload.
         timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
@@ -130,8 +130,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         NotListedError: The revision does not list the whole prefix.
         InvalidError: The prefix has names that kvd cannot serve, or lacks the slash that would tell
             a directory from its siblings; or `keys` were listed with other versions. Or the prefix
-            has several splits, such as train/ and test/, a Delta Lake, Iceberg or Hudi table, or
-            the directory _temporary/ of an unfinished Spark job.
+            has several splits, such as train/ and test/, a README.md with several configurations,
+            a Delta Lake, Iceberg or Hudi table, or the _temporary/ of an unfinished Spark job.
     """
 
     def __init__(
@@ -184,7 +184,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
 
     def _check_prefix(self, client: Client, prefix: str) -> None:
         """Raise `InvalidError` if the files under a prefix are not one split of a dataset."""
-        check_directories(client, prefix, lambda _: True, "pass a list of keys to read several")
+        check_directories(client, prefix, lambda _: True, "choose the files with a list of keys")
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
@@ -612,7 +612,7 @@ class _IndexedDataset(_FileDataset[T]):
         transform: Callable[[Any], T] | None = None,
         *,
         index: str | Client,
-        pattern: str | None = None,
+        pattern: str | Sequence[str] | None = None,
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
         views: bool = False,
@@ -668,13 +668,14 @@ class TarDataset(_IndexedDataset[T]):
         index: The URL at which `python -m kvd.index` has stored the indexes of the files, or a
             client for it. A URL is opened with the settings of the data's client.
         pattern: Selects the files by what follows the prefix, such as "train-*.tar". As in
-            `fnmatch`, a star also matches slashes.
+            `fnmatch`, a star also matches slashes. A list selects the files that match any.
         views: Give `transform` the members as `memoryview`; see `Dataset`.
         revision, timeout, skip_invalid: As for `Dataset`.
 
     Raises:
         InvalidError: There is no pattern, and a file with another suffix may hold samples. Or the
-            files belong to several splits, and `keys` does not name them.
+            files belong to several splits, or to several configurations of the dataset's README.md,
+            and `keys` does not name them.
         NotFoundError: There are no such files, or one has no index.
         FormatError: A file is compressed or, when a sample is read, its index does not fit it.
     """
@@ -736,7 +737,7 @@ class ParquetDataset(_IndexedDataset[T]):
         *,
         keys: Key | Iterable[Key | Info] = "",
         index: str | Client,
-        pattern: str | None = None,
+        pattern: str | Sequence[str] | None = None,
         arrays: bool = False,
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
@@ -806,7 +807,7 @@ class TokenDataset(_FileDataset[T]):
         dtype: DTypeLike | None = None,
         header: int | None = None,
         vocab_size: int | None = None,
-        pattern: str | None = None,
+        pattern: str | Sequence[str] | None = None,
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
         skip_invalid: bool = False,

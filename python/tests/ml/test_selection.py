@@ -4,8 +4,11 @@ import ast
 import contextlib
 import datetime
 import fnmatch
+import gzip
+import json
 import random
 import re
+import shlex
 import uuid
 
 import datasets
@@ -21,6 +24,7 @@ import kvd
 import kvd.index
 from archives import numbered_tar
 from kvd import _splits
+from kvd._selection import describe_splits
 from kvd.torch import (
     Dataset,
     ImageFolder,
@@ -46,7 +50,7 @@ def open_rows(directory, **options):
 
 
 def advised_patterns(error):
-    return list(map(ast.literal_eval, re.findall(r"pattern=('.*')", str(error))))
+    return list(map(ast.literal_eval, re.findall(r"pattern=('.*'|\[.*\])", str(error))))
 
 
 def splits_of_the_hub(directory):
@@ -153,6 +157,7 @@ def test_layouts_of_the_hub(root, case):
         open_rows(root)
     choices = [open_rows(root, pattern=each) for each in advised_patterns(raised.value)]
     assert len(choices) == len(splits)
+    choices.sort(key=lambda dataset: min(dataset._source._file_keys.values()))
     for dataset, paths in zip(choices, splits, strict=True):
         files.check(dataset, paths)
 
@@ -220,6 +225,12 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
 @pytest.mark.parametrize(
     ("names", "is_mixed"),
     [
+        (["books-0.x", "stack-train-0.x"], False),
+        (["books/0.x", "stack/train/0.x"], False),
+        (["books-0.x", "stack-test-0.x"], True),
+        (["books-0.x", "stack/train/0.x", "stack/train/test.x"], True),
+        (["stack-holdout-0.x", "stack-train-0.x"], True),
+        (["data/holdout.x", "data/train.x"], True),
         (["Train/a", "Test/a"], True),
         (["split=train/a", "split=test/a"], True),
         (["set=train/a", "set=test/a"], True),
@@ -243,7 +254,7 @@ def test_names_that_the_hub_does_not_tell_apart(names, is_mixed):
 def test_each_named_split_is_a_choice_of_its_own():
     splits = "train", "validation_matched", "validation_mismatched"
     names = [f"mnli/{split}-00000-of-00001.parquet" for split in splits]
-    choices = _splits.describe_choices(_splits.group_files("s3://bucket/", names), names)
+    choices = describe_splits("s3://bucket/", names, names, [])
     assert advised_patterns(choices) == [f"mnli/{split}-*.parquet" for split in splits]
 
 
@@ -254,19 +265,131 @@ def test_each_named_split_is_a_choice_of_its_own():
 def test_each_qualified_split_is_a_choice_of_its_own(layout, delimiter):
     splits = "train", "validation", "validation_matched", "validation_mismatched"
     names = [layout.format(split.replace("_", delimiter)) for split in splits]
-    choices = _splits.describe_choices(_splits.group_files("s3://bucket/", names), names)
+    choices = describe_splits("s3://bucket/", names, names, [])
     selected = [fnmatch.filter(names, pattern) for pattern in advised_patterns(choices)]
     assert sorted(selected) == [[name] for name in sorted(names)]
 
 
-def test_each_subset_is_a_choice_of_its_own(root, write):
-    subsets = "text-103", "text-2"
-    write({f"{subset}/{split}.bin": b"1" for subset in subsets for split in ("test", "train")})
-    with pytest.raises(kvd.InvalidError) as raised:
-        TokenDataset(f"file://{root}", length=1, dtype="uint8")
-    assert advised_patterns(raised.value) == [
-        f"{subset}/{split}*.bin" for subset in subsets for split in ("test", "train")
+def write_lines(write, names):
+    """Write files of JSON Lines, whose one row has the file's name."""
+    for name in names:
+        line = json.dumps({"name": name}).encode() + b"\n"
+        write({name: gzip.compress(line) if name.endswith(".gz") else line})
+
+
+def follow_advice(root, directory="", **options):
+    """Return the names in each dataset to which the errors lead."""
+    try:
+        rows = JsonLinesDataset(
+            f"file://{root}/{directory}", index=f"file://{root}-index", **options
+        )
+    except kvd.NotFoundError as error:
+        kvd.index.main(shlex.split(str(error).partition("run python -m kvd.index")[2]))
+        return follow_advice(root, directory, **options)
+    except kvd.InvalidError as error:
+        choices = [options | {"pattern": pattern} for pattern in advised_patterns(error)]
+        return [names for each in choices for names in follow_advice(root, directory, **each)]
+    return [sorted(row["name"] for row in rows)]
+
+
+@pytest.mark.parametrize(
+    "splits",
+    [
+        [["books-0000.json.gz", "stack-train-0000.json.gz"]],
+        [["a.jsonl.gz", "b.json.gz"]],
+        [["books-0.jsonl", "c4-train-0.jsonl", "stack-train-0.jsonl"], ["stack-test-0.jsonl"]],
+        [["2023/train/0.jsonl", "2024/train/0.jsonl"], ["2023/test/0.jsonl"]],
+        [["a[1].jsonl", "wiki.jsonl"], ["test.jsonl"]],
+        [["train.jsonl"], ["dev.jsonl", "val.jsonl"]],
+    ],
+)
+def test_advice_leads_to_whole_splits(root, write, splits):
+    write_lines(write, [name for names in splits for name in names])
+    assert sorted(follow_advice(root)) == sorted(splits)
+
+
+FINEWEB = (
+    """
+- {config_name: default, data_files: [{split: train, path: data/*/*}]}
+- {config_name: sample-10BT, data_files: [{split: train, path: sample/10BT/*}]}
+- {config_name: sample-100BT, data_files: [{split: train, path: sample/100BT/*}]}
+- {config_name: CC-1, data_files: [{split: train, path: data/CC-1/*}]}
+""",
+    ["data/CC-1/0", "data/CC-2/0", "sample/10BT/0", "sample/100BT/0"],
+)
+WIKIPEDIA = (
+    """
+- {config_name: 1101.en, data_files: [{split: train, path: 1101.en/train-*}]}
+- {config_name: 1101.de, data_files: [{split: train, path: 1101.de/train-*}]}
+""",
+    ["1101.en/train-0", "1101.en/train-1", "1101.de/train-0"],
+)
+OTHER_FORMS = (
+    """
+- {config_name: directory, data_dir: a}
+- {config_name: list, data_files: ["b/**/[01].jsonl", c.jsonl]}
+""",
+    ["a/train", "a/test", "b/0", "b/x/1", "b/2", "c"],
+)
+DECLARED_SPLITS = (
+    """
+- config_name: default
+  data_files: [{split: train, path: [a.jsonl, dev-tools.jsonl]}, {split: held, path: b.jsonl}]
+""",
+    ["a", "b", "dev-tools"],
+)
+
+
+def write_with_card(write, configs, stems):
+    write({"README.md": f"---\nconfigs:{configs}---\n# A dataset\n".encode()})
+    write_lines(write, [f"{stem}.jsonl" for stem in stems])
+
+
+@pytest.mark.parametrize("layout", [FINEWEB, WIKIPEDIA, OTHER_FORMS, DECLARED_SPLITS])
+def test_advice_leads_to_the_configurations_of_the_hub(root, write, layout):
+    write_with_card(write, *layout)
+    expected = [
+        sorted(row["name"] for row in split)
+        for name in datasets.get_dataset_config_names(str(root))
+        for split in datasets.load_dataset(str(root), name, streaming=True).values()
     ]
+    assert sorted(follow_advice(root)) == sorted(expected)
+
+
+def test_a_card_applies_however_the_files_are_opened(root, write):
+    write_with_card(write, *FINEWEB)
+    samples = [["sample/10BT/0.jsonl"], ["sample/100BT/0.jsonl"]]
+    assert follow_advice(root, "sample") == samples
+    assert follow_advice(root, keys="sample/") == samples
+    assert follow_advice(root, pattern="sample/*") == samples
+    assert follow_advice(root, "data") == [["data/CC-1/0.jsonl", "data/CC-2/0.jsonl"]]
+    with pytest.raises(SystemExit, match="sample-10BT"):
+        unpack(root)
+    for make in Dataset, ImageFolder:
+        with pytest.raises(kvd.InvalidError, match="sample-10BT"):
+            make(f"file://{root}")
+
+
+def test_a_revision_outlives_its_card(root, write):
+    write({"README.md": b"old", "0.bin": b"1", "1.bin": b"2"})
+    options = {"length": 1, "dtype": "uint8"}
+    with kvd.Client(f"file://{root}") as client:
+        old = client.at()
+        write({"README.md": b"edited"})
+        assert len(TokenDataset(old, **options)) == 2
+        write({"README.md": b"---\nconfigs: [\n---\n"})
+        with pytest.raises(kvd.InvalidError, match="correct its YAML"):
+            TokenDataset(client, **options)
+
+
+def test_a_cached_revision_needs_no_card_while_the_bucket_is_down(s3, s3_url, write, monkeypatch):
+    monkeypatch.setattr("kvd._selection._CARD_TIMEOUT_NS", 10**9 // 2)
+    write({"a/0.bin": b"1", "a/1.bin": b"2"})
+    with kvd.Client(f"{s3_url}/a") as client:
+        client.tag("v1")
+        client.at("v1").get_many(["0.bin", "1.bin"])
+        s3.set_faults(Failure="stall")
+        assert list(TokenDataset(client, length=1, dtype="uint8", revision="v1")) == [49, 50]
 
 
 def test_every_class_refuses_to_mix_splits_unless_the_files_are_named(root, write):
@@ -287,6 +410,8 @@ def test_every_class_refuses_to_mix_splits_unless_the_files_are_named(root, writ
         assert len(make([f"{suffix}/{split}/a/0.{suffix}" for split in ("train", "val")])) == 2
     for make in Dataset, ImageFolder:
         with pytest.raises(kvd.InvalidError, match="choose one of 'bin/train/', 'bin/val/'"):
+            make(url, "bin/")
+        with pytest.raises(kvd.InvalidError, match="may be only parts"):
             make(url)
     assert len(Dataset(url, ["bin/train/a/0.bin", "bin/val/a/0.bin"])) == 2
     assert len(ImageFolder(url, "bin", is_valid_file=lambda _: True)) == 2
