@@ -9,6 +9,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import Subset
 
+from guide import run_example
 from kvd._loader.padding import InexactMetricError
 from kvd.torch import DataLoader, Dataset
 from ranks import flatten, run_ranks
@@ -18,6 +19,7 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
 RANKS, BATCH_SIZE = 2, 4
 # The second rank's last batch has only padding, some or none. With one sample, it has no other.
 SIZES = 33, 31, 32, 1
+GUIDE_SIZES = 513, 511, 512, 1  # the same, for the batch sizes of the guides
 
 
 def labeled(size):
@@ -31,12 +33,12 @@ def classifier():
     return model
 
 
-def check_accuracy(evaluate):
+def check_accuracy(evaluate, sizes=SIZES):
     def run():
         options = {"group": dist.group.WORLD}
-        return [float(evaluate(DataLoader(labeled(n), BATCH_SIZE, **options))) for n in SIZES]
+        return [float(evaluate(DataLoader(labeled(n), BATCH_SIZE, **options))) for n in sizes]
 
-    expected = [len(range(0, size, 3)) / size for size in SIZES]
+    expected = [len(range(0, size, 3)) / size for size in sizes]
     assert run_ranks(RANKS, run) == [pytest.approx(expected)] * RANKS
 
 
@@ -76,14 +78,9 @@ def test_plain_loop_with_fsdp(monkeypatch):
         mesh = init_device_mesh("cpu", (RANKS,))
         for module in model[0], model:
             fully_shard(module, mesh=mesh)
-        correct = 0
-        for images, labels in loader:
-            hits = model(images).argmax(1) == labels
-            correct += hits[~loader.padding].sum()
-        dist.all_reduce(correct)
-        return correct / len(loader.dataset)
+        return run_example("evaluate", model=model, validation=loader.dataset)["accuracy"]
 
-    check_accuracy(evaluate)
+    check_accuracy(evaluate, GUIDE_SIZES)
 
 
 def test_accelerate():
@@ -141,8 +138,12 @@ def test_gather_for_metrics_refuses_to_count_replacements(bad, shuffle):
         loader = DataLoader(Samples(range(10)), BATCH_SIZE, shuffle, max_bad_samples=1)
         with pytest.raises(InexactMetricError):
             [accelerator.gather_for_metrics(batch) for batch in loader]
-        pairs = [accelerator.gather_for_metrics((batch, loader.padding)) for batch in loader]
-        return sorted(flatten(rows[~padding] for rows, padding in pairs))
+        results = []
+        for batch in loader:
+            run_example(
+                "gather", accelerator=accelerator, loader=loader, hits=batch, results=results
+            )
+        return sorted(flatten(results))
 
     assert run_ranks(1, run) == [[i for i in range(10) if i != bad]]
 
@@ -150,31 +151,25 @@ def test_gather_for_metrics_refuses_to_count_replacements(bad, shuffle):
 def test_lightning():
     import torchmetrics
 
-    from kvd.lightning import DataModule
+    import kvd.lightning  # noqa: F401 (the example uses it)
     from lightning_job import Recorder, quiet_trainer
 
-    class Module(Recorder):
+    class Classifier(Recorder):
         def __init__(self):
             super().__init__()
             self.model = classifier().requires_grad_(False)
             self.accuracy = torchmetrics.MeanMetric()
 
-        def validation_step(self, batch):
-            images, labels = batch
-            hits = self.model(images).argmax(1) == labels
-            self.accuracy.update(hits[~self.trainer.val_dataloaders.padding])
-            self.log("accuracy", self.accuracy)
+        def forward(self, images):
+            return self.model(images)
 
     def evaluate(loader):
-        class Data(DataModule):
-            def val_dataloader(self):
-                return DataLoader(loader.dataset, BATCH_SIZE, group=self.group)
-
+        example = run_example("validation", Classifier=Classifier, validation=loader.dataset)
         trainer = quiet_trainer(devices=RANKS, max_epochs=2)
-        trainer.fit(Module(), Data(range(RANKS), shuffle=True))
+        trainer.fit(example["Module"](), example["Data"](range(RANKS), shuffle=True))
         return trainer.callback_metrics["accuracy"]
 
-    check_accuracy(evaluate)
+    check_accuracy(evaluate, GUIDE_SIZES)
 
 
 def test_trainer(origin, key, write, tmp_path):

@@ -173,18 +173,17 @@ def test_distilgpt2_resumes_with_other_ranks_and_weights(pretrained, origin, key
 def fine_tune_packed(directory, pretrained, corpus, kill_step):
     def collate(sequences):
         batch = torch.utils.data.default_collate(sequences)
-        return {**batch, "ids": batch["labels"]}
+        return {**batch, "ids": batch["input_ids"]}
 
     def record(sequences):
         step = [sequence for share in gather(sequences) for sequence in share]
         record_step(directory, step, trainer, kill_step)
 
-    tokenizer = AutoTokenizer.from_pretrained(pretrained)
-    packed = run_example("packing", tokenizer=tokenizer, context=CONTEXT, **corpus)["packed"]
+    model = load_model(pretrained, record)
+    packed = run_example("packing", model=model, **corpus)["packed"]
     args = arguments(directory, num_train_epochs=1)
     options = {"group": dist.group.WORLD, "collate_fn": collate, "num_workers": 1}
     loader = DataLoader(packed, args.train_batch_size, shuffle=True, **options)
-    model = load_model(pretrained, record)
     trainer = Trainer(model, args, train_loader=loader, eval_dataset=Subset(packed, range(7)))
     trainer.train(resume_from_checkpoint=any(directory.glob("checkpoint-*")))
     return trainer.evaluate()["eval_loss"]
@@ -194,7 +193,9 @@ def test_a_packed_run_resumes_on_other_ranks(pretrained, origin, key, tmp_path):
     root = origin / key
     write_corpus(root)
     corpus = {"url": f"file://{root}/code", "index_url": f"file://{root}/code-index"}
-    corpus["revision"] = JsonLinesDataset(corpus["url"], index=corpus["index_url"]).revision
+    corpus |= {"tokens_url": f"file://{root}/tokens", "context": CONTEXT}
+    tokenizer = AutoTokenizer.from_pretrained(pretrained)
+    run_example("tokenize", tokenizer=tokenizer, **corpus)
 
     def run(name, ranks, kill_step=None):
         job = tmp_path / name, pretrained, corpus
@@ -206,7 +207,7 @@ def test_a_packed_run_resumes_on_other_ranks(pretrained, origin, key, tmp_path):
     assert (killed, resumed) == (whole[:5], whole[SAVE_STEPS:])
     assert losses == pytest.approx([loss] * 3, rel=1e-3)
 
-    tokenizer = AutoTokenizer.from_pretrained(pretrained)
     documents = [[*tokenizer.encode(row["text"]), tokenizer.eos_token_id] for row in rows(CODE)]
-    trained = [token for step in whole for token in flatten(step) if token >= 0]
-    assert sorted(trained) == sorted(flatten(documents))
+    tokens = flatten(documents)
+    tokens += [tokenizer.eos_token_id] * (-len(tokens) % CONTEXT)
+    assert sorted(flatten(map(flatten, whole))) == sorted(tokens)

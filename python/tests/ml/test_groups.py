@@ -1,10 +1,6 @@
-"""Datasets of groups, and the guide's examples of them."""
+"""Datasets of groups."""
 
-import io
-import json
 import random
-import wave
-from itertools import islice
 
 import pytest
 import torch
@@ -12,86 +8,10 @@ import torch.distributed as dist
 from torch.utils.data import Subset
 
 import kvd
-import kvd.index
-from archives import tar_of
-from guide import run_example
 from kvd.torch import DataLoader, Dataset, GroupedDataset, Mixture, TokenDataset
-from ranks import SEED, flatten, run_ranks
+from ranks import SEED, run_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
-
-
-@pytest.fixture
-def corpus(origin, key, write):
-    """Return a function that stores and indexes files, and returns the guide's variables."""
-
-    def store(files):
-        write({f"data/{name}": data for name, data in files.items()})
-        url, index_url = f"file://{origin}/{key}/data", f"file://{origin}/{key}/index"
-        kvd.index.main([url, index_url, "--jobs=1"])
-        return {"url": url, "index_url": index_url, "revision": Dataset(url).revision}
-
-    return store
-
-
-def test_speech(corpus):
-    def encode(number, length):
-        data = io.BytesIO()
-        with wave.open(data, "wb") as file:
-            file.setparams((1, 2, 16000, length, "NONE", ""))
-            file.writeframes(number.to_bytes(2, "little") * length)
-        return data.getvalue()
-
-    def decode(sample):
-        with wave.open(io.BytesIO(sample["wav"])) as file:
-            frames = bytearray(file.readframes(file.getnframes()))
-        return torch.frombuffer(frames, dtype=torch.int16)
-
-    rng = random.Random(SEED)
-    lengths = {number: rng.randint(10, 1000) for number in range(1, 1001)}
-    members = [(f"{number}.wav", encode(number, length)) for number, length in lengths.items()]
-    variables = corpus({"0.tar": tar_of(members)})
-
-    def run(state, steps):
-        example = run_example("speech", decode=decode, **variables)
-        loader = example["loader"]
-        if state:
-            options = {"group": dist.group.WORLD, "allow_batch_change": True}
-            loader = DataLoader(example["batches"], None, shuffle=True, **options)
-            loader.load_state_dict(state)
-        batches = [batch.numpy() for batch in islice(loader, steps) if not loader.padding]
-        return batches, loader.state_dict()
-
-    before = run_ranks(2, run, None, 5)
-    after = run_ranks(3, run, before[0][1], None)
-    batches = [batch for share, _ in before + after for batch in share]
-    clips = [(clip[0], int((clip > 0).sum())) for batch in batches for clip in batch]
-    assert sorted(clips) == list(lengths.items())
-    assert sum(lengths.values()) > 0.95 * sum(batch.size for batch in batches)
-
-
-def test_packing(corpus):
-    class Tokenizer:
-        eos_token_id = 0
-
-        def encode(self, text):
-            return list(text.encode())
-
-    rng = random.Random(SEED)
-    texts = ["".join(rng.choices("abcdef", k=rng.choice([0, 3, 15, 16, 70]))) for _ in range(60)]
-    lines = "".join(json.dumps({"text": text}) + "\n" for text in texts)
-    variables = corpus({"0.jsonl": lines.encode()})
-
-    def run():
-        example = run_example("packing", tokenizer=Tokenizer(), context=16, **variables)
-        loader = example["loader"]
-        rows = [row for batch in loader for row in batch["labels"][~loader.padding].tolist()]
-        return rows, [sample["labels"].tolist() for sample in example["packed"]]
-
-    (first, in_order), (second, _) = run_ranks(2, run)
-    assert sorted(first + second) == sorted(in_order)
-    tokens = list("".join(text + "\0" for text in texts).encode())
-    assert flatten(in_order) == tokens + [-100] * (-len(tokens) % 16)
 
 
 def draw_dataset(rng, leaves, depth):
@@ -144,6 +64,11 @@ def test_resuming_needs_the_same_groups_of_the_same_samples(origin, key, write):
     with pytest.raises(kvd.InvalidError, match=f"revision='{revision}'"):
         loader(groups).load_state_dict(state)
     loader(groups, revision=revision).load_state_dict(state)
+
+
+def test_members_can_be_parts_of_samples():
+    groups = [[(0, 0, 2), (1, 0, 1)], [(1, 1, 3)]]
+    assert list(DataLoader(GroupedDataset(["ab", "cde"], groups, "".join), None)) == ["abc", "de"]
 
 
 def test_ranks_need_the_same_groups():

@@ -57,6 +57,12 @@ class Guide:
         exec(self.block(name), variables)
         return variables
 
+    def without_kvd(self, name, **variables):
+        """Like `python`, with the bucket's files and a local directory in place of the mounts."""
+        code = self.block(name).replace('"data/', f'"{self.data}/').replace('"run"', '"local"')
+        exec(code, variables)
+        return variables
+
     def shell(self, name):
         subprocess.run(["sh", "-ec", self.block(name)], check=True)
 
@@ -139,8 +145,11 @@ def test_datasets_streams_one_revision(guide):
     guide.shell("revision")
     write_parquet(guide.data / "corpus/later.parquet", [100])
 
+    files = f"{guide.data}/corpus/[0-9].parquet"
+    stock = datasets.load_dataset("parquet", data_files=files, split="train", streaming=True)
     for epoch in guide.twice(lambda: [row["id"] for row in guide.python("datasets")["rows"]]):
         assert_shuffled(epoch)
+        assert epoch == [row["id"] for row in stock.shuffle(seed=1, buffer_size=10_000)]
 
 
 def test_cache_of_datasets_is_stale_for_a_url_but_not_for_a_mount(guide):
@@ -222,11 +231,12 @@ def test_energon(guide):
     arguments = [str(shards), *options.split(), '--field-map={"text": "txt"}']
     energon_prepare(arguments, standalone_mode=False)
 
-    def read():
-        return [int(text) for batch in guide.python("energon")["loader"] for text in batch.text]
+    def read(run=guide.python):
+        return [int(text) for batch in run("energon")["loader"] for text in batch.text]
 
     for epoch in guide.twice(read, guide.mounted):
         assert_shuffled(epoch)
+        assert epoch == read(guide.without_kvd)
 
 
 def test_grain(guide):
@@ -238,12 +248,13 @@ def test_grain(guide):
             writer.write(str(sample).encode())
         writer.close()
 
-    def read():
-        batches = guide.python("grain", decode=int)["batches"]
+    def read(run=guide.python):
+        batches = run("grain", decode=int)["batches"]
         return [sample for batch in batches for sample in batch.tolist()]
 
     for epoch in guide.twice(read, guide.mounted):
         assert_shuffled(epoch)
+        assert epoch == read(guide.without_kvd)
 
 
 class EpochRecorder(lightning.LightningModule):

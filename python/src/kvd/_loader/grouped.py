@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class GroupedDataset(torch.utils.data.Dataset[T]):
-    """Groups of the samples of a dataset, such as clips of similar length, or packed documents.
+    """Groups of the samples of a dataset, such as the frames of a clip, or short documents.
 
     To `kvd.torch.DataLoader`, each group is one sample, which it shuffles, gives to a rank and
     counts in its position. It reads the members in batches and ahead of their use, and refuses to
