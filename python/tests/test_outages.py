@@ -129,7 +129,7 @@ def test_job_outlasts_an_outage(bucket, either, caplog, monkeypatch, failure, ti
         changes["first save"] = lambda: first.pipe_file(f"{TOP}/other/new", b"")
     with calls_during(bucket, failure, reads | changes) as futures:
         time.sleep(timeout + 4)
-        assert "waiting until the bucket is back" in caplog.text
+        assert "waiting until this is over" in caplog.text
     assert not {name: error for name, future in futures.items() if (error := future.exception())}
     assert all(futures[name].result() for name in reads)
     assert fs.find(f"{TOP}/runs") == [f"{TOP}/runs/{name}" for name in ("new", "renamed", "saved")]
@@ -138,7 +138,7 @@ def test_job_outlasts_an_outage(bucket, either, caplog, monkeypatch, failure, ti
 def test_wait_ends_if_the_cluster_is_lost(bucket, own_cluster, caplog):
     client = kvd.Client("s3://bucket/data")
     with calls_during(bucket, "unavailable", {"get": lambda: client.get("first")}) as futures:
-        eventually(lambda: "waiting until the bucket is back" in caplog.text)
+        eventually(lambda: "waiting until this is over" in caplog.text)
         own_cluster.kill()
         assert isinstance(futures["get"].exception(60), kvd.UnavailableError)
 
@@ -153,7 +153,7 @@ def test_wait_can_be_interrupted(bucket, own_cluster, call):
     """
     bucket.set_faults(Failure="unavailable")
     with running(sys.executable, "-c", job, stderr=subprocess.PIPE) as process:
-        assert any("waiting until the bucket is back" in line for line in process.stderr)
+        assert any("waiting until this is over" in line for line in process.stderr)
         process.send_signal(signal.SIGINT)
         assert process.wait(20) == -signal.SIGINT
 

@@ -5,6 +5,8 @@
 // [Tracker] in its context. The loops [Report] each failure that an outage has caused, and timeouts count from
 // the latest report. Once the reports stop, because the origin is back or the nodes are gone, they run out as usual.
 //
+// A write that waits for garbage collection reports that too, since it also ends by itself.
+//
 // Without a Tracker, the functions of this package act like those of packages context and time. A context's own
 // deadline always holds.
 package outage

@@ -68,6 +68,7 @@ type Client struct {
 	// CallLeader delivers a request to a shard's leader, within CallTimeout if ctx has no deadline.
 	CallLeader  func(ctx context.Context, shard uint32, rpc RPC) error
 	CallTimeout time.Duration
+	ChunkGrace  time.Duration // see session.Namespace
 
 	holders holders // nil if the Client cannot write to cache namespaces
 	slow    slowHolders
@@ -96,6 +97,7 @@ func NewClient(cluster *session.Cluster, window *write.Window) *Client {
 		Timeline:    cluster.Namespace().Timeline,
 		MaxInline:   cluster.Namespace().MaxValue,
 		CallTimeout: cluster.Config().CallTimeout,
+		ChunkGrace:  cluster.Namespace().ChunkGrace,
 		Window:      window,
 		holders:     &clusterHolders{cluster: cluster, loan: loan{windowBytes: cluster.Config().Machine.SaveBytes()}},
 		ShardOf: func(key []byte) uint32 {
@@ -181,7 +183,11 @@ func (c *Client) begin(ctx context.Context, req *kvdv1.BeginBlobRequest) (*kvdv1
 		req.Directory = c.DirectoryOf(layout.WriteBackName(req.GetKey()))
 	}
 	req.Timeline = c.Timeline
-	resp, err := call(ctx, c, c.ShardOf(req.GetKey()), kvdv1.BlobsClient.Begin, req)
+	var resp *kvdv1.BlobResponse
+	err := c.outlastGarbage(ctx, func() (err error) {
+		resp, err = call(ctx, c, c.ShardOf(req.GetKey()), kvdv1.BlobsClient.Begin, req)
+		return err
+	})
 	switch {
 	case err != nil:
 		return nil, err
@@ -193,6 +199,18 @@ func (c *Client) begin(ctx context.Context, req *kvdv1.BeginBlobRequest) (*kvdv1
 		return nil, fmt.Errorf("%w: node returned no blob ID or deadline", kvd.ErrIncompatible)
 	}
 	return resp, nil
+}
+
+// outlastGarbage repeats a call that has timed out at the garbage limit, until the cluster has had time to
+// collect that garbage or ctx is done.
+func (c *Client) outlastGarbage(ctx context.Context, call func() error) error {
+	deadline := time.Now().Add(roomTimeouts * c.ChunkGrace)
+	for {
+		err := call()
+		if !errors.Is(err, conn.ErrGarbageLimit) || ctx.Err() != nil || time.Now().After(deadline) {
+			return err
+		}
+	}
 }
 
 // call invokes a method of the Blobs service. All of its methods are idempotent, so a request is

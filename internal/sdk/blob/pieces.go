@@ -352,7 +352,7 @@ func (s *pieceSink) callLeader(
 		call, cancel := context.WithTimeout(ctx, timeout)
 		err = s.client.CallLeader(call, s.shard(), rpc)
 		cancel()
-		if !errors.Is(err, kvd.ErrDirtyLimit) || ctx.Err() != nil {
+		if !conn.AwaitsRoom(err) || ctx.Err() != nil {
 			break
 		}
 	}

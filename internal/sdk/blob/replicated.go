@@ -42,7 +42,8 @@ func (s *replicatedSink) newBuffer(int64) *buffer { return newHeapBuffer(s.chunk
 
 func (s *replicatedSink) store(index int64, b *buffer, _ bool, release func(error)) {
 	s.puts.Go(func() {
-		err := s.putChunk(index, b.share())
+		chunk := b.share()
+		err := s.client.outlastGarbage(s.ctx, func() error { return s.putChunk(index, chunk) })
 		if err != nil {
 			s.fail(err)
 		}

@@ -14,6 +14,14 @@ import (
 	"github.com/kvd-io/kvd/internal/base/compat"
 )
 
+// ErrGarbageLimit means that a large write has to wait until the chunks of earlier values are collected.
+var ErrGarbageLimit = fmt.Errorf("%w: garbage limit", kvd.ErrExhausted)
+
+// AwaitsRoom reports whether a write was refused until uploads or garbage collection have made room.
+func AwaitsRoom(err error) bool {
+	return errors.Is(err, kvd.ErrDirtyLimit) || errors.Is(err, ErrGarbageLimit)
+}
+
 // classes maps the reason codes in a node's error responses to error classes.
 var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE:   kvd.ErrOriginUnavailable,
@@ -43,6 +51,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_INVALID_KEY:       kvd.ErrInvalid,
 	kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE:   kvd.ErrValueTooLarge,
 	kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN:   kvd.ErrOutcomeUnknown,
+	kvdv1.ErrorDetail_REASON_GARBAGE_LIMIT:     ErrGarbageLimit,
 	kvdv1.ErrorDetail_REASON_EXHAUSTED:         kvd.ErrExhausted,
 	kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED:    kvd.ErrQuotaExceeded,
 	kvdv1.ErrorDetail_REASON_DENIED:            kvd.ErrDenied,

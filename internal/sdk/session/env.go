@@ -90,7 +90,7 @@ func (e *Env) AbortError(ctx context.Context, op, why string, last error) error 
 		return fmt.Errorf("%s: %w", op, kvd.ErrClosed)
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", op, err)
-	case errors.Is(last, kvd.ErrDirtyLimit), errors.Is(last, kvd.ErrReadOnly):
+	case conn.AwaitsRoom(last), errors.Is(last, kvd.ErrReadOnly):
 		return conn.WithContextError(fmt.Errorf("%s: %w", op, last), err)
 	case last != nil:
 		return fmt.Errorf("%s: %w (%s): %w: %v", op, kvd.ErrUnavailable, why, context.DeadlineExceeded, last)

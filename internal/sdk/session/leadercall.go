@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/leader"
 )
@@ -154,7 +155,10 @@ func (r *leaderRoute) Permanent(err error) bool {
 
 func (r *leaderRoute) Wait(ctx context.Context, d time.Duration, cause error) {
 	conn.ReportOutage(ctx, cause)
-	if errors.Is(cause, kvd.ErrDirtyLimit) {
+	if errors.Is(cause, conn.ErrGarbageLimit) {
+		outage.Report(ctx, cause) // the grace period of garbage outlasts a default timeout
+	}
+	if conn.AwaitsRoom(cause) {
 		r.Cluster.warnWaiting(cause)
 	}
 	r.Cluster.Pause(ctx, d)

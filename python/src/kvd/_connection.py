@@ -359,7 +359,7 @@ class _OutageWarning:
         now = time.monotonic()
         if now >= self._due:
             self._due = now + OUTAGE_LOG_SECONDS
-            log.warning("waiting until the bucket is back; timeout= would limit this: %s", cause)
+            log.warning("waiting until this is over, since no timeout= was given: %s", cause)
 
 
 _outage_warning = _OutageWarning()

@@ -97,3 +97,27 @@ func testDrivesLoseNothing(t *testing.T, fault faultfs.Fault) {
 		w.awaitHolders(10*time.Second, "both copies", func(nodes []uint64) bool { return len(nodes) == 2 })
 	})
 }
+
+func TestGarbageLeavesRoomOnTheDrives(t *testing.T) {
+	const valueBytes, driveBytes = 3 << 20, 20 << 20
+	withPlaced(t, 2, func(t *testing.T, w placedFixture) {
+		w.Refusal.Store(nil)
+		value := servertest.RandomValue(valueBytes)
+		for range driveBytes/valueBytes + 1 {
+			w.Store("latest", value)
+			w.Flush()
+			time.Sleep(2 * time.Second)
+			for _, n := range w.Nodes {
+				require.Less(t, n.Drives.Bytes(), uint64(driveBytes-valueBytes), "another namespace's value must fit")
+			}
+		}
+	}, func(cfg *server.Config) {
+		cfg.MaxInlineBytes = 1 << 20
+		cfg.PieceChunks = 1
+		cfg.ChunkGrace = 20 * time.Second
+		cfg.MinFreeDisk = servertest.MinFreeDisk
+		disk := &servertest.FakeDisk{FS: cfg.FS, Values: filepath.Join(cfg.DataDir, "pieces")}
+		disk.Free.Store(servertest.MinFreeDisk*3/2 + driveBytes)
+		cfg.FS = disk
+	})
+}

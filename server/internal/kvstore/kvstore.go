@@ -238,11 +238,13 @@ func (s *Store) openShards() {
 		Clock:    c.Members.Clock(),
 	})
 	s.Quotas = quota.New(quota.Config{
+		Shards:     int(c.Members.Spec().GetShards()),
 		NodeID:     c.Members.NodeID(),
 		Namespaces: c.Namespaces,
 		Arena:      s.Arena,
 		Replicas:   s.Replicas,
 		Remover:    s.Shards,
+		Disk:       c.Disk,
 		Members:    c.Members,
 		Meta:       c,
 		Dialer:     c.Peers,

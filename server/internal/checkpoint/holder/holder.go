@@ -266,6 +266,9 @@ const receivingFor = 3 * time.Second
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
 	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), Departing: s.departing.Load()}
 	resp.Stopping = s.stopping.Load()
+	for _, d := range s.cfg.Store.Drives() {
+		resp.AvailableBytes += d.Available
+	}
 	if len(req.GetAssignments()) == 0 {
 		resp.OpenNamespaces = s.cfg.Sessions.OpenNamespaces()
 		resp.Receiving = s.writes.within(receivingFor)

@@ -3,6 +3,8 @@ package pieces
 import (
 	"context"
 	"log/slog"
+	"math"
+	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
@@ -53,11 +55,14 @@ type Manager struct {
 	cfg       ManagerConfig
 	directory *Directory
 	holders   *holders
+	room      atomic.Int64 // the result of measureRoom at the latest poll
 }
 
 // NewManager returns a Manager. It repairs nothing unless the caller calls Run or Repair.
 func NewManager(cfg ManagerConfig) *Manager {
-	return &Manager{cfg: cfg, directory: cfg.Directory, holders: newHolders(&cfg)}
+	m := &Manager{cfg: cfg, directory: cfg.Directory, holders: newHolders(&cfg)}
+	m.room.Store(math.MaxInt64)
+	return m
 }
 
 // Locate implements kvdv1.PiecesServer. It says which nodes store a range of a value's chunks.

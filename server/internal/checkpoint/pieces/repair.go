@@ -112,6 +112,7 @@ func (m *Manager) poll(ctx context.Context) {
 	for i, node := range nodes {
 		result.answers[node] = answers[i]
 	}
+	m.room.Store(m.measureRoom(v, result.answers))
 	for _, l := range surveying {
 		l.survey.Store(result)
 	}

@@ -97,6 +97,11 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	if err := m.cfg.Quotas.CheckChunk(ns, 0); err != nil {
 		return nil, err
 	}
+	if req.GetFirstChunk() == 0 {
+		if err := m.checkGarbage(l, ns); err != nil {
+			return nil, err
+		}
+	}
 	owner := auth.FromContext(ctx).Owner()
 	blob, err := l.replica.Blob(id.blob[:])
 	if err != nil {

@@ -27,6 +27,12 @@ type Usage struct {
 	// needs them. An unsealed piece counts with its maximum size. Unlike Bytes, ChunkBytes does not
 	// depend on the sizes that a client has stated in a manifest.
 	ChunkBytes int64
+	// UnneededBytes is the size of the chunks in the shard, less that of the chunks, in any shard, that
+	// count toward its Bytes. The sum over all shards is the size of the chunks that no value needs.
+	// It excludes pieces.
+	UnneededBytes int64
+	// ReplacedBytes is the size of the pieces that are kept only for the readers of replaced values.
+	ReplacedBytes int64
 	// OpenBytes is the space that open blobs have reserved under the namespace's
 	// limit on data that has yet to reach the origin.
 	OpenBytes int64
@@ -36,6 +42,10 @@ type Usage struct {
 	// the origin has too, and that can therefore be evicted.
 	DirtyChanges, DirtyBytes, CleanBytes int64
 }
+
+// RetainedBytes returns a lower bound on the part of Bytes that no value needs. Such are the chunks that
+// a replaced value had taken over by a rename, an append or a multipart blob.
+func (u Usage) RetainedBytes() int64 { return max(u.Bytes-u.LogicalBytes, 0) }
 
 // usageTable holds a shard's usage by namespace. It is derived from the stored keys and blob
 // records, and rebuilt by Load.
@@ -54,7 +64,7 @@ func chargedSize(v engine.Value, stored int) int64 { return int64(stored + len(v
 // key is being stored and -1 if it is being removed.
 func (t *usageTable) add(namespace uint32, key []byte, size, sign int64) {
 	if layout.IsChunkKey(key) {
-		t.update(namespace, Usage{Chunks: 1, ChunkBytes: int64(len(key)) + size}, sign)
+		t.update(namespace, Usage{Chunks: 1, ChunkBytes: int64(len(key)) + size, UnneededBytes: size}, sign)
 		return
 	}
 	bytes := int64(len(key)) + size
@@ -66,6 +76,11 @@ func (t *usageTable) addBlob(rec *kvdv1.BlobRecord, sign int64) {
 	var u Usage
 	if rec.State == stateStored || rec.References > 0 {
 		u.Bytes = rec.OwnBytes
+	}
+	if !layout.IsWriteBackKey(rec.Key) {
+		u.UnneededBytes = -u.Bytes
+	} else if rec.State == stateReplaced && rec.References == 0 && !rec.Queued {
+		u.ReplacedBytes = rec.OwnBytes
 	}
 	if rec.State == stateOpen || rec.State == stateStored {
 		u.LogicalBytes = rec.Size
@@ -194,6 +209,8 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	u.Chunks += sign * change.Chunks
 	u.Pieces += sign * change.Pieces
 	u.ChunkBytes += sign * change.ChunkBytes
+	u.UnneededBytes += sign * change.UnneededBytes
+	u.ReplacedBytes += sign * change.ReplacedBytes
 	u.OpenBytes += sign * change.OpenBytes
 	u.DirtyChanges += sign * change.DirtyChanges
 	u.DirtyBytes += sign * change.DirtyBytes

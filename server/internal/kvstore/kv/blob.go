@@ -64,6 +64,9 @@ func (s *Service) BeginBlob(
 		}
 		op.Directory = req.GetDirectory()
 	}
+	if err := s.cfg.Quotas.CheckBlob(ns); err != nil {
+		return nil, err
+	}
 	if req.GetMultipart() == nil {
 		return s.updateBlob(ctx, p, req, op, s.blobTTL)
 	}

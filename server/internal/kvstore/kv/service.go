@@ -58,6 +58,8 @@ type Quotas interface {
 	// Check returns an error if a write would exceed the namespace's storage quota. size and
 	// replaced are the sizes in bytes of the new data and of the data that the write replaces.
 	Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error
+	// CheckBlob returns an error if the namespace must wait for garbage collection before it opens a blob.
+	CheckBlob(ns *kvdv1.NamespaceInfo) error
 	// CheckChunk returns an error if the namespace has no space for a chunk that makes a
 	// blob at least blobBytes long.
 	CheckChunk(ns *kvdv1.NamespaceInfo, blobBytes int64) error

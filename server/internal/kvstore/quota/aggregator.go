@@ -2,6 +2,7 @@ package quota
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -19,6 +20,14 @@ const reportTTL = 3 * Interval
 type aggregator struct {
 	mu      sync.Mutex
 	byShard map[uint32]report
+	byNode  map[uint64]spaceReport
+}
+
+// A spaceReport says how much disk space a node has left for its replicas of some shards.
+type spaceReport struct {
+	shards    []uint32
+	available int64
+	at        time.Time
 }
 
 type report struct {
@@ -27,7 +36,12 @@ type report struct {
 }
 
 func newStoredBytes() *kvdv1.StoredBytes {
-	return &kvdv1.StoredBytes{Physical: map[uint32]int64{}, Logical: map[uint32]int64{}, Chunks: map[uint32]int64{}}
+	return &kvdv1.StoredBytes{
+		Physical: map[uint32]int64{},
+		Logical:  map[uint32]int64{},
+		Chunks:   map[uint32]int64{},
+		Unneeded: map[uint32]int64{},
+	}
 }
 
 // exchange records the usage of the shards that req's sender leads, and returns the total of all
@@ -59,23 +73,67 @@ func (a *aggregator) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *k
 		for namespace, n := range r.bytes.GetChunks() {
 			sum.Chunks[namespace] += n
 		}
+		for namespace, n := range r.bytes.GetUnneeded() {
+			sum.Unneeded[namespace] += n
+		}
 	}
 	return sum
+}
+
+// exchangeSpace records the disk space of req's sender, and returns the bytes by which every shard can
+// grow on a majority of its replicas. One full disk thus slows nobody, just as it fails no write.
+func (a *aggregator) exchangeSpace(req *kvdv1.ExchangeUsageRequest, now time.Time) int64 {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.byNode == nil {
+		a.byNode = map[uint64]spaceReport{}
+	}
+	if shards := req.GetExcludeShards(); len(shards) > 0 {
+		a.byNode[req.GetNodeId()] = spaceReport{shards: shards, available: req.GetAvailableBytes(), at: now}
+	}
+	byShard := map[uint32][]int64{}
+	for node, r := range a.byNode {
+		if now.Sub(r.at) > reportTTL {
+			delete(a.byNode, node)
+			continue
+		}
+		for _, shard := range r.shards {
+			byShard[shard] = append(byShard[shard], r.available/int64(len(r.shards)))
+		}
+	}
+	least := int64(maxAvailableBytes)
+	for _, replicas := range byShard {
+		slices.Sort(replicas)
+		least = min(least, replicas[(len(replicas)-1)/2])
+	}
+	return least
 }
 
 // ExchangeUsage implements kvdv1.PeerServer.
 func (m *Manager) ExchangeUsage(
 	_ context.Context, req *kvdv1.ExchangeUsageRequest,
 ) (*kvdv1.ExchangeUsageResponse, error) {
-	return &kvdv1.ExchangeUsageResponse{Others: m.aggregator.exchange(req, m.cfg.Clock.Now())}, nil
+	return m.aggregate(req), nil
 }
 
-// exchange reports what the given namespaces store in the shards that this node leads. It returns
-// what they store in the shards that have no local replica, or nil if that is unknown.
+func (m *Manager) aggregate(req *kvdv1.ExchangeUsageRequest) *kvdv1.ExchangeUsageResponse {
+	now := m.cfg.Clock.Now()
+	return &kvdv1.ExchangeUsageResponse{
+		Others:         m.aggregator.exchange(req, now),
+		AvailableBytes: m.aggregator.exchangeSpace(req, now) * int64(m.cfg.Shards),
+	}
+}
+
+// exchange reports what the given namespaces store in the shards that this node leads, and its disk
+// space. It returns nil if the aggregator does not answer.
 func (m *Manager) exchange(
 	ctx context.Context, namespaces []*kvdv1.NamespaceInfo, local []*replica.Replica,
-) *kvdv1.StoredBytes {
-	req := &kvdv1.ExchangeUsageRequest{Leading: map[uint32]*kvdv1.StoredBytes{}}
+) *kvdv1.ExchangeUsageResponse {
+	req := &kvdv1.ExchangeUsageRequest{
+		Leading:        map[uint32]*kvdv1.StoredBytes{},
+		NodeId:         m.cfg.NodeID,
+		AvailableBytes: m.availableBytes(),
+	}
 	for _, r := range local {
 		req.ExcludeShards = append(req.ExcludeShards, r.Number)
 		if r.ServedTerm() == 0 {
@@ -87,16 +145,17 @@ func (m *Manager) exchange(
 			bytes.Physical[ns.GetId()] = u.Bytes
 			bytes.Logical[ns.GetId()] = u.LogicalBytes
 			bytes.Chunks[ns.GetId()] = u.ChunkBytes
+			bytes.Unneeded[ns.GetId()] = u.UnneededBytes
 		}
 		req.Leading[r.Number] = bytes
 	}
 	leader := m.cfg.Meta.MetaLeader()
 	if uint64(leader) == m.cfg.NodeID {
-		return m.aggregator.exchange(req, m.cfg.Clock.Now())
+		return m.aggregate(req)
 	}
 	conn := m.cfg.Dialer.ConnTo(uint64(leader))
 	ctx, cancel := context.WithTimeout(ctx, Interval)
 	defer cancel()
 	resp, _ := kvdv1.NewPeerClient(conn).ExchangeUsage(ctx, req)
-	return resp.GetOthers()
+	return resp
 }

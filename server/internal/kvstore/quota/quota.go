@@ -32,9 +32,9 @@ import (
 // Interval is how often Reconcile should be called.
 const Interval = time.Second
 
-// minChunkHeadroom is the least amount by which a namespace's stored chunks may exceed its quota.
+// chunkHeadroom is how far any namespace's stored chunks may exceed its quota, if the disks have room.
 // It lets a namespace with a small quota replace values faster than their old chunks are collected.
-const minChunkHeadroom = 16 << 30
+const chunkHeadroom = 16 << 30
 
 // Replicas lists this node's replicas. replica.Manager implements it.
 type Replicas interface {
@@ -59,15 +59,23 @@ type Members interface {
 	WriteLimits(*kvdv1.NamespaceInfo) meta.WriteLimits
 }
 
+// Disk measures the volume that holds this node's replicas. datadir.DiskMonitor implements it.
+type Disk interface {
+	// Available returns the space in bytes into which the replicas can grow.
+	Available() uint64
+}
+
 // Config configures a Manager. All fields are required.
 type Config struct {
 	NodeID     uint64
+	Shards     int // number of data shards in the cluster
 	Namespaces *meta.Namespaces
 	Arena      *arena.Arena
 	Replicas   Replicas
 	Remover    Remover
 	Meta       MetaGroup
 	Members    Members
+	Disk       Disk
 	Dialer     peer.Dialer
 	Life       *lifecycle.State
 	Clock      clock.Clock
@@ -86,6 +94,18 @@ type Manager struct {
 type view struct {
 	local  []*replica.Replica
 	remote *kvdv1.StoredBytes // usage of the shards without a local replica
+	// available is ExchangeUsageResponse.available_bytes. It is unknown if remote is nil.
+	available int64
+}
+
+// usage returns the sizes of what a namespace stores in all shards.
+func (v *view) usage(namespace uint32) fsm.Usage {
+	u := usageIn(v.local, namespace)
+	u.Bytes += v.remote.GetPhysical()[namespace]
+	u.LogicalBytes += v.remote.GetLogical()[namespace]
+	u.ChunkBytes += v.remote.GetChunks()[namespace]
+	u.UnneededBytes += v.remote.GetUnneeded()[namespace]
+	return u
 }
 
 // New returns a Manager.
@@ -118,16 +138,16 @@ func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
 	for _, r := range replicas {
 		u := r.Usage(namespace)
 		sum.Bytes += u.Bytes
+		sum.LogicalBytes += u.LogicalBytes
 		sum.ChunkBytes += u.ChunkBytes
+		sum.UnneededBytes += u.UnneededBytes
 	}
 	return sum
 }
 
 // Used returns the bytes that count against a namespace's quota.
 func (m *Manager) Used(ns *kvdv1.NamespaceInfo) int64 {
-	v := m.view.Load()
-	local := usageIn(v.local, ns.GetId())
-	return local.Bytes + v.remote.GetPhysical()[ns.GetId()]
+	return m.view.Load().usage(ns.GetId()).Bytes
 }
 
 func (m *Manager) leading() []*replica.Replica {
@@ -166,11 +186,15 @@ func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, blobBytes int64) error {
 		return err
 	}
 	v := m.view.Load()
-	stored := usageIn(v.local, ns.GetId()).ChunkBytes + v.remote.GetChunks()[ns.GetId()]
-	if stored < quota+max(2*quota, minChunkHeadroom) {
+	headroom := int64(chunkHeadroom)
+	if replicatesChunks(ns) {
+		headroom = min(headroom, m.room(v))
+	}
+	stored := v.usage(ns.GetId()).ChunkBytes
+	if stored < quota+max(2*quota, headroom) {
 		return nil
 	}
-	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval,
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_GARBAGE_LIMIT, Interval,
 		"%s stores %s including open blobs and deleted values, far above its limit of %s; "+
 			"retry later or run %s",
 		objecturl.Describe(ns.GetName()), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)),
@@ -198,12 +222,14 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 // Reconcile refreshes the usage and deletes the data of dropped namespaces. A later call continues
 // any unfinished work.
 func (m *Manager) Reconcile(ctx context.Context) error {
-	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
-		return limit(ns) == 0
-	})
 	v := &view{local: m.cfg.Replicas.All()}
-	if len(limited) > 0 {
-		v.remote = m.exchange(ctx, limited, v.local)
+	reported := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
+		return limit(ns) == 0 && !hasChunks(v.local, ns)
+	})
+	if len(reported) > 0 {
+		resp := m.exchange(ctx, reported, v.local)
+		v.remote = resp.GetOthers()
+		v.available = resp.GetAvailableBytes()
 	}
 	m.view.Store(v)
 	return m.purge(ctx)

@@ -43,6 +43,7 @@ type fixture struct {
 	remote int // bytes of namespace 1 in shard 2, or hung
 	// remoteChunks is the size of its chunks there.
 	remoteChunks int64
+	available    int64 // the disk space of each node
 }
 
 const hung = -1
@@ -55,6 +56,7 @@ func (f *fixture) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc
 	if !slices.Equal(req.(*kvdv1.ExchangeUsageRequest).GetExcludeShards(), []uint32{1}) {
 		f.t.Error("the request must exclude the local shard, which would otherwise count twice")
 	}
+	resp.(*kvdv1.ExchangeUsageResponse).AvailableBytes = f.available
 	remote := map[uint32]int64{1: int64(f.remote)}
 	resp.(*kvdv1.ExchangeUsageResponse).Others = &kvdv1.StoredBytes{
 		Physical: remote, Chunks: map[uint32]int64{1: f.remoteChunks},
@@ -63,7 +65,7 @@ func (f *fixture) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc
 }
 
 func newFixture(t *testing.T) *fixture {
-	f, log := &fixture{t: t}, slog.New(slog.DiscardHandler)
+	f, log := &fixture{t: t, available: 1 << 40}, slog.New(slog.DiscardHandler)
 	e, err := engine.Open(engine.Config{Dir: "data", FS: vfs.NewMem(), CacheBytes: 1 << 20, DisableWALPrefill: true})
 	require.NoError(t, err)
 	a, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: 1, Slots: 64, LimitBytes: 16 << 20})
@@ -100,11 +102,14 @@ func newFixture(t *testing.T) *fixture {
 		Meta:       f,
 		Dialer:     f,
 		Remover:    f,
+		Disk:       f,
 	})
 	return f
 }
 
 func (f *fixture) All() []*replica.Replica { return []*replica.Replica{f.shard} }
+
+func (f *fixture) Available() uint64 { return uint64(f.available) }
 
 func (f *fixture) MetaLeader() raft.NodeID { return 2 }
 
@@ -172,7 +177,7 @@ func TestChunksWithoutManifestAreLimited(t *testing.T) {
 		f := newFixture(t)
 		ns := &kvdv1.NamespaceInfo{Id: 1, StorageQuotaBytes: 1000}
 		f.create(&kvdv1.NamespaceInfo{StorageQuotaBytes: 1000})
-		f.remoteChunks = minChunkHeadroom
+		f.remoteChunks = chunkHeadroom
 		require.NoError(t, f.Reconcile(t.Context()))
 		require.Equal(t, kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED, rpcerr.ReasonOf(f.CheckChunk(ns, 1001)))
 		ids := [][]byte{bytes.Repeat([]byte{1}, 16), bytes.Repeat([]byte{2}, 16)}
@@ -181,10 +186,14 @@ func TestChunksWithoutManifestAreLimited(t *testing.T) {
 			op := &kvdv1.PutOp{NamespaceId: 1, Key: layout.ChunkKey(layout.ValueID(id), 0), Value: make([]byte, 500)}
 			require.NoError(t, f.submit(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}}))
 		}
-		require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, rpcerr.ReasonOf(f.CheckChunk(ns, 500)))
+		require.Equal(t, kvdv1.ErrorDetail_REASON_GARBAGE_LIMIT, rpcerr.ReasonOf(f.CheckChunk(ns, 500)))
 
 		require.NoError(t, f.submit(&kvdv1.Command{Op: &kvdv1.Command_Sweep{Sweep: &kvdv1.SweepOp{Released: ids}}}))
 		require.NoError(t, f.CheckChunk(ns, 500))
+
+		f.available = chunkHeadroom / 2
+		require.NoError(t, f.Reconcile(t.Context()))
+		require.Equal(t, kvdv1.ErrorDetail_REASON_GARBAGE_LIMIT, rpcerr.ReasonOf(f.CheckChunk(ns, 500)), "small disks")
 	})
 }
 
@@ -202,4 +211,17 @@ func TestAggregator(t *testing.T) {
 	require.EqualValues(t, 23, exchange(Interval, 1, 500, 1))
 	require.EqualValues(t, 503, exchange(Interval, 2, 20, 2), "a report replaces the shard's previous one")
 	require.EqualValues(t, 500, exchange(reportTTL+Interval, 2, 20, 2), "a shard without reports counts as empty")
+}
+
+func TestSpaceOfMajority(t *testing.T) {
+	var a aggregator
+	exchange := func(at time.Duration, node uint64, available int64, shards ...uint32) int64 {
+		req := &kvdv1.ExchangeUsageRequest{NodeId: node, AvailableBytes: available, ExcludeShards: shards}
+		return a.exchangeSpace(req, time.Unix(0, 0).Add(at))
+	}
+	require.EqualValues(t, 500, exchange(0, 1, 1000, 1, 2), "a node's replicas share its disk")
+	require.EqualValues(t, 300, exchange(Interval, 2, 600, 1, 2))
+	require.EqualValues(t, 300, exchange(Interval, 3, 0, 1, 2), "a majority does without the full node")
+	require.EqualValues(t, 70, exchange(Interval, 4, 70, 3), "the fullest shard decides")
+	require.Zero(t, exchange(reportTTL+Interval, 2, 600, 1, 2), "without node 1, a majority needs the full node")
 }

@@ -47,6 +47,7 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_INVALID_KEY:       codes.InvalidArgument,
 	kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE:   codes.InvalidArgument,
 	kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN:   codes.Unknown,
+	kvdv1.ErrorDetail_REASON_GARBAGE_LIMIT:     codes.ResourceExhausted,
 	kvdv1.ErrorDetail_REASON_EXHAUSTED:         codes.ResourceExhausted,
 	kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED:    codes.ResourceExhausted,
 	kvdv1.ErrorDetail_REASON_DENIED:            codes.PermissionDenied,
