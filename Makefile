@@ -85,7 +85,7 @@ E2E_PKGS    ?= ./test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./internal/ops/doctor ./test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each run. With setup and checking, the runs take one hour.
-JEPSEN_TIME ?= 108s
+JEPSEN_TIME ?= 98s
 
 # jepsen-smoke injects only faults that take effect within seconds. A test checks that this seed
 # schedules all of them.
@@ -282,7 +282,7 @@ jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced,increment-twice,token-from-lease
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 	$(GO) run ./jepsen --control nested-unordered,siblings-ordered,new-file-unordered,overwrite-unordered
-	$(GO) run ./jepsen --control old-answer-contradicts,old-answer-outlives-record
+	$(GO) run ./jepsen --control old-answer-contradicts,old-answer-outlives-record,evicted-resurfaces
 
 JOBSIM_TIME ?= 30m
 jobsim: ## simulate training jobs on a failing fleet, with new seeds for JOBSIM_TIME
@@ -361,6 +361,7 @@ jepsen: ## check histories of real processes under faults (one hour; run as root
 	$(GO) run ./jepsen --workload cache --nemesis drive,origin,network --concurrency 24 --time 30s --until-seen 5m $(JEPSEN_ARGS)
 	$(GO) run ./jepsen --workload large,compose,checkpoint --pieces --nemesis $(PIECES_FAULTS) --time 60s --until-seen 5m $(JEPSEN_ARGS)
 	$(GO) run ./jepsen --workload cache --nemesis loss,kill,network --time 2m $(JEPSEN_ARGS)
+	$(GO) run ./jepsen --workload evict --nemesis none --time 30s $(JEPSEN_ARGS)
 
 jepsen-smoke: build ## run every Jepsen workload for a few seconds
 	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)

@@ -64,6 +64,7 @@ var controls = []control{
 		set:       func(f *flags) { f.rate = 0 },
 	},
 	{variant: "token-from-lease", workload: "coordinate", nemesis: "kill,stop,halves", transport: "mixed"},
+	{variant: "evicted-resurfaces", workload: "evict", nemesis: "kill", transport: "mixed"},
 	{variant: "wait-unchecked", sim: true},
 	{variant: "release-unannounced", sim: true},
 	{variant: "newest-waiter-first", sim: true},

@@ -23,7 +23,7 @@ var essential = map[string][]string{
 	"set": {"add", "list"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
 	"compose": {"append", "copy", "rename"}, "cache": {"snapshot", "epoch", "browse", "unmount"},
 	"checkpoint": {"save", "move", "flush", "load", "survey", "arrive"},
-	"coordinate": {"increment", "count", "wait", "lock"},
+	"coordinate": {"increment", "count", "wait", "lock"}, "evict": {"add", "many"},
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.

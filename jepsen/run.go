@@ -33,7 +33,7 @@ import (
 const largeInlineLimit = 16 << 10
 
 func (f *flags) testsChunks() bool {
-	return f.workload == "large" || f.workload == "compose" || f.pieces
+	return f.workload == "large" || f.workload == "compose" || f.workload == "evict" || f.pieces
 }
 
 const (
@@ -472,6 +472,7 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 		OriginURL:   r.originURL(),
 		WriteBack:   r.f.writesBack(),
 		Pieces:      r.f.pieces,
+		Evict:       r.f.workload == "evict",
 		CallTimeout: r.f.opTimeout,
 		DialTimeout: startTimeout,
 		CAFile:      r.env.Credentials.CAFile(),

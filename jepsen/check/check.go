@@ -90,7 +90,7 @@ func Analyze(h *history.History, opt Options) *Report {
 			r.ByConsistency[cmp.Or(op.Consistency, "linearizable")]++
 		}
 	}
-	results := x.linearizable(opt.Timeout)
+	results := x.linearizable(h.Faults, opt.Timeout)
 	for _, res := range results {
 		r.Slowest = max(r.Slowest, res.spent)
 		switch res.res {
@@ -140,7 +140,7 @@ func Analyze(h *history.History, opt Options) *Report {
 }
 
 // linearizable checks all keys in parallel.
-func (x *keyedHistory) linearizable(timeout time.Duration) []result {
+func (x *keyedHistory) linearizable(faults []history.Fault, timeout time.Duration) []result {
 	results := make([]result, len(x.names))
 	var checks errgroup.Group
 	checks.SetLimit(runtime.GOMAXPROCS(0))
@@ -149,6 +149,7 @@ func (x *keyedHistory) linearizable(timeout time.Duration) []result {
 			k := x.keys[name]
 			began := time.Now()
 			r := result{k: k, ops: operations(k.strong, k.valueOf)}
+			allowEvictions(r.ops, faults)
 			r.res = porcupine.CheckOperationsTimeout(model, reduce(r.ops), timeout)
 			r.spent = time.Since(began)
 			results[i] = r

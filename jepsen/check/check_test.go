@@ -623,7 +623,7 @@ func TestAnalyzeDoesNotModifyHistory(t *testing.T) {
 
 func TestPanicsReachTheCaller(t *testing.T) {
 	x := &keyedHistory{keys: map[string]*key{}, names: []string{"a", "b", "c", "d", "e", "f", "g"}}
-	require.Panics(t, func() { x.linearizable(time.Second) })
+	require.Panics(t, func() { x.linearizable(nil, time.Second) })
 }
 
 // TestGetManyResultOrder checks that GetMany results in the wrong order are rejected. Each result

@@ -50,6 +50,8 @@ type input struct {
 	// No operation can distinguish two lost writes of one kind, so the model accepts them only in
 	// call order. This spares Porcupine from trying every subset of them.
 	turn uint16
+	// mayEvict means that the cluster may have deleted the key just before the operation.
+	mayEvict bool
 }
 
 // Kinds of lost writes. See input.turn for the definition of a lost write.
@@ -121,6 +123,9 @@ func step(st, inp, _ any) (bool, any) {
 		s.lost[kind]++
 	}
 	next, ok := apply(s, in)
+	if in.mayEvict && (!ok || isLostAdd(in.Op)) {
+		next, ok = apply(s.with(0, 0, s.floor), in)
+	}
 	return ok, next
 }
 
@@ -229,7 +234,8 @@ func operations(ops []*history.Op, valueOf map[uint64]uint64) []porcupine.Operat
 		if op.Outcome == history.Fail || (op.Outcome == history.Unknown && !op.Kind.Writes()) {
 			continue
 		}
-		o := porcupine.Operation{ClientId: op.Process, Input: input{op, valueOf, turns[op]}, Call: op.Call, Return: op.Return}
+		in := input{Op: op, valueOf: valueOf, turn: turns[op]}
+		o := porcupine.Operation{ClientId: op.Process, Input: in, Call: op.Call, Return: op.Return}
 		if op.Outcome == history.Unknown && op.Version == 0 {
 			o.Return = math.MaxInt64
 		}

@@ -57,6 +57,9 @@ const (
 // ComposedPrefix starts the keys whose values are built by Append, Copy and Rename.
 const ComposedPrefix = "compose/"
 
+// EvictablePrefix starts the keys of a namespace that evicts. A fault may delete them.
+const EvictablePrefix = "evict/"
+
 // OriginPrefix starts the keys of the files in the origin.
 const OriginPrefix = "train/"
 

@@ -95,6 +95,10 @@ func (s *server) createCache(ctx context.Context) error {
 	if s.cfg.Pieces {
 		spec.DirtyLimit = blockedDirtyLimit
 	}
+	if s.cfg.Evict {
+		const ampleQuota = 1 << 30
+		spec = admin.NamespaceSpec{Name: CacheName, Evict: true, StorageQuota: ampleQuota}
+	}
 	for {
 		_, err := s.admin.CreateNamespace(ctx, spec)
 		if err == nil || errors.Is(err, kvd.ErrAlreadyExists) {

@@ -21,6 +21,7 @@ type Config struct {
 	OriginURL   string // what the cache namespace caches
 	WriteBack   bool   // likewise, for a writable one
 	Pieces      bool   // the writable namespace has the keys of all workloads
+	Evict       bool   // a namespace that evicts has them
 	CallTimeout time.Duration
 	DialTimeout time.Duration // for the first connection of each client
 	// ConnectTimeout and HedgeMin configure the clients.

@@ -46,7 +46,7 @@ type server struct {
 	// connections is held for reading by each request, and for writing to replace clients and admin.
 	connections sync.RWMutex
 	clients     []*core.Client
-	caches      []*core.Client // one for each of the clients, if there is an origin
+	caches      []*core.Client // one for each of the clients, if the workload has its own namespace
 	admin       *admin.Client
 	tls         *tls.Config
 	token       string // of the clients
@@ -85,7 +85,7 @@ func (s *server) dial(ctx context.Context) (err error) {
 		}
 		s.clients = append(s.clients, cl)
 	}
-	if s.cfg.Origin == "" && !s.cfg.WriteBack {
+	if s.cfg.Origin == "" && !s.cfg.WriteBack && !s.cfg.Evict {
 		return nil
 	}
 	if err := s.createCache(ctx); err != nil {
@@ -245,6 +245,9 @@ func (s *server) handle(ctx context.Context, req *Request) Response {
 		r.Count, err = fillShard(context.WithoutCancel(ctx), s.clients[0], *req.Fill)
 	case req.DeleteAll:
 		err = deleteAll(context.WithoutCancel(ctx), s.clientFor(req))
+		if err == nil && s.cfg.Evict { // the shards have the probes too
+			err = deleteAll(context.WithoutCancel(ctx), s.clients[req.Client])
+		}
 	case req.Members:
 		r.Members, err = s.members(ctx)
 	case req.Drain != nil:
@@ -270,7 +273,7 @@ func (s *server) handle(ctx context.Context, req *Request) Response {
 // because it has keys in every shard.
 func (s *server) clientFor(req *Request) *core.Client {
 	isProbe := req.Op != nil && strings.HasPrefix(req.Op.Key, ProbePrefix)
-	if s.cfg.Pieces && !isProbe {
+	if (s.cfg.Pieces || s.cfg.Evict) && !isProbe {
 		return s.caches[req.Client]
 	}
 	return s.clients[req.Client]

@@ -56,6 +56,7 @@ func (w *Workload) onlyReads(p *Process) bool {
 func Names() []string {
 	return []string{
 		"register", "set", "stale", "lock", "once", "list", "large", "compose", "cache", "checkpoint", "coordinate",
+		"evict",
 	}
 }
 
@@ -66,6 +67,9 @@ func New(name string, set Settings) (*Workload, error) {
 	switch name {
 	case "register", "large":
 		w.next = (*Workload).register
+	case "evict":
+		w.next = (*Workload).register
+		prefix = history.EvictablePrefix
 	case "compose":
 		w.next = (*Workload).compose
 		prefix = history.ComposedPrefix
