@@ -10,15 +10,11 @@ import functools
 import gc
 import io
 import itertools
-import json
-import mmap
 import multiprocessing
 import os
-import platform
 import random
 import re
 import statistics
-import subprocess
 import tarfile
 import tempfile
 import time
@@ -33,6 +29,7 @@ import kvd
 import kvd.index
 import kvd.torch
 from cluster import dev_cluster, s3_server
+from harness import describe_run, result, write_report
 
 SAMPLE_SIZE, FILES, BATCH_SIZE, WORKERS = 110 << 10, 32, 64, 4
 TOKEN_FILES, TOKEN_FILE_SIZE, TOKEN_LENGTH, TOKEN_BATCH_SIZE = 4096, 1 << 30, 2048, 32
@@ -247,10 +244,6 @@ TASKS = {
 }
 
 
-def result(task, system, unit, *rounds):
-    return {"task": task, "system": system, "unit": unit, "rounds": rounds}
-
-
 def files_per_batch(batches, samples):
     """Return the mean number of files that a batch draws on, if consecutive samples share one."""
     return statistics.mean(len({n * FILES // samples for n in batch}) for batch in batches)
@@ -366,53 +359,6 @@ def measure_start(directory):
             samples, seconds, mib = rank.submit(first_batch, url).result()
     task = f"First batch of {samples:,} samples"
     return [result(task, "kvd", "s", seconds), result(f"{task}: added memory", "kvd", "MiB", mib)]
-
-
-def prepare_memory(size):
-    """Use and free as much memory as a load of `size` bytes needs.
-
-    A virtual machine may return free memory to its host. The next use then costs more than the
-    load, and that would hit whichever system happens to get those pages.
-    """
-    with mmap.mmap(-1, 2 * size, mmap.MAP_PRIVATE) as memory:
-        memory.madvise(mmap.MADV_HUGEPAGE)
-        memory[:: mmap.PAGESIZE] = bytes(len(range(0, len(memory), mmap.PAGESIZE)))
-
-
-def source_commit():
-    """Return the commit of the working tree, like sourceCommit in bench/internal/harness."""
-
-    def git(*args):
-        root = Path(__file__).parents[2]
-        return subprocess.check_output(["git", *args], cwd=root, text=True).strip()
-
-    try:
-        changes = git("status", "--porcelain", "--untracked-files=no", ":!docs", ":!README.md")
-        return git("rev-parse", "--short=12", "HEAD") + ("+dirty" if changes else "")
-    except (OSError, subprocess.CalledProcessError):
-        return "unknown"
-
-
-def describe_run():
-    """Return the fields of a report that say when, on what code and where it was measured."""
-    cpu = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    return {
-        "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-        "commit": source_commit(),
-        "machine": {
-            "cpu": cpu[1] if cpu else "unknown",
-            "cores": len(os.sched_getaffinity(0)),
-            "os": platform.freedesktop_os_release()["PRETTY_NAME"],
-        },
-    }
-
-
-def write_report(report, path):
-    """Print the medians, and store the whole report if there is a path."""
-    for r in report["results"]:
-        print(f"{r['task']:52} {r['system']:20} {statistics.median(r['rounds']):10.2f} {r['unit']}")
-    if path:
-        path.write_text(json.dumps(report, indent=2) + "\n")
 
 
 def main():

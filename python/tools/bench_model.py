@@ -17,8 +17,9 @@ import torch
 from runai_model_streamer import SafetensorsStreamer
 
 import kvd.torch
-from bench import BUCKET, LIKE_S3, describe_run, prepare_memory, result, write_report
+from bench import BUCKET, LIKE_S3
 from cluster import cpu_seconds, dev_cluster, fake_fabric, s3_server
+from harness import alternate, describe_run, prepare_memory, result, write_report
 
 KEY = "model.safetensors"
 LAYER_BYTES = 8 << 20
@@ -68,17 +69,6 @@ def stream():
     with SafetensorsStreamer() as streamer:
         streamer.stream_file(f"{BUCKET}/{KEY}")
         return [tensor for _, tensor in streamer.get_tensors()]
-
-
-def alternate(measurements, rounds):
-    """Return each measurement's results, without those of a first round that warms up."""
-    results = {name: [] for name in measurements}
-    order = list(measurements)
-    for _ in range(1 + rounds):
-        for name in order:
-            results[name].append(measurements[name]())
-        order.reverse()
-    return {name: values[1:] for name, values in results.items()}
 
 
 def measure_times(model, cluster, rounds):

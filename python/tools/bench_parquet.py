@@ -23,8 +23,9 @@ from torch.utils.data import DataLoader
 
 import kvd.index
 import kvd.torch
-from bench import BATCH_SIZE, describe_run, result, write_report
+from bench import BATCH_SIZE
 from cluster import cpu_seconds, dev_cluster
+from harness import describe_run, result, write_report
 
 TEXT_SIZES = {"2 KiB of text": 2048, "200 bytes of text": 200}
 FILES, GROUP_ROWS, IMAGE_SIZE = 4, 1000, 110 << 10

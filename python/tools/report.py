@@ -31,6 +31,7 @@ SECTIONS = {  # name: heading in docs/performance.md
     "mount": "The mount",
     "s3": "The S3 endpoint",
     "store": "The key-value store",
+    "put": "Computed values",
 }
 KVD = "kvd"
 OPTIONAL = {"JuiceFS"}  # baselines that are measured only if they are installed
