@@ -22,10 +22,11 @@ from ._errors import (
     from_failure,
 )
 from ._files import Reader, Writer, describe
-from ._into import Tensor, read_ranges, read_values, writable_bytes
+from ._into import read_ranges, read_values, writable_bytes
 from ._lock import Lock
 from ._log import log
 from ._ranges import Range, RangeFetcher, encode_ranges
+from ._tensor_bytes import Tensor
 from ._types import (
     Backlog,
     Change,
@@ -55,7 +56,8 @@ if TYPE_CHECKING:
     from _typeshed import StrPath
     from typing_extensions import Buffer, Self
 
-    Items = Mapping[str, Buffer] | Mapping[bytes, Buffer] | Iterable[tuple[Key, Buffer]]
+    Value = Buffer | Tensor
+    Items = Mapping[str, Value] | Mapping[bytes, Value] | Iterable[tuple[Key, Value]]
 
 T = TypeVar("T")
 
@@ -277,11 +279,13 @@ class Client:
             keys: The keys to read. The result is not a snapshot.
             out: Contiguous, writable memory of any shape and element type: a buffer such as a
                 `bytearray` or NumPy array, or a PyTorch tensor on the CPU, which may be pinned.
+                Autograd sees the read as a change in place, like `copy_`.
             consistency: The guarantee of the reads.
 
         Raises:
             NotFoundError: A key does not exist.
-            InvalidError: `out` is too small, not contiguous, or on a GPU.
+            InvalidError: `out` is too small, not contiguous, or on a GPU. Or it is not a plain,
+                dense tensor, or requires a gradient outside `torch.no_grad`.
         """
         scope = self._scope_for(consistency)
         return read_values(self._pool, scope, encode_keys(keys), writable_bytes(out))
@@ -333,7 +337,7 @@ class Client:
     def put(
         self,
         key: Key,
-        value: Buffer,
+        value: Value,
         *,
         ttl: Duration | None = None,
         if_absent: bool = False,
@@ -345,7 +349,8 @@ class Client:
 
         Args:
             key: The key to write.
-            value: A buffer of any size, such as `bytes` or a NumPy array.
+            value: A buffer of any size, such as `bytes` or a NumPy array, or a PyTorch tensor on
+                the CPU. Its elements are stored in C order, without their shape or type.
             ttl: Seconds until the value expires. The default is that of the namespace.
             if_absent: Write only if the key does not exist.
             if_version: Write only if the key has this version.

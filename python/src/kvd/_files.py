@@ -19,6 +19,7 @@ from ._buffer import SharedBuffer
 from ._connection import Connection, Op, Pool, Scope, new_handle
 from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from ._log import log
+from ._tensor_bytes import Tensor
 from ._types import Info, decode_items, decode_key, encode_value
 
 if TYPE_CHECKING:
@@ -191,7 +192,7 @@ class Writer(io.BufferedIOBase):
     def tell(self) -> int:
         return self._position
 
-    def write(self, data: Buffer, /) -> int:
+    def write(self, data: Buffer | Tensor, /) -> int:
         view = encode_value(data)
         with self._use_connection() as connection:
             rest = view

@@ -5,16 +5,16 @@ The agent writes straight to a segment. Any other memory gets a copy from the ag
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING
 
 from ._batch import Fetcher, batched
 from ._connection import MAX_KEYS, SPAN, Op, Pool, Scope
 from ._errors import InvalidError, from_failure
 from ._ranges import EncodedRange, RangeFetcher
 from ._segment import Segment, find
+from ._tensor_bytes import Tensor, for_writing, is_tensor
 from ._types import decode_key, holds_objects
 
 if TYPE_CHECKING:
@@ -23,16 +23,10 @@ if TYPE_CHECKING:
 _BATCH = 128  # keys per request; the agent reads one request while the previous one is copied
 
 
-class Tensor(Protocol):
-    """A `torch.Tensor`, which lacks the buffer protocol."""
-
-    def data_ptr(self) -> int: ...
-
-
 def writable_bytes(out: Buffer | Tensor) -> memoryview:
-    """Return a flat view of the memory of `out`, which the caller must keep alive."""
-    if hasattr(out, "data_ptr"):
-        return _tensor_bytes(out)
+    """Return a flat view of the memory of `out`."""
+    if is_tensor(out):
+        return for_writing(out)
     try:
         view = memoryview(out)
     except TypeError:
@@ -42,21 +36,6 @@ def writable_bytes(out: Buffer | Tensor) -> memoryview:
     if not view.c_contiguous:
         raise InvalidError("out must be contiguous")
     return view.cast("B") if view.nbytes else memoryview(bytearray())
-
-
-def _tensor_bytes(tensor: Any) -> memoryview:
-    if tensor.device.type != "cpu":
-        raise InvalidError(
-            f"out is on device {tensor.device}, and kvd does not support GPUDirect; read into a "
-            "tensor created with pin_memory=True and copy that to the device"
-        )
-    if not tensor.is_contiguous():
-        raise InvalidError("out must be contiguous")
-    size = tensor.numel() * tensor.element_size()
-    if not size:
-        return memoryview(bytearray())
-    # Tensor.numpy would need NumPy, which has no bfloat16 or float8.
-    return memoryview((ctypes.c_char * size).from_address(tensor.data_ptr())).cast("B")
 
 
 def read_values(pool: Pool, scope: Scope, keys: Iterable[bytes], out: memoryview) -> list[int]:

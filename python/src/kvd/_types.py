@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ._connection import MAX_KEYS
 from ._errors import InvalidError
+from ._tensor_bytes import Tensor, for_reading, is_tensor
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -203,12 +204,14 @@ def encode_keys(keys: Iterable[Key]) -> Iterable[bytes]:
     return map(encode_key, keys)
 
 
-def encode_value(value: Buffer) -> memoryview:
+def encode_value(value: Buffer | Tensor) -> memoryview:
     """Return the bytes of `value` in C order, without a copy if they are contiguous."""
+    if is_tensor(value):
+        return for_reading(value)
     try:
         view = memoryview(value)
     except TypeError:
-        raise TypeError(f"value must be a bytes-like object, not {type(value).__name__}") from None
+        raise TypeError(f"value must be a buffer or a tensor, not {type(value).__name__}") from None
     if holds_objects(view):
         raise TypeError("value must not be an array of Python objects")
     return view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
