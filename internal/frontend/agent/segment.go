@@ -25,8 +25,8 @@ import (
 //     that has the descriptor attached, and the agent maps and registers the memory.
 //  3. The agent reads and verifies the values, and responds as for a get.
 //
-// The segment stays registered until Python closes the handle or the client. A fill without ranges
-// only maps, zeroes and registers it, which lets Python prepare some segments while it fills another.
+// The segment stays registered until Python closes the handle or the client. Several fills can write to
+// different parts of it at once.
 //
 // Suppose that the user interrupts a fill, and reuses the tensor. A READ that is still in flight would
 // overwrite the new contents. So Python shuts down only its half of the connection, which cancels the

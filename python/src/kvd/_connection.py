@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import logging
@@ -15,6 +16,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError
 from typing import Any, NamedTuple, TypeVar
 
 from . import _agent
@@ -189,14 +191,10 @@ class Connection:
             if not self.ready:
                 self._cancel()
 
-    def begin_empty_fill(self, fd: int, args: object, scope: Scope) -> None:
-        """Like `send`, for a fill without ranges of a segment that the agent has not mapped."""
-        try:
-            self.call(Op.FILL_RANGES, (b"", b"", b""), args, scope)
-            self._send_descriptor(fd)
-        except BaseException:
-            self._cancel()  # or the agent might open the handle after the caller has closed it
-            raise
+    def shut_down(self) -> None:
+        """Make the agent cancel the request and end the connection. Any thread may call this."""
+        with contextlib.suppress(OSError):  # it has ended already
+            self._socket.shutdown(socket.SHUT_WR)
 
     def _send_descriptor(self, fd: int) -> None:
         rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", fd)
@@ -213,7 +211,7 @@ class Connection:
         interruptions = []
         while not self.closed:
             try:
-                self._socket.shutdown(socket.SHUT_WR)
+                self.shut_down()
                 self._poller.modify(self._socket, select.POLLHUP)
                 while not self._poller.poll(_CANCEL_WARNING_MS):
                     log.warning("waiting until kvd-agent stops writing to a tensor, or is killed")
@@ -342,6 +340,36 @@ class Connection:
         finally:
             for fd in fds:
                 os.close(fd)
+
+
+class Cancellation:
+    """Lets one thread cancel the fills of others."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._canceled = False
+        self._connections: set[Connection] = set()
+
+    def fill(self, connection: Connection, *args: Any) -> Response:
+        """Like `Connection.fill`, but raise `CancelledError` once `cancel` has been called."""
+        with self._lock:
+            if self._canceled:
+                raise CancelledError
+            self._connections.add(connection)
+        try:
+            return connection.fill(*args)
+        finally:
+            with self._lock:
+                self._connections.remove(connection)
+                if self._canceled:
+                    connection.close()  # it has been shut down, even if its response came first
+                    raise CancelledError
+
+    def cancel(self) -> None:
+        with self._lock:
+            self._canceled = True
+            for connection in self._connections:
+                connection.shut_down()
 
 
 def _emit(time: str, level: str, msg: str, sdk: str = "", **attributes: object) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from ._client import Client
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, UnknownRevisionError
-from ._types import Info, encode_consistency
+from ._types import Info, decode_key, encode_consistency
 
 
 class DType(NamedTuple):
@@ -53,7 +53,12 @@ _INDEX_SUFFIX = ".safetensors.index.json"
 ACCEPTED_NAMES = (
     f"a model is a *{_SUFFIX} file, the *.json index of such files, or a directory that has either"
 )
-_SHARD_NAME = re.compile(r"-\d+-of-\d+\.safetensors$")
+# Transformers and Diffusers have put a variant, such as "fp16", in several places of these names.
+_INDEX_NAME = re.compile(r"\.safetensors(\.[^/]+)?\.index(\.[^/]+)?\.json$")
+_SHARD_NAME = re.compile(r"\d+-of-\d+[^/]*\.safetensors$")
+# PEFT's files. An adapter's weights may also be in another format.
+_ADAPTER_CONFIG = "adapter_config.json"
+_ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _LENGTH_BYTES = 8
 _MAX_JSON_BYTES = 100_000_000  # the limit of the safetensors library
 _MAX_ELEMENTS = 1 << 60
@@ -115,10 +120,10 @@ class Model:
         return posixpath.join(self.client._pool.url or self.client.namespace, key)
 
     def tensors(self, names: Iterable[str] | None = None) -> dict[str, Stored]:
-        """Describe the named tensors, or all. It reads only the headers of their shards."""
+        """Describe the named tensors in order, or all. It reads only their shards' headers."""
         if self._key.endswith(_SUFFIX):
             return self._select(self._read_headers([self._key])[self._key], names)
-        shards = self._select(self._read_index(), names)
+        shards = self._select(self._read_index(self._key), names)
         headers = self._read_headers(sorted(set(shards.values())))
         for name, key in shards.items():
             if name not in headers[key]:
@@ -126,36 +131,53 @@ class Model:
                 raise FormatError(f"{self.url_of(key)} {lack}")
         return {name: headers[key][name] for name, key in shards.items()}
 
-    def check_unchanged(self) -> None:
-        """Raise `ChangedError` if a file is no longer the one that was first seen."""
+    def check_unchanged(self, keys: Iterable[bytes] | None = None) -> None:
+        """Raise `ChangedError` if one of these files, or of all, is not the one first seen."""
         if self.client.revision:
             return
-        for key, info in self._files.items():
+        for key in self._files if keys is None else map(decode_key, keys):
             try:
-                is_same = self.client.stat(key) == info
+                is_same = self.client.stat(key) == self._files[key]
             except NotFoundError:
                 is_same = False
             if not is_same:
                 raise ChangedError(f"{self.url_of(key)} changed during the load; load it again")
 
     def _choose_file(self) -> str:
-        """Return the key of the directory's only index, or of its only file if it has no index."""
+        """Return the key of the index or file that covers all weights in the directory."""
         keys = [info.key for info in self.client.list(self._prefix, delimiter="/")]
-        indexes = [key for key in keys if key.endswith(_INDEX_SUFFIX)]
+        indexes = [key for key in keys if _INDEX_NAME.search(key)]
         files = [key for key in keys if key.endswith(_SUFFIX)]
         directory = self.url_of(self._prefix)
         if not indexes and not files:
             raise NotFoundError(
                 f"{directory} is not a directory with a *{_SUFFIX} or *{_INDEX_SUFFIX} file"
             )
-        if not indexes and all(map(_SHARD_NAME.search, files)):
+        indexed = {shard for index in indexes for shard in self._read_index(index).values()}
+        unindexed = [key for key in files if key not in indexed]
+        # A shard is a part of a model, so no message may suggest loading one.
+        strays = [key for key in unindexed if _SHARD_NAME.search(key)]
+        candidates = indexes + [key for key in unindexed if key not in strays]
+        names = [posixpath.basename(key) for key in candidates]
+        listed = ", ".join(names[:10]) + (", ..." if names[10:] else "")
+        if strays and not indexes:
             raise FormatError(f"{directory} has shards, but no *{_INDEX_SUFFIX} that lists them")
-        # A model that was saved twice can have model.safetensors beside its index.
-        rivals = [key for key in files if not indexes or f"{key}.index.json" in indexes]
-        candidates = indexes + rivals
+        has_adapter = _ADAPTER_WEIGHTS in names or self._prefix + _ADAPTER_CONFIG in keys
+        if has_adapter and names != [_ADAPTER_WEIGHTS]:
+            raise InvalidError(
+                f"{directory} has an adapter beside a model, and kvd cannot combine them; mount "
+                "the directory, and load it with PEFT"
+            )
+        if strays:
+            raise InvalidError(
+                f"{directory} has shards that no index lists; unless a save is incomplete, add "
+                f"the index of your model to the URL: {', '.join(map(posixpath.basename, indexes))}"
+            )
         if len(candidates) > 1:
-            listed = ", ".join(map(posixpath.basename, candidates[:10]))
-            raise InvalidError(f"{directory} has several models; add one to the URL: {listed}")
+            raise InvalidError(
+                f"{directory} has several sets of weights: {listed}; add a name to the URL if they "
+                "are alternatives, and load each in that way if they are parts of one model"
+            )
         return candidates[0]
 
     def _select(self, available: dict[str, Any], names: Iterable[str] | None) -> dict[str, Any]:
@@ -172,13 +194,13 @@ class Model:
                 raise NotFoundError(f"{self.url_of(key)} does not exist") from None
         return self._files[key].size
 
-    def _read_index(self) -> dict[str, str]:
+    def _read_index(self, key: str) -> dict[str, str]:
         """Return the key of each tensor's shard."""
-        size = self._size_of(self._key)
-        invalid = f"{self.url_of(self._key)} is not an index of safetensors"
+        size = self._size_of(key)
+        invalid = f"{self.url_of(key)} is not an index of safetensors"
         if size > _MAX_JSON_BYTES:
             raise FormatError(f"{invalid}: it has {size} bytes")
-        (text,) = self.client.get_ranges([(self._key, 0, size)])
+        (text,) = self.client.get_ranges([(key, 0, size)])
         try:
             return {name: self._prefix + shard for name, shard in _parse_index(text).items()}
         except ValueError as error:

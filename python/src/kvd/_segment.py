@@ -14,15 +14,15 @@ import fcntl
 import mmap
 import os
 import weakref
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ._buffer import fork_count
-from ._connection import Connection, Fields, Op, Pool, Response, Scope, new_handle
+from ._connection import Cancellation, Connection, Fields, Op, Pool, Response, Scope, new_handle
 from ._errors import Error, ExhaustedError, from_failure
 from ._ranges import EncodedRange, range_fields
 
 _HUGE_PAGE = 2 << 20
-_PREPARED_AHEAD = 2  # segments: one can be zeroed while the other is registered
+_ALIGNMENT = 64  # that of PyTorch's allocator
 
 # Python lacks memfd_create and its constants if it was built for an old glibc, as conda's is. Its
 # module mmap would keep a descriptor for each mapping, and cannot choose the address.
@@ -42,13 +42,18 @@ def round_up(number: int, unit: int) -> int:
     return -(-number // unit) * unit
 
 
+def aligned(size: int) -> int:
+    """Return the bytes that an extent of some size takes in an `Arena`."""
+    return round_up(size, _ALIGNMENT)
+
+
 def _libc_error() -> OSError:
     number = ctypes.get_errno()
     return OSError(number, os.strerror(number))
 
 
 class Segment:
-    """Zeroed memory that is unmapped once this object and all its views are gone.
+    """Zeroed memory that is unmapped once it is closed and all its views are gone.
 
     It stays registered from its first fill until it is closed.
 
@@ -59,8 +64,6 @@ class Segment:
     def __init__(self, size: int) -> None:
         self.size = size
         self.handle = new_handle()
-        self._request: tuple[Pool, Connection] | None = None  # runs in the background
-        self._forks = fork_count()
         self._mapped_by = weakref.WeakKeyDictionary[Pool, int]()  # the process that has used each
         try:
             self._map(round_up(size, mmap.PAGESIZE))
@@ -94,91 +97,121 @@ class Segment:
         start += self._offset
         return memoryview(self._mapping)[start : start + size]
 
-    def take(self, start: int, size: int) -> memoryview:
-        """Like `view`, for a part that is freed along with the result. It has no other views."""
-        view = self.view(start, size)
-        weakref.finalize(view, self._discard, start, size).atexit = False
-        return view
-
-    def _discard(self, start: int, size: int) -> None:
-        first = round_up(start, mmap.PAGESIZE)
-        length = (start + size - first) // mmap.PAGESIZE * mmap.PAGESIZE
-        # After a fork, another process may still use the part.
-        if length > 0 and self._forks == fork_count():
-            with contextlib.suppress(OSError):  # the pages are then freed with the segment
-                self._mapping.madvise(mmap.MADV_REMOVE, self._offset + first, length)
-
-    def prepare(self, pool: Pool, scope: Scope) -> None:
-        """Have the agent zero and register a new segment in the background."""
-        self._mapped_by[pool] = os.getpid()
-        args = {"handle": self.handle}
-        connection, _ = pool.begin(Connection.begin_empty_fill, self._fd, args, scope)
-        self._request = pool, connection
-
-    def deregister(self, pool: Pool) -> None:
-        """Have the agent deregister a filled segment in the background, to shorten `close`."""
-        connection, _ = pool.begin(Connection.send, Op.CLOSE, (), self.handle)
-        self._request = pool, connection
-
-    def _await_request(self) -> None:
-        if self._request is None:
-            return
-        pool, connection = self._request
-        self._request = None
-        try:
-            with contextlib.suppress(Error):  # `fill` and `close` do whatever has been left undone
-                connection.receive()
-        finally:
-            pool.release(connection)
-
     def fill(
-        self, pool: Pool, op: int, fields: Fields, args: dict[str, int], scope: Scope
+        self,
+        pool: Pool,
+        op: int,
+        fields: Fields,
+        args: dict[str, int],
+        scope: Scope,
+        cancellation: Cancellation | None = None,
     ) -> Response:
-        """Run a request that writes to the segment. Nothing does so once this call has ended."""
-        self._await_request()
+        """Run a request that writes to the segment. It no longer does once this call has ended."""
         self._mapped_by[pool] = os.getpid()
         args = {**args, "handle": self.handle}
-        return pool.run(Connection.fill, self._fd, op, fields, args, scope)
+        fill = cancellation.fill if cancellation else Connection.fill
+        return pool.run(fill, self._fd, op, fields, args, scope)
 
     def fill_ranges(
-        self, pool: Pool, scope: Scope, ranges: Sequence[EncodedRange], starts: Iterable[int]
+        self,
+        pool: Pool,
+        scope: Scope,
+        ranges: Sequence[EncodedRange],
+        starts: Iterable[int],
+        cancellation: Cancellation | None = None,
     ) -> None:
         """Store each range at its offset in the segment."""
         fields = [*range_fields(ranges), array.array("q", starts).tobytes()]
-        _, trailer = self.fill(pool, Op.FILL_RANGES, fields, {}, scope)
+        _, trailer = self.fill(pool, Op.FILL_RANGES, fields, {}, scope, cancellation)
         for failure in trailer.get("failures", ()):
             raise from_failure(failure, ranges[failure["index"]][0])
 
     def close(self) -> None:
         """Give up the descriptor and the registrations. Views stay valid, but cannot be filled."""
         self._close_fd()
-        self._await_request()
+        del self._mapping  # a traceback may keep this object for a long time
         for pool, pid in list(self._mapped_by.items()):
             if pid == os.getpid():
                 with contextlib.suppress(Error):  # the agent closes the handle with the client
                     pool.run(Connection.call, Op.CLOSE, (), self.handle)
 
 
-def pipeline(pool: Pool, scope: Scope, sizes: Sequence[int]) -> Generator[Segment, None, None]:
-    """Yield a new segment of each size, which can be filled until the next one is requested.
+class Arena(Segment):
+    """A segment that is divided into *extents*, which are reserved, filled, taken and freed.
 
-    Meanwhile the agent prepares the following segments, and deregisters the previous one. Each of
-    those stages can take as long as the fill. The caller must close the generator.
+    A free extent can be reserved again. Its pages return to the kernel only once the arena is
+    closed, because a device would go on writing to the pages that it has registered.
+
+    One thread may reserve while another takes. Finalizers free extents in any thread, so the arena
+    relies on atomic operations instead of a lock.
     """
-    segments: dict[int, Segment] = {}  # those that are open, by position
-    try:
-        for current in range(len(sizes)):
-            for position in range(current, min(current + 1 + _PREPARED_AHEAD, len(sizes))):
-                if position not in segments:
-                    segments[position] = Segment(sizes[position])
-                    segments[position].prepare(pool, scope)
-            yield segments[current]
-            segments[current].deregister(pool)
-            if current > 0:
-                segments.pop(current - 1).close()
-    finally:
-        for segment in segments.values():
-            segment.close()
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size)
+        self._extents: dict[int, int] = {}  # the sizes of those that are not free, by their starts
+        self._untaken: set[int] = set()
+        self._closed = False
+
+    def reserve(self, sizes: Iterable[int]) -> list[int]:
+        """Reserve an extent of each size by first fit, or none at all. Return their starts."""
+        gaps = self._gaps()
+        extents = {}
+        for size in sizes:
+            needed = aligned(size)
+            index = next((i for i, gap in enumerate(gaps) if len(gap) >= needed), None)
+            if index is None:
+                return []
+            extents[gaps[index].start] = size
+            gaps[index] = gaps[index][needed:]
+        self._extents.update(extents)
+        self._untaken.update(extents)
+        return list(extents)
+
+    def take(self, start: int, on_free: Callable[[], None] | None = None) -> memoryview:
+        """Return the only view of a reserved extent, which is freed along with it."""
+        view = self.view(start, self._extents[start])
+        self._untaken.remove(start)
+        finalizer = weakref.finalize(view, self._free, self._mapping, start, fork_count(), on_free)
+        finalizer.atexit = False
+        return view
+
+    def close(self) -> None:
+        """Close the segment, and free all of it that has no view."""
+        mapping = self._mapping
+        super().close()
+        self._closed = True
+        for start in self._untaken:
+            del self._extents[start]
+        for gap in self._gaps():
+            self._discard(mapping, gap)
+
+    def _free(
+        self, mapping: mmap.mmap, start: int, forks: int, on_free: Callable[[], None] | None
+    ) -> None:
+        if forks != fork_count():
+            return  # another process may still have the view
+        size = self._extents.pop(start)
+        if self._closed:
+            self._discard(mapping, range(start, start + size))
+        elif on_free:
+            on_free()
+
+    def _gaps(self) -> list[range]:
+        gaps = []
+        end = 0
+        for start, size in sorted(self._extents.copy().items()):
+            if end < start:
+                gaps.append(range(end, start))
+            end = start + aligned(size)
+        return [*gaps, range(end, self.size)]
+
+    def _discard(self, mapping: mmap.mmap, gap: range) -> None:
+        """Return the whole pages of a gap to the kernel."""
+        first = round_up(gap.start, mmap.PAGESIZE)
+        length = (gap.stop - first) // mmap.PAGESIZE * mmap.PAGESIZE
+        if length > 0:
+            with contextlib.suppress(OSError):  # the pages are then freed with the segment
+                mapping.madvise(mmap.MADV_REMOVE, self._offset + first, length)
 
 
 def allocate(size: int) -> memoryview:

@@ -6,24 +6,25 @@ import contextlib
 import os
 import socket
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
 
-from ._batch import batched
 from ._client import Client
-from ._errors import Error, InvalidError, UnavailableError
-from ._ranges import EncodedRange
+from ._errors import ChangedError, Error, InvalidError, UnavailableError
 from ._safetensors import ACCEPTED_NAMES, DTYPES, Model, Stored, split_url
-from ._segment import Segment, allocate, pipeline, round_up
+from ._segment import allocate
+from ._stream import stream_ranges
 from ._types import encode_key
 
-_ALIGNMENT = 64  # that of PyTorch's allocator
-# A load begins another segment once one has reached either limit.
-_SEGMENT_BYTES = 1 << 30
-_SEGMENT_TENSORS = 1 << 15
+# A stream's headroom (see `stream_ranges`) is a part of the model, so that small models reuse their
+# memory too. A load to the CPU needs memory for the whole model anyway, and reads further ahead.
+_HEADROOM_DIVISOR = 16
+_MIN_HEADROOM = 4 << 20
+_MAX_HEADROOM = 96 << 20
+_CPU_LOAD_HEADROOM = 1 << 30
 
 
 def empty(shape: int | Sequence[int], dtype: torch.dtype | None = None) -> torch.Tensor:
@@ -58,24 +59,29 @@ def load_safetensors(
     url: str | Client,
     path: str = "",
     *,
+    device: str | int | torch.device = "cpu",
     names: Iterable[str] | None = None,
     rows: Mapping[str, slice] | None = None,
     revision: str | os.PathLike[str] | None = None,
 ) -> dict[str, torch.Tensor]:
     """Return the tensors of a model by name, as `safetensors.torch.load_file` does.
 
-    They are read straight into shared memory, outside /dev/shm, and forked children share them.
-    Each is on the CPU, is aligned to 64 bytes and has its own storage. None stays registered or
-    keeps a file open. A tensor's memory is freed with its last view. If the process has forked
-    since the load, that also waits for its neighbors, which have about 1 GiB in total.
+    On the CPU, they are read straight into shared memory, outside /dev/shm, and forked children
+    share them. Each is aligned to 64 bytes and has its own storage. None stays registered or keeps
+    a file open. A tensor's memory is freed with its last view. If the process has forked since the
+    load, that also waits for its neighbors, which have about 1 GiB more than the largest tensor.
+
+    For another device, each tensor is copied there while the next ones are being read, so the host
+    needs only the memory of `stream_safetensors`. That has not been run on a GPU.
 
     All files are read at one version. Only the 32 KiB blocks that hold headers and the chosen rows
     are transferred. With a single file, a caller needs no right to list its directory.
 
     Args:
         url: The URL of a `.safetensors` file, of the `.json` index of a model's shards, or of a
-            directory that has one index or else one such file. It may also be a client.
+            directory that has exactly one model. It may also be a client.
         path: The file, index or directory, if that is under `url`.
+        device: Where to put the tensors, such as "cuda:0", or the number of a GPU.
         names: The tensors to load. The default is all that the index or the file names.
         rows: For some of those tensors, the part to load, as in `tensor[start:stop]`.
         revision: The ID, tag or file of the directory's revision; see `Client.at`. The default is
@@ -88,51 +94,104 @@ def load_safetensors(
             lacks the dtype of one.
         ChangedError: A file was replaced during the load.
     """
-    if isinstance(names, str):
-        raise TypeError("names must be an iterable of names, not one string")
-    if isinstance(url, Client):
-        return _load(Model(url, path, revision), names, rows or {})
+    device = torch.device(device)
+    with _open_model(url, path, revision) as model:
+        parts = _select(model, names, rows or {})
+        # Hosts begin at different places, so that together they fetch all of a cold model at once.
+        # The ranks of one host agree, because they may share what their node has just received.
+        in_file_order = sorted(parts)
+        first = zlib.crc32(_host_id()) % max(len(parts), 1)
+        rotated = in_file_order[first:] + in_file_order[:first]
+        if device.type == "cpu":
+            tensors = dict(_read(model, rotated, _CPU_LOAD_HEADROOM))
+        else:
+            with contextlib.closing(_read(model, rotated, _headroom(parts))) as stream:
+                tensors = {name: tensor.to(device) for name, tensor in stream}
+    return {part.name: tensors[part.name] for part in parts}
+
+
+def stream_safetensors(
+    url: str | Client,
+    path: str = "",
+    *,
+    names: Iterable[str] | None = None,
+    rows: Mapping[str, slice] | None = None,
+    revision: str | os.PathLike[str] | None = None,
+) -> Generator[tuple[str, torch.Tensor], None, None]:
+    """Yield `(name, tensor)` for each tensor of a model, while the next ones are being read.
+
+    The arguments, CPU tensors and errors are those of `load_safetensors`, but nothing is read or
+    raised until the iteration begins. The order is that of the files, whatever that of `names`, and
+    so is the same on all ranks. All tensors that are yielded belong to one version of the model.
+
+    A tensor stays valid for as long as it or any view of it is alive, even after the stream ends.
+    Its memory is then reused, so an address from `data_ptr` alone is not enough. Apart from the
+    tensors that the caller keeps, a stream takes at most twice its largest tensor plus 192 MiB.
+
+    Closing or dropping the generator cancels its reads, and frees that memory. So does an error.
+    A forked child keeps the tensors that it inherits, but cannot continue the iteration.
+    """
+    with _open_model(url, path, revision) as model:
+        parts = _select(model, names, rows or {})
+        yield from _read(model, sorted(parts), _headroom(parts))
+
+
+@contextlib.contextmanager
+def _open_model(
+    url: str | Client, path: str, revision: str | os.PathLike[str] | None
+) -> Iterator[Model]:
+    """Yield a model, and raise `ChangedError` if it has changed by the end of the block."""
+    with contextlib.ExitStack() as stack:
+        if isinstance(url, Client):
+            client = url
+        else:
+            client, path = _connect(url, path)
+            stack.enter_context(client)
+        model = Model(client, path, revision)
+        try:
+            yield model
+        except Error as error:
+            if not isinstance(error, UnavailableError | ChangedError):
+                model.check_unchanged()  # which would explain the error
+            raise
+        model.check_unchanged()
+
+
+def _connect(url: str, path: str) -> tuple[Client, str]:
+    """Return a new client, and the model's path under its URL."""
     if not isinstance(url, str):
         raise TypeError(f"url must be a string or a kvd.Client, not {type(url).__name__}")
     if not path:
         url, path = split_url(url)
     try:
-        client = Client(url)
+        return Client(url), path
     except InvalidError as error:
         if path:
             raise
         # The URL may be that of a file with another name, such as model.bin.
         raise type(error)(f"{error} ({ACCEPTED_NAMES})") from None
-    with client:
-        return _load(Model(client, path, revision), names, rows or {})
 
 
 class _Part(NamedTuple):
-    """The bytes of a file that become one tensor."""
+    """The bytes of a file that become one tensor. Parts sort in file order, whatever their rows."""
 
     key: bytes
+    tensor_offset: int  # that of the first row, even if it is not chosen
+    name: str
     offset: int
     size: int
-    name: str
     dtype: torch.dtype
     shape: tuple[int, ...]
 
 
-def _load(
-    model: Model, names: Iterable[str] | None, rows: Mapping[str, slice]
-) -> dict[str, torch.Tensor]:
-    try:
-        stored = model.tensors(names)
-        for name in rows.keys() - stored.keys():
-            raise InvalidError(f"rows has {name!r}, which is not among the tensors to load")
-        parts = [_part_of(model, name, each, rows.get(name)) for name, each in stored.items()]
-        tensors = _read(model.client, parts)
-    except Error as error:
-        if not isinstance(error, UnavailableError):
-            model.check_unchanged()  # which would explain the error
-        raise
-    model.check_unchanged()
-    return {name: tensors[name] for name in stored}
+def _select(model: Model, names: Iterable[str] | None, rows: Mapping[str, slice]) -> list[_Part]:
+    """Return the parts to read, in the order of `names`."""
+    if isinstance(names, str):
+        raise TypeError("names must be an iterable of names, not one string")
+    stored = model.tensors(names)
+    for name in rows.keys() - stored.keys():
+        raise InvalidError(f"rows has {name!r}, which is not among the tensors to load")
+    return [_part_of(model, name, each, rows.get(name)) for name, each in stored.items()]
 
 
 def _part_of(model: Model, name: str, stored: Stored, rows: slice | None) -> _Part:
@@ -157,24 +216,26 @@ def _part_of(model: Model, name: str, stored: Stored, rows: slice | None) -> _Pa
         offset += chosen.start * row_size
         size = len(chosen) * row_size
         shape = (len(chosen), *shape[1:])
-    return _Part(encode_key(key), offset, size, name, dtype, shape)
+    return _Part(encode_key(key), stored.offset, name, offset, size, dtype, shape)
 
 
-def _read(client: Client, parts: list[_Part]) -> dict[str, torch.Tensor]:
-    tensors = {
-        p.name: torch.empty(p.shape, dtype=p.dtype, device="cpu") for p in parts if not p.size
-    }
-    in_file_order = sorted(part for part in parts if part.size)
-    groups = list(batched(in_file_order, _SEGMENT_TENSORS, lambda part: part.size, _SEGMENT_BYTES))
-    # Hosts begin at different places, so that together they fetch all of a cold model at once. The
-    # ranks of one host agree, because they may share what their node has just received.
-    first = zlib.crc32(_host_id()) % max(len(groups), 1)
-    groups = groups[first:] + groups[:first]
-    sizes = [_starts(group)[-1] + group[-1].size for group in groups]
-    with contextlib.closing(pipeline(client._pool, client._scope, sizes)) as segments:
-        for segment, group in zip(segments, groups, strict=True):
-            tensors |= _read_segment(client, segment, group)
-    return tensors
+def _headroom(parts: list[_Part]) -> int:
+    share = sum(part.size for part in parts) // _HEADROOM_DIVISOR
+    return min(max(share, _MIN_HEADROOM), _MAX_HEADROOM)
+
+
+def _read(
+    model: Model, parts: list[_Part], headroom: int
+) -> Generator[tuple[str, torch.Tensor], None, None]:
+    client = model.client
+    ranges = [(part.key, part.offset, part.size) for part in parts if part.size]
+    views = stream_ranges(client._pool, client._scope, ranges, headroom, model.check_unchanged)
+    with contextlib.closing(views):
+        for part in parts:
+            if part.size:
+                yield part.name, _as_tensor(next(views), part.dtype, part.shape)
+            else:
+                yield part.name, torch.empty(part.shape, dtype=part.dtype, device="cpu")
 
 
 def _host_id() -> bytes:
@@ -183,39 +244,3 @@ def _host_id() -> bytes:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes()
     except OSError:
         return socket.gethostname().encode()
-
-
-def _starts(parts: list[_Part]) -> list[int]:
-    """Return the offsets of the parts in their segment."""
-    starts = [0]
-    for part in parts[:-1]:
-        starts.append(round_up(starts[-1] + part.size, _ALIGNMENT))
-    return starts
-
-
-def _read_segment(client: Client, segment: Segment, parts: list[_Part]) -> dict[str, torch.Tensor]:
-    starts = _starts(parts)
-    segment.fill_ranges(client._pool, client._scope, *_merge_neighbors(parts, starts))
-    return {
-        part.name: _as_tensor(segment.take(start, part.size), part.dtype, part.shape)
-        for part, start in zip(parts, starts, strict=True)
-    }
-
-
-def _merge_neighbors(parts: list[_Part], starts: list[int]) -> tuple[list[EncodedRange], list[int]]:
-    """Return the ranges to read, and their offsets in memory.
-
-    Parts that are adjacent both in their file and in memory become one range, or the block that
-    they share would be transferred twice, and copied.
-    """
-    ranges: list[EncodedRange] = []
-    range_starts: list[int] = []
-    for part, start in zip(parts, starts, strict=True):
-        if ranges:
-            key, offset, size = ranges[-1]
-            if (part.key, part.offset, start) == (key, offset + size, range_starts[-1] + size):
-                ranges[-1] = key, offset, size + part.size
-                continue
-        ranges.append((part.key, part.offset, part.size))
-        range_starts.append(start)
-    return ranges, range_starts

@@ -1,7 +1,8 @@
 """PyTorch datasets whose samples are the values of kvd keys, or parts of them.
 
 `DataLoader` shuffles and shards them, reads ahead, and resumes in mid-epoch. They are map-style, so
-any other loader can read them too. `load_safetensors` and `empty` read into tensors without a copy.
+any other loader can read them too. `load_safetensors`, `stream_safetensors` and `empty` read into
+tensors without a copy.
 Importing this module changes nothing in PyTorch.
 """
 
@@ -50,7 +51,7 @@ from ._ranges import EncodedRange
 from ._samples import FileSamples, IndexedSamples, Selection, TokenSamples, open_indexes
 from ._selection import check_directories
 from ._sources import KeyList, Listing, Sample, Source
-from ._tensors import empty, load_safetensors
+from ._tensors import empty, load_safetensors, stream_safetensors
 from ._tokens import check_vocabulary
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
 from ._windows import FetchMonitor
@@ -67,6 +68,7 @@ __all__ = [
     "TokenDataset",
     "empty",
     "load_safetensors",
+    "stream_safetensors",
 ]
 
 T = TypeVar("T")

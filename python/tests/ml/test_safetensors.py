@@ -15,10 +15,11 @@ import torch
 import kvd
 from kvd._connection import Connection
 from kvd._safetensors import split_url
+from kvd._segment import Arena
 from kvd._types import encode_consistency
 from kvd.torch import load_safetensors
 from ranks import SEED
-from weights import assert_same, guide_example, random_tensor, sharded, tensor_memory
+from weights import assert_same, random_tensor, sharded, tensor_memory
 
 INDEX = "model.safetensors.index.json"
 
@@ -70,7 +71,7 @@ def test_every_dtype_at_any_offset(s3_url, write, origin, key, tmp_path):
 
 @pytest.mark.parametrize("transport", ["shm", "tcp", "grpc"])
 def test_names_and_rows(s3, key, write, transport, monkeypatch):
-    monkeypatch.setattr("kvd._tensors._SEGMENT_BYTES", 1 << 20)
+    monkeypatch.setattr("kvd._tensors._CPU_LOAD_HEADROOM", 1 << 20)
     rng = random.Random(SEED)
     dtypes = common_dtypes()
     tensors = {
@@ -202,11 +203,59 @@ def test_bad_directory(cache, key, write, files, error, named):
         load_safetensors(cache, key)
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize(
+    "others",
+    [
+        ["adapter_config.json", "adapter_model.safetensors"],
+        ["adapter_config.json", "adapter_model.bin"],
+        ["pytorch_lora_weights.safetensors"],
+        ["model.fp16.safetensors"],
+        ["model.fp16-00001-of-00002.safetensors"],
+    ],
+    ids=lambda names: names[-1],
+)
+def test_other_weights_beside_a_model_are_refused(cache, key, write, shards, others):
+    write(sharded({"a": torch.ones(3), "b": torch.ones(2)}, shards) | dict.fromkeys(others, GOOD))
+    with pytest.raises((kvd.InvalidError, kvd.FormatError)) as raised:
+        load_safetensors(cache, key)
+    assert "00001-of-" not in str(raised.value)
+
+
+def test_adapter_alone(cache, key, write):
+    write({"adapter_config.json": b"{}", "adapter_model.safetensors": GOOD})
+    assert bytes(load_safetensors(cache, key)["t"]) == b"good"
+
+
+@pytest.mark.parametrize(
+    ("index", "shard"),
+    [
+        ("model.safetensors.index.fp16.json", "model.fp16-0000{}-of-00002.safetensors"),
+        ("model.safetensors.index.fp16.json", "model-0000{}-of-00002.fp16.safetensors"),
+        ("model.safetensors.fp16.index.json", "layers-{}.safetensors"),
+    ],
+)
+def test_variant(cache, key, write, index, shard):
+    tensors = {name: torch.ones(3, dtype=torch.half) for name in "12"}
+    write({shard.format(n): safetensors.torch.save({n: t}) for n, t in tensors.items()})
+    write({index: index_with({name: shard.format(name) for name in tensors})[INDEX]})
+    assert_same(load_safetensors(cache, key), tensors)
+
+    write(sharded(tensors, 2))
+    with pytest.raises(kvd.InvalidError) as raised:
+        load_safetensors(cache, key)
+    suggested = re.findall(r"[\w.-]+\.safetensors[\w.]*", str(raised.value))
+    assert set(suggested) == {index, INDEX}
+    for name in suggested:
+        assert_same(load_safetensors(cache, f"{key}/{name}"), tensors)
+
+
 def test_ways_to_name_a_model(s3_url, write):
     tensors = {"a": torch.ones(3), "b": torch.zeros(2)}
-    write(sharded(tensors, 2) | {"consolidated.safetensors": GOOD, "sub/x.safetensors": GOOD})
+    write(sharded(tensors, 2) | {"sub/x.safetensors": GOOD})
     for arguments in [s3_url], [f"{s3_url}/"], [f"{s3_url}/{INDEX}"], [s3_url, INDEX]:
         assert_same(load_safetensors(*arguments), tensors)
+    write({"consolidated.safetensors": GOOD})
     for arguments in [f"{s3_url}/consolidated.safetensors"], [f"{s3_url}/sub"], [s3_url, "sub/"]:
         assert bytes(load_safetensors(*arguments)["t"]) == b"good"
 
@@ -243,73 +292,68 @@ def version(number):
 
 
 @pytest.fixture
-def after_first_segment(monkeypatch):
+def after_first_tensor(monkeypatch):
     """Run a function once a load has read its first tensor, and before it reads the others."""
-    read_segment = kvd._tensors._read_segment
-    monkeypatch.setattr("kvd._tensors._SEGMENT_TENSORS", 1)
+    fill_ranges = Arena.fill_ranges
+    monkeypatch.setattr("kvd._stream.MAX_KEYS", 1)
+    monkeypatch.setattr("kvd._stream._MAX_REQUESTS", 1)
     actions = []
 
     def intercept(*arguments):
-        tensors = read_segment(*arguments)
+        fill_ranges(*arguments)
         while actions:
             actions.pop()()
-        return tensors
 
-    monkeypatch.setattr("kvd._tensors._read_segment", intercept)
+    monkeypatch.setattr(Arena, "fill_ranges", intercept)
     return actions.append
 
 
-def test_hosts_begin_at_different_segments(cache, key, write, monkeypatch):
+def test_hosts_begin_at_different_tensors(cache, key, write, monkeypatch):
     tensors = {name: random_tensor((9,)) for name in "abc"}
     write(sharded(tensors, 1))
-    monkeypatch.setattr("kvd._tensors._SEGMENT_TENSORS", 1)
-    read_segment, order = kvd._tensors._read_segment, []
-
-    def record(*arguments):
-        read = read_segment(*arguments)
-        order.extend(read)
-        return read
-
-    monkeypatch.setattr("kvd._tensors._read_segment", record)
+    firsts = set()
     for host in range(16):
         monkeypatch.setattr("kvd._tensors._host_id", f"host-{host}".encode)
-        assert_same(load_safetensors(cache, key), tensors)
-    assert set(order[:: len(tensors)]) == set(tensors)
+        got = load_safetensors(cache, key)
+        assert_same(got, tensors)
+        _, first = min((tensor.data_ptr(), name) for name, tensor in got.items())
+        firsts.add(first)
+    assert firsts == set(tensors)
 
 
-def test_shards_have_one_version(s3_url, write, after_first_segment):
+def test_shards_have_one_version(s3_url, write, after_first_tensor):
     def replace():
         write(sharded(version(2), 3))
         kvd.Client(s3_url).close()  # a new client makes live reads see the new files
 
     write(sharded(version(1), 3))
-    after_first_segment(replace)
+    after_first_tensor(replace)
     with pytest.raises(kvd.ChangedError):
         load_safetensors(s3_url)
 
     with kvd.Client(s3_url) as client:
         revision = client.at().revision
     assert_same(load_safetensors(s3_url), version(2))
-    after_first_segment(lambda: write(sharded(version(3), 3)))
+    after_first_tensor(lambda: write(sharded(version(3), 3)))
     assert_same(load_safetensors(s3_url, revision=revision), version(2))  # from the cache
     assert_same(load_safetensors(s3_url), version(3))
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_version_without_a_revision(client, key, after_first_segment, shards):
+def test_version_without_a_revision(client, key, after_first_tensor, shards):
     def store(number):
         client.put_many({f"{key}/{k}": v for k, v in sharded(version(number), shards).items()})
 
     store(1)
-    after_first_segment(lambda: store(2))
+    after_first_tensor(lambda: store(2))
     with pytest.raises(kvd.ChangedError):
         load_safetensors(client, key)
     assert_same(load_safetensors(client, key), version(2))
 
 
-def test_replaced_file_is_not_mixed(s3_url, write, after_first_segment):
+def test_replaced_file_is_not_mixed(s3_url, write, after_first_tensor):
     write(sharded(version(1), 1))
-    after_first_segment(lambda: write(sharded(version(2), 1)))
+    after_first_tensor(lambda: write(sharded(version(2), 1)))
     with contextlib.suppress(kvd.ChangedError):  # unless a cache has all of the old file
         assert_same(load_safetensors(f"{s3_url}/model.safetensors"), version(1))
 
@@ -365,17 +409,3 @@ def test_a_wrong_url_gets_the_accepted_names(write, key):
     for name, error in ("typo", kvd.NotFoundError), ("model.bin", kvd.InvalidError):
         with pytest.raises(error, match=r"a model is a \*\.safetensors file"):
             load_safetensors(f"s3://bucket/{key}/{name}")
-
-
-def test_guide_follows_published_weights(writable_s3, key):
-    example = guide_example("publish")
-    trained, serving = torch.nn.Linear(600, 600), torch.nn.Linear(600, 600)
-    trained.tied, serving.tied = trained.weight, serving.weight
-    url = f"s3://writable/{key}"
-    with kvd.Client(url, writable=True) as trainer, kvd.Client(url) as reader:
-        steps = example["follow"](reader, serving)
-        for step in range(2):
-            trained.reset_parameters()
-            example["publish"](trainer, step, trained)
-            assert next(steps) == f"step-{step}.safetensors"
-            assert_same(serving.state_dict(), trained.state_dict())

@@ -1,13 +1,9 @@
-"""Reads into tensors on imitated RDMA devices, whose counters show what was copied and registered.
-
-One test downloads gpt2 from the Hugging Face Hub.
-"""
+"""Reads into tensors on imitated RDMA devices, whose counters show copies and registrations."""
 
 import contextlib
 import gc
 import os
 import resource
-import shutil
 import signal
 import threading
 import time
@@ -15,15 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-import torch.distributed as dist
-import transformers
-from huggingface_hub import snapshot_download
 
 import kvd
 from cluster import dev_cluster, eventually, fake_fabric
-from kvd.torch import empty, load_safetensors
-from ranks import run_ranks
-from weights import assert_same, bytes_of, guide_example, random_tensor, segments, sharded
+from kvd.torch import empty, load_safetensors, stream_safetensors
+from weights import assert_same, bytes_of, random_tensor, segments, sharded, stream_threads
 
 MIB = 1 << 20
 BLOCK = 32 << 10
@@ -254,24 +246,15 @@ def test_thousands_of_tensors(host, remote, key, write):
     assert (segments(os.getpid()), segments(remote.stats().agent_pid)) == (1, 0)
 
 
-def test_next_segments_are_registered_during_a_read(host, remote, key, write, monkeypatch):
-    size, count = 4 * MIB, 6
-    tensors = {f"t{i}": random_tensor((size,)) for i in range(count)}
+def test_stream_registers_its_memory_once(host, remote, key, write):
+    tensors = {f"t{i}": random_tensor((MIB,)) for i in range(64)}
     write(sharded(tensors, 1))
-    monkeypatch.setattr("kvd._tensors._SEGMENT_BYTES", size)
     load_safetensors(remote, key)  # after which the agent has its own buffers
-    agent, before = remote.stats().agent_pid, registered(host)
-    read_segment, unread = kvd._tensors._read_segment, iter(range(count, 0, -1))
-
-    def read_slowly(*arguments):
-        expected = min(next(unread), 3)
-        eventually(lambda: segments(agent) == expected)
-        eventually(lambda: registered(host) - before >= expected * size * DEVICES)
-        return read_segment(*arguments)
-
-    monkeypatch.setattr("kvd._tensors._read_segment", read_slowly)
-    assert_same(load_safetensors(remote, key), tensors)
-    assert segments(agent) == 0
+    with counting(host) as read:
+        for name, tensor in stream_safetensors(remote, key):
+            assert bytes_of(tensor) == bytes_of(tensors[name])
+    assert read["Registrations"] <= 6 * DEVICES  # two arenas, and buffers of the agent
+    assert read["ReadBytes"] >= 64 * MIB > 10 * read["BouncedBytes"]
 
 
 def test_buffer_is_reused_only_after_its_last_view(host, remote, key, write):
@@ -367,45 +350,67 @@ def test_interrupted_call_waits_for_the_agent(s3, remote, key, value, interrupt,
     assert bytes_of(out) == value
 
 
-@pytest.fixture(params=[1, 4], ids="{} segments".format)
-def model(request, write, monkeypatch):
-    monkeypatch.setattr("kvd._tensors._SEGMENT_BYTES", SIZE // request.param)
-    monkeypatch.setattr("kvd._tensors._host_id", lambda: b"")  # which begins with the first segment
+@pytest.fixture(params=["load", "stream"])
+def read(request):
+    def copy_stream(*arguments):
+        return {name: tensor.clone() for name, tensor in stream_safetensors(*arguments)}
+
+    return load_safetensors if request.param == "load" else copy_stream
+
+
+@pytest.fixture
+def model(write, monkeypatch):
+    monkeypatch.setattr("kvd._tensors._host_id", lambda: b"")  # which begins with the first tensor
     tensors = {f"t{i}": random_tensor((SIZE // 8,)) for i in range(8)}
     write(sharded(tensors, 1))
     return tensors
 
 
-def test_interrupted_load_leaks_nothing(host, s3, remote, key, model, interrupt):
+def test_interrupted_load_leaks_nothing(host, s3, remote, key, model, read, interrupt):
     file = f"{key}/model.safetensors"
     with in_the_middle(s3, remote, file, interrupt):
         remote._pool.buffer_size = MIB  # one as large as `warm` needs would look like a segment
         before = registered(host)
         with pytest.raises(TimeoutError):
-            load_safetensors(remote, file)
+            read(remote, file)
     assert segments(os.getpid()) == segments(remote.stats().agent_pid) == 0
     assert registered(host) - before < SIZE
-    assert_same(load_safetensors(remote, file), model)
+    assert_same(read(remote, file), model)
 
 
-def test_load_survives_the_agent(s3, remote, key, model):
+def test_load_survives_the_agent(s3, remote, key, model, read):
     file, agent = f"{key}/model.safetensors", remote.stats().agent_pid
     with in_the_middle(s3, remote, file, lambda: os.kill(agent, signal.SIGKILL)):
-        assert_same(load_safetensors(remote, file), model)
+        assert_same(read(remote, file), model)
     assert segments(os.getpid()) == segments(remote.stats().agent_pid) == 0
 
 
-def test_load_survives_a_node_and_fails_without_any(fabric, host, s3, key, model, write):
+def test_load_survives_a_node_and_fails_without_any(fabric, host, s3, key, model, read, write):
     file = f"{key}/model.safetensors"
     with nodes_on(fabric, s3) as nodes, kvd.Client("s3", require_rdma=True, timeout=5) as client:
         with in_the_middle(s3, client, file, nodes.kill_node):
-            assert_same(load_safetensors(client, file), model)
+            assert_same(read(client, file), model)
 
         write({"other.safetensors": sharded(model, 1)["model.safetensors"]})
         file, agent = f"{key}/other.safetensors", client.stats().agent_pid
         with in_the_middle(s3, client, file, nodes.kill), pytest.raises(kvd.UnavailableError):
-            load_safetensors(client, file)
+            read(client, file)
         assert segments(os.getpid()) == segments(agent) == 0
+
+
+def test_abandoned_stream_cancels_its_reads(host, s3, remote, key, model):
+    file = f"{key}/model.safetensors"
+    warm(remote, file, SIZE // 4)
+    s3.set_faults(Failure="stall")
+    requests = s3.requests()
+    for _, tensor in stream_safetensors(remote, file):
+        eventually(lambda: s3.requests() > requests)
+        during = registered(host)
+        del tensor
+        break
+    assert segments(os.getpid()) == segments(remote.stats().agent_pid) == 0
+    assert registered(host) < during
+    assert not stream_threads()
 
 
 def test_read_gives_up_on_an_outage(host, s3, key, value):
@@ -414,45 +419,3 @@ def test_read_gives_up_on_an_outage(host, s3, key, value):
         s3.set_faults(Failure="unavailable")
         with pytest.raises(kvd.UnavailableError):
             client.get_into(f"{key}/value", empty(SIZE, torch.uint8))
-
-
-TOKENS = torch.tensor([[464, 2068, 7586, 21831, 18045, 625, 262, 16931, 3290]])
-
-
-def save_in_shards(pretrained, directory):
-    """Return the model's logits."""
-    model = transformers.GPT2LMHeadModel.from_pretrained(pretrained)
-    model.save_pretrained(directory, max_shard_size="200MB")
-    with torch.no_grad():
-        return model(TOKENS).logits.numpy()
-
-
-def load_on_rank(hosts, url, config):
-    """Return the logits of the whole model, and those from this rank's rows of the last layer."""
-    with hosts[dist.get_rank()].enter(), torch.no_grad():
-        model = guide_example("assign")["load_model"](config, url)
-        assert segments(os.getpid()) == 1, "the parameters must be the loaded tensors"
-        share = guide_example("rows")["load_share"](model, url, ["transformer.wte.weight"])
-        hidden = model.transformer(TOKENS).last_hidden_state
-        return model(TOKENS).logits.numpy(), (hidden @ share["transformer.wte.weight"].T).numpy()
-
-
-@pytest.mark.timeout(900)
-def test_gpt2_on_two_ranks(fabric, host, s3, origin, key):
-    files = "config.json", "model.safetensors"
-    pretrained = snapshot_download("openai-community/gpt2", allow_patterns=files)
-    (want,) = run_ranks(1, save_in_shards, pretrained, origin / key)
-    sizes = [shard.stat().st_size for shard in (origin / key).glob("*.safetensors")]
-    assert len(sizes) > 1
-    hosts = host, fabric.add_host()
-    config = transformers.AutoConfig.from_pretrained(pretrained)
-    whole, shares = zip(
-        *run_ranks(2, load_on_rank, hosts, f"s3://bucket/{key}", config), strict=True
-    )
-    shutil.rmtree(origin / key)
-
-    for logits in whole:
-        torch.testing.assert_close(logits, want)
-    torch.testing.assert_close(torch.cat(list(map(torch.tensor, shares)), -1).numpy(), want)
-    for counters in (each.counters() for each in hosts):
-        assert counters["ReadBytes"] > sum(sizes) > 100 * counters["BouncedBytes"]

@@ -4,23 +4,39 @@ import json
 import math
 import random
 import re
+import threading
 from pathlib import Path
 
 import safetensors.torch
 import torch
 
+import tutorial
 from ranks import SEED
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs/using/models.md"
 _rng = random.Random(SEED)
 
 
-def guide_example(name):
-    """Run a block of the guide, and return what it defines."""
-    block = re.search(rf"<!-- test: {name} -->\n```python\n(.*?)```", GUIDE.read_text(), re.S)
-    names = {}
-    exec(f"import kvd.torch\n{block[1]}", names)
-    return names
+def guide_example(name, page="models.md", replace=None, **variables):
+    """Run a block of a guide, with some of its text replaced, and return all variables."""
+    (code,) = (text for mark, _, text in tutorial.blocks(page) if mark == f"test: {name}")
+    for old, new in (replace or {}).items():
+        assert old in code
+        code = code.replace(old, str(new))
+    exec(f"import kvd.torch, torch\n{code}", variables)
+    return variables
+
+
+def awkward_model(seed=0, tied=True, dtype=torch.bfloat16):
+    """Return a model with odd sizes, buffers and a transposed parameter. It maps 7 values to 1."""
+    torch.manual_seed(seed)
+    linear = torch.nn.Linear
+    model = torch.nn.Sequential(linear(7, 7), linear(7, 7), linear(7, 3), linear(3, 1))
+    model.append(torch.nn.Tanh())  # bounds the output, so that minimizing it does not diverge
+    if tied:
+        model[1].weight = model[0].weight
+    model[2].weight = torch.nn.Parameter(torch.randn(7, 3).T)
+    model.register_buffer("seed", torch.tensor(seed))
+    return model.to(dtype)
 
 
 def random_tensor(shape, dtype=torch.uint8):
@@ -33,7 +49,9 @@ def random_tensor(shape, dtype=torch.uint8):
 
 
 def bytes_of(tensor):
-    return tensor.reshape(-1).view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
+    return (
+        tensor.detach().reshape(-1).view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
+    )
 
 
 def assert_same(got, want):
@@ -69,3 +87,7 @@ def segments(pid):
     process = Path(f"/proc/{pid}")
     descriptors = sum("kvd-tensor" in str(fd.resolve()) for fd in (process / "fd").iterdir())
     return (process / "maps").read_text().count("kvd-tensor") + descriptors
+
+
+def stream_threads():
+    return [thread for thread in threading.enumerate() if thread.name.startswith("kvd-stream")]
