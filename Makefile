@@ -353,6 +353,7 @@ test-python-oldest: build | $(VENV)/uv ## test the loader and the frameworks wit
 		$(addprefix --extra ,torch fsspec lightning transformers parquet)
 	cd python && $(OLDEST_INSTALL) --reinstall-package kvd-cache . pytest pytest-timeout 'datasets==4.1.*'
 	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{loader,loader_ranks,bad_samples,groups,frameworks,evaluation,recipes,unpack}.py $(PYTEST_FLAGS)
+	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{into_tensor,stream,model_recipes,checkpoint_recipes}.py $(PYTEST_FLAGS)
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)

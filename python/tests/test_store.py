@@ -68,7 +68,7 @@ def test_weights(recipes, key):
         ThreadPoolExecutor(1) as thread,
     ):
         updates = recipes.follow(reader)
-        for step in range(2):
+        for step in 0, 1, 1:  # the trainer restarts
             loaded = thread.submit(next, updates)
             weights = os.urandom(3 << 20)
             recipes.publish(trainer, step, weights)

@@ -1,0 +1,151 @@
+"""Compares what the recipes of the guide to checkpoints save with the state that PyTorch has."""
+
+import functools
+import multiprocessing
+import os
+import signal
+
+import fsspec
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict
+from torch.nn.parallel import DistributedDataParallel
+
+import kvd.torch
+from kvd._files import Writer
+from ranks import run_ranks
+from weights import assert_same, awkward_model, guide_example
+
+example = functools.partial(guide_example, page="checkpoints.md")
+
+
+def new_job(seed=0, tied=True):
+    model = awkward_model(seed, tied)
+    model.register_buffer("large", torch.rand(600, 601))  # a file above 1 MiB is stored in pieces
+    return DistributedDataParallel(model), torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+
+
+def die_after_next_write():
+    def write_and_die(*arguments, write=Writer.write):
+        write(*arguments)
+        signal.raise_signal(signal.SIGKILL)
+
+    Writer.write = write_and_die
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_killed_save_leaves_the_previous_file(writable_s3, key, tied):
+    url = f"s3://writable/{key}"
+    save = functools.partial(example, "save", replace={"s3://my-bucket/runs/run-42": url}, step=1)
+
+    def save_twice():
+        save(model=awkward_model(1, tied))
+        dist.barrier()
+        die_after_next_write()
+        save(model=awkward_model(2, tied))
+
+    run_ranks(2, save_twice, exit_code=-signal.SIGKILL)
+    with kvd.Client(url) as run, run.open("step-1/model.pt") as file:
+        assert_same(torch.load(file), awkward_model(1, tied).state_dict())
+
+
+@pytest.fixture
+def directory(origin, key, monkeypatch):
+    """A job's directory, which fsspec may write to."""
+    directory = origin / key / "run"
+    environment, settings = {"FSSPEC_KVD_WRITABLE": f"file://{directory}"}, {}
+    fsspec.config.set_conf_env(settings, environment)
+    monkeypatch.setitem(fsspec.config.conf, "kvd", settings["kvd"])
+    return directory
+
+
+def batches(count):
+    generator = torch.Generator().manual_seed(dist.get_rank())
+    return [torch.rand(1, 7, generator=generator).bfloat16() for _ in range(count)]
+
+
+def train(model, optimizer, batches):
+    for batch in batches:
+        model(batch).mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def assert_saved(source, step, tied=True):
+    """Compare a checkpoint with a job that trains without saving."""
+    stock = new_job(tied=tied)
+    train(*stock, batches(step))
+    want_weights, want_moments = get_state_dict(*stock)
+    weights, moments = get_state_dict(*new_job(1, tied))
+    dcp.load({"model": weights, "optimizer": moments}, checkpoint_id=f"{source}/step-{step}")
+    assert_same(weights, want_weights)
+    torch.testing.assert_close(moments["state"], want_moments["state"], rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_async_save(directory, tied):
+    url = f"kvd://file://{directory}"
+
+    def save_and_compare():
+        example("async_save")["train"](*new_job(tied=tied), batches(200), url)
+        assert_saved(url, 100, tied)  # training went on during this save
+        assert_saved(directory, 200, tied)  # the origin has it, because the example flushes
+
+    run_ranks(2, save_and_compare)
+
+
+def test_killed_async_save_has_no_completion_marker(directory):
+    url = f"kvd://file://{directory}"
+
+    def die_in_second_save():
+        def async_save(state, checkpoint_id, save=dcp.async_save, **options):
+            if checkpoint_id.endswith("step-200"):
+                die_after_next_write()
+            return save(state, checkpoint_id=checkpoint_id, **options)
+
+        dcp.async_save = async_save
+        example("async_save")["train"](*new_job(), batches(200), url)
+
+    run_ranks(1, die_in_second_save, exit_code=-signal.SIGKILL)
+    with kvd.Client(f"file://{directory}") as run:
+        markers = [info.key for info in run.list() if info.key.endswith(".metadata")]
+    assert markers == ["step-100/.metadata"]
+    run_ranks(1, assert_saved, url, 100)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_preempted_job_resumes_to_the_same_weights(writable_s3, key, workers):
+    samples = list(torch.rand(24, 7).bfloat16())
+
+    def new_loader():
+        group = dist.group.WORLD
+        return kvd.torch.DataLoader(samples, 2, shuffle=True, num_workers=workers, group=group)
+
+    def terminate(*_):
+        signal.raise_signal(signal.SIGTERM)
+        for worker in multiprocessing.active_children():
+            os.kill(worker.pid, signal.SIGKILL)
+            worker.join()
+
+    def preempt_and_resume():
+        stock, optimizer = new_job()
+        train(stock, optimizer, new_loader())
+
+        model, optimizer = new_job()
+        if dist.get_rank() == 1:  # it has received a batch, but has not learned from it
+            optimizer.register_step_pre_hook(terminate)
+        recipe = example("preemption", run=run, model=model, optimizer=optimizer)
+        with pytest.raises(SystemExit):
+            train(model, optimizer, recipe["preemptible"](new_loader()))
+
+        loader, (model, optimizer) = new_loader(), new_job(1)
+        with run.open("checkpoint.pt") as file:
+            for owner, state in zip((loader, model, optimizer), torch.load(file), strict=True):
+                owner.load_state_dict(state)
+        train(model, optimizer, loader)
+        assert_same(model.state_dict(), stock.state_dict())
+
+    with kvd.Client(f"s3://writable/{key}", writable=True) as run:
+        run_ranks(2, preempt_and_resume)
