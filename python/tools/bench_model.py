@@ -170,9 +170,9 @@ def measure_stream(model, host, rounds):
 
         def sampled():
             for number, tensor in enumerate(read(client)):
-                if number % 64 == 0:
-                    samples.append(process_mib(agent))
                 yield tensor
+                if number % 64 == 0 or number == len(model.sizes) - 1:
+                    samples.append(process_mib(agent))
 
         model.verify(sampled())
         return max(samples) - samples[0]
