@@ -1,8 +1,11 @@
 """Runs the examples of the guide "Keep your loader", and shows its traps. Mounts need FUSE."""
 
 import contextlib
+import functools
+import importlib
 import json
 import os
+import signal
 import subprocess
 import time
 import urllib.request
@@ -26,6 +29,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import tutorial
 from cluster import BIN, eventually
+from kvd.fsspec import KvdFileSystem
+from ranks import run_ranks
 
 FILES = [range(0, 16), range(16, 32)]  # the samples in each file of a dataset
 SAMPLES = [sample for file in FILES for sample in file]
@@ -213,6 +218,32 @@ def test_trl_resumes(guide, writable_s3):
     torch.testing.assert_close(uploaded, resumed.model.state_dict())
 
 
+@pytest.mark.parametrize("file", ["checkpoint-2/optimizer.pt", "checkpoint-6/rng_state.pth"])
+def test_trl_resumes_after_a_kill_during_a_save(guide, monkeypatch, file):
+    write_model(guide.data / "base-model")
+    write_answers(guide.data / "answers")
+    code = guide.block("trl").replace("bf16=False", "save_steps=2, bf16=False, use_cpu=True")
+    save = torch.save
+    importlib.import_module("trl.trainer.sft_trainer")  # once, instead of in each process
+
+    def save_or_die(value, path):
+        if str(path).endswith(file):
+            Path(path).write_bytes(b"PK")
+            os.kill(os.getpid(), signal.SIGKILL)
+        save(value, path)
+
+    def train(run, save):
+        torch.save = save  # only in this process
+        return run("trl", epochs=2)["trainer"].model.state_dict()
+
+    with guide.mounted():
+        monkeypatch.setattr(guide, "block", lambda _: code)
+        run_ranks(1, train, guide.python, save_or_die, exit_code=-signal.SIGKILL)
+        resumed = run_ranks(1, train, guide.python, save)
+    stock = run_ranks(1, train, guide.without_kvd, save)
+    torch.testing.assert_close(resumed, stock, rtol=0, atol=0)
+
+
 def test_trl_takes_a_url_for_a_local_directory(guide):
     write_model(Path("data/base-model"))
     write_answers(Path("data/answers"))
@@ -281,3 +312,42 @@ def test_lightning_resumes_only_from_a_named_file(guide):
     assert fit(example, epochs=1) == [0]
     assert fit(example, epochs=2) == [1]
     assert fit(example.replace("ckpt_path=resume_from", 'ckpt_path="last"'), epochs=3) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGINT])
+def test_lightning_resumes_after_a_kill_during_a_save(guide, stop):
+    loader = torch.utils.data.DataLoader([1.0])
+
+    def fit(epochs):
+        model = guide.python("lightning", epochs=epochs, model=EpochRecorder(), loader=loader)[
+            "model"
+        ]
+        return model.epochs, model.weight.item()
+
+    def fit_until_killed():
+        open_file = KvdFileSystem._open
+
+        def write_partly(write, data):
+            write(data[:100])
+            signal.raise_signal(stop)
+
+        def open_and_die(files, path, mode="rb", **options):
+            file = open_file(files, path, mode, **options)
+            if mode == "wb" and path.endswith("last.ckpt"):
+                file.write = functools.partial(write_partly, file.write)
+            return file
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        KvdFileSystem._open = open_and_die  # only in this process
+        fit(2)
+
+    def fit_stock():
+        model = EpochRecorder()
+        lightning.Trainer(max_epochs=3).fit(model, loader)
+        return model.epochs[2:], model.weight.item()
+
+    run_ranks(1, fit, 1)
+    run_ranks(1, fit_until_killed, exit_code=-stop if stop == signal.SIGKILL else 1)
+    [(epochs, _)] = run_ranks(1, fit, 2)
+    assert epochs == [1]
+    assert run_ranks(1, fit, 3) == run_ranks(1, fit_stock)
