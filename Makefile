@@ -316,6 +316,9 @@ model: ## run model-check with larger bounds (30 minutes)
 PYTHON ?= python3
 VENV    = $(CURDIR)/python/.venv/bin
 
+# Container images often set this. uv installs no bytecode, so each process would compile PyTorch again.
+unexport PYTHONDONTWRITEBYTECODE
+
 $(VENV)/uv:
 	$(PYTHON) -m venv python/.venv
 	$(VENV)/pip install --quiet uv
