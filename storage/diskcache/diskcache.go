@@ -312,14 +312,20 @@ func (c *Cache) Enqueue(ctx context.Context, k Key, data []byte, evicts Eviction
 	return err
 }
 
-// Loading reports whether a drive has yet to load its index, so that a chunk that is not found may still appear.
-func (c *Cache) Loading() bool {
+// Incomplete reports whether a chunk that is not found may still appear, because a drive has yet to load its index,
+// or has been out of use for less than grace.
+func (c *Cache) Incomplete(grace time.Duration) bool {
 	return slices.ContainsFunc(c.drives, func(d *drive) bool {
+		if d.fault.Load() != nil {
+			d.mu.Lock()
+			defer d.mu.Unlock()
+			return time.Since(d.faultySince) < grace
+		}
 		select {
 		case <-d.opened:
 			return false
 		default:
-			return d.fault.Load() == nil
+			return true
 		}
 	})
 }

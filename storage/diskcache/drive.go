@@ -54,15 +54,16 @@ type drive struct {
 	seed  uint64
 	log   *slog.Logger
 
-	capacity  atomic.Int64
-	fault     atomic.Pointer[Fault] // nil while the drive is in use; set with mu held
-	monitor   monitor
-	readSlots chan struct{} // a semaphore
-	wake      chan struct{} // tells the writer that there is work
-	erasures  chan erasure
-	linger    *time.Timer   // does the same, later
-	opened    chan struct{} // closed after the first attempt to load the index
-	closed    chan struct{} // closed when the writer has exited
+	capacity    atomic.Int64
+	fault       atomic.Pointer[Fault] // nil while the drive is in use; set with mu held
+	faultySince time.Time             // guarded by mu
+	monitor     monitor
+	readSlots   chan struct{} // a semaphore
+	wake        chan struct{} // tells the writer that there is work
+	erasures    chan erasure
+	linger      *time.Timer   // does the same, later
+	opened      chan struct{} // closed after the first attempt to load the index
+	closed      chan struct{} // closed when the writer has exited
 
 	// These fields belong to the writer.
 	limit       int64 // the capacity, less what the volume lacks of Config.MinFree

@@ -77,7 +77,9 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	e.capacities[req.GetNodeId()] = req.GetCapacityBytes()
+	if isKnown := req.GetCapacityBytes() != 0; isKnown {
+		e.capacities[req.GetNodeId()] = req.GetCapacityBytes()
+	}
 	nodes, _ := s.cfg.Members.Nodes()
 	capacity := e.capacity(nodes)
 	for _, tag := range req.GetReads() {

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -96,12 +97,13 @@ func (s *Service) PutChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, c layou
 	return err
 }
 
-// MayHaveChunk reports whether this node has an evictable chunk, or cannot tell yet.
+// MayHaveChunk reports whether this node has an evictable chunk, or cannot tell yet. A drive gets as much time to
+// recover as a node does.
 func (s *Service) MayHaveChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) bool {
 	st := s.evictableStore(ns)
 	key := st.scope.EvictableKey(c)
 	_, resident := st.memory.Lookup(key[:])
-	return resident || st.disk.Loading() || st.disk.Contains(st.evictableDiskKey(key, c.Size))
+	return resident || st.disk.Incomplete(peerhealth.DeadAfter) || st.disk.Contains(st.evictableDiskKey(key, c.Size))
 }
 
 // DropChunk removes an evictable chunk from both tiers.
@@ -111,13 +113,16 @@ func (s *Service) DropChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) {
 }
 
 // Capacity returns the bytes of chunks that this node can keep for a namespace that evicts. The tiers hold the
-// same chunks, so the larger one counts.
+// same chunks, so the larger one counts. It returns zero while a drive is being loaded, whose size is not known yet.
 func (s *Service) Capacity(ns *kvdv1.NamespaceInfo) int64 {
 	memory := s.cfg.ArenaBytes - min(s.cfg.Arena.StagingBytes(), s.cfg.ArenaBytes)
 	if quota := ns.GetMemoryQuotaBytes(); quota != 0 {
 		memory = min(memory, quota)
 	}
 	s.cfg.Disk.MarkExclusive(ns.GetId())
+	if s.cfg.Disk.Incomplete(0) {
+		return 0
+	}
 	return max(int64(memory), s.cfg.Disk.FairShare(ns.GetId()))
 }
 
