@@ -98,7 +98,7 @@ var rules = map[string]rule{
 	kvdv1.Evictable_PutChunks_FullMethodName: {
 		audience:      clients,
 		selfAdmitting: true,
-		requestBytes:  layout.ChunkSize,
+		requestBytes:  layout.MaxPutBytes,
 		pooled:        true,
 	},
 	kvdv1.Evictable_RenewChunks_FullMethodName:   {audience: clients},
