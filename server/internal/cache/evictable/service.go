@@ -119,6 +119,7 @@ type Service struct {
 // A namespace is this node's state for one namespace that evicts.
 type namespace struct {
 	uncommitted *uncommittedValues
+	owners      ownerSet
 	reporter    *reporter
 	evictor     *evictor // idle unless this node leads the namespace's evictorShard
 }
@@ -139,6 +140,7 @@ func New(cfg Config) *Service {
 func (s *Service) Start() {
 	s.cfg.Life.Go(s.runReleases)
 	s.everyInterval(s.sweep)
+	s.everyInterval(s.removeOrphans)
 	s.everyInterval(s.reportIfDue)
 }
 

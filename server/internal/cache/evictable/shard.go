@@ -23,10 +23,17 @@ const (
 type scanFunc func(from uint64, f func(*kvdv1.EvictableRecord) bool) error
 
 // Sample implements kvdv1.EvictableServer.
-func (s *Service) Sample(_ context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
+func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
 	r, err := s.leading(req.GetShard())
 	if err != nil {
 		return nil, err
+	}
+	ns, err := s.lookUp(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if nodes, _ := s.cfg.Members.Nodes(); s.stateOf(ns).owners.anyLeft(nodes) {
+		return &kvdv1.SampleResponse{}, nil // The usage is unknown until the orphans are removed.
 	}
 	scan := func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
 		return r.ScanEvictable(req.GetNamespaceId(), from, f)
