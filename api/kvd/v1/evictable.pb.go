@@ -772,6 +772,7 @@ type SampleResponse struct {
 	Written []*EvictableRecord `protobuf:"bytes,3,rep,name=written,proto3" json:"written,omitempty"`
 	// Some records from sample_from on, by version. The oldest follow the newest.
 	Sample        []*EvictableRecord `protobuf:"bytes,4,rep,name=sample,proto3" json:"sample,omitempty"`
+	RecordBytes   int64              `protobuf:"varint,5,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"` // The part of charged_bytes that the shard itself stores.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -832,6 +833,13 @@ func (x *SampleResponse) GetSample() []*EvictableRecord {
 		return x.Sample
 	}
 	return nil
+}
+
+func (x *SampleResponse) GetRecordBytes() int64 {
+	if x != nil {
+		return x.RecordBytes
+	}
+	return 0
 }
 
 type RemoveRecordsRequest struct {
@@ -934,7 +942,7 @@ type EvictorReport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	CapacityBytes int64                  `protobuf:"varint,3,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"` // The namespace's share of the node's cache.
+	CapacityBytes int64                  `protobuf:"varint,3,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"` // The namespace's share of the node's cache, or zero if that is not known yet.
 	Reads         []uint64               `protobuf:"fixed64,4,rep,packed,name=reads,proto3" json:"reads,omitempty"`                              // The layout.KeyTags of the keys that were read since the last report.
 	LastWrite     uint64                 `protobuf:"fixed64,5,opt,name=last_write,json=lastWrite,proto3" json:"last_write,omitempty"`            // That of the last key that was written since then, or zero.
 	OverLimit     bool                   `protobuf:"varint,6,opt,name=over_limit,json=overLimit,proto3" json:"over_limit,omitempty"`             // In the node's view of the usage.
@@ -1194,12 +1202,13 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12#\n" +
 	"\rwritten_after\x18\x03 \x01(\x04R\fwrittenAfter\x12\x1f\n" +
 	"\vsample_from\x18\x04 \x01(\x04R\n" +
-	"sampleFrom\"\xad\x01\n" +
+	"sampleFrom\"\xd0\x01\n" +
 	"\x0eSampleResponse\x12\x12\n" +
 	"\x04keys\x18\x01 \x01(\x03R\x04keys\x12#\n" +
 	"\rcharged_bytes\x18\x02 \x01(\x03R\fchargedBytes\x121\n" +
 	"\awritten\x18\x03 \x03(\v2\x17.kvd.v1.EvictableRecordR\awritten\x12/\n" +
-	"\x06sample\x18\x04 \x03(\v2\x17.kvd.v1.EvictableRecordR\x06sample\"\x82\x01\n" +
+	"\x06sample\x18\x04 \x03(\v2\x17.kvd.v1.EvictableRecordR\x06sample\x12!\n" +
+	"\frecord_bytes\x18\x05 \x01(\x03R\vrecordBytes\"\x82\x01\n" +
 	"\x14RemoveRecordsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x121\n" +

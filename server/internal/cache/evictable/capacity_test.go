@@ -136,6 +136,21 @@ func TestLeavingNodeTakesOnlyItsOwnValues(t *testing.T) {
 	})
 }
 
+func TestRecordsLeaveRoomOnTheServers(t *testing.T) {
+	const minFree, written = 64 << 20, 5 << 20
+	servertest.Virtual(t, func(t *testing.T) {
+		f := startFullSize(t, ample, func(cfg *server.Config) {
+			servertest.UseFakeDisk(cfg, 3*minFree/2) // Writes work, but the replicas should not grow.
+			cfg.MinFreeDisk = minFree
+			cfg.ArenaBytes = 16 << 20
+		})
+		f.epoch(rand.New(rand.NewPCG(1, 1)), written/layout.MaxEvictableInline, valueOf(0, layout.MaxEvictableInline))
+		time.Sleep(3 * time.Second)
+		_, stored := f.listed()
+		require.InEpsilon(t, 4<<20, stored, 0.05)
+	})
+}
+
 func TestValueThatCouldNeverFitIsRefused(t *testing.T) {
 	const size = layout.RunChunks * layout.ChunkSize
 	withQuota(t, 3*size/2, func(t *testing.T, f *fixture) {

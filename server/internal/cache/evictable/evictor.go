@@ -22,6 +22,9 @@ import (
 // shard for its usage, its new records and a sample of the others, lets the policy choose, and has the shards remove
 // the chosen versions. It stores nothing, and two evictors at once would at worst remove too much.
 
+// minRecordLimit is the size of the records that a namespace keeps on disks that other data has filled.
+const minRecordLimit = 4 << 20
+
 // evictorShard returns the shard whose leader is a namespace's evictor.
 func (s *Service) evictorShard(ns *kvdv1.NamespaceInfo) uint32 {
 	return 1 + ns.GetId()%s.cfg.Spec.GetShards()
@@ -98,20 +101,27 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 // runRound evicts some of a namespace's excess, and reports whether another round may have more to do.
 func (s *Service) runRound(ctx context.Context, e *evictor, req *kvdv1.EvictorReport, limit int64) (bool, error) {
 	total := usage{limit: limit}
+	var recordBytes int64
 	var written []record
 	samples := make([][]record, len(e.cursors))
 	for shard, resp := range s.sampleShards(ctx, req.GetNamespaceId(), e.cursors) {
 		total.keys += resp.GetKeys()
 		total.bytes += resp.GetChargedBytes()
+		recordBytes += resp.GetRecordBytes()
 		samples[shard] = s.withTags(resp.GetSample())
 		for _, r := range s.withTags(resp.GetWritten()) {
 			written = append(written, r)
 			e.cursors[shard].writtenAfter = r.GetVersion()
 		}
 	}
+	// Records take the servers' disks, however large the caches are. Like garbage, they may take only as much as is
+	// left, so that durable namespaces always have some.
+	if excess := recordBytes - max(s.cfg.Usage.Room(), minRecordLimit); excess > 0 {
+		total.limit = min(limit, total.bytes-excess)
+	}
 	sortWrites(written, req)
 	victims := e.policy.choose(total, written, slices.Concat(samples...))
-	if total.bytes <= limit {
+	if total.bytes <= total.limit {
 		return false, nil
 	}
 	for shard, sample := range samples {

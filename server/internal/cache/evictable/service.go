@@ -58,9 +58,10 @@ type Shards interface {
 	Remove(context.Context, *replica.Replica, *kvdv1.ExpireOp) error
 }
 
-// Usage estimates the bytes that count against a namespace's quota. quota.Manager implements it.
+// Usage estimates what the shards store. quota.Manager implements and documents it.
 type Usage interface {
 	Used(*kvdv1.NamespaceInfo) int64
+	Room() int64
 }
 
 // Meta reads the cluster's metadata. meta.Client implements it.

@@ -39,7 +39,7 @@ func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.
 		return r.ScanEvictable(req.GetNamespaceId(), from, f)
 	}
 	u := r.Usage(req.GetNamespaceId())
-	resp := &kvdv1.SampleResponse{Keys: u.Keys, ChargedBytes: u.Bytes}
+	resp := &kvdv1.SampleResponse{Keys: u.Keys, ChargedBytes: u.Bytes, RecordBytes: u.Bytes - u.EvictableBytes}
 	// The new records are read last. One that was only in the sample would look as if it had never been used.
 	resp.Sample, err = readSample(scan, req.GetSampleFrom())
 	if err == nil {

@@ -68,7 +68,7 @@ func (s *Shard) removeEvictable(b *engine.Batch, namespace uint32, key []byte, v
 }
 
 func (t *usageTable) addEvictable(namespace uint32, chunkBytes, sign int64) {
-	t.update(namespace, Usage{Bytes: chunkBytes, LogicalBytes: chunkBytes}, sign)
+	t.update(namespace, Usage{Bytes: chunkBytes, LogicalBytes: chunkBytes, EvictableBytes: chunkBytes}, sign)
 }
 
 func (t *usageTable) addEvictables(store *engine.Group) error {

@@ -31,6 +31,8 @@ type Usage struct {
 	// count toward its Bytes. The sum over all shards is the size of the chunks that no value needs.
 	// It excludes pieces.
 	UnneededBytes int64
+	// EvictableBytes is the part of Bytes that is only in the cache tier.
+	EvictableBytes int64
 	// ReplacedBytes is the size of the pieces that are kept only for the readers of replaced values.
 	ReplacedBytes int64
 	// OpenBytes is the space that open blobs have reserved under the namespace's
@@ -210,6 +212,7 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	u.Pieces += sign * change.Pieces
 	u.ChunkBytes += sign * change.ChunkBytes
 	u.UnneededBytes += sign * change.UnneededBytes
+	u.EvictableBytes += sign * change.EvictableBytes
 	u.ReplacedBytes += sign * change.ReplacedBytes
 	u.OpenBytes += sign * change.OpenBytes
 	u.DirtyChanges += sign * change.DirtyChanges

@@ -66,7 +66,10 @@ func hasChunks(replicas []*replica.Replica, ns *kvdv1.NamespaceInfo) bool {
 	return replicatesChunks(ns) && (u.ChunkBytes > 0 || u.UnneededBytes != 0)
 }
 
-// room returns how many more bytes of chunks the shards can store. Without news of the other nodes, it
+// Room returns how many more bytes the shards can store, before replication.
+func (m *Manager) Room() int64 { return m.room(m.view.Load()) }
+
+// room is like Room for a given view. Without news of the other nodes, it
 // assumes that they have as much space as this one.
 func (m *Manager) room(v *view) int64 {
 	if v.remote != nil {
