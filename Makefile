@@ -366,6 +366,8 @@ jepsen: ## check histories of real processes under faults (one hour; run as root
 	$(GO) run ./jepsen --workload large,compose,checkpoint --pieces --nemesis $(PIECES_FAULTS) --time 60s --until-seen 5m $(JEPSEN_ARGS)
 	$(GO) run ./jepsen --workload cache --nemesis loss,kill,network --time 2m $(JEPSEN_ARGS)
 	$(GO) run ./jepsen --workload evict --nemesis none --time 30s $(JEPSEN_ARGS)
+	@# The disk tier survives a kill, so it takes a wipe to lose many values.
+	$(GO) run ./jepsen --workload evict --nemesis wipe,kill --keys 64 --time 60s $(JEPSEN_ARGS)
 
 jepsen-smoke: build ## run every Jepsen workload for a few seconds
 	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)
