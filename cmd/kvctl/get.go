@@ -65,21 +65,29 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 	return cmd
 }
 
-// readCurrent opens a value and passes it to read. If that version is gone before its first byte has
-// been read, for example because the object was replaced in the origin, it starts over once.
+// readCurrent opens a value and passes it to read. If that version is gone, for example because the object was
+// replaced in the origin, it opens the key again. It thus reports a key without a value as not found. It
+// starts over with a new version only if no byte of the old one has been read.
 func readCurrent[R io.ReadSeekCloser](open func() (R, error), read func(R) error) error {
-	for retried := false; ; retried = true {
-		r, err := open()
-		if err != nil {
-			return err
-		}
-		err = read(r)
-		position, _ := r.Seek(0, io.SeekCurrent) // never fails
-		_ = r.Close()
-		if retried || position > 0 || !errors.Is(err, kvd.ErrChanged) {
-			return err
-		}
+	first, err := open()
+	if err != nil {
+		return err
 	}
+	readErr := read(first)
+	position, _ := first.Seek(0, io.SeekCurrent) // never fails
+	_ = first.Close()
+	if !errors.Is(readErr, kvd.ErrChanged) {
+		return readErr
+	}
+	second, err := open()
+	if err != nil {
+		return err
+	}
+	defer second.Close()
+	if position > 0 {
+		return readErr
+	}
+	return read(second)
 }
 
 // hasDigest reports whether the value has a digest to verify. Objects from an origin have none.

@@ -23,21 +23,26 @@ func (stringFile) Close() error { return nil }
 
 func TestReadCurrent(t *testing.T) {
 	for name, tt := range map[string]struct {
-		gone   int   // versions that disappear
-		after  int64 // bytes that are read of each of those
-		output string
-		err    error
+		gone    int   // versions that disappear
+		after   int64 // bytes that are read of each of those
+		removed bool  // whether the first version has no successor
+		output  string
+		err     error
 	}{
 		"unchanged":         {output: "first"},
 		"replaced":          {gone: 1, output: "second"},
 		"replaced twice":    {gone: 2, err: kvd.ErrChanged},
 		"replaced mid-read": {gone: 1, after: 2, output: "fi", err: kvd.ErrChanged},
+		"removed mid-read":  {gone: 1, after: 2, removed: true, output: "fi", err: kvd.ErrNotFound},
 	} {
 		t.Run(name, func(t *testing.T) {
 			versions := []string{"first", "second", "third"}
 			opened := 0
 			open := func() (stringFile, error) {
 				opened++
+				if tt.removed && opened > 1 {
+					return stringFile{}, kvd.ErrNotFound
+				}
 				return stringFile{strings.NewReader(versions[opened-1])}, nil
 			}
 			var output strings.Builder

@@ -54,7 +54,7 @@ func (e evictableChunks) loadAsOwner(ctx context.Context, misses []*chunk, _ rea
 		err := e.losses.ConfirmLoss(ctx, e.namespace, run[0].evictableChunk())
 		if err == nil {
 			err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED,
-				"the value of %.256q was evicted, lost or replaced; get the key again", run[0].object.Key)
+				"the value of %.256q was evicted, lost or replaced", run[0].object.Key)
 		}
 		for _, c := range run {
 			c.fail(err)
