@@ -279,8 +279,9 @@ func TestPurgeEmptiesTheQueue(t *testing.T) {
 			Evict: true, Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: written(name), Version: o.Version}},
 		}))
 	}
-	require.Zero(t, r.shard.Usage(1))
+	require.Equal(t, Usage{ReplacedBytes: int64(len("first"))}, r.shard.Usage(1))
 	require.False(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000))
+	require.Zero(t, r.shard.Usage(1))
 	for _, kind := range []byte{auxChange, auxSuperseded, auxClean, auxOrigin, auxKeyChanges} {
 		require.NoError(t, r.shard.Store.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {
 			t.Errorf("record %c %q remains", kind, key)
