@@ -21,7 +21,8 @@ func (s *Service) DropNamespace(
 		return s.cfg.Meta.DropNamespace(ctx, req)
 	}
 	if meta.OwnsAny(ns, "") {
-		route := router.Route{Shard: s.shardOf(ns.GetId())}
+		// The router would otherwise retry the leader's refusal.
+		route := router.Route{Shard: s.shardOf(ns.GetId()), Unrepeatable: true}
 		drop := &kvdv1.DropCleanRequest{NamespaceId: ns.GetId()}
 		_, err = router.Call(ctx, s.cfg.Router, route, kvdv1.Ownership_DropClean_FullMethodName, drop, s.DropClean)
 	} else {
