@@ -90,7 +90,8 @@ class Job:
             first_rank = min(dist.get_process_group_ranks(self.group))
             groups[f"group-{first_rank}"] = self.group
         name = self.gather(uuid.uuid4)[0]
-        store = dist.PrefixStore(f"kvd/{name}", dist.distributed_c10d._get_default_store())
+        shared = dist.distributed_c10d._get_default_store()
+        store = dist.PrefixStore(f"kvd/{name}", shared)  # type: ignore[attr-defined]
         return EpochCheck(groups, store)
 
     def check_equal(self, states: Sequence[Mapping[str, Any]]) -> None:
