@@ -99,7 +99,9 @@ func testDrivesLoseNothing(t *testing.T, fault faultfs.Fault) {
 }
 
 func TestGarbageLeavesRoomOnTheDrives(t *testing.T) {
-	const valueBytes, driveBytes = 3 << 20, 20 << 20
+	// Garbage takes up to half of a drive. Its files outlast its records by a sweep, during which the writer may take
+	// half of the rest. That quarter must exceed the 8 MiB of garbage that are always allowed.
+	const valueBytes, driveBytes = 3 << 20, 40 << 20
 	withPlaced(t, 2, func(t *testing.T, w placedFixture) {
 		w.Refusal.Store(nil)
 		value := servertest.RandomValue(valueBytes)
@@ -108,13 +110,13 @@ func TestGarbageLeavesRoomOnTheDrives(t *testing.T) {
 			w.Flush()
 			time.Sleep(2 * time.Second)
 			for _, n := range w.Nodes {
-				require.Less(t, n.Drives.Bytes(), uint64(driveBytes-valueBytes), "another namespace's value must fit")
+				require.Less(t, n.Drives.Bytes(), uint64(driveBytes-2*valueBytes), "other namespaces must have room")
 			}
 		}
 	}, func(cfg *server.Config) {
 		cfg.MaxInlineBytes = 1 << 20
 		cfg.PieceChunks = 1
-		cfg.ChunkGrace = 20 * time.Second
+		cfg.ChunkGrace = 30 * time.Second // outlasts the writes, unless they wait
 		cfg.MinFreeDisk = servertest.MinFreeDisk
 		disk := &servertest.FakeDisk{FS: cfg.FS, Values: filepath.Join(cfg.DataDir, "pieces")}
 		disk.Free.Store(servertest.MinFreeDisk*3/2 + driveBytes)
