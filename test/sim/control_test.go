@@ -30,6 +30,8 @@ const checkTimeout = 5 * time.Second
 // "make jepsen-controls" checks them.
 var rareVariants = []string{
 	"overwrite-reversed", "increment-twice", "token-from-lease",
+	// The simulator has no namespace that evicts.
+	"evicted-resurfaces",
 	// Unit tests catch these.
 	"rollback-unbounded", "rollback-intransitive", "fenced-by-key", "resolved-loss-forgotten", "append-resolves-loss",
 	"old-answer-contradicts", "old-answer-outlives-record",
