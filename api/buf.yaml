@@ -1,4 +1,4 @@
-# The rules of `make breaking`. Names count too, because client/admin and kvctl's JSON expose them.
+# The rules of `make breaking`. Names count too, because internal/sdk/admin and kvctl's JSON expose them.
 version: v2
 breaking:
   use: [PACKAGE]

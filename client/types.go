@@ -3,7 +3,7 @@ package client
 import (
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // Limits. Sizes are in bytes. A value may have any size.

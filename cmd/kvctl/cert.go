@@ -15,8 +15,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/base/pki"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 const caKeyFile = "ca.key"

@@ -10,9 +10,9 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/api/kvd"
-	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 // errDegraded indicates that the printed health report has the verdict "degraded".

@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/drain"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 func newRebalance(s *settings) *cobra.Command {

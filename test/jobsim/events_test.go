@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/faultfs"
 )

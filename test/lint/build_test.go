@@ -27,7 +27,7 @@ func TestClientsDoNotLinkTheServer(t *testing.T) {
 	server := []string{"github.com/cockroachdb/...", "go.etcd.io/raft/...", modulePrefix + "server/..."}
 	require.NotEmpty(t, linked(t, "client/kvdtest", server...))
 	for _, pkg := range []string{
-		"client", "client/admin", "client/clientprom", "client/local",
+		"client", "internal/sdk/admin", "client/clientprom", "client/local",
 		"cmd/kvctl", "cmd/kvd-agent", "cmd/kvd-csi", "cmd/kvd-s3",
 	} {
 		assert.Empty(t, linked(t, pkg, server...), pkg)

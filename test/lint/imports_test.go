@@ -46,8 +46,8 @@ const base = "internal/base/..."
 // kvd's own programs use the SDK through these packages. Whoever may import core may also import values.
 const (
 	core   = "internal/sdk/core"
-	admin  = "client/admin"
-	values = "api/kvd"
+	admin  = "internal/sdk/admin"
+	values = "internal/api/kvd"
 )
 
 // servertest starts whole nodes for tests.
@@ -72,14 +72,14 @@ var allowed = map[string][]string{
 	"storage/piece":     {"storage/layout"},
 	"origin":            {"storage/layout", "origin"},
 
-	"raft":              {"api/..."},
-	"server":            {"api/...", "raft", "rdma/...", "storage/...", "origin/...", "server/internal/..."},
-	"client":            {core},
-	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "origin", "internal/sdk/..."},
-	"client/admin":      {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
-	"client/clientprom": {"client", core, "internal/sdk/promstats"},
-	"client/kvdtest":    {"client", "server", "origin"},
-	"client/local":      {core, "internal/frontend/localcache"},
+	"raft":               {"api/..."},
+	"server":             {"api/...", "raft", "rdma/...", "storage/...", "origin/...", "server/internal/..."},
+	"client":             {core},
+	"internal/sdk":       {"api/...", "rdma/...", "storage/index", "storage/layout", "origin", "internal/sdk/..."},
+	"internal/sdk/admin": {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
+	"client/clientprom":  {"client", core, "internal/sdk/promstats"},
+	"client/kvdtest":     {"client", "server", "origin"},
+	"client/local":       {core, "internal/frontend/localcache"},
 
 	servertest: {"api/...", "server", "server/internal/...", "test/...", core, admin,
 		"raft", "rdma/...", "storage/...", "origin/..."},
@@ -254,7 +254,7 @@ func TestCheckImportRejects(t *testing.T) {
 		{"rdma/shm/a.go", "storage/layout"},
 		{"raft/a_test.go", "server"},
 		{"client/a.go", "server"},
-		{"client/a.go", "client/admin"},
+		{"client/a.go", "internal/sdk/admin"},
 		{"client/a.go", "internal/sdk/object"},
 		{"internal/sdk/read/a.go", "client"},
 		{"internal/sdk/read/a_test.go", "client"},

@@ -18,7 +18,7 @@ import (
 )
 
 // sdk lists the packages that other projects may import.
-var sdk = []string{"client", "client/admin", "client/clientprom", "client/kvdtest", "client/local"}
+var sdk = []string{"client", "internal/sdk/admin", "client/clientprom", "client/kvdtest", "client/local"}
 
 // The compiler lets anybody import a package outside a directory named internal, so its comment has to
 // say whether they should. The comments of cmd and test speak for the packages below them.

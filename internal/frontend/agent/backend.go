@@ -12,7 +12,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // flush waits for the origin to have the prefix in the request's first field. The result of each part

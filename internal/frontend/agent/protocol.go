@@ -12,7 +12,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 type op uint8

@@ -17,7 +17,7 @@ import (
 	"github.com/versity/versitygw/s3response"
 	"golang.org/x/net/http/httpguts"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 const defaultContentType = "binary/octet-stream"

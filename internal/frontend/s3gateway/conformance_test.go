@@ -16,7 +16,7 @@ import (
 	"github.com/valyala/fasthttp"
 	"github.com/versity/versitygw/tests/integration"
 
-	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 // groups are the prefixes of the suite's tests for what the gateway implements.

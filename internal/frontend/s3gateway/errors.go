@@ -8,7 +8,7 @@ import (
 
 	"github.com/versity/versitygw/s3err"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/compat"
 )
 

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 // drainBlocker explains why the drain of the given node cannot finish and how to fix that, or

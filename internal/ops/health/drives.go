@@ -8,7 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 const replaceDrive = "check the kernel log and replace the drive, or remove its --disk-cache-dir"

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 // Verdict is the health of a cluster or the severity of one finding (see Reason). The most severe

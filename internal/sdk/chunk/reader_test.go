@@ -11,7 +11,7 @@ import (
 	"github.com/zeebo/xxh3"
 	"go.uber.org/goleak"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"

@@ -3,8 +3,8 @@ package chunk
 import (
 	"sync/atomic"
 
-	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 type counters struct {

@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // BacklogOf converts a node's report, which may be nil.

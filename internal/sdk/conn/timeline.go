@@ -3,8 +3,8 @@ package conn
 import (
 	"fmt"
 
-	"github.com/kvd-io/kvd/api/kvd"
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 const timelineFormat = "%x-%d-%d-%d-%t:%s"

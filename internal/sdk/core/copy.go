@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [kvd.ErrConflict] unless the source has the given

@@ -3,7 +3,7 @@ package core
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 

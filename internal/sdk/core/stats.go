@@ -1,7 +1,7 @@
 package core
 
 import (
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // Stats returns a snapshot of the Client's counters.

@@ -7,7 +7,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // DefaultFlushTimeout is a timeout for [Client.FlushTarget]. It outlasts the minute for which an upload waits after a

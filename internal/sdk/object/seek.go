@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // Read implements [io.Reader].

@@ -9,7 +9,7 @@ import (
 	"io/fs"
 	"time"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
 // moveBytes is the size of the reads with which a Writer copies bytes that it cannot share. It

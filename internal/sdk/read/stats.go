@@ -3,7 +3,7 @@ package read
 import (
 	"sync/atomic"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 )
 

@@ -1,6 +1,6 @@
 package session
 
-import "github.com/kvd-io/kvd/api/kvd"
+import "github.com/kvd-io/kvd/internal/api/kvd"
 
 const (
 	// MaxTransports limits the number of transports, including gRPC.

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"syscall"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
 

@@ -7,7 +7,7 @@ import (
 	"iter"
 	"syscall"
 
-	"github.com/kvd-io/kvd/api/kvd"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
