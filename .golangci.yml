@@ -35,7 +35,7 @@ linters:
           files: ["!$test", "!**/*test/**"]
           deny:
             - { pkg: testing, desc: for tests only }
-            - { pkg: github.com/kvd-io/kvd/test/testutil, desc: for tests only }
+            - { pkg: github.com/kvd-io/kvd/test/framework/testutil, desc: for tests only }
             - { pkg: github.com/kvd-io/kvd/rdma/rdmatest, desc: for tests only }
     forbidigo:
       analyze-types: true
@@ -78,7 +78,7 @@ linters:
         text: use a typed atomic
       - path: ^server/internal/kvstore/kv/backup.go # Protobuf fields are plain integers.
         text: use a typed atomic
-      - path: ^test/memfs/
+      - path: ^test/framework/memfs/
         text: use memfs.New
       - path: ^test/(testutil|sim)/ # The simulator always runs with GOMAXPROCS=1.
         text: use testutil.Bubble

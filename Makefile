@@ -20,7 +20,7 @@ export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath -tags=$(TAGS)
 # those programs run as other users.
 ifneq ($(COVER),)
 GOFLAGS += -cover -coverpkg=github.com/kvd-io/kvd/...
-COVER_FLAGS = -count=1 -exec '$(CURDIR)/test/tools/coverreport/exec.sh $(abspath $(COVER))'
+COVER_FLAGS = -count=1 -exec '$(CURDIR)/test/framework/tools/coverreport/exec.sh $(abspath $(COVER))'
 export GOCOVERDIR := $(abspath $(COVER))/programs
 $(shell mkdir -p -m 777 $(GOCOVERDIR))
 endif
@@ -160,7 +160,7 @@ cover: ## report coverage by package, and the error paths that the fast tests do
 	@$(MAKE) --no-print-directory cover-report COVER=artifacts/cover
 
 cover-report: ## report on all targets that have run with COVER=DIR
-	@$(GO) run -cover=false ./test/tools/coverreport $(or $(COVER),artifacts/cover) \
+	@$(GO) run -cover=false ./test/framework/tools/coverreport $(or $(COVER),artifacts/cover) \
 		$$($(GO) list work | grep -Ev '$(NOT_PRODUCT)')
 
 .PHONY: lint vulncheck tidy generate clean
@@ -202,7 +202,7 @@ nocgo: ## build and test without cgo
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
-	@$(GO) run ./test/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/kvstore/fsm,./server/internal/cluster/meta,./storage/engine
+	@$(GO) run ./test/framework/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/kvstore/fsm,./server/internal/cluster/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, bad input
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(E2E_PKGS)
@@ -212,10 +212,10 @@ e2e-smoke: build ## run the fast subset of e2e
 
 .PHONY: breaking test-upgrade
 breaking: ## compare the protobuf definitions, the Go API and the fixtures with those of .ci/baseline
-	@GO='$(GO)' test/tools/baseline.sh test/tools/breaking.sh
+	@GO='$(GO)' test/framework/tools/baseline.sh test/framework/tools/breaking.sh
 
 test-upgrade: python-env-smoke ## upgrade a cluster from .ci/baseline while a job with that commit's wheel runs
-	@test/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
+	@test/framework/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
 		./test/e2e -python $(VENV)/python
 
 # fake-gcs-server is not a tool in go.mod for the same reason as golangci-lint.
@@ -231,14 +231,14 @@ AZURITE_BIN = $(AZURITE_DIR)/node_modules/.bin
 
 $(AZURITE_BIN)/azurite-blob:
 	mkdir -p $(AZURITE_DIR)
-	npm=$$(test/tools/conda-bin.sh npm nodejs) && PATH="$$PATH:$${npm%/*}" \
+	npm=$$(test/framework/tools/conda-bin.sh npm nodejs) && PATH="$$PATH:$${npm%/*}" \
 		npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(AZURITE_DIR) $(AZURITE)
 
 .PHONY: test-stores
 test-stores: python-env-smoke $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@weed=$$(test/tools/conda-bin.sh weed seaweedfs) && minio=$$(test/tools/conda-bin.sh minio minio-server) && \
-		npm=$$(test/tools/conda-bin.sh npm nodejs) && \
+	@weed=$$(test/framework/tools/conda-bin.sh weed seaweedfs) && minio=$$(test/framework/tools/conda-bin.sh minio minio-server) && \
+		npm=$$(test/framework/tools/conda-bin.sh npm nodejs) && \
 		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$${npm%/*}:$(FAKE_GCS_BIN):$(AZURITE_BIN)" \
 		$(GOTEST) -tags $(TAGS),e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
 		./origin/cloud ./test/e2e ./test/mount
@@ -256,7 +256,7 @@ test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
 test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket
 	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
 	@set -e; for tool in 'aws awscli' 's5cmd s5cmd' 'rclone rclone' 'duckdb duckdb-cli duckdb-extension-httpfs'; do \
-		program=$$(test/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
+		program=$$(test/framework/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
 	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 .PHONY: mount-smoke test-mount
@@ -266,14 +266,14 @@ mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults
 CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
 
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
-	@cargo=$$(test/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
+	@cargo=$$(test/framework/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
 		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
 	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
 		./test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./test/... ./jepsen/... ./server ./server/internal/kvstore
-	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/faults ./jepsen/...
+	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/framework/faults ./jepsen/...
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
 		./server/internal/kvstore ./test/sim ./cmd/kvd
 
@@ -300,7 +300,7 @@ test-limits: ## restart a shard of 30 million keys, and age an arena through a m
 test-arm64: ## test shared memory and the memory format on an emulated arm64 machine (needs Debian and QEMU)
 	@$(GO) tool gotestsum $(ON_SKIP) --jsonfile artifacts/tests/$@.json --raw-command -- \
 		env GOARCH=arm64 CGO_ENABLED=0 $(GO) test -json -vet=off -count=1 -p 1 \
-		-exec $(CURDIR)/test/tools/arm64-guest.sh $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout
+		-exec $(CURDIR)/test/framework/tools/arm64-guest.sh $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./test/sim
@@ -324,7 +324,7 @@ $(VENV)/uv:
 	$(VENV)/pip install --quiet uv
 
 python-env-%: build | $(VENV)/uv
-	$(GO) build -buildvcs=false -o bin/ ./test/tools/s3test ./test/tools/fakeverbs
+	$(GO) build -buildvcs=false -o bin/ ./test/framework/tools/s3test ./test/framework/tools/fakeverbs
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
 .PHONY: demo-train python-smoke training-smoke test-python test-python-oldest
@@ -342,15 +342,15 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and b
 		tests/ml/test_frameworks.py::test_accelerate
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
-	minio=$$(test/tools/conda-bin.sh minio minio-server) && cd python && $(VENV)/mypy && \
+	minio=$$(test/framework/tools/conda-bin.sh minio minio-server) && cd python && $(VENV)/mypy && \
 		PATH="$$PATH:$${minio%/*}" $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
 
 OLDEST_VENV    = $(CURDIR)/python/.venv/oldest
 OLDEST_INSTALL = $(VENV)/uv pip install --python $(OLDEST_VENV)/bin/python
 
 test-python-oldest: build | $(VENV)/uv ## test the loader and the frameworks with the oldest versions that the package allows
-	$(GO) build -buildvcs=false -o bin/ ./test/tools/s3test
-	python=$$(test/tools/conda-bin.sh --always python python=3.10) && \
+	$(GO) build -buildvcs=false -o bin/ ./test/framework/tools/s3test
+	python=$$(test/framework/tools/conda-bin.sh --always python python=3.10) && \
 		$(VENV)/uv venv --clear --python "$$python" $(OLDEST_VENV)
 	cd python && $(OLDEST_INSTALL) --resolution lowest-direct --requirements pyproject.toml \
 		$(addprefix --extra ,torch fsspec lightning transformers parquet)
@@ -381,9 +381,9 @@ GUEST_TEST_FLAGS = -tags $(TAGS),rdmaguest -count=1 -p 1 -timeout 45m
 
 .PHONY: guest test-rdma test-rails rdma-smoke python-rdma bench-rdma
 guest: build
-	$(GO) build -o bin/ ./test/tools/rdmaguest ./jepsen
+	$(GO) build -o bin/ ./test/framework/tools/rdmaguest ./jepsen
 	@bin/rdmaguest build
-	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads test/tools/rdmaguest/testdata/threereads.c -libverbs
+	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads test/framework/tools/rdmaguest/testdata/threereads.c -libverbs
 
 test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and QEMU)
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^Test(RDMASpeed|RDMAPython|RailsBy)' \
@@ -447,7 +447,7 @@ image: ## build the container image and tag it IMAGE
 	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
 
 test-release: release ## check the files of a release, and run the arm64 programs under QEMU
-	@actionlint=$$(test/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
+	@actionlint=$$(test/framework/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
 	@$(GOTEST) -tags $(TAGS),release -count=1 $(TEST_FLAGS) ./test/release
 
 test-deploy: release ## run the package, the image and the Compose file in containers (needs Debian and root)

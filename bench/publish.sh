@@ -22,7 +22,7 @@ need_fuse() {
 	[ -w /dev/fuse ] || lack /dev/fuse "modprobe fuse, or start the container with --device /dev/fuse"
 }
 
-# need_conda checks for programs that test/tools/conda-bin.sh installs on first use.
+# need_conda checks for programs that test/framework/tools/conda-bin.sh installs on first use.
 need_conda() {
 	local program cache=${XDG_CACHE_HOME:-$HOME/.cache}/kvd/conda
 	command -v micromamba mamba conda >/dev/null && return

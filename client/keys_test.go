@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/kvdtest"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func newCluster(t *testing.T, dirs ...string) *kvdtest.Cluster {

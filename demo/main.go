@@ -31,7 +31,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 const (

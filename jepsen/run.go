@@ -25,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/nemesis"
 	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/jepsen/workload"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // largeInlineLimit is the size in bytes above which values are split into chunks in the workloads

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-VARIABLES = Path(__file__).parent.parent / "test/testenv/variables.txt"
+VARIABLES = Path(__file__).parent.parent / "test/framework/testenv/variables.txt"
 FAIL_ON_SKIP = bool(os.environ.get("KVD_FAIL_ON_SKIP"))  # fixtures remove the variable later
 
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	_ "github.com/kvd-io/kvd/test/testenv"
+	_ "github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 func TestCloseLeavesNothing(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // A runFunc runs a command line, and returns its standard error and exit code.

@@ -27,10 +27,10 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/issuer"
-	"github.com/kvd-io/kvd/test/testcreds"
-	"github.com/kvd-io/kvd/test/testenv"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/issuer"
+	"github.com/kvd-io/kvd/test/framework/testcreds"
+	"github.com/kvd-io/kvd/test/framework/testenv"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // These tests play the kubelet's part against the real programs and the kernel. They need root.

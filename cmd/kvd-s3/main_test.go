@@ -20,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/memnet"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memnet"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func writeFile(t *testing.T, data string) string {

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/test/faults"
+	"github.com/kvd-io/kvd/test/framework/faults"
 )
 
 // chaosSettings configures fault injection. Never run a chaos build on real data.

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 func TestSecondSignalEndsTheFlush(t *testing.T) {

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/server"
-	_ "github.com/kvd-io/kvd/test/testenv"
+	_ "github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 func load(t *testing.T, args []string, env []string, yaml string) (*startSettings, []string, error) {

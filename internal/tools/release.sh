@@ -18,7 +18,7 @@ for cc in "${compiler[@]}"; do
 	fi
 done
 for tool in goreleaser:goreleaser=2 helm:kubernetes-helm syft:syft; do
-	path=$(test/tools/conda-bin.sh "${tool%:*}" "${tool#*:}")
+	path=$(test/framework/tools/conda-bin.sh "${tool%:*}" "${tool#*:}")
 	PATH=$PATH:$(dirname "$path")
 done
 

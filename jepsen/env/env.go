@@ -18,8 +18,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/test/netns"
-	"github.com/kvd-io/kvd/test/testcreds"
+	"github.com/kvd-io/kvd/test/framework/netns"
+	"github.com/kvd-io/kvd/test/framework/testcreds"
 )
 
 // Config configures an Env.

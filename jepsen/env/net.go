@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/test/netns"
+	"github.com/kvd-io/kvd/test/framework/netns"
 )
 
 // Cut blocks traffic in one direction: the host named in the To field drops all packets sent by the

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
-	"github.com/kvd-io/kvd/test/faults"
+	"github.com/kvd-io/kvd/test/framework/faults"
 )
 
 // commandTimeout limits one attempt to send a fault command to a node.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/test/faults"
+	"github.com/kvd-io/kvd/test/framework/faults"
 )
 
 // fakeFaultServer records fault commands and responds as a node would.

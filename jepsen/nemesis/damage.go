@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/history"
-	"github.com/kvd-io/kvd/test/corrupt"
+	"github.com/kvd-io/kvd/test/framework/corrupt"
 )
 
 const (

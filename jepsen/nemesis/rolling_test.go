@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/jepsen/env"
 	"github.com/kvd-io/kvd/jepsen/worker"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // startGracefulNodes starts three fake nodes that log a clean shutdown on SIGTERM.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/jepsen/history"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // uploadFaults gives the variants of each fault in the uploads to a writable origin.

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func azuriteSignature(t *testing.T, permissions string) string {

@@ -19,7 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // A subject is a running store. Its functions take keys in the store, and are safe for concurrent use.

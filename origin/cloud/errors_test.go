@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // A reply is an error response in the style of one provider. Without a code, it is a proxy's page.

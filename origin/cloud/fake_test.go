@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // TestFakeDriver shows that the driver which tests in virtual time use behaves like those of real stores.

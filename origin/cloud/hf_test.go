@@ -18,8 +18,8 @@ import (
 
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/hubtest"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/hubtest"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 var weights = randomBytes(64 * hubtest.LargeSize)

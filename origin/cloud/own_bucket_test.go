@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/test/testenv"
+	"github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 // TestOwnBucket is the only test that uses the caller's credentials.

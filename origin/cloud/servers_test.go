@@ -15,10 +15,10 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/ceph"
-	"github.com/kvd-io/kvd/test/minio"
-	"github.com/kvd-io/kvd/test/seaweed"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/ceph"
+	"github.com/kvd-io/kvd/test/framework/minio"
+	"github.com/kvd-io/kvd/test/framework/seaweed"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // These tests run the conformance suite against other projects' servers. "make test-stores" installs

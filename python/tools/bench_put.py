@@ -226,7 +226,7 @@ def main():
     if args.mib < 64 or args.mib % 64 or args.rounds < 1:
         parser.error("--mib must be a multiple of 64, and all flags must be positive")
 
-    install = Path(__file__).parents[2] / "test/tools/conda-bin.sh"
+    install = Path(__file__).parents[2] / "test/framework/tools/conda-bin.sh"
     server = subprocess.check_output([install, "valkey-server", "valkey-server"], text=True).strip()
     report = describe_run()
     report["settings"] = {

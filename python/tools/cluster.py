@@ -58,7 +58,7 @@ def unused_host():
 
 
 class S3:
-    """An S3 server that injects faults. The Go package test/s3test describes them."""
+    """An S3 server that injects faults. The Go package test/framework/s3test describes them."""
 
     def __init__(self, process, bucket):
         self.endpoint = process.stdout.readline().strip()
@@ -92,7 +92,7 @@ def s3_server(*args, bucket="bucket"):
 
 
 class Fabric:
-    """Imaginary hosts with RDMA devices. The Go package test/fakeverbs describes them."""
+    """Imaginary hosts with RDMA devices. The Go package test/framework/fakeverbs describes them."""
 
     def __init__(self, process, directory):
         self._process = process

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // Factory creates the provider under test and describes its behavior. Only New is required. The

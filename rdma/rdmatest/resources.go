@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // testReconnects checks that closing connections from either side leaks no endpoints, goroutines or

@@ -9,7 +9,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

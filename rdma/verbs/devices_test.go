@@ -14,8 +14,8 @@ import (
 
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
-	"github.com/kvd-io/kvd/test/fakeverbs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // prompt notices changes and retries without noticeable delay.

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 const waitTimeout = testutil.WaitTimeout

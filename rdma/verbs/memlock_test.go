@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/test/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
 )
 
 // TryPin finds a limit that only a device knows, although that is larger than its buffer.

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
-	"github.com/kvd-io/kvd/test/fakeverbs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // fakeTests are the subtests of TestFakeDevices.

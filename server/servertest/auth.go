@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // PeerSecret is the secret with which the nodes of a cluster with tokens authenticate each other.

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // TickInterval is the Raft tick interval of test clusters. The interval is long enough that a

@@ -13,8 +13,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/rdma/shm"
-	"github.com/kvd-io/kvd/test/memnet"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memnet"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // Main is the TestMain of a package whose tests start clusters. It fails the run if a goroutine

@@ -10,7 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	_ "github.com/kvd-io/kvd/test/testenv"
+	_ "github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 // twoNodes returns a snapshot in which both reachable nodes serve the namespaces train and secret.

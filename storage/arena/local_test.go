@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // ReadAt copies large values without the lock, and must not return the bytes of a value that has

@@ -11,8 +11,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/test/faultfs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestShortageDiscardsNothing(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // A backlog takes one write for each namespace, unless that would keep reads waiting.

@@ -16,8 +16,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"github.com/kvd-io/kvd/test/memfs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memfs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // faults is an error injector that simulates a full disk. While it is switched on, the file

@@ -12,8 +12,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvd-io/kvd/test/memfs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memfs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // logModel is a reference implementation of the log.

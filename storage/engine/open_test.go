@@ -12,9 +12,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/fsutil"
-	"github.com/kvd-io/kvd/test/faultfs"
-	"github.com/kvd-io/kvd/test/memfs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // crashedSample returns a function that makes copies of a crashed engine. It has files of every kind,

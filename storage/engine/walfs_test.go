@@ -8,7 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
 )
 
 // smallDisk reports a fixed amount of free space and counts prefilled segments.

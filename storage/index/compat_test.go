@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/compat"
-	"github.com/kvd-io/kvd/test/fixtures"
+	"github.com/kvd-io/kvd/test/framework/fixtures"
 )
 
 // fixtureEntries fill several blocks.

@@ -18,9 +18,9 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/faultfs"
-	"github.com/kvd-io/kvd/test/memfs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // A sample is a piece and the name of one of its copies.

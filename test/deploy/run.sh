@@ -11,7 +11,7 @@ if [ "$(id -u)" -ne 0 ] || ! hash buildah debootstrap ip runc; then
 	exit 1
 fi
 for tool in docker-compose:docker-compose; do
-	path=$("$root/test/tools/conda-bin.sh" "${tool%:*}" "${tool#*:}")
+	path=$("$root/test/framework/tools/conda-bin.sh" "${tool%:*}" "${tool#*:}")
 	PATH=$PATH:$(dirname "$path")
 done
 

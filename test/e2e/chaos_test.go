@@ -15,7 +15,7 @@ import (
 // TestProductionBuildHasNoChaos checks that a build without the chaos tag contains no fault
 // injection code and does not act on its flags or environment variables.
 func TestProductionBuildHasNoChaos(t *testing.T) {
-	traces := []string{"kvd/test/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"}
+	traces := []string{"kvd/test/framework/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"}
 	if testing.CoverMode() == "" { // Coverage counters keep the package's empty functions in the binary.
 		traces = append(traces, "kvd/internal/base/chaos")
 	}

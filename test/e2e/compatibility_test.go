@@ -15,8 +15,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
-	"github.com/kvd-io/kvd/test/fixtures"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/fixtures"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 const (

@@ -23,7 +23,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/testcreds"
+	"github.com/kvd-io/kvd/test/framework/testcreds"
 )
 
 // newCredentials returns credentials that are unrelated to those of other tests.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // TestDoctor checks that every transport of a healthy cluster is probed and shared memory is

@@ -16,9 +16,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
-	"github.com/kvd-io/kvd/test/fakeverbs"
-	"github.com/kvd-io/kvd/test/testenv"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/testenv"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // These tests run the verbs code of real processes on the hosts of package fakeverbs. They take what

@@ -25,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/testcreds"
+	"github.com/kvd-io/kvd/test/framework/testcreds"
 )
 
 // These timeouts only detect hangs, so they allow for a heavily loaded machine.

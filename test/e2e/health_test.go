@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // relayWarning matches what kvctl prints if a node starts to listen between refusing a direct connection

@@ -13,8 +13,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/kvd-io/kvd/test/testcreds"
-	"github.com/kvd-io/kvd/test/testenv"
+	"github.com/kvd-io/kvd/test/framework/testcreds"
+	"github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 const (

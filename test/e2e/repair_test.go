@@ -20,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/corrupt"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/corrupt"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 var corruptions = flag.Int("corruptions", len(corrupt.FileTypes), "number of rounds of TestSeededCorruption")

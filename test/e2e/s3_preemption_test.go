@@ -25,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/minio"
+	"github.com/kvd-io/kvd/test/framework/minio"
 )
 
 const (

@@ -29,7 +29,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/seaweed"
+	"github.com/kvd-io/kvd/test/framework/seaweed"
 )
 
 const (

@@ -26,9 +26,9 @@ import (
 
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/ceph"
-	"github.com/kvd-io/kvd/test/minio"
-	"github.com/kvd-io/kvd/test/seaweed"
+	"github.com/kvd-io/kvd/test/framework/ceph"
+	"github.com/kvd-io/kvd/test/framework/minio"
+	"github.com/kvd-io/kvd/test/framework/seaweed"
 )
 
 // A realBucket is the prefix "runs/" of a bucket, as a program other than kvd sees it.

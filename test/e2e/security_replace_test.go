@@ -9,8 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/test/s3test"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/s3test"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // securedJobs are three servers, and a mount for each transport on the host of the first.

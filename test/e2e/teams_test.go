@@ -26,8 +26,8 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/s3test"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/s3test"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 var teamsTime = flag.Duration("teams.time", 0, "the least time for which the jobs of TestJobsOfTwoTeams save")

@@ -22,7 +22,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/testenv"
+	"github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 var pythonFlag = flag.String("python", "python3", "an interpreter that has PyTorch and uv")

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // TestJobSimulationDoesNotAge compares what the same jobs cost on a young cluster and on one that

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // The bucket has a directory for each namespace under dataDir, and the cluster's state under

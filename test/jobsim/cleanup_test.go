@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 var shortJobs = flag.Int("jobsim.jobs", 300, "the number of jobs in TestJobSimulationFollowsLiveJobs")

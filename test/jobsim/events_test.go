@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
 )
 
 // An event is an action at a time after the start of its round. Events may overlap, also on one

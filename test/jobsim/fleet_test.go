@@ -23,7 +23,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
-	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
 )
 
 // Sizes are small, to make seeds cheap. Most timeouts have their defaults.

@@ -26,7 +26,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/test/minio"
+	"github.com/kvd-io/kvd/test/framework/minio"
 )
 
 const (

@@ -44,7 +44,7 @@ fi
 for tool in coredns:coredns etcd:etcd helm:kubernetes-helm minio:minio-server \
 	'kubelet:kubernetes-server=1.34 kubernetes-client=1.34'; do
 	# shellcheck disable=SC2086 # a list of packages
-	path=$("$root/test/tools/conda-bin.sh" "${tool%:*}" ${tool#*:})
+	path=$("$root/test/framework/tools/conda-bin.sh" "${tool%:*}" ${tool#*:})
 	PATH=$(dirname "$path"):$PATH
 done
 

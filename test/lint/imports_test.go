@@ -58,7 +58,7 @@ const servertest = "server/servertest"
 var allowed = map[string][]string{
 	"api":            {"storage/layout"},
 	"rdma":           {"rdma", "rdma/wire"},
-	"rdma/rdmatest":  {"rdma", "test/testutil"},
+	"rdma/rdmatest":  {"rdma", "test/framework/testutil"},
 	"rdma/tcp":       {"rdma", "storage/layout"}, // the serving side of the TCP transport performs index lookups
 	"rdma/verbs":     {"rdma", "rdma/wire", "rdma/verbs/ibv"},
 	"rdma/verbs/ibv": nil,
@@ -104,23 +104,23 @@ var allowed = map[string][]string{
 	"internal/ops/health": {"api/...", core, admin},
 	"server/web":          {"api/...", core, admin, "internal/ops/health"},
 
-	"internal/ops/backup":     {"api/...", core, "storage/layout"},
-	"internal/ops/devcluster": nil,
-	"internal/ops/drain":      {"api/...", core, admin, "internal/ops/health"},
-	"test":                    {"..."},
-	"test/tools":              nil,
-	"internal/tools":          nil,
-	"test/tools/s3test":       {"test/s3test"},
+	"internal/ops/backup":         {"api/...", core, "storage/layout"},
+	"internal/ops/devcluster":     nil,
+	"internal/ops/drain":          {"api/...", core, admin, "internal/ops/health"},
+	"test":                        {"..."},
+	"test/framework/tools":        nil,
+	"internal/tools":              nil,
+	"test/framework/tools/s3test": {"test/framework/s3test"},
 
-	"test/tools/fakeverbs": {"test/fakeverbs"},
+	"test/framework/tools/fakeverbs": {"test/framework/fakeverbs"},
 
 	"cmd": {"..."},
 	"bench": {"bench/...", core, admin, "internal/ops/devcluster",
-		"test/daemon", "test/netns", "test/s3test", "storage/piece"},
-	"demo": {"client/...", "internal/ops/devcluster", "test/s3test"},
+		"test/framework/daemon", "test/framework/netns", "test/framework/s3test", "storage/piece"},
+	"demo": {"client/...", "internal/ops/devcluster", "test/framework/s3test"},
 	"jepsen": {"api/...", core, admin, "jepsen/...", "internal/ops/health",
-		"test/corrupt", "test/faultfs", "test/faults", "test/netns", "test/s3test",
-		"test/testcreds", "storage/layout"},
+		"test/framework/corrupt", "test/framework/faultfs", "test/framework/faults", "test/framework/netns", "test/framework/s3test",
+		"test/framework/testcreds", "storage/layout"},
 }
 
 func matches(pkg string, patterns ...string) bool {
@@ -265,7 +265,7 @@ func TestCheckImportRejects(t *testing.T) {
 		{"internal/sdk/read/a_test.go", servertest},
 		{"internal/sdk/object/a.go", servertest},
 		{"internal/sdk/object/a_test.go", "client"},
-		{"server/a.go", "test/testutil"},
+		{"server/a.go", "test/framework/testutil"},
 		{"server/a.go", servertest},
 		{"server/internal/kvstore/fsm/a_test.go", servertest},
 		{"server/internal/kvstore/fsm/a.go", "server"},

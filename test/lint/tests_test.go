@@ -50,10 +50,10 @@ func TestTestsIgnoreTheEnvironment(t *testing.T) {
 			for _, spec := range file.Imports {
 				pkg := strings.TrimPrefix(strings.Trim(spec.Path.Value, `"`), modulePrefix)
 				reads = reads || matches(pkg, environmentReaders...)
-				isolated = isolated || matches(pkg, "test/testenv", "test/testutil")
+				isolated = isolated || matches(pkg, "test/framework/testenv", "test/framework/testutil")
 			}
 		}
-		assert.True(t, isolated || !reads, "the tests of %s must import test/testenv", dir)
+		assert.True(t, isolated || !reads, "the tests of %s must import test/framework/testenv", dir)
 	}
 }
 

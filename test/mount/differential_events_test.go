@@ -16,7 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // This file has the steps of the differential test that involve more than one program and a healthy bucket.

@@ -16,10 +16,10 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/test/netns"
-	"github.com/kvd-io/kvd/test/testcreds"
-	"github.com/kvd-io/kvd/test/testenv"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/netns"
+	"github.com/kvd-io/kvd/test/framework/testcreds"
+	"github.com/kvd-io/kvd/test/framework/testenv"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // rankScripts print the SHA-256 of the object $1. Each rank has its own client, and the directory $2.

@@ -19,8 +19,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/test/hubtest"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/hubtest"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // startHub makes a fake with a gated repository the default of the programs that the test starts.

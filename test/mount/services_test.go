@@ -15,8 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/test/ceph"
-	"github.com/kvd-io/kvd/test/seaweed"
+	"github.com/kvd-io/kvd/test/framework/ceph"
+	"github.com/kvd-io/kvd/test/framework/seaweed"
 )
 
 // rotateCheckpoints saves $weights four times, and keeps the last two checkpoints.

@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/test/minio"
+	"github.com/kvd-io/kvd/test/framework/minio"
 )
 
 // readWithPython prints the objects of a tagged revision as JSON, with bytes as code points.

@@ -22,8 +22,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/test/s3test"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/s3test"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 var servingPID = regexp.MustCompile(`serving_pid=(\d+)`)

@@ -18,8 +18,8 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/fakeverbs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // useDevices gives the programs that the test starts from now on the RDMA devices of a host.

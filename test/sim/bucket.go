@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // bucketHost is the bucket's process ID on the simulated network.

@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
 )
 
 // Kinds of damage.

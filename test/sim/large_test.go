@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/jepsen/check"
 	"github.com/kvd-io/kvd/jepsen/history"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // TestLargeValues runs the simulation with values large enough to be split into chunks. It uses one

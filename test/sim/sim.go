@@ -27,7 +27,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
 )
 
 // Options configures a run. All other parameters are derived from the seed.

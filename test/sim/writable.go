@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/test/daemon"
+	"github.com/kvd-io/kvd/test/framework/daemon"
 )
 
 func init() {

@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/test/daemon"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/daemon"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 const (
@@ -129,10 +129,10 @@ func Warm(ctx context.Context, endpoints []string, url string) (string, error) {
 	return view.Revision(), err
 }
 
-// Install runs a script of test/tools that installs a program if necessary and prints its
+// Install runs a script of test/framework/tools that installs a program if necessary and prints its
 // path.
 func Install(ctx context.Context, script string, args ...string) (string, error) {
-	cmd := exec.CommandContext(ctx, filepath.Join("test/tools", script), args...)
+	cmd := exec.CommandContext(ctx, filepath.Join("test/framework/tools", script), args...)
 	cmd.Stderr = os.Stderr
 	path, err := cmd.Output()
 	if err != nil {

@@ -11,8 +11,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/test/netns"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/netns"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestMain(m *testing.M) {

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/test/netns"
+	"github.com/kvd-io/kvd/test/framework/netns"
 )
 
 // A topology says how the hosts reach the bucket. In all of them, the links between hosts have the

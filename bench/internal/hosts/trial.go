@@ -15,9 +15,9 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/test/daemon"
-	"github.com/kvd-io/kvd/test/netns"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/daemon"
+	"github.com/kvd-io/kvd/test/framework/netns"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/test/netns"
+	"github.com/kvd-io/kvd/test/framework/netns"
 )
 
 func busierDirection(t netns.Traffic) float64 { return float64(max(t.Sent, t.Received)) }

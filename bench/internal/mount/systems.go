@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/test/daemon"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/daemon"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 // A fileSystem is a directory that shows the bucket's files.

@@ -17,7 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/test/daemon"
+	"github.com/kvd-io/kvd/test/framework/daemon"
 )
 
 // A server is a bucket and the processes that serve it.

@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/test/daemon"
+	"github.com/kvd-io/kvd/test/framework/daemon"
 )
 
 // startEtcd starts as many members as kvd has nodes. It returns only the leader's address, which spares

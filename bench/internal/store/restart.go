@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/test/daemon"
+	"github.com/kvd-io/kvd/test/framework/daemon"
 )
 
 // restart measures the latency of puts while a node stops, misses many of them, and returns. It fails

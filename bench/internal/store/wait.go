@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/test/daemon"
+	"github.com/kvd-io/kvd/test/framework/daemon"
 )
 
 // waitSpacing is the time between the starts of overlapping waits.

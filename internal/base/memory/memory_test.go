@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/storage/diskcache"
 
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 const gib = 1 << 30

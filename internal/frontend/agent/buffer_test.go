@@ -15,8 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/test/fakeverbs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // A buffer that a device registers has huge pages, if the host offers any.

@@ -23,7 +23,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // FuzzRequests sends arbitrary bytes after a valid hello, to a replicated namespace or to a cache.

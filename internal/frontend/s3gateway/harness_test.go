@@ -28,8 +28,8 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/test/issuer"
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/issuer"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 const (

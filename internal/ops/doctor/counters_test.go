@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/rdma"
-	_ "github.com/kvd-io/kvd/test/testenv"
+	_ "github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 func TestCounters(t *testing.T) {

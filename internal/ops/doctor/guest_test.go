@@ -12,10 +12,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/rdma/verbs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
-// These tests run in the VM that test/tools/rdmaguest starts. It has a software RoCE device
+// These tests run in the VM that test/framework/tools/rdmaguest starts. It has a software RoCE device
 // (rxe0) and a software iWARP device (siw0).
 
 func ip(t *testing.T, args ...string) {

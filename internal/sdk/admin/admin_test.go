@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/test/memnet"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memnet"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

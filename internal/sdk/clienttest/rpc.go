@@ -15,7 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/writetest"
+	"github.com/kvd-io/kvd/test/framework/writetest"
 )
 
 func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.ServerStreamingServer[kvdv1.SessionEvent]) error {

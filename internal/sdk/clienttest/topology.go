@@ -11,8 +11,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/memnet"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memnet"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // Push sends a topology update to the node's sessions.

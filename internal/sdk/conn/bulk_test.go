@@ -16,8 +16,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/test/memnet"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memnet"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // A slowHolder takes much longer for a write than a connection may be silent.

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/sessiontest"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestMain(m *testing.M) {

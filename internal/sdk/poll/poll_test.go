@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 	"github.com/kvd-io/kvd/internal/sdk/sessiontest"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestUntil(t *testing.T) {

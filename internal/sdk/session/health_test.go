@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestHungNodeIsAvoidedUntilItAnswers(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/test/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
 )
 
 // A client refuses a choice of devices that can never work, unless it does not use them.

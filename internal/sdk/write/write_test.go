@@ -21,8 +21,8 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/sdk/sessiontest"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
-	"github.com/kvd-io/kvd/test/writetest"
+	"github.com/kvd-io/kvd/test/framework/testutil"
+	"github.com/kvd-io/kvd/test/framework/writetest"
 )
 
 func TestMain(m *testing.M) {

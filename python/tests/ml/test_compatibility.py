@@ -28,7 +28,7 @@ from kvd.torch import (
 )
 from ranks import flatten
 
-FIXTURES = Path(__file__).parents[3] / "test/fixtures/testdata"
+FIXTURES = Path(__file__).parents[3] / "test/framework/fixtures/testdata"
 INDEXES = FIXTURES / f"sample-index-{SAMPLE_INDEX.oldest}.zip"
 ADDING = bool(os.environ.get("KVD_TEST_ADD_FIXTURES"))
 # The names of indexes and the digests of datasets depend on the files' URLs and ETags.

@@ -19,13 +19,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// These tests run in a virtual machine with software RDMA devices; see test/tools/rdmaguest.
+// These tests run in a virtual machine with software RDMA devices; see test/framework/tools/rdmaguest.
 
 func guestEnv(t testing.TB, name string) string {
 	t.Helper()
 	v := os.Getenv(name)
 	if v == "" {
-		t.Fatalf("%s is not set: run this in the guest (test/tools/rdmaguest)", name)
+		t.Fatalf("%s is not set: run this in the guest (test/framework/tools/rdmaguest)", name)
 	}
 	return v
 }

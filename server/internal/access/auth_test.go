@@ -25,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/writetest"
+	"github.com/kvd-io/kvd/test/framework/writetest"
 )
 
 // The callers in TestAuthorization. Namespaces "a" and "b" exist, and all requests target "a".

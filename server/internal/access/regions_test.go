@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 const defaultNamespaceID = 1

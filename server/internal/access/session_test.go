@@ -30,7 +30,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // served starts a single node with two shards and the shm and tcp transports.

@@ -18,8 +18,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
-	"github.com/kvd-io/kvd/test/writetest"
+	"github.com/kvd-io/kvd/test/framework/testutil"
+	"github.com/kvd-io/kvd/test/framework/writetest"
 )
 
 // manualNow is a clock whose timers are real but whose Now is set by the test.

@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func failOrigin(c *servertest.CacheFixture, err error) { c.OnOrigin(func(string) error { return err }) }

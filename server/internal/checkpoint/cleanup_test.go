@@ -24,8 +24,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/servertest"
-	"github.com/kvd-io/kvd/test/s3test"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/s3test"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func awaitCleanup(s *servertest.BucketFixture) { time.Sleep(3 * servertest.IdleTime) }

@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
-	"github.com/kvd-io/kvd/test/faultfs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // withSmallDrives runs f with two nodes whose drives have room for a value of three pieces and the

@@ -22,7 +22,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/index"
-	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
 )
 
 // A Node has the dependencies of a component. It also implements grpc.ServiceRegistrar, peer.Dialer

@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/servertest"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func backupClient(c *servertest.Cluster, i int) kvdv1.BackupClient {

@@ -18,8 +18,8 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/faults"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/faults"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // startFaulty starts one node and returns a function that injects disk and clock faults.

@@ -23,7 +23,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/sweeper"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func removeFiles(c *servertest.Cluster, i int, name string) {

@@ -39,7 +39,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 var snapshotBytes = flag.Int64("snapshot.bytes", 96<<20, "shard size for TestSnapshotSize, in bytes")

@@ -21,8 +21,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
-	"github.com/kvd-io/kvd/test/writetest"
+	"github.com/kvd-io/kvd/test/framework/testutil"
+	"github.com/kvd-io/kvd/test/framework/writetest"
 )
 
 // drainResults returns the remaining results and the stream's status.

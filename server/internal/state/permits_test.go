@@ -9,8 +9,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
-	"github.com/kvd-io/kvd/test/s3test"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/s3test"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 func TestOnlyTheFirstWriteWaitsForTheDirtyList(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 	"github.com/kvd-io/kvd/internal/base/compat"
-	_ "github.com/kvd-io/kvd/test/testenv"
+	_ "github.com/kvd-io/kvd/test/framework/testenv"
 )
 
 func TestStartFromIncompatiblePlugin(t *testing.T) {

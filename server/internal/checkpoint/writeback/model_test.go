@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // TestModel runs a job that rotates checkpoints beside its logs, while the origin fails, other programs

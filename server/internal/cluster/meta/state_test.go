@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
 )
 
 // fixture is the meta group of a two-node cluster without Raft: the test supplies the log entries.

@@ -20,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
-	"github.com/kvd-io/kvd/test/memnet"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/memnet"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 const testAddr = "127.0.0.1:2"

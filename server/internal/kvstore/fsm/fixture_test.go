@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/memfs"
+	"github.com/kvd-io/kvd/test/framework/memfs"
 )
 
 const hashSeed = 0x5eed

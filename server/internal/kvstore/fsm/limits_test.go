@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // A shard whose hash index is several times as large as a region has every key in memory, both

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // fixture is the Monitor of node 1 in cluster "c". Nodes 1 to 3 vote in the meta group, and the

@@ -24,7 +24,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 var admin = auth.Principal{Unrestricted: true}

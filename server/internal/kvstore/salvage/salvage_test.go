@@ -12,8 +12,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/faultfs"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // replicaLog describes a replica in a group whose voters are nodes 1 to 3. It has applied index 1.

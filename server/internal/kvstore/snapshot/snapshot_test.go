@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/test/testutil"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // testNode is a Manager with real state machines for groups 0 to 8. It fakes the rest of the node.

@@ -8,7 +8,7 @@ import (
 	"os"
 	"slices"
 
-	"github.com/kvd-io/kvd/test/fakeverbs"
+	"github.com/kvd-io/kvd/test/framework/fakeverbs"
 )
 
 // A request names a host by its number. The next unused number adds one.

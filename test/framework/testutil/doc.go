@@ -2,4 +2,4 @@
 // can use it.
 package testutil
 
-import _ "github.com/kvd-io/kvd/test/testenv" // Tests ignore the caller's environment.
+import _ "github.com/kvd-io/kvd/test/framework/testenv" // Tests ignore the caller's environment.

@@ -9,7 +9,7 @@ import (
 	"net"
 	"os"
 
-	"github.com/kvd-io/kvd/test/s3test"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
 func main() {

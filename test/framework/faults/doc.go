@@ -15,7 +15,7 @@ import (
 	"net"
 	"time"
 
-	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
 )
 
 // Config selects the active faults and replaces the previous selection. The zero value disables all

@@ -1,7 +1,7 @@
 // Command fuzzsmoke finds every fuzz test in the module and runs each for a short time. It exists
 // because go test -fuzz accepts only one test.
 //
-//	go run ./test/tools/fuzzsmoke -time 5s
+//	go run ./test/framework/tools/fuzzsmoke -time 5s
 package main
 
 import (

@@ -4,7 +4,7 @@
 set -euo pipefail
 
 # Neither tool is in go.mod, which would add its modules to the graph of the SDK's users.
-buf=$(test/tools/conda-bin.sh --always buf buf=1.66.0)
+buf=$(test/framework/tools/conda-bin.sh --always buf buf=1.66.0)
 apidiff=("${GO:-go}" run golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f)
 status=0
 
@@ -21,5 +21,5 @@ for package in $packages; do
 	fi
 done
 
-env -C test/fixtures sha256sum --check --quiet "$BASELINE/test/fixtures/SHA256SUMS" || status=1
+env -C test/framework/fixtures sha256sum --check --quiet "$BASELINE/test/framework/fixtures/SHA256SUMS" || status=1
 exit $status

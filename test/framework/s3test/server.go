@@ -9,7 +9,7 @@
 // cannot be read. Faults and counts belong to a [Server], and several servers can share a [Bucket]. To
 // break the origin for one node only, give each node its own server.
 //
-// Programs in other languages run test/tools/s3test, and control it over HTTP: PUT /-/faults
+// Programs in other languages run test/framework/tools/s3test, and control it over HTTP: PUT /-/faults
 // takes [Faults] as JSON, and GET /-/counts returns [Counts].
 package s3test
 

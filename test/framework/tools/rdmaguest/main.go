@@ -50,7 +50,7 @@ program: ip, rdma, ib_read_lat, ib_read_bw, ibv_devinfo, rping or a busybox appl
 ./testdata is also copied. To run several commands, use sh -c and spell out /usr/sbin/ip,
 since the shell prefers busybox's ip. To run Go tests:
 
-  go build -o bin/ ./test/tools/rdmaguest
+  go build -o bin/ ./test/framework/tools/rdmaguest
   go test -tags rdmaguest -exec "$PWD/bin/rdmaguest run" ./rdma/verbs/...
 
 The program runs as root with unlimited locked memory and these devices:

@@ -7,7 +7,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/kvd-io/kvd/test/faultfs"
+	"github.com/kvd-io/kvd/test/framework/faultfs"
 )
 
 // slowDriveDelay is long enough for the disk tier to give up on a drive, but not on a single read.

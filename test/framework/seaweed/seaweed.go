@@ -15,7 +15,7 @@ import (
 	"path/filepath"
 
 	"github.com/kvd-io/kvd/internal/base/ports"
-	"github.com/kvd-io/kvd/test/daemon"
+	"github.com/kvd-io/kvd/test/framework/daemon"
 )
 
 // The server has one bucket. It verifies signed requests against these credentials, and accepts
