@@ -66,7 +66,7 @@ endif
 SLOWEST_PKGS = ./internal/sdk/object ./rdma/shm ./origin/cloud ./server/internal/checkpoint/writeback ./storage/engine ./storage/arena
 # The tests of CLUSTER_PKGS start clusters, and take minutes together. test leaves them to test-cluster.
 CLUSTER_PKGS = $(addprefix ./server/internal/,checkpoint cache cache/evictable access kvstore cluster state/integration) \
-	./internal/frontend/mount/filesystem ./internal/frontend/s3gateway ./test/jobsim ./test/sim ./test/sdk
+	./internal/frontend/mount/filesystem ./cmd/kvd-s3/internal/s3gateway ./test/jobsim ./jepsen/sim ./test/sdk
 PKGS        ?= $(CLUSTER_PKGS) $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
@@ -75,7 +75,7 @@ RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/
 	$(addprefix ./server/internal/,kvstore/kv kvstore/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
 	./origin ./storage/piece ./storage/vlog \
-	./internal/frontend/... ./internal/frontend/s3gateway ./cmd/kvd-s3
+	./internal/frontend/... ./cmd/kvd-s3/internal/s3gateway ./cmd/kvd-s3
 RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= $(addprefix ./server/internal/,cache checkpoint/writeback) \
 	./server ./internal/sdk/revision ./storage/arena ./storage/diskcache ./storage/engine
@@ -250,7 +250,7 @@ test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/P
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
-	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./internal/frontend/s3gateway
+	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./cmd/kvd-s3/internal/s3gateway
 
 # MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
 test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket
@@ -275,7 +275,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./test/... ./jepsen/... ./server ./server/internal/kvstore
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/framework/faults ./jepsen/...
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
-		./server/internal/kvstore ./test/sim ./cmd/kvd
+		./server/internal/kvstore ./jepsen/sim ./cmd/kvd
 
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control rollback-unbounded,rollback-intransitive,fenced-by-key,resolved-loss-forgotten,append-resolves-loss
@@ -303,7 +303,7 @@ test-arm64: ## test shared memory and the memory format on an emulated arm64 mac
 		-exec $(CURDIR)/test/framework/tools/arm64-guest.sh $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
-	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./test/sim
+	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./jepsen/sim
 
 model-check: ## check the read and takeover protocols and their broken variants with Spin
 	@$(GOTEST) -tags $(TAGS),spin -count=1 $(TEST_FLAGS) ./test/model

@@ -283,8 +283,8 @@ var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$
 // bySim runs the simulator until a seed exposes the injected bug.
 func (c control) bySim(ctx context.Context) controlResult {
 	args := []string{"test", "-tags", chaosTags, "-count=1", module +
-		"test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
-	got := controlResult{repeat: "go test -tags chaos ./test/sim -run TestControl -v -variant " + c.variant}
+		"jepsen/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
+	got := controlResult{repeat: "go test -tags chaos ./jepsen/sim -run TestControl -v -variant " + c.variant}
 	ctx, cancel := context.WithTimeout(ctx, 2*controlLimit)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, "go", args...).CombinedOutput()
@@ -300,7 +300,7 @@ func (c control) parseSimOutput(got controlResult, out string, err error) contro
 	}
 	what := strings.TrimPrefix(m[3], "VIOLATION [")
 	kind, _, _ := strings.Cut(what, ":")
-	got.by = fmt.Sprintf("test/sim seed %s: %s", m[2], kind)
+	got.by = fmt.Sprintf("jepsen/sim seed %s: %s", m[2], kind)
 	return got
 }
 

@@ -77,7 +77,7 @@ func TestParseSimOutput(t *testing.T) {
 	got := c.parseSimOutput(controlResult{}, "=== RUN\nconfig-ignored: caught by seed 36, the 36. "+
 		"seed, after 5.9s: VIOLATION [linearizability: key-17: no order] []\nPASS\n", nil)
 	require.NoError(t, got.err)
-	require.Equal(t, "test/sim seed 36: linearizability", got.by)
+	require.Equal(t, "jepsen/sim seed 36: linearizability", got.by)
 	for out, err := range map[string]error{
 		"PASS\n": nil,
 		"retry-twice: caught by seed 1, the 1. seed, after 1s: VIOLATION [once: k] []\n": nil,

@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/kvd-s3/internal/s3gateway"
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/frontend/s3gateway"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 

@@ -24,9 +24,9 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/cmd/internal/ownuser"
+	"github.com/kvd-io/kvd/cmd/kvd-s3/internal/s3gateway"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/compat"
-	"github.com/kvd-io/kvd/internal/frontend/s3gateway"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )

@@ -98,7 +98,7 @@ var allowed = map[string][]string{
 	"internal/frontend/mount/filesystem": {core, "internal/frontend/mount/fuseconn"},
 	"internal/frontend/mount/fuseconn":   nil,
 	"internal/frontend/revisionfile":     {core, "internal/frontend/localcache"},
-	"internal/frontend/s3gateway":        {core, admin, "internal/sdk/promstats"},
+	"cmd/kvd-s3/internal/s3gateway":      {core, admin, "internal/sdk/promstats"},
 
 	"internal/ops/doctor": {core, admin, "rdma/..."},
 	"internal/ops/health": {"api/...", core, admin},

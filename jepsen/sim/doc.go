@@ -3,9 +3,9 @@
 // injects faults and records a history for the consistency checker, then removes the faults and
 // requires the cluster to make progress.
 //
-//	go test ./test/sim -run Sim              # run 200 seeds
-//	go test ./test/sim -run Sim -seed 17     # replay one seed
-//	go test ./test/sim -run Sim -seed 17 -events trace.txt
+//	go test ./jepsen/sim -run Sim              # run 200 seeds
+//	go test ./jepsen/sim -run Sim -seed 17     # replay one seed
+//	go test ./jepsen/sim -run Sim -seed 17 -events trace.txt
 //
 // DESIGN.md explains what is simulated and how runs are kept deterministic.
 package sim

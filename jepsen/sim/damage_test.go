@@ -51,7 +51,7 @@ func damageOutcome(t *testing.T, seed uint64, r *Result) string {
 	case d.Undetectable && !intact:
 		return "undetectable, writes lost silently"
 	case !intact:
-		t.Errorf("%s\nseed %d: %+v: %v %v %v\nreplay: go test ./test/sim -run TestDamage -seed %[2]d",
+		t.Errorf("%s\nseed %d: %+v: %v %v %v\nreplay: go test ./jepsen/sim -run TestDamage -seed %[2]d",
 			strings.Join(r.Tail, "\n"), seed, *d, report.Findings, report.Problems, r.Violations)
 		return "failed"
 	case d.Detected != nil:

@@ -106,7 +106,7 @@ func runWith(t *testing.T, seed uint64, opt Options) *Result {
 		for _, l := range r.Tail {
 			t.Log(l)
 		}
-		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./test/sim -run %s -seed %d",
+		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./jepsen/sim -run %s -seed %d",
 			seed, report.Verdict, report.Findings, report.Problems, r.Violations, t.Name(), seed)
 	}
 	return r

@@ -27,7 +27,7 @@ func TestReplayInAnyOrder(t *testing.T) {
 	const from, n = 80, 16
 	usual := plainSuite.hashes(t, os.Args[0], from, n)
 	require.Equal(t, usual, plainSuite.hashes(t, buildPatched(t), from, n),
-		"trace hashes differ; test/sim/DESIGN.md explains how to find the divergence")
+		"trace hashes differ; jepsen/sim/DESIGN.md explains how to find the divergence")
 }
 
 // buildPatched builds the test binary with runtimePatches and returns its path.
