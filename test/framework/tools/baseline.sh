@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a command with the files of the commit in .ci/baseline, which are in the directory $BASELINE.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 
 commit=$(grep -v '^#' .ci/baseline)
 if ! git cat-file -e "$commit^{commit}"; then

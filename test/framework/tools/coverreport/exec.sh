@@ -4,7 +4,7 @@
 #
 # usage: exec.sh COVER_DIR TEST_BINARY ARGUMENT...
 set -eu
-root=$(cd "$(dirname "$0")/../../.." && pwd -P)
+root=$(cd "$(dirname "$0")/../../../.." && pwd -P)
 package=$(pwd -P)
 counters=$1/tests/${package#"$root"/}
 mkdir -p "$counters"
