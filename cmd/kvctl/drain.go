@@ -111,7 +111,7 @@ under a new ID with an empty data directory.` + waitHelp,
 const waitHelp = `
 
 The exit code is 4 if too few nodes would remain for the replicas, and 5 if --wait or --timeout
-expires. The operation then continues; follow it with kvctl members. Requires an operator token.`
+expires. The operation then continues; follow it with kvctl cluster members. Requires an operator token.`
 
 // drainRun holds the options of a drain or decommission command.
 type drainRun struct {
@@ -164,7 +164,7 @@ func (d *drainRun) finish(cmd *cobra.Command, a *admin.Client, started, done str
 		},
 	})
 	if err != nil && cmd.Context().Err() != nil {
-		return fmt.Errorf("%w: node %d continues to drain; see kvctl members for progress", errInterrupted, d.node)
+		return fmt.Errorf("%w: node %d continues to drain; see kvctl cluster members for progress", errInterrupted, d.node)
 	}
 	if err != nil {
 		return err

@@ -21,7 +21,7 @@ var errDegraded = errors.New("degraded")
 func newCluster(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
-		Short: "Check the cluster's health, or verify its data",
+		Short: "Check the cluster's health and data, list its members, and move its shards",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				return usagef("unknown command %q; see kvctl cluster --help", args[0])
@@ -30,7 +30,7 @@ func newCluster(s *settings) *cobra.Command {
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	cmd.AddCommand(newHealth(s), newVerify(s))
+	cmd.AddCommand(newHealth(s), newVerify(s), newMembers(s), newShards(s), newRebalance(s), newTransfer(s))
 	return cmd
 }
 

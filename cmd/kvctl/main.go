@@ -253,9 +253,8 @@ Exit codes:
 	cliflags.GroupCommands(root, "Set up namespaces and access",
 		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",
-		newCluster(s), newStatus(s), newShards(s), newDoctor(s))
-	cliflags.GroupCommands(root, "Maintain nodes",
-		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newTransfer(s))
+		newCluster(s), newStatus(s), newDoctor(s))
+	cliflags.GroupCommands(root, "Maintain nodes", newDrain(s), newDecommission(s))
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))
 	s.addRemedies(root)
 	return root

@@ -355,20 +355,20 @@ func (s writerFunc) Write(b []byte) (int, error) {
 func TestInvalidArguments(t *testing.T) {
 	n := newFakeNode(t)
 	for want, args := range map[string][]string{
-		"-1: shard and node IDs":  {"transfer", "7", "-1"},
-		"-12: shard and node IDs": {"transfer", "-12", "2"},
-		"kvctl drain NODE":        {"drain", "-3"},
-		"kvctl shards [SHARD...]": {"shards", "-3"},
-		"-key: unknown flag":      {"get", "-key"},
-		`shard ID "abc"`:          {"transfer", "abc", "1"},
-		`shard ID "-1"`:           {"transfer", "--", "-1", "1"},
-		`shard ID "4294967296"`:   {"transfer", "4294967296", "1"},
-		`node ID "x"`:             {"transfer", "1", "x"},
-		`node ID "0"`:             {"transfer", "1", "0"},
-		"SHARD NODE":              {"transfer", "1"},
-		"--max-lag -1":            {"cluster", "health", "--max-lag", "-1"},
-		"--move-limit 5":          {"cluster", "health", "--move-limit", "5"},
-		"--limit x":               {"ls", "--limit", "x"},
+		"-1: shard and node IDs":          {"cluster", "transfer", "7", "-1"},
+		"-12: shard and node IDs":         {"cluster", "transfer", "-12", "2"},
+		"kvctl drain NODE":                {"drain", "-3"},
+		"kvctl cluster shards [SHARD...]": {"cluster", "shards", "-3"},
+		"-key: unknown flag":              {"get", "-key"},
+		`shard ID "abc"`:                  {"cluster", "transfer", "abc", "1"},
+		`shard ID "-1"`:                   {"cluster", "transfer", "--", "-1", "1"},
+		`shard ID "4294967296"`:           {"cluster", "transfer", "4294967296", "1"},
+		`node ID "x"`:                     {"cluster", "transfer", "1", "x"},
+		`node ID "0"`:                     {"cluster", "transfer", "1", "0"},
+		"SHARD NODE":                      {"cluster", "transfer", "1"},
+		"--max-lag -1":                    {"cluster", "health", "--max-lag", "-1"},
+		"--move-limit 5":                  {"cluster", "health", "--move-limit", "5"},
+		"--limit x":                       {"ls", "--limit", "x"},
 	} {
 		_, _, err := n.run(t, nil, args...)
 		require.ErrorContains(t, err, want, "%q", args)

@@ -197,8 +197,8 @@ func newMembers(s *settings) *cobra.Command {
   ROLE       voter or learner (a server's role in the meta group), or cache
   PROTOCOL   newest peer protocol version that the node supports
   GOSSIP     advisory state: alive, suspect, dead, left, unknown or off`,
-		Example: `  kvctl members
-  kvctl members --all -o json`,
+		Example: `  kvctl cluster members
+  kvctl cluster members --all -o json`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
@@ -247,7 +247,7 @@ func newMembers(s *settings) *cobra.Command {
 func parseNode(s string) (uint64, error) {
 	node, err := strconv.ParseUint(s, 10, 64)
 	if err != nil || node == 0 {
-		return 0, usagef("invalid node ID %q: expected a positive integer; see kvctl members", s)
+		return 0, usagef("invalid node ID %q: expected a positive integer; see kvctl cluster members", s)
 	}
 	return node, nil
 }
@@ -264,7 +264,7 @@ func findNode(ctx context.Context, a *admin.Client, node uint64) (*kvdv1.NodeRec
 			return m.GetNode(), nil
 		}
 	}
-	return nil, fmt.Errorf("%w: node %d does not exist; see kvctl members", kvd.ErrNotFound, node)
+	return nil, fmt.Errorf("%w: node %d does not exist; see kvctl cluster members", kvd.ErrNotFound, node)
 }
 
 func nodeOrNone(id uint64) string {

@@ -19,14 +19,14 @@ func TestCommonProtocol(t *testing.T) {
 		member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_REMOVED),
 	}
 	n.members[0].Protocol, n.members[1].Protocol = new(uint32(7)), new(uint32(0))
-	out, _, err := n.run(t, nil, "members")
+	out, _, err := n.run(t, nil, "cluster", "members")
 	require.NoError(t, err)
 	require.Contains(t, string(out), "version: 0\n")
 	n.members[1].Protocol = nil
-	out, _, err = n.run(t, nil, "members")
+	out, _, err = n.run(t, nil, "cluster", "members")
 	require.NoError(t, err)
 	require.Contains(t, string(out), "node 2\n")
-	out, _, err = n.run(t, nil, "members", "-o", "json")
+	out, _, err = n.run(t, nil, "cluster", "members", "-o", "json")
 	require.NoError(t, err)
 	require.Contains(t, string(out), `"protocol": 7`)
 	require.Equal(t, 1, strings.Count(string(out), `"protocol"`))
@@ -41,7 +41,7 @@ func TestMembersLastSeen(t *testing.T) {
 	}
 	n.members[0].Live, n.members[0].LastSeenAgoMs = true, new(uint64(0))
 	n.members[1].Live, n.members[1].LastSeenAgoMs = true, new(uint64(4_400))
-	out, _, err := n.run(t, nil, "members")
+	out, _, err := n.run(t, nil, "cluster", "members")
 	require.NoError(t, err)
 	columns := map[string][]string{}
 	for line := range strings.Lines(string(out)) {
@@ -61,7 +61,7 @@ func TestMembersLastSeen(t *testing.T) {
 	require.Equal(t, []string{"true", "0s"}, []string{at("1", "LIVE"), at("1", "LAST_SEEN")})
 	require.Equal(t, []string{"true", "4s"}, []string{at("2", "LIVE"), at("2", "LAST_SEEN")})
 	require.Equal(t, []string{"false", "-"}, []string{at("3", "LIVE"), at("3", "LAST_SEEN")})
-	out, _, err = n.run(t, nil, "members", "-o", "json")
+	out, _, err = n.run(t, nil, "cluster", "members", "-o", "json")
 	require.NoError(t, err)
 	require.Contains(t, string(out), `"last_seen_ms": 4400`)
 	require.Equal(t, 2, strings.Count(string(out), `"last_seen_ms"`))
@@ -77,24 +77,25 @@ func TestMembersGossipDisabled(t *testing.T) {
 		member(1, off.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, on.addr, kvdv1.NodeState_NODE_STATE_ACTIVE),
 	}
 	off.members[0].Live, off.members[1].Live = true, true
-	out, _, err := off.run(t, nil, "members", "-o", "json")
+	out, _, err := off.run(t, nil, "cluster", "members", "-o", "json")
 	require.NoError(t, err)
 	require.Contains(t, string(out), `"state": "off"`)
 	require.Contains(t, string(out), `"state": "alive"`)
 	require.NotContains(t, string(out), "unknown")
 	on.gossip = nil
-	out, _, err = off.run(t, nil, "members", "-o", "json")
+	out, _, err = off.run(t, nil, "cluster", "members", "-o", "json")
 	require.NoError(t, err)
 	require.NotContains(t, string(out), `"gossip"`, "no node has gossip enabled")
 }
 
-// If the meta group has no leader, kvctl members says so both while waiting and in the final error.
+// If the meta group has no leader, kvctl cluster members says so both while waiting and in the final error.
 func TestMembersWithoutLeader(t *testing.T) {
 	t.Parallel()
 	for _, args := range [][]string{
-		{"members"}, {"drain", "1", "--yes"}, {"decommission", "1", "--yes"}, {"rebalance"}, {"namespace", "ls"},
+		{"cluster", "members"}, {"drain", "1", "--yes"}, {"decommission", "1", "--yes"},
+		{"cluster", "rebalance"}, {"namespace", "ls"},
 	} {
-		t.Run(args[0], func(t *testing.T) {
+		t.Run(strings.Join(args, " "), func(t *testing.T) {
 			t.Parallel()
 			n := newFakeNode(t)
 			n.leaderless = true

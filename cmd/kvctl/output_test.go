@@ -19,7 +19,7 @@ func TestOutputWriteError(t *testing.T) {
 	t.Cleanup(func() { require.NoError(t, full.Close()) })
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
-	for _, args := range [][]string{{"members"}, {"members", "-o", "json"}, {"--help"}} {
+	for _, args := range [][]string{{"cluster", "members"}, {"cluster", "members", "-o", "json"}, {"--help"}} {
 		root := newTestRoot()
 		root.SetOut(full)
 		root.SetArgs(append([]string{"--endpoints", n.addr}, args...))

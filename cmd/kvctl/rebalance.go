@@ -20,7 +20,7 @@ func newRebalance(s *settings) *cobra.Command {
 		Long: `Show the next replica and leader moves, with the reason for each. The cluster makes these moves
 automatically; if its nodes run with --no-auto-balance, this command starts them. Requires an
 operator token.`,
-		Example: `  kvctl rebalance --dry-run`,
+		Example: `  kvctl cluster rebalance --dry-run`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {

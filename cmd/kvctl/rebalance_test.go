@@ -48,7 +48,7 @@ func TestRebalanceSummary(t *testing.T) {
 	} {
 		n := newFakeNode(t)
 		n.plan, n.members = x.plan, x.members
-		out, _, err := n.run(t, nil, "rebalance", "--dry-run")
+		out, _, err := n.run(t, nil, "cluster", "rebalance", "--dry-run")
 		require.NoError(t, err)
 		// The expected outputs are map keys, so a trailing space is used to keep duplicates
 		// distinct.

@@ -49,8 +49,8 @@ the meta group. Lag is in log entries (? if unknown). Requires an operator token
 
 A replica's state is leader, follower, learner, snapshot (receiving one), inactive (not responding
 to its leader) or unreachable (not responding to kvctl).`,
-		Example: `  kvctl shards
-  kvctl shards 1 2 -o json`,
+		Example: `  kvctl cluster shards
+  kvctl cluster shards 1 2 -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var only []uint32
 			for _, a := range args {
@@ -80,7 +80,8 @@ to its leader) or unreachable (not responding to kvctl).`,
 func parseShard(s string) (uint32, error) {
 	n, err := strconv.ParseUint(s, 10, 32)
 	if err != nil {
-		return 0, usagef("invalid shard ID %q: expected a positive integer, or 0 for the meta group; see kvctl shards", s)
+		return 0, usagef("invalid shard ID %q: expected a positive integer, or 0 for the meta group; "+
+			"see kvctl cluster shards", s)
 	}
 	return uint32(n), nil
 }

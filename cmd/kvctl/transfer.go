@@ -20,8 +20,8 @@ func newTransfer(s *settings) *cobra.Command {
 and clients retry automatically. Requires an operator token.
 
 The exit code is 3 if the shard or node does not exist, and 4 if NODE is not a voter.`,
-		Example: `  kvctl transfer 7 2
-  kvctl shards 7`,
+		Example: `  kvctl cluster transfer 7 2
+  kvctl cluster shards 7`,
 		Args: exactArgs("SHARD", "NODE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			shard, err := parseShard(args[0])
@@ -73,7 +73,7 @@ func fetchShard(ctx context.Context, a *admin.Client, shard uint32) (shardRow, e
 	}
 	rows := shardRows(nodes)
 	if len(rows) == 0 {
-		return shardRow{}, fmt.Errorf("%w: no reachable node has a replica of shard %d; see kvctl shards",
+		return shardRow{}, fmt.Errorf("%w: no reachable node has a replica of shard %d; see kvctl cluster shards",
 			kvd.ErrNotFound, shard)
 	}
 	return rows[0], nil

@@ -29,18 +29,18 @@ func TestTransferCodes(t *testing.T) {
 			{shard: "1", node: "2", code: exitConflict, want: "injected failure"},
 			{shard: "9", node: "1", code: exitNotFound, want: "shard 9"},
 		} {
-			_, _, err := n.run(t, nil, "transfer", x.shard, x.node)
+			_, _, err := n.run(t, nil, "cluster", "transfer", x.shard, x.node)
 			require.ErrorContains(t, err, x.want)
 			require.Equal(t, x.code, exitCode(err), "%v: %v", x, err)
 		}
-		_, _, err := n.run(t, nil, "transfer", "1", "3")
+		_, _, err := n.run(t, nil, "cluster", "transfer", "1", "3")
 		require.NoError(t, err)
 		require.Equal(t, map[uint32]uint64{1: 3}, n.transfers)
 
 		// kvctl fetches the member list only to explain a failed transfer. If the list is unavailable,
 		// the transfer's own error is returned.
 		n.leaderless = true
-		_, _, err = n.run(t, nil, "transfer", "1", "99", "--timeout", "2s")
+		_, _, err = n.run(t, nil, "cluster", "transfer", "1", "99", "--timeout", "2s")
 		require.ErrorIs(t, err, kvd.ErrConflict)
 	})
 }

@@ -185,7 +185,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.DurationVar(&s.BootstrapDelay, "bootstrap-delay", 4*time.Second,
 			"how long to listen for the servers of an earlier cluster before creating one")
 		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
-			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
+			"balance replicas and leaders only on kvctl cluster rebalance; repairs and drains still run")
 		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
 		fs.DurationVar(&s.MemoryReuseDelay, "memory-reuse-delay", 10*time.Second,
 			"how long freed memory stays unused before it is repurposed; must exceed the duration of the slowest client READ")

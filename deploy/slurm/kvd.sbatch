@@ -239,7 +239,7 @@ start_nodes() {
 	await_step node 300 kvctl namespace ls
 	# A node that joins later takes over chunks that are already cached, but the job can do without it.
 	local deadline=$((SECONDS + 30))
-	until (($(kvctl -o json members 2>/dev/null | grep -c '"live": true') >= ${#members[@]} || SECONDS > deadline)); do
+	until (($(kvctl -o json cluster members 2>/dev/null | grep -c '"live": true') >= ${#members[@]} || SECONDS > deadline)); do
 		exit_if_signaled
 		sleep 0.5
 	done

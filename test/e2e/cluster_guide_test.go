@@ -148,7 +148,7 @@ func (h debianHost) startNode(t *testing.T, command string) (kill func()) {
 
 // checkGossip returns an error unless the cluster has that many nodes, and gossip finds all alive.
 func (h debianHost) checkGossip(exports string, nodes int) error {
-	output, err := h.try(exports + "kvctl -o json members")
+	output, err := h.try(exports + "kvctl -o json cluster members")
 	if err != nil {
 		return err
 	}

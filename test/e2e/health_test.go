@@ -98,7 +98,7 @@ func TestClusterHealth(t *testing.T) {
 
 	// With gossip enabled, the member table has a GOSSIP column.
 	await(t, "gossip reports all nodes alive", func() error {
-		members := c.kvctl(t, "members")
+		members := c.kvctl(t, "cluster", "members")
 		require.Zero(t, members.code, members.text())
 		require.Contains(t, members.stdout, "GOSSIP")
 		if n := strings.Count(members.stdout, "alive since "); n != 3 {
@@ -143,7 +143,7 @@ func TestClusterHealth(t *testing.T) {
 	t.Logf("health check with a paused node and a 1s connect timeout took %v", hung.took)
 	// Open connections to the paused node must not refresh its last-seen time.
 	await(t, "node 2 was last seen at least 3s ago", func() error {
-		members := c.kvctl(t, "-o", "json", "members")
+		members := c.kvctl(t, "-o", "json", "cluster", "members")
 		var rows []struct {
 			Node       uint64
 			Live       bool

@@ -36,11 +36,11 @@ type shardJSON struct {
 
 func (c *cluster) shards(t testing.TB, args ...string) (rows []shardJSON) {
 	t.Helper()
-	decode(t, c.kvctl(t, append([]string{"-o", "json", "shards"}, args...)...), &rows)
+	decode(t, c.kvctl(t, append([]string{"-o", "json", "cluster", "shards"}, args...)...), &rows)
 	return rows
 }
 
-// TestShardsAndTransfer checks the output of kvctl shards, and that kvctl transfer moves leadership
+// TestShardsAndTransfer checks the output of kvctl cluster shards, and that kvctl cluster transfer moves leadership
 // without leaving writes with an unknown outcome.
 func TestShardsAndTransfer(t *testing.T) {
 	testutil.Slow(t)
@@ -83,9 +83,9 @@ func TestShardsAndTransfer(t *testing.T) {
 	}
 	require.Equal(t, uint64(60), keys)
 	require.Zero(t, bytes)
-	require.Contains(t, c.kvctl(t, "shards", "2").stdout, "REPLICA LAG")
-	c.kvctl(t, "shards", "99").failed(t, 3, "shard 99")
-	c.kvctl(t, "shards", "x").failed(t, 2, `"x"`)
+	require.Contains(t, c.kvctl(t, "cluster", "shards", "2").stdout, "REPLICA LAG")
+	c.kvctl(t, "cluster", "shards", "99").failed(t, 3, "shard 99")
+	c.kvctl(t, "cluster", "shards", "x").failed(t, 2, `"x"`)
 
 	key := []byte("key/0")
 	shard := cl.ShardOf(key)
@@ -106,7 +106,7 @@ func TestShardsAndTransfer(t *testing.T) {
 	for range 6 {
 		before, lost := c.shards(t, number)[0], cl.Stats().AmbiguousAttempts
 		to := before.Leader%3 + 1
-		r := c.kvctl(t, "transfer", number, strconv.FormatUint(to, 10))
+		r := c.kvctl(t, "cluster", "transfer", number, strconv.FormatUint(to, 10))
 		require.Zero(t, r.code, r.stderr)
 		after := c.shards(t, number)[0]
 		if after.Term == before.Term+1 && !strings.Contains(r.stdout, "already") { // No unrelated election interfered.
@@ -127,13 +127,14 @@ func TestShardsAndTransfer(t *testing.T) {
 	// target of the leadership transfer wins that election, the test mistakes it for the transfer.
 	require.LessOrEqual(t, unsure, 1, "leadership transfers left writes with an unknown outcome")
 
-	c.kvctl(t, "transfer", number, "17").failed(t, 3, "node 17")
-	c.kvctl(t, "transfer", "99", "1").failed(t, 3, "shard 99")
-	c.kvctl(t, "transfer", number, "one").failed(t, 2, "node ID")
+	c.kvctl(t, "cluster", "transfer", number, "17").failed(t, 3, "node 17")
+	c.kvctl(t, "cluster", "transfer", "99", "1").failed(t, 3, "shard 99")
+	c.kvctl(t, "cluster", "transfer", number, "one").failed(t, 2, "node ID")
 	var leads uint64
 	await(t, "a transfer to the current leader is a no-op", func() error { // Retry if the leader changes meanwhile.
 		leads = c.shards(t, number)[0].Leader
-		if r := c.kvctl(t, "transfer", number, strconv.FormatUint(leads, 10)); !strings.Contains(r.stdout, "already") {
+		r := c.kvctl(t, "cluster", "transfer", number, strconv.FormatUint(leads, 10))
+		if !strings.Contains(r.stdout, "already") {
 			return errors.New(r.text())
 		}
 		return nil
@@ -148,14 +149,14 @@ func TestShardsAndTransfer(t *testing.T) {
 		}
 		return nil
 	})
-	r := c.kvctl(t, "--timeout", "5s", "transfer", number, strconv.FormatUint(dead, 10))
+	r := c.kvctl(t, "--timeout", "5s", "cluster", "transfer", number, strconv.FormatUint(dead, 10))
 	r.failed(t, 5, "not responding", fmt.Sprintf("node %d", dead))
 }
 
 // shardsIgnoringStderr is like shards but tolerates warnings about unreachable nodes.
 func (c *cluster) shardsIgnoringStderr(t testing.TB, args ...string) (rows []shardJSON) {
 	t.Helper()
-	r := c.kvctl(t, append([]string{"-o", "json", "shards"}, args...)...)
+	r := c.kvctl(t, append([]string{"-o", "json", "cluster", "shards"}, args...)...)
 	r.stderr = ""
 	decode(t, r, &rows)
 	return rows

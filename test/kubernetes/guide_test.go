@@ -66,7 +66,7 @@ func (s *story) install(t *testing.T) {
 	s.run(t, small+guide(t, "install"))
 
 	s.await(t, "kvctl cluster health", "healthy: 6 of 6 nodes")
-	members := s.run(t, "kvctl -o json members")
+	members := s.run(t, "kvctl -o json cluster members")
 	for _, zone := range []string{"zone1", "zone2", "zone3"} {
 		require.Equal(t, 2, strings.Count(members, `"`+zone+`"`), "each zone has a server and a cache node:\n%s", members)
 	}

@@ -52,7 +52,7 @@ func TestDrivesAndHostSuffix(t *testing.T) {
 		head -c 4M /dev/zero >"model.$SLURM_PROCID"
 		for i in 1 2 3 4; do kvctl -n checkpoints put "$SLURM_PROCID.$i" --file "model.$SLURM_PROCID"; done
 		find /var/tmp -name '*.piece' >"pieces.$SLURM_PROCID"
-		kvctl members >"members.$SLURM_PROCID"`)
+		kvctl cluster members >"members.$SLURM_PROCID"`)
 	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
 	require.Contains(t, j.read("pieces.0"), "/var/tmp/kvd-")
 	require.Contains(t, j.read("pieces.0"), "/var/tmp/second/kvd-")
@@ -80,7 +80,7 @@ func TestSharedRevision(t *testing.T) {
 	j := u.submit("gpu[1-5]", "sh", "-ec", `
 		kvctl -n dataset ls --revision "$DATASET_REVISION" >"listed.$SLURM_PROCID"
 		kvctl -n checkpoints put "rank-$SLURM_PROCID" saved
-		kvctl -o json members >"members.$SLURM_PROCID"`)
+		kvctl -o json cluster members >"members.$SLURM_PROCID"`)
 	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
 	require.Contains(t, j.read("listed.4"), "sample")
 	require.NotContains(t, j.read("listed.4"), "later")

@@ -27,9 +27,9 @@ var (
 		Name: "kvctl",
 		Commands: []string{
 			"add", "apply", "backup", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
-			"drain", "dump", "evict", "flush", "get", "grant", "jobs", "load", "lock", "ls", "members",
-			"mv", "namespace", "ns", "put", "rebalance", "resolve", "restore", "revisions",
-			"shards", "stat", "status", "tag", "token", "transfer", "wait", "warm",
+			"drain", "dump", "evict", "flush", "get", "grant", "jobs", "load", "lock", "ls",
+			"mv", "namespace", "ns", "put", "resolve", "restore", "revisions",
+			"stat", "status", "tag", "token", "wait", "warm",
 		},
 	}
 )

@@ -79,7 +79,7 @@ func selectNodes(all []kvd.PeerStats, ids []uint64) ([]kvd.PeerStats, error) {
 	for _, id := range ids {
 		i := slices.IndexFunc(all, func(n kvd.PeerStats) bool { return n.NodeID == id })
 		if i < 0 {
-			return nil, fmt.Errorf("%w: node %d is not a member of the cluster; see kvctl members", kvd.ErrNotFound, id)
+			return nil, fmt.Errorf("%w: node %d is not a member of the cluster; see kvctl cluster members", kvd.ErrNotFound, id)
 		}
 		nodes = append(nodes, all[i])
 	}

@@ -75,7 +75,7 @@ func Wait(ctx context.Context, cluster Cluster, opts Options) error {
 			return nil
 		case err == nil:
 			opts.Observer.Waiting(left)
-			timeoutErr = fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for "+
+			timeoutErr = fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl cluster members for "+
 				"progress and kvctl cluster health for problems", kvd.ErrUnavailable, opts.Node, left, left.Why())
 		case pollCtx.Err() == nil: // a poll that was cut short says nothing about the cluster
 			opts.Observer.PollFailed(err)

@@ -90,7 +90,7 @@ func (p *poller) checkMetaLeader(ctx context.Context) (Remaining, error) {
 	}
 	left := Remaining{metaLeader: true}
 	left.addReason("waiting for the leadership of the meta group (shard 0) to move; if this persists, " +
-		"run kvctl transfer 0 NODE")
+		"run kvctl cluster transfer 0 NODE")
 	return left, nil
 }
 
@@ -105,7 +105,7 @@ func (p *poller) metaLeader(ctx context.Context) (uint64, error) {
 		replicas = append(replicas, n.Replicas...)
 	}
 	if len(replicas) == 0 {
-		return 0, fmt.Errorf("%w: no reachable node has a replica of it; see kvctl shards", kvd.ErrNotFound)
+		return 0, fmt.Errorf("%w: no reachable node has a replica of it; see kvctl cluster shards", kvd.ErrNotFound)
 	}
 	// A term has at most one leader, so its replicas differ only in whether they know it.
 	latest := slices.MaxFunc(replicas, func(a, b *kvdv1.ShardReplica) int {

@@ -186,7 +186,7 @@ func TestDrainBlocker(t *testing.T) {
 				s.kill(3)
 				s.member(3).Node.SinceUnixMs = start
 			},
-			parts: []string{"10m0s); run kvctl rebalance --dry-run"},
+			parts: []string{"10m0s); run kvctl cluster rebalance --dry-run"},
 			not:   "start node 3",
 		},
 		{name: "leaders only", change: func(s *fixture) { s.member(3).Node.LeadersOnly = true }},

@@ -187,7 +187,7 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: NodeDraining, nodes: []uint64{3}, contains: []string{"kvctl rebalance --dry-run"}},
+				{level: Degraded, code: NodeDraining, nodes: []uint64{3}, contains: []string{"kvctl cluster rebalance --dry-run"}},
 			},
 		},
 		{

@@ -352,7 +352,7 @@ func (c *checker) checkLifecycle(node uint64) {
 		if m.GetCopies() > 0 {
 			text += ", " + count(m.GetCopies(), "piece")
 		}
-		remedy = "run kvctl rebalance --dry-run for details"
+		remedy = "run kvctl cluster rebalance --dry-run for details"
 		blocker, fix = c.drainBlocker(node)
 	}
 	switch {

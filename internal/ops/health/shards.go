@@ -312,7 +312,7 @@ func (c *checker) checkVoters(shard uint32, best replica, all []replica, replica
 	}
 	remedy := "replicas are being added automatically"
 	if c.age(best) > c.limits.MoveTime {
-		remedy = fmt.Sprintf("no change for more than %s; run kvctl rebalance --dry-run for details",
+		remedy = fmt.Sprintf("no change for more than %s; run kvctl cluster rebalance --dry-run for details",
 			formatDuration(c.limits.MoveTime))
 	}
 	c.addShard(Degraded, UnderReplicated, shard, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s",
@@ -328,7 +328,7 @@ func (c *checker) age(best replica) time.Duration {
 func (c *checker) reportMove(shard uint32, best replica, what string) {
 	if c.age(best) > c.limits.MoveTime {
 		c.addShard(Degraded, MoveStuck, shard, nil, fmt.Sprintf("%s has taken more than %s; "+
-			"check that the target nodes are running and have disk space, and see kvctl shards for progress",
+			"check that the target nodes are running and have disk space, and see kvctl cluster shards for progress",
 			what, formatDuration(c.limits.MoveTime)))
 		return
 	}

@@ -168,7 +168,7 @@ func (c *Client) Await(ctx context.Context, done func() bool) error {
 // ProposeNode proposes a change to the registry of nodes. This node must lead the meta group.
 func (c *Client) ProposeNode(ctx context.Context, op *kvdv1.NodeOp) (NodeResult, error) {
 	return Propose[NodeResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Node{Node: op}},
-		"the membership change may or may not have been applied; check kvctl members")
+		"the membership change may or may not have been applied; check kvctl cluster members")
 }
 
 // Limits returns the use of the limits on namespaces and tokens.

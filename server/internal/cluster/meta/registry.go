@@ -278,7 +278,7 @@ var Transitions = map[kvdv1.NodeState][]kvdv1.NodeState{
 func CheckTransition(have *kvdv1.NodeRecord, m *kvdv1.NodeStateChange) string {
 	switch {
 	case have == nil:
-		return fmt.Sprintf("node %d does not exist; list the nodes with kvctl members", m.GetNodeId())
+		return fmt.Sprintf("node %d does not exist; list the nodes with kvctl cluster members", m.GetNodeId())
 	case !slices.Contains(Transitions[have.GetState()], m.GetTo()):
 		return fmt.Sprintf("node %d cannot change state from %s to %s",
 			m.GetNodeId(), StateName(have.GetState()), StateName(m.GetTo()))
