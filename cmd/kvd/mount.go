@@ -63,7 +63,7 @@ outage, and while kvd replaces the process that serves them: after a crash, or o
 On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
 until you mount again or run kvd unmount, so that a job cannot write to the local disk by mistake.
 
-The mount shows what the bucket had when it started, and later changes within --ttl. With --writable, opening
+The mount shows what the bucket had when it started, and later changes within --max-age. With --writable, opening
 a file always checks for a newer version. Without a cluster, closing one waits until the bucket has it.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
@@ -107,7 +107,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.BoolVar(&s.writable, "writable", false,
 			"accept writes to a URL; without a cluster, closing a file waits until the bucket has it")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
-		fs.DurationVar(&s.fs.TTL, "ttl", 0,
+		fs.DurationVar(&s.fs.MaxAge, "max-age", 0,
 			"how long programs may miss a change made elsewhere (default: 2s, or 1m for a read-only cache or URL)")
 		fs.BoolVar(&s.fs.AllowOther, "allow-other", false,
 			"let other users read the mount, and the user in --owner write to it")
@@ -186,8 +186,8 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 		problem = "--revision is empty; use --snapshot for a new listing of the bucket"
 	case s.writable && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
 		problem = "--writable cannot be combined with --read-only, --snapshot or --revision"
-	case s.fs.TTL < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
-		problem = "--ttl, --timeout and --max-inodes must be positive"
+	case s.fs.MaxAge < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
+		problem = "--max-age, --timeout and --max-inodes must be positive"
 	case s.logFile != "" && !s.background:
 		problem = "--log-file requires --background"
 	case source == "" || strings.HasPrefix(source, "/") || strings.HasPrefix(source, "."):
@@ -243,8 +243,8 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	dial := b.config
 	dial.ClientName = cfg.Name
 	dial.CallTimeout = cfg.Timeout
-	ttl := cmp.Or(cfg.TTL, filesystem.DefaultTTL(s.writable))
-	dial.MaxAge = filesystem.SplitTTL(ttl).Long
+	maxAge := cmp.Or(cfg.MaxAge, filesystem.DefaultMaxAge(s.writable))
+	dial.MaxAge = filesystem.SplitMaxAge(maxAge).Long
 	if s.writable {
 		dial.DialTimeout = time.Minute // the requests that write a test object may have to be repeated
 	}

@@ -97,7 +97,8 @@ func TestSecurityGuideUnderJobs(t *testing.T) {
 	for _, transport := range jobTransports {
 		j.run("mkdir /var/lib/" + transport)
 		j.hosts[0].startNode(t, fmt.Sprintf("bash -c '%sexec kvd mount s3://my-bucket/proj/runs/sweep /var/lib/%s "+
-			"--writable --ttl 20ms --timeout 1m --transport %[2]s --token-file job.token 2>%[2]s.log'", jobExports, transport))
+			"--writable --max-age 20ms --timeout 1m --transport %[2]s --token-file job.token 2>%[2]s.log'",
+			jobExports, transport))
 		j.await("grep msg=mounted " + transport + ".log")
 	}
 	j.step()

@@ -101,7 +101,7 @@ func TestMountsMoveIntoANewBoundary(t *testing.T) {
 	b := bucketWith40Bytes(t)
 	dir := startClusterShell(t, b)
 	const url = "s3://bucket/data/0"
-	live := start(t, tempDir(t), nil, url, "--ttl", shortTTL.String())
+	live := start(t, tempDir(t), nil, url, "--max-age", shortMaxAge.String())
 	snapshot := start(t, tempDir(t), nil, url, "--snapshot")
 	open := live.open("0", os.O_RDONLY)
 

@@ -116,7 +116,7 @@ func (d *differential) failBucket() {
 	if slices.Contains(refusals, failure) && d.rng.IntN(2) == 0 {
 		op = d.randomOperation(false)
 	}
-	outlastTTL()
+	outlastMaxAge()
 
 	want := outcome(op.run(d.local))
 	d.note("while the bucket is %s, %s -> %.100s", failure, op.name, want)
@@ -151,7 +151,7 @@ func (d *differential) replaceOutside() {
 	} else {
 		d.renameReplaced(name, newer)
 	}
-	outlastTTL()
+	outlastMaxAge()
 	d.compareBucket()
 	d.apply(operation{"walk", walk})
 }

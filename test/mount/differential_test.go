@@ -72,7 +72,7 @@ func TestDifferentialReplicated(t *testing.T) {
 	testutil.Slow(t)
 	d := newDifferential(t)
 	ns := newNamespace(t)
-	d.mount = func(int) *mounted { return ns.mount("--ttl", shortTTL.String()) }
+	d.mount = func(int) *mounted { return ns.mount("--max-age", shortMaxAge.String()) }
 	d.run()
 }
 
@@ -82,7 +82,7 @@ func TestDifferentialCluster(t *testing.T) {
 	d.seedBucket()
 	spec := admin.NamespaceSpec{Origin: "s3://bucket", Writable: true}
 	ns := ownCluster(t, 1, "--store="+d.bucket.url("")).namespace(t, spec)
-	d.mount = func(int) *mounted { return ns.mount("--ttl", shortTTL.String()) }
+	d.mount = func(int) *mounted { return ns.mount("--max-age", shortMaxAge.String()) }
 	d.flush = func() error { return ns.Flush(t.Context(), nil, nil) }
 	d.discard = func(key string) {
 		require.NoError(t, ns.Client.Resolve(t.Context(), []byte(key), core.Discard))
@@ -210,7 +210,7 @@ func (d *differential) changeHost() {
 		d.compareBucket()
 	}
 	d.current = 1 - d.current
-	outlastTTL()
+	outlastMaxAge()
 	// Hosts without a cluster know the times of their own files better than the bucket does.
 	if !d.separate && d.rng.IntN(4) == 0 { // not always, since looking refreshes the caches
 		require.Equal(d.t, d.directoryTimes(d.hosts[0]), d.directoryTimes(d.hosts[1]))

@@ -65,7 +65,7 @@ func (b *bucketFixture) flushed(ns *namespace) (keys []string) {
 func TestDirectoriesSortByAge(t *testing.T) {
 	b := newBucketFixture(t)
 	ns := b.namespace()
-	writer := ns.mount("--ttl=1ns")
+	writer := ns.mount("--max-age=1ns")
 	// Neither the names nor the files at the top of each directory are in order of age.
 	for i, script := range []string{
 		"mkdir -p 1000; echo >1000/config; mkdir 200; echo >200/model",
@@ -85,7 +85,7 @@ func TestDirectoriesSortByAge(t *testing.T) {
 	for _, m := range []*mounted{writer, ns.mount(), replacement.mount(), replacement.mount("--snapshot")} {
 		require.Equal(t, "1000\n30\n200\n", shell(t, m.dir, "ls -td *"))
 	}
-	other := ns.mount("--ttl=1ns")
+	other := ns.mount("--max-age=1ns")
 	shell(t, other.dir, "ls -l")
 	shell(t, writer.dir, "echo >200/later")
 	require.Equal(t, "200\n1000\n30\n", shell(t, other.dir, "ls -td *"))
@@ -108,9 +108,9 @@ func TestFileAndDirectoryWithOneName(t *testing.T) {
 	const want = "a f\na.kvd-dir d\na.kvd-dir/1 f\na.kvd-dir/sub d\na.kvd-dir/sub/2 f\na.rclonelink f\n" +
 		"b d\nb.rclonelink f\nb/3 f\nc l a\nc.rclonelink.rclonelink f\nempty.rclonelink f\n"
 	// With the short time, lookups must agree with the listing.
-	for _, ttl := range []string{"--ttl=1h", "--ttl=1ns"} {
+	for _, maxAge := range []string{"--max-age=1h", "--max-age=1ns"} {
 		var got string
-		for line := range strings.Lines(describeTree(t, ns.mount(ttl).dir)) {
+		for line := range strings.Lines(describeTree(t, ns.mount(maxAge).dir)) {
 			if !strings.HasPrefix(line, "a.s") {
 				got += line
 			}
@@ -118,7 +118,7 @@ func TestFileAndDirectoryWithOneName(t *testing.T) {
 		require.Equal(t, want, got)
 	}
 
-	m := ns.mount("--ttl=1ns")
+	m := ns.mount("--max-age=1ns")
 	shell(t, m.dir, "echo new >a.kvd-dir/new; mv a.kvd-dir/sub moved; rm a")
 	require.Equal(t, "new\n", ns.stored("a/new"))
 	require.Equal(t, "1\nnew\n", shell(t, m.dir, "ls a"))
@@ -132,7 +132,7 @@ func TestSymbolicLinks(t *testing.T) {
 	b := newBucketFixture(t)
 	ns := b.namespace()
 	m := ns.mount()
-	other := ns.mount("--ttl=1h")
+	other := ns.mount("--max-age=1h")
 	local := tempDir(t)
 	for _, script := range []string{
 		"mkdir -p run/1 run/2; echo 1 >run/1/model; echo 2 >run/2/model; ln -s 1 run/latest; cat run/latest/model",
@@ -172,10 +172,10 @@ func TestMarkersOfOtherTools(t *testing.T) {
 	b.Put("old/", []byte("placeholder"))
 	ns := b.namespace()
 	const all = "keep f\nold d\nold/empty d\nrun d\nrun/empty d\nrun/model f\nrun/sub d\nrun/sub/deep d\n"
-	m := ns.mount("--ttl=1ns")
+	m := ns.mount("--max-age=1ns")
 	require.Equal(t, all, describeTree(t, m.dir))
 	readOnly := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
-	require.Equal(t, all, describeTree(t, readOnly.mount("--ttl=1ns").dir))
+	require.Equal(t, all, describeTree(t, readOnly.mount("--max-age=1ns").dir))
 	require.Equal(t, []string{"keep", "run/model"}, readOnly.keys(), "markers are not samples")
 
 	shell(t, m.dir, "rmdir run/empty; test ! -e run/empty; rm -rf run; mv old new; mkdir made")

@@ -80,7 +80,7 @@ func TestJobMovesIntoAndOutOfACluster(t *testing.T) {
 	const dir = "/proj/runs/a"
 	var want string
 	for step, s := range []bucketSite{outside, inside, outside, inside} {
-		m := s.mount(dir, "--writable", "--ttl=1h")
+		m := s.mount(dir, "--writable", "--max-age=1h")
 		require.Equal(t, want, shell(t, m.dir, "ls | xargs -r grep -H ."), "step %d", step)
 		shell(t, m.dir, fmt.Sprintf("rm -f state-*; for f in model state-%d latest; do echo %[1]d >$f; done", step))
 		s.flush(dir)
@@ -93,9 +93,9 @@ func TestNewMountSeesTheBucket(t *testing.T) {
 	forEachSite(t, func(t *testing.T, s bucketSite) {
 		for _, flag := range []string{"--read-only", "--snapshot", "--writable"} {
 			s.putFiles(20, "old")
-			shell(t, s.mount("/set", flag, "--ttl=1h").dir, "cat {0..9}")
+			shell(t, s.mount("/set", flag, "--max-age=1h").dir, "cat {0..9}")
 			s.putFiles(20, flag)
-			require.Equal(t, strings.Repeat(flag, 20), shell(t, s.mount("/set", flag, "--ttl=1h").dir, "cat {0..19}"))
+			require.Equal(t, strings.Repeat(flag, 20), shell(t, s.mount("/set", flag, "--max-age=1h").dir, "cat {0..19}"))
 		}
 	})
 }
@@ -105,7 +105,7 @@ func TestMountFollowsTheBucket(t *testing.T) {
 		for _, key := range []string{"same", "changed", "removed", "dir/removed"} {
 			s.Put(key, []byte("old"))
 		}
-		m := s.mount("", "--ttl", shortTTL.String())
+		m := s.mount("", "--max-age", shortMaxAge.String())
 		require.Equal(t, "oldoldoldold", shell(t, m.dir, "cat same changed removed dir/removed; test ! -e added"))
 		s.kvctl("warm", "") // its listing must not freeze the mount
 
@@ -113,13 +113,13 @@ func TestMountFollowsTheBucket(t *testing.T) {
 		s.Put("added", []byte("new"))
 		s.Delete("removed")
 		s.Delete("dir/removed")
-		outlastTTL()
+		outlastMaxAge()
 		require.Equal(t, "newnew", shell(t, m.dir, "cat changed added; test ! -e removed; test ! -e dir"))
 		require.Equal(t, "added\nchanged\nsame\n", shell(t, m.dir, "ls"))
 		require.Zero(t, m.stop(syscall.SIGTERM))
 
 		s.Put("changed", []byte("newer"))
-		m = s.mount("/", "--ttl=1h")
+		m = s.mount("/", "--max-age=1h")
 		require.Equal(t, "newer", readFile(t, m.path("changed")))
 		gets := s.server.Counts().Gets
 		require.Equal(t, "old", readFile(t, m.path("same")))
@@ -135,7 +135,7 @@ func TestMountFollowsTheBucket(t *testing.T) {
 func TestWritableMountConfirmsEachOpen(t *testing.T) {
 	forEachSite(t, func(t *testing.T, s bucketSite) {
 		s.Put("run/read", []byte("old"))
-		m := s.mount("/run", "--writable", "--ttl=1h")
+		m := s.mount("/run", "--writable", "--max-age=1h")
 		shell(t, m.dir, "printf old | tee written removed")
 		s.flush("/run")
 		require.Equal(t, "oldoldold", shell(t, m.dir, "cat *"))
@@ -147,17 +147,17 @@ func TestWritableMountConfirmsEachOpen(t *testing.T) {
 	})
 }
 
-// The kernel must not start a TTL of its own for a version that the client has remembered for most of one.
-func TestKernelAndClientShareTheTTL(t *testing.T) {
+// The kernel must not keep a version for the whole maximum age if the client has had it for most of that.
+func TestKernelAndClientShareTheMaxAge(t *testing.T) {
 	testutil.Slow(t)
 	forEachSite(t, func(t *testing.T, s bucketSite) {
-		const ttl = 4 * time.Second
+		const maxAge = 4 * time.Second
 		s.Put("file", []byte("old"))
-		m := s.mount("", "--ttl", ttl.String()) // lists the file, without telling the kernel
+		m := s.mount("", "--max-age", maxAge.String()) // lists the file, without telling the kernel
 		s.Put("file", []byte("longer"))
-		time.Sleep(ttl / 2)
+		time.Sleep(maxAge / 2)
 		require.FileExists(t, m.path("file"))
-		time.Sleep(ttl / 2)
+		time.Sleep(maxAge / 2)
 		require.Equal(t, "6\n", shell(t, m.dir, "stat -c %s file"))
 	})
 }
@@ -167,7 +167,7 @@ func TestReadingListedFilesCostsOnlyTheListing(t *testing.T) {
 		const files = 1100 // more than a page
 		s.putFiles(files, "x")
 		s.kvctl("warm", "/set")
-		m := s.mount("/set", "--ttl=1h")
+		m := s.mount("/set", "--max-age=1h")
 		before := s.server.Counts()
 		names := shell(t, m.dir, "echo *")
 		listed := s.server.Counts()
@@ -187,11 +187,11 @@ func TestReaderWaitsThroughAnOutage(t *testing.T) {
 	testutil.Slow(t)
 	forEachSite(t, func(t *testing.T, s bucketSite) {
 		s.Put("latest", []byte("1"))
-		m := s.mount("", "--ttl", shortTTL.String())
+		m := s.mount("", "--max-age", shortMaxAge.String())
 		require.Equal(t, "1", shell(t, m.dir, "cat latest"))
 		s.Put("latest", []byte("2"))
 		s.failFor(6*time.Second, s3test.Faults{Failure: s3test.Unavailable})
-		outlastTTL()
+		outlastMaxAge()
 		require.Equal(t, "2", readFile(t, m.path("latest")))
 	})
 }
@@ -212,7 +212,7 @@ func TestResumeFindsTheNewestCheckpoint(t *testing.T) {
 
 			s.Put("run/checkpoint-900", []byte("900\n"))
 			s.Put("run/last", []byte("900\n"))
-			time.Sleep(2 * time.Second) // the TTL
+			time.Sleep(2 * time.Second) // the maximum age
 			s.failFor(6*time.Second, faults)
 			require.Equal(t, "checkpoint-100 checkpoint-900 last\n900\n", shell(t, m.dir, resume))
 
@@ -232,7 +232,7 @@ func TestFirstOpenAfterAnOverwrite(t *testing.T) {
 		for key, value := range contents {
 			s.Put(key, make([]byte, len(value)+1))
 		}
-		m := s.mount("", "--ttl=1h")
+		m := s.mount("", "--max-age=1h")
 		shell(t, m.dir, "ls -l")
 		for key, value := range contents {
 			s.Put(key, []byte(value))

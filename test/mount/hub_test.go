@@ -39,7 +39,7 @@ func TestHubURL(t *testing.T) {
 	hub, _ := startHub(t, "org/model")
 	weights := random(3 * mib)
 	hub.Commit("main", map[string][]byte{"config.json": []byte("old"), "onnx/weights": []byte(weights)})
-	m := start(t, tempDir(t), nil, "hf://org/model", "--ttl", shortTTL.String())
+	m := start(t, tempDir(t), nil, "hf://org/model", "--max-age", shortMaxAge.String())
 	require.Equal(t, "./config.json\n./onnx/weights\n", shell(t, m.dir, "find . -type f | sort"))
 	require.Equal(t, "old", readFile(t, m.path("config.json")))
 	requireSame(t, weights, readFile(t, m.path("onnx/weights")))
@@ -47,7 +47,7 @@ func TestHubURL(t *testing.T) {
 
 	hub.Commit("main", map[string][]byte{"config.json": []byte("new")})
 	hub.TakeStats()
-	outlastTTL()
+	outlastMaxAge()
 	require.Equal(t, "new", readFile(t, m.path("config.json")))
 	requireSame(t, weights, readFile(t, m.path("onnx/weights")))
 	require.Zero(t, hub.TakeStats().Requests[hubtest.Download], "an unchanged file stays cached")

@@ -186,7 +186,7 @@ func TestCounterUnderALock(t *testing.T) {
 	for kind, spec := range kindsOfNamespace {
 		t.Run(kind, func(t *testing.T) {
 			ns := ownCluster(t, 1).namespace(t, spec)
-			a, b := ns.mount("--ttl=1h"), ns.mount("--ttl=1h")
+			a, b := ns.mount("--max-age=1h"), ns.mount("--max-age=1h")
 			var g errgroup.Group
 			for _, m := range []*mounted{a, a, b, b} {
 				f := m.open("counter", os.O_RDWR|os.O_CREATE)
@@ -265,7 +265,7 @@ func TestLockFilesThatAreRemoved(t *testing.T) {
 
 func TestLockShowsWhatThePreviousHolderWrote(t *testing.T) {
 	ns := newNamespace(t)
-	a, b := ns.mount("--ttl=1h"), ns.mount("--ttl=1h")
+	a, b := ns.mount("--max-age=1h"), ns.mount("--max-age=1h")
 	shell(t, a.dir, "mkdir gone; touch lock removed gone/f; echo old >replaced; echo 1 >log")
 	const look = "for f in removed gone added; do test -e $f && echo $f; done; stat -c %s replaced"
 	require.Equal(t, "removed\ngone\n4\n", shell(t, b.dir, look))

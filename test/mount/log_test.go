@@ -52,7 +52,7 @@ func (f *follower) await(t testing.TB, want string) {
 
 func TestOpenFileFollowsAppends(t *testing.T) {
 	ns := newNamespace(t)
-	a, b := ns.mount(), ns.mount("--ttl=20ms")
+	a, b := ns.mount(), ns.mount("--max-age=20ms")
 	log := a.open("log", appendFlags)
 	require.NoError(t, log.Sync())
 	readers := []*follower{
@@ -95,7 +95,7 @@ func TestReaderOfALogAfterARestart(t *testing.T) {
 	ns := newNamespace(t)
 	ns.put("idle", "1")
 	ns.put("busy", "1")
-	m := ns.mount("--ttl=1ns")
+	m := ns.mount("--max-age=1ns")
 	idle := &follower{File: m.open("idle", os.O_RDONLY)}
 	busy := m.open("busy", os.O_RDONLY)
 	require.Equal(t, "1", readRest(t, busy))
@@ -147,7 +147,7 @@ func TestLogsGrowDuringAPlannedRestart(t *testing.T) {
 			for _, name := range append(names, "replaced") {
 				ns.put(name, old)
 			}
-			m := ns.mount("--ttl=1h")
+			m := ns.mount("--max-age=1h")
 			followed := &follower{File: m.open("followed", os.O_RDONLY)}
 			followed.await(t, old)
 			unread := m.open("unread", os.O_RDONLY)
@@ -199,7 +199,7 @@ func TestRestartDoesNotCommitAnImmutableLog(t *testing.T) {
 func TestHostsAppendToOneFile(t *testing.T) {
 	const lines = 300
 	ns := ownCluster(t, 1).namespace(t, kindsOfNamespace["cache"])
-	mounts := []*mounted{ns.mount("--ttl=20ms"), ns.mount(), ns.mount()}
+	mounts := []*mounted{ns.mount("--max-age=20ms"), ns.mount(), ns.mount()}
 	line := func(host, i int) string { return fmt.Sprintf("%d %d %s\n", host, i, strings.Repeat("x", 10*i)) }
 	var logs []*os.File
 	for _, m := range mounts {

@@ -100,7 +100,7 @@ func TestResumeWaitsForExpiredCredentials(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucketFixture(t, "run/first.ckpt")
 	ns := b.namespace()
-	m := ns.mount("--ttl=1ns")
+	m := ns.mount("--max-age=1ns")
 	shell(t, m.dir, "echo old >run/last.ckpt")
 	b.flushed(ns)
 	b.Put("run/last.ckpt", []byte("new\n"))

@@ -25,7 +25,7 @@ import (
 
 func TestOpenFileKeepsItsVersion(t *testing.T) {
 	ns := newNamespace(t)
-	m := ns.mount("--ttl=1h")
+	m := ns.mount("--max-age=1h")
 	old := random(5 * mib)
 	ns.put("f", old)
 	f, err := os.Open(m.path("f"))
@@ -135,13 +135,13 @@ func TestRevision(t *testing.T) {
 	writeFile(t, origin+"/d/cached", "old")
 	writeFile(t, origin+"/d/lost", "old")
 	fixed := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints(), "--snapshot")
-	live := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints(), "--ttl", shortTTL.String())
+	live := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints(), "--max-age", shortMaxAge.String())
 	require.Equal(t, "old", readFile(t, live.path("d/cached")))
 
 	writeFile(t, origin+"/d/cached", "newer")
 	writeFile(t, origin+"/d/lost", "newer")
 	writeFile(t, origin+"/added", "newer")
-	outlastTTL()
+	outlastMaxAge()
 
 	require.Equal(t, "newer", readFile(t, live.path("d/cached")))
 	require.Equal(t, "newer", readFile(t, live.path("added")))

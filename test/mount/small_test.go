@@ -52,7 +52,7 @@ func TestRequestsPerSmallFile(t *testing.T) {
 	})
 	t.Run("URL", func(t *testing.T) {
 		b := newBucket(t)
-		require.Less(t, untar(t, b, b.mount("", "--writable", "--ttl=1h"), func() {}), 2.02)
+		require.Less(t, untar(t, b, b.mount("", "--writable", "--max-age=1h"), func() {}), 2.02)
 	})
 }
 
@@ -90,7 +90,7 @@ func TestRenameHoldsUpOnlyItsDirectory(t *testing.T) {
 	b := newBucket(t)
 	b.Put("runs/old/model", []byte("weights"))
 	ns := b.namespace()
-	m := ns.mount("--ttl=1h")
+	m := ns.mount("--max-age=1h")
 	shell(t, m.dir, "mkdir other; echo 1 >other/log; ls runs/old; test ! -e runs/new")
 	// Nobody has read the model, so its copy needs the bucket, and the rename waits.
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable, Suffix: "/old/model"})

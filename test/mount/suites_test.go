@@ -65,7 +65,7 @@ func TestPosixtest(t *testing.T) {
 	checkExceptions(t, "posixtest.txt", failures)
 }
 
-// mountDirect mounts a new bucket for writing, without a cluster and with the default TTL.
+// mountDirect mounts a new bucket for writing, without a cluster and with the default maximum age.
 func mountDirect(t *testing.T, args ...string) *mounted {
 	return start(t, tempDir(t), nil, newBucket(t).url(""), append(args, "--writable")...)
 }
@@ -129,7 +129,7 @@ func TestArchivers(t *testing.T) {
 		tar cf - -C $r/tar tree | tar df -
 		echo changed >>'tree/1/with space/29'; rm -r tree/2
 		test "$(rsync -ai --delete tree $w/rsync/ | grep -c '^>f')" = 1
-		diff -r tree $r/rsync/tree`, ns.mount().dir, ns.mount("--ttl=1ns").dir))
+		diff -r tree $r/rsync/tree`, ns.mount().dir, ns.mount("--max-age=1ns").dir))
 }
 
 func TestPythonPrograms(t *testing.T) {

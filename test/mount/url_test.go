@@ -18,11 +18,11 @@ import (
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
-// shortTTL is the --ttl of mounts whose tests wait for it to pass.
-const shortTTL = 20 * time.Millisecond
+// shortMaxAge is the --max-age of mounts whose tests wait for it to pass.
+const shortMaxAge = 20 * time.Millisecond
 
-// outlastTTL waits for shortTTL, which the kernel rounds up to ticks of at most 10 ms.
-func outlastTTL() { time.Sleep(shortTTL + 20*time.Millisecond) }
+// outlastMaxAge waits for shortMaxAge, which the kernel rounds up to ticks of at most 10 ms.
+func outlastMaxAge() { time.Sleep(shortMaxAge + 20*time.Millisecond) }
 
 // A bucket is an S3 bucket that tests can read and change behind the back of a mount.
 type bucket struct {
@@ -45,7 +45,7 @@ func (b *bucket) url(path string) string {
 }
 
 func (b *bucket) mount(path string, args ...string) *mounted {
-	args = append([]string{"--ttl", shortTTL.String()}, args...)
+	args = append([]string{"--max-age", shortMaxAge.String()}, args...)
 	return start(b.t, tempDir(b.t), nil, b.url(path), args...)
 }
 
@@ -145,13 +145,13 @@ func TestURLMountsTakeTurns(t *testing.T) {
 	shell(t, first.dir, "mkdir step-2")
 	shell(t, second.dir, "echo 2 >step-2/model; echo 2 >latest; echo 2 >tmp; rm -r step-1; echo 2 >>log")
 	shell(t, second.dir, "mkdir empty; ln -s step-2 link")
-	outlastTTL()
+	outlastMaxAge()
 	require.Equal(t, "2\n", shell(t, first.dir, "cat link/model; rm link; rmdir empty"))
 	require.Equal(t, "latest log step-2 tmp\n2\n2\n1\n2\n", shell(t, first.dir, "echo *; cat latest tmp log"))
 
 	shell(t, first.dir, "echo 3 >latest")
 	require.Zero(t, first.stop(syscall.SIGTERM))
-	outlastTTL()
+	outlastMaxAge()
 	shell(t, second.dir, "echo 4 >latest")
 	first = b.mount("", "--writable")
 	require.Equal(t, "4\n", shell(t, first.dir, "cat latest; echo 5 >latest"))
@@ -191,7 +191,7 @@ func TestURLMountReportsRefusals(t *testing.T) {
 	}
 
 	// The failed calls have no effect, and block nothing.
-	outlastTTL()
+	outlastMaxAge()
 	require.Equal(t, "oldtheirstheirs", shell(t, m.dir, "cat dir/model lock log; test ! -e moved; echo 1 >next"))
 	want := map[string]string{"dir/model": "old", "lock": "theirs", "log": "theirs", "part": "theirs", "next": "1\n"}
 	require.Equal(t, want, b.objects())
@@ -202,7 +202,7 @@ func TestURLMountReportsRefusals(t *testing.T) {
 // A change must not derive from a cached version that another host has replaced or removed.
 func TestURLMountChangesTheCurrentVersion(t *testing.T) {
 	b := newBucket(t)
-	m := b.mount("", "--writable", "--ttl=1h")
+	m := b.mount("", "--writable", "--max-age=1h")
 	want := map[string]string{}
 	// The mount knows a file either because it has written it, or because it has read it.
 	for _, dir := range []string{"written", "read"} {
@@ -245,7 +245,7 @@ func TestURLMountChangesTheCurrentVersion(t *testing.T) {
 
 func TestRenameKeepsAConcurrentWrite(t *testing.T) {
 	b := newBucket(t)
-	m := b.mount("", "--writable", "--ttl=1h")
+	m := b.mount("", "--writable", "--max-age=1h")
 	shell(t, m.dir, "mkdir dir; printf old >dir/file; printf old >file")
 	b.server.SetFaults(s3test.Faults{Latency: 50 * time.Millisecond}) // separates the copy from the delete
 	for name, rest := range map[string]string{"file": "", "dir": "/file"} {
@@ -264,7 +264,7 @@ func TestURLMountsAreConsistentFromCloseToOpen(t *testing.T) {
 	b := newBucket(t)
 	var hosts [2]*mounted
 	for i := range hosts {
-		hosts[i] = b.mount("", "--writable", "--ttl=1h")
+		hosts[i] = b.mount("", "--writable", "--max-age=1h")
 	}
 	var log string
 	for step := range 4 {
@@ -301,7 +301,7 @@ func TestURLMountLocksNames(t *testing.T) {
 	m := b.mount("", "--writable")
 	holder := m.locked("lock")
 	b.Put("lock", []byte("replaced"))
-	outlastTTL()
+	outlastMaxAge()
 	rival := m.open("lock", os.O_RDWR)
 	require.Equal(t, "replaced", readRest(t, rival))
 	_, err := holder.WriteString("unfinished")
@@ -309,7 +309,7 @@ func TestURLMountLocksNames(t *testing.T) {
 
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	defer b.server.SetFaults(s3test.Faults{})
-	outlastTTL()
+	outlastMaxAge()
 	require.ErrorIs(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB), syscall.EAGAIN)
 	require.NoError(t, flock(holder, syscall.LOCK_UN))
 	require.NoError(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB))

@@ -224,7 +224,7 @@ type mountSession struct {
 
 func newMountSession(t *testing.T, commands kvctlSession) mountSession {
 	s := mountSession{kvctlSession: commands, t: t}
-	s.current = s.mount(fmt.Sprint("--writable=", s.cfg.Writable), "--ttl", shortTTL.String())
+	s.current = s.mount(fmt.Sprint("--writable=", s.cfg.Writable), "--max-age", shortMaxAge.String())
 	return s
 }
 
@@ -243,7 +243,7 @@ func (s mountSession) Get(ctx context.Context, tag, key string) (string, error) 
 	if tag != "" {
 		return s.kvctlSession.Get(ctx, tag, key)
 	}
-	outlastTTL()
+	outlastMaxAge()
 	data, err := os.ReadFile(s.current.path(key))
 	return string(data), fileError(err)
 }
@@ -261,7 +261,7 @@ func (s mountSession) List(ctx context.Context, tag string) (map[string]int, err
 }
 
 func (s mountSession) Walk(context.Context) (map[string]int, error) {
-	outlastTTL()
+	outlastMaxAge()
 	return fileSizes(s.current.dir)
 }
 
@@ -284,12 +284,12 @@ func fileSizes(dir string) (map[string]int, error) {
 }
 
 func (s mountSession) Put(_ context.Context, key, value string) error {
-	outlastTTL()
+	outlastMaxAge()
 	return fileError(os.WriteFile(s.current.path(key), []byte(value), 0o644))
 }
 
 func (s mountSession) Delete(_ context.Context, key string) error {
-	outlastTTL()
+	outlastMaxAge()
 	return fileError(os.Remove(s.current.path(key)))
 }
 

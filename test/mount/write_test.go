@@ -87,7 +87,7 @@ func TestCommitsWhileAnEqualFileIsOpenOnAnotherMount(t *testing.T) {
 
 func TestTruncateByPath(t *testing.T) {
 	ns := newNamespace(t)
-	m := ns.mount("--ttl=1h")
+	m := ns.mount("--max-age=1h")
 	writeFile(t, m.path("f"), "old")
 	ns.put("f", "replaced")
 	require.NoError(t, os.Truncate(m.path("f"), int64(len("old"))))
@@ -179,7 +179,7 @@ func TestWriteOnlyFileBypassesPageCache(t *testing.T) {
 
 func TestDirectories(t *testing.T) {
 	ns := newNamespace(t)
-	m := ns.mount("--ttl=1ns")
+	m := ns.mount("--max-age=1ns")
 	shell(t, m.dir, "mkdir -p a/b/empty; echo 1 >a/b/f; touch -d @1000.5 a/b/f; chmod 600 a/b/f")
 	require.Equal(t, []string{"a/b/empty/", "a/b/f"}, ns.keys())
 

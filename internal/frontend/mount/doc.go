@@ -2,7 +2,7 @@
 // while the process that serves it is replaced. docs/reference/semantics.md states the behavior that
 // programs see.
 //
-// A mount either is live, and follows its source within a TTL, or shows a revision, which is a fixed
+// A mount either is live, and follows its source within a maximum age, or shows a revision, which is a fixed
 // version of a dataset.
 //
 // The mount consists of three packages, each of which imports only those after it:

@@ -72,13 +72,13 @@ type Mount struct {
 func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mount, error) {
 	ctx, cancelChecks := context.WithTimeout(ctx, cfg.Timeout)
 	defer cancelChecks()
-	cfg.TTL = cmp.Or(cfg.TTL, filesystem.DefaultTTL(cfg.Client.Writable()))
+	cfg.MaxAge = cmp.Or(cfg.MaxAge, filesystem.DefaultMaxAge(cfg.Client.Writable()))
 	readOnly, err := isReadOnly(ctx, session, cfg)
 	if err != nil {
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	cfg.Client = cfg.Client.CacheListings(filesystem.SplitTTL(cfg.TTL).Short)
+	cfg.Client = cfg.Client.CacheListings(filesystem.SplitMaxAge(cfg.MaxAge).Short)
 	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
 		if err := check(ctx, fs, point, cfg); err != nil {

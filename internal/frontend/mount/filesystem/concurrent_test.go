@@ -21,7 +21,7 @@ const (
 
 // onTwoHosts runs the rounds of all workers. Each is a process on one of two mounts.
 func onTwoHosts(s *source, round func(m *mount, worker, round int) error) {
-	mounts := []*mount{s.mount(withTTL(DefaultTTL(true))), s.mount()}
+	mounts := []*mount{s.mount(withMaxAge(DefaultMaxAge(true))), s.mount()}
 	var running errgroup.Group
 	for worker := range workers {
 		m := new(*mounts[worker%len(mounts)])

@@ -21,9 +21,9 @@ type Config struct {
 	// Direct means that Client has no cluster, and writes straight to the bucket.
 	Direct bool
 
-	// TTL is how long programs may miss a change that was made elsewhere. Client must keep to its part of
-	// that time; see [TTLShares]. Package mount supplies a default for zero.
-	TTL time.Duration
+	// MaxAge is how long programs may miss a change that was made elsewhere. Client must keep to its part of
+	// that time; see [AgeShares]. Package mount supplies a default for zero.
+	MaxAge time.Duration
 	// Timeout bounds each request to the cluster. With mount.NoTimeout, calls wait through outages.
 	Timeout time.Duration
 	// MaxInodes is the number of files and directories above which the kernel is asked to forget

@@ -39,7 +39,7 @@ type FS struct {
 	*fileEnv
 
 	cfg        Config
-	shares     TTLShares
+	shares     AgeShares
 	immutable  bool   // the mount shows a revision
 	baseID     uint64 // inodes with lower IDs predate the mount's latest restart
 	kernel     Kernel
@@ -66,7 +66,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	fs := &FS{
 		RawFileSystem: fuse.NewDefaultRawFileSystem(),
 		cfg:           cfg,
-		shares:        SplitTTL(cfg.TTL),
+		shares:        SplitMaxAge(cfg.MaxAge),
 		kernel:        kernel,
 		immutable:     cfg.Client.Revision() != "",
 		logLimiter:    rate.NewLimiter(1, 100),
@@ -74,7 +74,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	}
 	fs.owner.Store(&fuse.Owner{Uid: cfg.UID, Gid: cfg.GID})
 	if fs.immutable {
-		fs.shares = TTLShares{Short: forever, Long: forever}
+		fs.shares = AgeShares{Short: forever, Long: forever}
 	}
 	fs.fileEnv = &fileEnv{
 		tree:   tree{client: cfg.Client, timeout: cfg.Timeout, direct: cfg.Direct},
@@ -158,7 +158,7 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 	} else {
 		// A successful reply with a node ID of zero tells the kernel that the name does not exist,
 		// and lets it cache that fact.
-		out.SetEntryTimeout(fs.absentTTL(l.parent))
+		out.SetEntryTimeout(fs.absentTimeout(l.parent))
 	}
 	return fuse.OK
 }
@@ -241,8 +241,8 @@ func (fs *FS) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
 func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
 	fs.inodes.markCached(n)
 	out.NodeId = n.id
-	out.SetEntryTimeout(fs.lookupTTL(n))
-	out.SetAttrTimeout(fs.attrTTL(n))
+	out.SetEntryTimeout(fs.lookupTimeout(n))
+	out.SetAttrTimeout(fs.attrTimeout(n))
 	fs.fillAttr(&out.Attr, n)
 }
 
@@ -252,34 +252,34 @@ func (fs *FS) isWritten(n *inode) bool {
 	return !fs.immutable && (fs.cfg.Client.Writable() || fs.cfg.Client.IsWritten(fs.inodes.key(n)))
 }
 
-// ttl returns how long the kernel may cache what it is told about n.
-func (fs *FS) ttl(n *inode) time.Duration {
+// cacheTimeout returns how long the kernel may cache what it is told about n.
+func (fs *FS) cacheTimeout(n *inode) time.Duration {
 	if !fs.cfg.Client.Writable() && fs.isWritten(n) {
 		return fs.shares.Short
 	}
 	return fs.shares.Long
 }
 
-// lookupTTL is like ttl for a name that was looked up instead of listed. See [TTLShares].
-func (fs *FS) lookupTTL(n *inode) time.Duration {
+// lookupTimeout is like cacheTimeout for a name that was looked up instead of listed. See [AgeShares].
+func (fs *FS) lookupTimeout(n *inode) time.Duration {
 	if !fs.cfg.Client.Writable() && !fs.inodes.copyOf(n).isDir {
 		return fs.shares.Short
 	}
-	return fs.ttl(n)
+	return fs.cacheTimeout(n)
 }
 
-// absentTTL returns how long the kernel may remember that a name does not exist in a directory.
-func (fs *FS) absentTTL(dir *inode) time.Duration {
+// absentTimeout returns how long the kernel may remember that a name does not exist in a directory.
+func (fs *FS) absentTimeout(dir *inode) time.Duration {
 	if fs.isWritten(dir) {
 		return 0
 	}
 	return fs.shares.Long
 }
 
-// attrTTL returns how much longer the kernel may cache the attributes of an inode. The attributes
+// attrTimeout returns how much longer the kernel may cache the attributes of an inode. The attributes
 // of a directory start out expired, because finding its modification time takes a listing that only
 // programs that ask for the time should pay for.
-func (fs *FS) attrTTL(node *inode) time.Duration {
+func (fs *FS) attrTimeout(node *inode) time.Duration {
 	n := fs.inodes.copyOf(node)
 	switch {
 	case n.unlinked, !n.isDir && !fs.isWritten(node):
@@ -290,17 +290,17 @@ func (fs *FS) attrTTL(node *inode) time.Duration {
 		// Other hosts may append to the file, but the kernel asks for its size again only after the
 		// cached attributes have expired. The attributes must therefore expire, or readers would
 		// keep stopping at the old end of the file.
-		return fs.ttl(node)
+		return fs.cacheTimeout(node)
 	}
-	return max(fs.ttl(node)-time.Since(n.modTimeCheckedAt), 0)
+	return max(fs.cacheTimeout(node)-time.Since(n.modTimeCheckedAt), 0)
 }
 
 // refreshAttr renews the attributes of an inode if they have expired.
 func (fs *FS) refreshAttr(n *inode) error {
 	if fs.isWritten(n) && !fs.inodes.copyOf(n).isDir {
-		return fs.follow(n, time.Now().Add(-fs.ttl(n)/2))
+		return fs.follow(n, time.Now().Add(-fs.cacheTimeout(n)/2))
 	}
-	if fs.attrTTL(n) > 0 {
+	if fs.attrTimeout(n) > 0 {
 		return nil
 	}
 	started := time.Now()
@@ -352,7 +352,7 @@ func (fs *FS) modeOf(a attr) uint32 {
 func (fs *FS) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
 	n := fs.inodes.get(in.NodeId)
 	err := fs.refreshAttr(n)
-	out.SetTimeout(fs.attrTTL(n))
+	out.SetTimeout(fs.attrTimeout(n))
 	fs.fillAttr(&out.Attr, n)
 	return fs.status("get attributes", n, err)
 }
@@ -366,7 +366,7 @@ func (fs *FS) SetAttr(_ <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) 
 	} else if t, ok := in.GetMTime(); ok {
 		err = fs.setModTime(n, t.UnixMilli())
 	}
-	out.SetTimeout(fs.attrTTL(n))
+	out.SetTimeout(fs.attrTimeout(n))
 	fs.fillAttr(&out.Attr, n)
 	return fs.status("set attributes", n, err)
 }

@@ -146,10 +146,10 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 	}
 	entries, err := fs.seek(d, position)
 	// The kernel treats the attributes in this reply like the results of lookups, and caches them.
-	// If the page of entries was fetched more than a TTL ago, or before this mount last changed the
+	// If the page of entries was fetched longer ago than the timeout, or before this mount last changed the
 	// directory, send only the names. Stale attributes could make a removed file reappear.
-	ttl := fs.ttl(d.node) - time.Since(d.listedAt)
-	current := ttl > 0 && fs.inodes.copyOf(d.node).changed <= d.listed
+	timeout := fs.cacheTimeout(d.node) - time.Since(d.listedAt)
+	current := timeout > 0 && fs.inodes.copyOf(d.node).changed <= d.listed
 	for _, e := range entries {
 		l := dentry{d.node, e.name}
 		position++
@@ -165,7 +165,7 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 		if current {
 			n := fs.observe(l, &e.attr, d.listed)
 			fs.fillEntry(reply, n)
-			reply.SetEntryTimeout(ttl)
+			reply.SetEntryTimeout(timeout)
 			if fs.inodes.isLookupExpired(d.listed) {
 				reply.SetEntryTimeout(0)
 			}

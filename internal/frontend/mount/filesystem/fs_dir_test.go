@@ -91,7 +91,7 @@ func TestKeysAsPaths(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			s := c.namespace(t, admin.NamespaceSpec{})
 			s.put(test.stored)
-			m := s.mount(withTTL(time.Hour))
+			m := s.mount(withMaxAge(time.Hour))
 			require.Equal(t, test.want, m.walk())
 			require.Equal(t, test.warns, m.log.String() != "")
 		})
@@ -130,7 +130,7 @@ func TestNamesCollideAcrossPages(t *testing.T) {
 func TestListingOmitsAttributesAfterAChange(t *testing.T) {
 	s := replicated(t)
 	s.put(numbered("f", pageSize/10)) // one page, but several replies
-	m := s.mount(withTTL(time.Hour))
+	m := s.mount(withMaxAge(time.Hour))
 	d, err := m.openDir(".")
 	require.NoError(t, err)
 	require.NoError(t, failure(d.take(1)))

@@ -358,7 +358,7 @@ func (fs *FS) refreshNames(locked *inode) error {
 	g.SetLimit(parallelChecks)
 	// Compare every name that the kernel may still have cached with the cluster, because another
 	// host may have replaced or removed that file.
-	retention := fs.shares.Long + time.Second // the kernel starts the TTL slightly later than the mount
+	retention := fs.shares.Long + time.Second // the kernel starts its timeout slightly later than the mount
 	for _, n := range fs.inodes.expireLookups(retention) {
 		g.Go(func() error { return fs.checkName(n) })
 	}

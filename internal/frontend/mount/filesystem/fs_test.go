@@ -137,7 +137,7 @@ func TestSnapshotShowsOneRevision(t *testing.T) {
 }
 
 func TestHowLongTheKernelMayCache(t *testing.T) {
-	const ttl, short, long = time.Hour, time.Second, time.Hour - time.Second
+	const maxAge, short, long = time.Hour, time.Second, time.Hour - time.Second
 	for _, test := range []struct {
 		name                          string
 		source                        func(*bucket) *source
@@ -150,7 +150,7 @@ func TestHowLongTheKernelMayCache(t *testing.T) {
 			b := startBucket(t)
 			b.Put("f", nil)
 			b.Put("dir/f", nil)
-			m := test.source(b).mount(withTTL(ttl))
+			m := test.source(b).mount(withMaxAge(maxAge))
 			require.Equal(t, long, m.mustLookup("dir").EntryTimeout())
 			require.Equal(t, test.file, m.mustLookup("f").EntryTimeout())
 			require.Equal(t, test.attributes, m.mustLookup("f").AttrTimeout())

@@ -53,7 +53,7 @@ type option func(*Config)
 
 func readOnly(cfg *Config)               { cfg.ReadOnly = true }
 func withSpool(bytes int64) option       { return func(cfg *Config) { cfg.SpoolBytes = bytes } }
-func withTTL(d time.Duration) option     { return func(cfg *Config) { cfg.TTL = d } }
+func withMaxAge(d time.Duration) option  { return func(cfg *Config) { cfg.MaxAge = d } }
 func withTimeout(d time.Duration) option { return func(cfg *Config) { cfg.Timeout = d } }
 
 // mount mounts the source on a new host.

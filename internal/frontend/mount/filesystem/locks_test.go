@@ -129,7 +129,7 @@ func TestFailedLockCallChangesNoLock(t *testing.T) {
 	b.Put("dir/guarded", nil)
 	s := b.writeBack()
 	s.put(contents{"f": "", "other": ""})
-	m := s.mount(withTTL(time.Hour))
+	m := s.mount(withMaxAge(time.Hour))
 	owner := m.openLockFile("f")
 	sameHost := m.openLockFile("f")
 	otherHost := s.mount().openLockFile("f")
@@ -148,7 +148,7 @@ func TestLockShowsWhatThePreviousOwnerWrote(t *testing.T) {
 	withFakeClock(t, func(t *testing.T) {
 		s := replicated(t)
 		s.put(contents{"lock": "old", "guarded": "old", "unfinished": "old"})
-		next := s.mount(withTTL(time.Hour))
+		next := s.mount(withMaxAge(time.Hour))
 		next.walk() // The kernel now has all names.
 		waiter := next.openLockFile("lock")
 
