@@ -35,7 +35,7 @@ const driveTimeout = 45 * time.Second
 func (r *Runner) drive(ctx context.Context, e Event, n *env.Node, f *history.Fault) error {
 	reports := func(cause string) func([]health.Reason) bool {
 		return func(reasons []health.Reason) bool {
-			return hasReason(reasons, health.CacheDrive, n.Member(), "which is "+cause)
+			return hasReason(reasons, health.DriveFailing, n.Member(), "which is "+cause)
 		}
 	}
 	inject := func(kind string) error {

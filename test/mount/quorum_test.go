@@ -79,6 +79,7 @@ func TestFrontEndsReadWithoutQuorum(t *testing.T) {
 	ns.mount().awaitLog("cannot reach a quorum")
 	report, _ := exec.Command(kvctlBin, ns.endpoints(), "cluster", "health", "-o", "json").Output() // it is unhealthy
 	require.Contains(t, string(report), "read_without_quorum")
+	require.Contains(t, string(report), "clients that reach no quorum read")
 
 	out, err := ns.run("get", "train/1", "--consistency=linearizable", "--timeout=2s")
 	require.Error(t, err)

@@ -217,7 +217,7 @@ func TestDrainBlocker(t *testing.T) {
 			c.change(s)
 			reasons := Check(s.ClusterReport, Limits{}).Reasons
 			i := slices.IndexFunc(reasons, func(r Reason) bool {
-				return slices.Equal(r.Nodes, []uint64{3}) && (r.Code == NodeDraining || r.Code == NodeDecommissioning)
+				return slices.Equal(r.Nodes, []uint64{3}) && r.Code == NodeDraining
 			})
 			require.GreaterOrEqual(t, i, 0, "%v", reasons)
 			got := reasons[i]

@@ -27,7 +27,7 @@ func (c *checker) checkDrives(n admin.NodeReport, subject string) {
 		if d.GetFault() == "" {
 			continue
 		}
-		c.add(Degraded, CacheDrive, []uint64{n.NodeID}, fmt.Sprintf(
+		c.add(Degraded, DriveFailing, []uint64{n.NodeID}, fmt.Sprintf(
 			"%s serves reads without its cache drive %s, which is %s (%s) and returns to use by itself once it works; %s",
 			subject, d.GetDir(), d.GetFault(), d.GetCause(), cmp.Or(driveRemedies[d.GetFault()], replaceDrive)))
 	}
@@ -38,7 +38,7 @@ func (c *checker) checkDrives(n admin.NodeReport, subject string) {
 
 func (c *checker) checkWriteDrive(node uint64, subject string, d *kvdv1.WriteDrive) {
 	if d.GetFault() != "" {
-		c.add(Degraded, WriteDrive, []uint64{node}, fmt.Sprintf(
+		c.add(Degraded, DriveFailing, []uint64{node}, fmt.Sprintf(
 			"%s cannot store written data in %s (%s), and tries again by itself; "+
 				"check the directory's permissions and the kernel log, or name another drive with --write-dir",
 			subject, d.GetDir(), d.GetFault()))

@@ -230,7 +230,12 @@ func TestCheckDisks(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: NoRoom, nodes: []uint64{3}, contains: []string{"node 3 at", "cannot catch up: enlarge /d"}},
+				{
+					level:    Degraded,
+					code:     DiskSpace,
+					nodes:    []uint64{3},
+					contains: []string{"node 3 at", "cannot catch up: enlarge /d"},
+				},
 			},
 		},
 		{
@@ -241,8 +246,8 @@ func TestCheckDisks(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: NoRoom, nodes: []uint64{4}, contains: []string{"enlarge /d"}},
-				{level: Degraded, code: NodeRebuilding, nodes: []uint64{3}},
+				{level: Degraded, code: DiskSpace, nodes: []uint64{4}, contains: []string{"enlarge /d"}},
+				{level: Degraded, code: NodeDamaged, nodes: []uint64{3}},
 			},
 		},
 		{
@@ -250,7 +255,7 @@ func TestCheckDisks(t *testing.T) {
 			change:  func(s *fixture) { s.node(3).Status.NoRoomReason = "enlarge /d" },
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: NoRoom, nodes: []uint64{3}, contains: []string{"enlarge /d"}},
+				{level: Info, code: DiskSpace, nodes: []uint64{3}, contains: []string{"enlarge /d"}},
 			},
 		},
 		{
@@ -262,7 +267,7 @@ func TestCheckDisks(t *testing.T) {
 			reasons: []want{
 				{
 					level:    Unavailable,
-					code:     ReadOnly,
+					code:     DiskSpace,
 					nodes:    []uint64{2},
 					shards:   []uint32{2},
 					contains: []string{"shard 2: /d has 3 MiB free"},
@@ -278,7 +283,7 @@ func TestCheckDisks(t *testing.T) {
 			reasons: []want{
 				{
 					level:    Degraded,
-					code:     CacheDrive,
+					code:     DriveFailing,
 					nodes:    []uint64{2},
 					contains: []string{"/b, which is stalled (no answer)", "thaw"},
 				},
@@ -291,7 +296,7 @@ func TestCheckDisks(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: WriteDrive, nodes: []uint64{2}, contains: []string{"/b (no answer)", "--write-dir"}},
+				{level: Degraded, code: DriveFailing, nodes: []uint64{2}, contains: []string{"/b (no answer)", "--write-dir"}},
 			},
 		},
 		{
@@ -310,7 +315,7 @@ func TestCheckDisks(t *testing.T) {
 			change:  func(s *fixture) { s.lead(1, 2, 1, 2, 3); s.node(2).Status.ReadOnly = true },
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: ReadOnly, nodes: []uint64{2}, contains: []string{"leads no shards", "disk space"}},
+				{level: Degraded, code: DiskSpace, nodes: []uint64{2}, contains: []string{"leads no shards", "disk space"}},
 			},
 		},
 	})
@@ -325,7 +330,7 @@ func TestCheckSettings(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: VersionSkew, contains: []string{"1.0 on nodes 1, 2; 1.1 on node 3", "1m0s ago"}},
+				{level: Info, code: NodesDiffer, contains: []string{"1.0 on nodes 1, 2; 1.1 on node 3", "1m0s ago"}},
 			},
 		},
 		{
@@ -335,7 +340,7 @@ func TestCheckSettings(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: VersionSkew, contains: []string{"1h0m0s ago", "upgrade"}},
+				{level: Degraded, code: NodesDiffer, contains: []string{"1h0m0s ago", "upgrade"}},
 			},
 		},
 		{
@@ -347,7 +352,7 @@ func TestCheckSettings(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: SettingsDiffer, contains: []string{"--auth", "off on node 3; tokens on nodes 1, 2"}},
+				{level: Degraded, code: NodesDiffer, contains: []string{"--auth", "off on node 3; tokens on nodes 1, 2"}},
 			},
 		},
 		{
@@ -393,7 +398,7 @@ func TestCheckNamespaces(t *testing.T) {
 					contains: []string{"open are waiting", "abort", "set open --storage-quota"},
 				},
 				{level: Degraded, code: PossibleLoss, contains: []string{"the cause"}},
-				{level: Info, code: DirtyLimitReached, contains: []string{"slow", "--dirty-limit"}},
+				{level: Info, code: WritersWaiting, contains: []string{"slow", "--dirty-limit"}},
 			},
 		},
 		{
@@ -404,7 +409,7 @@ func TestCheckNamespaces(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: CopiesShareHost, contains: []string{"one host"}},
+				{level: Info, code: Placement, contains: []string{"one host"}},
 			},
 		},
 		{

@@ -75,9 +75,9 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Unavailable,
 			reasons: []want{
-				{level: Unavailable, code: NoReplica, contains: []string{"unknown"}},
+				{level: Unavailable, code: NoQuorum, contains: []string{"unknown"}},
 				{level: Degraded, code: NodeStarting, nodes: []uint64{1}},
-				{level: Degraded, code: MembersUnknown},
+				{level: Degraded, code: ReportIncomplete},
 			},
 		},
 		{
@@ -91,9 +91,9 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Unavailable,
 			reasons: []want{
-				{level: Unavailable, code: NoReplica},
-				{level: Degraded, code: MembersUnknown},
-				{level: Info, code: NodeJoining, contains: []string{"its log", "--state"}},
+				{level: Unavailable, code: NoQuorum},
+				{level: Degraded, code: ReportIncomplete},
+				{level: Info, code: NodeStarting, contains: []string{"its log", "--state"}},
 			},
 		},
 		{
@@ -105,7 +105,7 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: ReplicasUnknown, nodes: []uint64{3}, contains: []string{"(timeout)"}},
+				{level: Degraded, code: ReportIncomplete, nodes: []uint64{3}, contains: []string{"(timeout)"}},
 			},
 		},
 		{
@@ -116,7 +116,7 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: NodeJoining, nodes: []uint64{3}, contains: []string{"1m0s", "wait"}},
+				{level: Info, code: NodeStarting, nodes: []uint64{3}, contains: []string{"1m0s", "wait"}},
 			},
 		},
 		{
@@ -134,7 +134,7 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: NodeJoining, nodes: []uint64{4}, contains: []string{"node 4 at 10.0.0.4:7400"}},
+				{level: Info, code: NodeStarting, nodes: []uint64{4}, contains: []string{"node 4 at 10.0.0.4:7400"}},
 			},
 		},
 		{
@@ -149,7 +149,7 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: NodeJoining, contains: []string{"the node at 10.0.0.4:7400"}},
+				{level: Info, code: NodeStarting, contains: []string{"the node at 10.0.0.4:7400"}},
 			},
 		},
 		{
@@ -159,7 +159,7 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: NodeJoining, nodes: []uint64{3}, contains: []string{"10m0s", "log"}},
+				{level: Degraded, code: NodeStarting, nodes: []uint64{3}, contains: []string{"10m0s", "log"}},
 			},
 		},
 		{
@@ -252,7 +252,7 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: NodeDecommissioning, nodes: []uint64{3}},
+				{level: Degraded, code: NodeDraining, nodes: []uint64{3}},
 			},
 		},
 		{
@@ -348,7 +348,7 @@ func TestCheckGossip(t *testing.T) {
 			reasons: []want{
 				{
 					level:    Info,
-					code:     GossipDisabled,
+					code:     GossipFailing,
 					nodes:    []uint64{3},
 					contains: []string{"node 3 at 10.0.0.3:7400", "--gossip-listen"},
 				},
@@ -394,7 +394,7 @@ func TestCheckGossip(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: GossipSuspect, nodes: []uint64{2}, contains: []string{"node 1 reports: suspect for 35s"}},
+				{level: Info, code: GossipFailing, nodes: []uint64{2}, contains: []string{"node 1 reports: suspect for 35s"}},
 			},
 		},
 		{
@@ -402,7 +402,7 @@ func TestCheckGossip(t *testing.T) {
 			change:  func(s *fixture) { gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1}) },
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: GossipIsolated, nodes: []uint64{3}, contains: []string{"exchanged no gossip"}},
+				{level: Info, code: GossipFailing, nodes: []uint64{3}, contains: []string{"exchanged no gossip"}},
 			},
 		},
 		{
@@ -413,7 +413,7 @@ func TestCheckGossip(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: GossipIsolated, nodes: []uint64{3}, contains: []string{"exchanged no gossip"}},
+				{level: Info, code: GossipFailing, nodes: []uint64{3}, contains: []string{"exchanged no gossip"}},
 			},
 		},
 		{
@@ -432,7 +432,7 @@ func TestCheckGossip(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: GossipSuspect, nodes: []uint64{3}, contains: []string{"dead for 2m0s"}},
+				{level: Info, code: GossipFailing, nodes: []uint64{3}, contains: []string{"dead for 2m0s"}},
 			},
 		},
 		{
@@ -440,7 +440,7 @@ func TestCheckGossip(t *testing.T) {
 			change:  func(s *fixture) { gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1}, [2]uint64{3, 1}) },
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: GossipIsolated, nodes: []uint64{3}, contains: []string{"delivered no gossip"}},
+				{level: Info, code: GossipFailing, nodes: []uint64{3}, contains: []string{"delivered no gossip"}},
 			},
 		},
 		{
@@ -448,7 +448,7 @@ func TestCheckGossip(t *testing.T) {
 			change:  func(s *fixture) { gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1}, [2]uint64{1, 3}) },
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: GossipIsolated, nodes: []uint64{3}, contains: []string{"received no gossip"}},
+				{level: Info, code: GossipFailing, nodes: []uint64{3}, contains: []string{"received no gossip"}},
 			},
 		},
 		{

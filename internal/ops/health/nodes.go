@@ -59,7 +59,7 @@ func (c *checker) checkNodes() {
 		switch {
 		case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		case r.GetReplacedBy() != 0:
-			c.add(Degraded, NodeRebuilding, []uint64{r.GetNodeId()}, fmt.Sprintf(
+			c.add(Degraded, NodeDamaged, []uint64{r.GetNodeId()}, fmt.Sprintf(
 				"node %d is being rebuilt as node %d (%s), with %s left to copy; keep the other nodes running until it finishes",
 				r.GetNodeId(), r.GetReplacedBy(), r.GetDamage(), count(uint64(m.GetReplicas()), "replica")))
 		case c.nodes[r.GetNodeId()] == nil && !c.caches[r.GetNodeId()]:
@@ -97,7 +97,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 		subject, nodes = "the node at "+n.Address, nil
 	}
 	if errors.Is(n.Err, kvd.ErrReadOnly) {
-		c.add(Degraded, DiskFull, nodes, fmt.Sprintf("%s has stopped: %s", subject, core.Cause(n.Err)))
+		c.add(Degraded, DiskSpace, nodes, fmt.Sprintf("%s has stopped: %s", subject, core.Cause(n.Err)))
 		return
 	}
 	level, remedy := Degraded, "start it or check the network"
@@ -178,7 +178,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 				"if they cannot form one, see docs/reference/integrity.md", subject, st.GetDamage()))
 		return
 	case n.ReplicasErr != nil && (n.NodeID == 0 || (n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING)):
-		c.add(Info, NodeJoining, id, subject+" is running but has not joined yet; "+
+		c.add(Info, NodeStarting, id, subject+" is running but has not joined yet; "+
 			"its log says what it is waiting for, such as other servers or the bucket in --state")
 		return
 	case n.Starting || (n.ReplicasErr == nil && st.GetShardCount() == 0 && len(st.GetShards()) == 0):
@@ -187,7 +187,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 			"%s started %s ago and is not serving yet; wait for it to load its data, and check its log if this persists",
 			subject, formatDuration(up)))
 	case n.ReplicasErr != nil:
-		c.add(Degraded, ReplicasUnknown, id, fmt.Sprintf(
+		c.add(Degraded, ReportIncomplete, id, fmt.Sprintf(
 			"%s is reachable but failed to report its replicas (%v); check its load and log, or raise --connect-timeout",
 			subject, n.ReplicasErr))
 	}
@@ -197,7 +197,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	c.checkRoom(n, subject)
 	c.checkDrives(n, subject)
 	if n.NoGossip && n.ReplicasErr == nil && c.report.Gossiping > 0 {
-		c.add(Info, GossipDisabled, id, fmt.Sprintf(
+		c.add(Info, GossipFailing, id, fmt.Sprintf(
 			"%s has gossip disabled, unlike other nodes; start it with --gossip-listen", subject))
 	}
 	c.checkLifecycle(n.NodeID)
@@ -208,11 +208,11 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	h, ok := c.hints[n.NodeID]
 	if ok &&
 		(h.State == kvdv1.LivenessState_LIVENESS_STATE_SUSPECT || h.State == kvdv1.LivenessState_LIVENESS_STATE_DEAD) {
-		c.add(Info, GossipSuspect, id, fmt.Sprintf(
+		c.add(Info, GossipFailing, id, fmt.Sprintf(
 			"%s is reachable, but gossip on node %d reports: %s; if this persists, "+
 				"allow UDP and TCP to its --gossip-listen address", subject, h.Observer, c.formatHint(h)))
 	} else if what := c.gossipIsolation(n); what != "" {
-		c.add(Info, GossipIsolated, id, fmt.Sprintf(
+		c.add(Info, GossipFailing, id, fmt.Sprintf(
 			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address",
 			subject, formatDuration(gossipGracePeriod), what))
 	}
@@ -274,10 +274,11 @@ func (c *checker) checkReadOnly(n admin.NodeReport, subject string) {
 	}
 	reason := cmp.Or(n.Status.GetReadOnlyReason(), "low disk space; writes resume automatically once space is freed")
 	if len(leads) == 0 {
-		c.add(Degraded, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is read-only but leads no shards: %s", subject, reason))
+		c.add(Degraded, DiskSpace, []uint64{n.NodeID},
+			fmt.Sprintf("%s is read-only but leads no shards: %s", subject, reason))
 		return
 	}
-	c.add(Unavailable, ReadOnly,
+	c.add(Unavailable, DiskSpace,
 		[]uint64{n.NodeID}, fmt.Sprintf("%s is rejecting writes to %s: %s", subject, FormatShards(leads), reason), leads...)
 }
 
@@ -288,9 +289,9 @@ func (c *checker) checkRoom(n admin.NodeReport, subject string) {
 	switch {
 	case reason == "", c.caches[n.NodeID]:
 	case c.awaitsReplica(n.NodeID):
-		c.add(Degraded, NoRoom, []uint64{n.NodeID}, fmt.Sprintf("%s cannot catch up: %s", subject, reason))
+		c.add(Degraded, DiskSpace, []uint64{n.NodeID}, fmt.Sprintf("%s cannot catch up: %s", subject, reason))
 	case !n.Status.GetReadOnly():
-		c.add(Info, NoRoom, []uint64{n.NodeID}, fmt.Sprintf("%s cannot take more replicas: %s", subject, reason))
+		c.add(Info, DiskSpace, []uint64{n.NodeID}, fmt.Sprintf("%s cannot take more replicas: %s", subject, reason))
 	}
 }
 
@@ -326,9 +327,9 @@ func (c *checker) checkLifecycle(node uint64) {
 	var state string
 	switch r.GetState() {
 	case kvdv1.NodeState_NODE_STATE_JOINING:
-		code, state = NodeJoining, "joining"
+		code, state = NodeStarting, "joining"
 	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
-		code, state = NodeDecommissioning, "decommissioning"
+		code, state = NodeDraining, "decommissioning"
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
 		if m.GetLeaders() == 0 && (r.GetLeadersOnly() || isEmpty(m)) {
 			c.checkDrained(node)
@@ -347,7 +348,7 @@ func (c *checker) checkLifecycle(node uint64) {
 	level := Degraded
 	remedy := "check its log and that it can reach its peers"
 	var blocker, fix string
-	if code != NodeJoining {
+	if code != NodeStarting {
 		text += " and still has " + count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeaders()), "leader")
 		if m.GetCopies() > 0 {
 			text += ", " + count(m.GetCopies(), "piece")
@@ -371,7 +372,7 @@ func (c *checker) checkLifecycle(node uint64) {
 func (c *checker) checkMembers() {
 	if c.cluster.MembersErr != nil {
 		// A lost quorum and a node that has yet to start each have a finding of their own, with a remedy.
-		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf("the member list is unavailable (%v)", c.cluster.MembersErr))
+		c.add(Degraded, ReportIncomplete, nil, fmt.Sprintf("the member list is unavailable (%v)", c.cluster.MembersErr))
 	}
 	// Skip placement problems while a node is joining. The placement planner does not count that
 	// node yet, so it would wrongly advise the operator to add a node.
@@ -418,12 +419,12 @@ func (c *checker) checkUniformity() {
 	}
 	for _, name := range slices.Sorted(maps.Keys(settings)) {
 		if len(settings[name]) > 1 {
-			c.add(level, SettingsDiffer, nil, fmt.Sprintf(
+			c.add(level, NodesDiffer, nil, fmt.Sprintf(
 				"--%s differs between nodes (%s); restart them with the same value", name, formatGroups(settings[name])))
 		}
 	}
 	if len(versions) > 1 {
-		c.add(level, VersionSkew, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; "+
+		c.add(level, NodesDiffer, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; "+
 			"finish the rolling upgrade", formatGroups(versions), formatDuration(ago)))
 	}
 	slices.Sort(served)

@@ -27,7 +27,7 @@ func (c *checker) checkReadsWithoutQuorum() {
 				"tags and new revisions wait for a quorum", strings.Join(slices.Compact(namespaces), ", ")))
 	}
 	if len(unconfirmed) > 0 {
-		c.add(Info, TokensUnconfirmed, unconfirmed, fmt.Sprintf(
+		c.add(Info, ReadWithoutQuorum, unconfirmed, fmt.Sprintf(
 			"no revocation can reach %s, which will not accept tokens after %s; restore the servers' quorum before then",
 			formatNodes(unconfirmed), time.UnixMilli(slices.Min(deadlines)).UTC().Format(time.RFC3339)))
 	}

@@ -25,12 +25,8 @@ func TestReadsWithoutQuorum(t *testing.T) {
 		node(4, noon.Add(time.Hour), "text"),
 		node(5, noon, "images", "text"),
 	}}, Limits{})
-	for code, want := range map[Code]string{
-		ReadWithoutQuorum: "read images, text at",
-		TokensUnconfirmed: "nodes 4, 5, which will not accept tokens after 2030-01-02T12:00:00Z",
-	} {
-		i := slices.IndexFunc(report.Reasons, func(r Reason) bool { return r.Code == code })
-		require.NotEqual(t, -1, i, code)
-		require.Contains(t, report.Reasons[i].Text, want)
-	}
+	reasons := slices.DeleteFunc(report.Reasons, func(r Reason) bool { return r.Code != ReadWithoutQuorum })
+	require.Len(t, reasons, 2)
+	require.Contains(t, reasons[0].Text, "read images, text at")
+	require.Contains(t, reasons[1].Text, "nodes 4, 5, which will not accept tokens after 2030-01-02T12:00:00Z")
 }

@@ -78,7 +78,7 @@ func TestCheckQuorum(t *testing.T) {
 					shards:   []uint32{0},
 					contains: []string{"the meta group: ", "namespaces"},
 				},
-				{level: Degraded, code: MembersUnknown, contains: []string{"members: no leader"}},
+				{level: Degraded, code: ReportIncomplete, contains: []string{"members: no leader"}},
 			},
 		},
 		{
@@ -151,7 +151,7 @@ func TestCheckQuorum(t *testing.T) {
 			reasons: []want{
 				{
 					level:    Unavailable,
-					code:     NotServing,
+					code:     NoLeader,
 					nodes:    []uint64{1},
 					shards:   []uint32{4},
 					contains: []string{"node 1 was elected"},
@@ -180,7 +180,7 @@ func TestCheckQuorum(t *testing.T) {
 			},
 			verdict: Unavailable,
 			reasons: []want{
-				{level: Unavailable, code: NoReplica, shards: []uint32{5, 6, 7}, contains: []string{"shards 5-7: "}},
+				{level: Unavailable, code: NoQuorum, shards: []uint32{5, 6, 7}, contains: []string{"shards 5-7: "}},
 			},
 		},
 		{
@@ -211,7 +211,7 @@ func TestCheckQuorum(t *testing.T) {
 			reasons: []want{
 				{
 					level:    Degraded,
-					code:     ReplicaInactive,
+					code:     NodeDisconnected,
 					nodes:    []uint64{3},
 					shards:   []uint32{2},
 					contains: []string{"(node 2) has lost contact with node 3"},
@@ -289,7 +289,7 @@ func TestCheckReplication(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: NodeJoining, nodes: []uint64{3}},
+				{level: Info, code: NodeStarting, nodes: []uint64{3}},
 			},
 		},
 		{
@@ -309,7 +309,7 @@ func TestCheckReplication(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: NodeRebuilding, nodes: []uint64{9}, contains: []string{"bad checksum"}},
+				{level: Degraded, code: NodeDamaged, nodes: []uint64{9}, contains: []string{"bad checksum"}},
 			},
 		},
 		{
@@ -333,7 +333,7 @@ func TestCheckReplication(t *testing.T) {
 			change:  func(s *fixture) { s.leading(1).Learners, s.leading(4).Learners = []uint64{4}, []uint64{4} },
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: MoveStuck, shards: []uint32{1, 4}, contains: []string{"shards 1, 4: ", "more than 10m0s"}},
+				{level: Degraded, code: Moving, shards: []uint32{1, 4}, contains: []string{"shards 1, 4: ", "more than 10m0s"}},
 			},
 		},
 		{
@@ -348,7 +348,7 @@ func TestCheckReplication(t *testing.T) {
 			},
 			verdict: Degraded,
 			reasons: []want{
-				{level: Degraded, code: MoveStuck, shards: []uint32{0}},
+				{level: Degraded, code: Moving, shards: []uint32{0}},
 			},
 		},
 		{

@@ -36,7 +36,7 @@ func (c *checker) checkShards() {
 	}
 	c.report.Shards = int(last)
 	if !complete {
-		c.add(Unavailable, NoReplica, nil,
+		c.add(Unavailable, NoQuorum, nil,
 			"shard state is unknown because no node reported its replicas; resolve the node problems first")
 		return
 	}
@@ -121,7 +121,7 @@ func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 func (c *checker) checkShard(shard uint32, all []replica, replication uint32, behind map[uint64]*nodeLag) bool {
 	level, impact := outageImpact(shard)
 	if len(all) == 0 {
-		c.addShard(level, NoReplica, shard, nil,
+		c.addShard(level, NoQuorum, shard, nil,
 			fmt.Sprintf("no reachable node has a replica; %s; start the unreachable nodes", impact))
 		return false
 	}
@@ -159,7 +159,7 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 				best.node, formatNodes(missing), ranges(voters), impact, remedy))
 		return false
 	case shard != 0 && best.GetServedTerm() != best.GetTerm():
-		c.addShard(level, NotServing, shard, []uint64{best.node}, fmt.Sprintf(
+		c.addShard(level, NoLeader, shard, []uint64{best.node}, fmt.Sprintf(
 			"node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
 		return false
 	case spare == 0 && len(voters) > 1 && len(missing) > 0:
@@ -173,7 +173,7 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 	default:
 		for _, id := range missing {
 			if n := c.nodes[id]; n != nil && n.Err == nil {
-				c.addShard(Degraded, ReplicaInactive, shard, []uint64{id}, fmt.Sprintf("the leader (node %d) has lost contact "+
+				c.addShard(Degraded, NodeDisconnected, shard, []uint64{id}, fmt.Sprintf("the leader (node %d) has lost contact "+
 					"with node %d, which is running; check the network between them and the log of node %d", best.node, id, id))
 			}
 		}
@@ -327,7 +327,7 @@ func (c *checker) age(best replica) time.Duration {
 // Limits.MoveTime.
 func (c *checker) reportMove(shard uint32, best replica, what string) {
 	if c.age(best) > c.limits.MoveTime {
-		c.addShard(Degraded, MoveStuck, shard, nil, fmt.Sprintf("%s has taken more than %s; "+
+		c.addShard(Degraded, Moving, shard, nil, fmt.Sprintf("%s has taken more than %s; "+
 			"check that the target nodes are running and have disk space, and see kvctl cluster shards for progress",
 			what, formatDuration(c.limits.MoveTime)))
 		return

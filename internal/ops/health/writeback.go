@@ -29,7 +29,7 @@ func (c *checker) checkBacklogs() {
 			fmt.Sprintf("node %d is stopping, and waits until no write depends on it; do not kill it", node))
 	}
 	if pairs := Pairs(c.cluster); pairs.GetTotal() > 0 && pairs.GetSameHost() == pairs.GetTotal() {
-		c.add(Info, CopiesShareHost, nil,
+		c.add(Info, Placement, nil,
 			"all nodes are on one host, so losing it loses every copy of the writes that await upload; "+
 				"for more than a trial, run nodes on several hosts")
 	}
@@ -196,7 +196,7 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 	}
 	atLimit := b.GetChanges() > 0 && b.GetBytes() >= b.GetLimitBytes()
 	if atLimit && !b.GetWritersWaiting() && !b.GetBlocked() {
-		add(Info, DirtyLimitReached, "%s, so new writes would wait; to absorb larger bursts, "+
+		add(Info, WritersWaiting, "%s, so new writes would wait; to absorb larger bursts, "+
 			"run kvctl namespace set %s --dirty-limit SIZE", state, shellword.Quote(name))
 	}
 	return reasons

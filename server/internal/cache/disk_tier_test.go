@@ -105,7 +105,7 @@ func TestCacheFrozenDrive(t *testing.T) {
 			report, err := c.Admin.Report(c.Ctx)
 			require.NoError(t, err)
 			for _, r := range health.Check(report, health.Limits{}).Reasons {
-				if r.Code == health.CacheDrive {
+				if r.Code == health.DriveFailing {
 					texts = append(texts, r.Text)
 				}
 			}

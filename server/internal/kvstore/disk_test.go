@@ -254,7 +254,7 @@ func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
 		}
 		require.False(t, small.Cluster.Disk.HasTemporarySpace(2<<20))
 		require.True(t, small.Cluster.Disk.HasTemporarySpace(0), "the node must keep space to recover with")
-		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.ReadOnly)), c.Configs[2].DataDir)
+		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.DiskSpace)), c.Configs[2].DataDir)
 
 		for i := range 14 {
 			_, err := sdk.Delete(t.Context(), fmt.Append(nil, i))
@@ -277,7 +277,7 @@ func TestHealthNamesFullDiskOfStoppedNode(t *testing.T) {
 		c.StopNode(2)
 		stop, err := server.ReportFullDisk(c.Configs[2], 64<<20)
 		require.NoError(t, err)
-		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.DiskFull)), c.Configs[2].DataDir)
+		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.DiskSpace)), c.Configs[2].DataDir)
 		slices.Reverse(c.cfg.Endpoints)
 		c.requireValue("x", "old")
 		stop()
