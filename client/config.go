@@ -41,8 +41,8 @@ type Config struct {
 	// and any in a directory that another namespace writes, asks the origin each time that it reads a key,
 	// unless the key is dirty.
 	//
-	// While the origin is down, reads use what was written through the namespace or what the Client last
-	// saw, and log a warning. The next write of such a key is uploaded only if that turns out to be right.
+	// MaxAge also holds while the origin is down. A read whose cached metadata has expired waits
+	// for the origin or fails, and never falls back on that metadata. Dirty keys stay readable.
 	MaxAge time.Duration
 
 	// DialTimeout bounds Dial. It defaults to 30 s because all processes of a job may connect at once.

@@ -135,8 +135,8 @@ var controls = []control{
 	{variant: "fenced-by-key", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
 	{variant: "resolved-loss-forgotten", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
 	{variant: "append-resolves-loss", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
-	{variant: "old-answer-contradicts", pkg: "internal/sdk/object", test: "TestOldAnswerCannotContradictRecord"},
-	{variant: "old-answer-outlives-record", pkg: "internal/sdk/object", test: "TestOldAnswerEndsWithRecord"},
+	{variant: "stale-metadata-contradicts", pkg: "internal/sdk/object", test: "TestStaleMetadataCannotContradictRecord"},
+	{variant: "stale-metadata-outlives-record", pkg: "internal/sdk/object", test: "TestStaleMetadataEndsWithRecord"},
 	{variant: "rows-unfenced", pkg: "server/internal/kvstore/fsm", test: "TestPieceChanges"},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }

@@ -87,7 +87,7 @@ var (
 func IsLoss(kind string) bool { return slices.Contains(lossKinds, kind) }
 
 // AllowsLoss reports whether a fault can share a run with those for which IsLoss is true. The others
-// assume that all nodes are servers of one lasting cluster.
+// assume that all nodes are servers of one permanent cluster.
 func AllowsLoss(kind string) bool {
 	return IsLoss(kind) || NeedsNetwork(kind) || kind == Kill || kind == KillAll
 }

@@ -34,7 +34,7 @@ var rareVariants = []string{
 	"evicted-resurfaces",
 	// Unit tests catch these.
 	"rollback-unbounded", "rollback-intransitive", "fenced-by-key", "resolved-loss-forgotten", "append-resolves-loss",
-	"old-answer-contradicts", "old-answer-outlives-record",
+	"stale-metadata-contradicts", "stale-metadata-outlives-record",
 	"rows-unfenced",
 	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
 	"nested-unordered", "siblings-ordered", "new-file-unordered", "overwrite-unordered",

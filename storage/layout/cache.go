@@ -110,7 +110,7 @@ type CacheScope struct {
 // Kinds of names in a CacheScope.
 const (
 	objectName = iota
-	questionName
+	queryName
 	attributesName
 	evictableName
 	evictableChunkName
@@ -162,9 +162,9 @@ func ObjectVersion(originVersion string, size int64) uint64 {
 // ObjectVersion returns the [ObjectVersion] of the origin object that m describes.
 func (m Manifest) ObjectVersion() uint64 { return ObjectVersion(m.OriginVersion, m.Size) }
 
-// QuestionID names a question about a snapshot of the origin or, if that is empty, about its current state.
-func (s CacheScope) QuestionID(question, snapshot string) ValueID {
-	return s.name(questionName, 0, []byte(question), snapshot)
+// QueryID names a query about a snapshot of the origin or, if that is empty, about its current state.
+func (s CacheScope) QueryID(query, snapshot string) ValueID {
+	return s.name(queryName, 0, []byte(query), snapshot)
 }
 
 // AttributesID names the attributes of an origin object. In S3 they can be replaced without a new version,

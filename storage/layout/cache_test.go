@@ -19,8 +19,8 @@ func TestCacheNamesCoverEveryInput(t *testing.T) {
 		scope.Manifest([]byte("ke"), "yv", 1).ID,
 		scope.Manifest([]byte("key"), "v", 2).ID,
 		scope.Manifest([]byte("key"), "", 1).ID,
-		scope.QuestionID("key", ""),
-		scope.QuestionID("other", ""),
+		scope.QueryID("key", ""),
+		scope.QueryID("other", ""),
 	} {
 		require.False(t, seen[id], "name %d", i)
 		seen[id] = true

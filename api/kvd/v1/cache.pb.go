@@ -212,8 +212,9 @@ func (FetchResponse_Delivery) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4, 0}
 }
 
-// The age of an origin's answer is the time from when a node sent the request to the origin until the
-// client's request arrived. A maximum age of zero asks for an answer from after that.
+// The age of cached metadata is the time from when a node sent the request to the origin until the
+// client's request arrived. A maximum age of zero asks for metadata that was requested after that
+// arrival.
 type DescribeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -841,7 +842,7 @@ type DescribeRequest_Key struct {
 	// If set, the result has only the attributes of this version.
 	Attributes      *AttributesQuery `protobuf:"bytes,3,opt,name=attributes,proto3" json:"attributes,omitempty"`
 	MaxAgeNs        int64            `protobuf:"varint,4,opt,name=max_age_ns,json=maxAgeNs,proto3" json:"max_age_ns,omitempty"`
-	MaxAbsenceAgeNs int64            `protobuf:"varint,5,opt,name=max_absence_age_ns,json=maxAbsenceAgeNs,proto3" json:"max_absence_age_ns,omitempty"` // Replaces it if the answer is that there is no object.
+	MaxAbsenceAgeNs int64            `protobuf:"varint,5,opt,name=max_absence_age_ns,json=maxAbsenceAgeNs,proto3" json:"max_absence_age_ns,omitempty"` // Replaces it if the origin had no object.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }

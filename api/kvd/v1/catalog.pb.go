@@ -245,7 +245,7 @@ type Head struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Incremented whenever something changes that readers see: the head, revisions or tags.
 	// It orders the states of a catalog within one cluster, as mirrors require.
-	Edition uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
+	Version uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
 	// The directories in which keys may have write-back records, as a dirset.Set.
 	Written []string `protobuf:"bytes,90,rep,name=written,proto3" json:"written,omitempty"`
 	// The directories that other namespaces write to, in the same form. A reader waits for their uploads.
@@ -285,9 +285,9 @@ func (*Head) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *Head) GetEdition() uint64 {
+func (x *Head) GetVersion() uint64 {
 	if x != nil {
-		return x.Edition
+		return x.Version
 	}
 	return 0
 }
@@ -313,10 +313,10 @@ func (x *Head) GetInvalidations() []*Invalidation {
 	return nil
 }
 
-// Invalidation tells live clients to stop using what the origin has said about some directories.
+// Invalidation tells live clients to stop using their cached metadata for some directories.
 type Invalidation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Edition       uint64                 `protobuf:"varint,1,opt,name=edition,proto3" json:"edition,omitempty"`        // The first that has it.
+	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`        // The first Head.version that has this invalidation.
 	Directories   []string               `protobuf:"bytes,2,rep,name=directories,proto3" json:"directories,omitempty"` // A dirset.Set.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -352,9 +352,9 @@ func (*Invalidation) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Invalidation) GetEdition() uint64 {
+func (x *Invalidation) GetVersion() uint64 {
 	if x != nil {
-		return x.Edition
+		return x.Version
 	}
 	return 0
 }
@@ -723,7 +723,7 @@ func (x *JobProgress) GetCachedBytes() int64 {
 type CatalogOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	IfVersion     uint64                 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3" json:"if_version,omitempty"` // The version of the catalog to replace, or zero if there is none.
+	IfVersion     uint64                 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3" json:"if_version,omitempty"` // The record version (not Head.version) to replace, or zero if there is none.
 	Catalog       []byte                 `protobuf:"bytes,3,opt,name=catalog,proto3" json:"catalog,omitempty"`
 	Head          []byte                 `protobuf:"bytes,4,opt,name=head,proto3" json:"head,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -808,12 +808,12 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\tR\brevision\"\x92\x01\n" +
 	"\x04Head\x12\x18\n" +
-	"\aedition\x18\x04 \x01(\x04R\aedition\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x04R\aversion\x12\x18\n" +
 	"\awritten\x18Z \x03(\tR\awritten\x12\x1a\n" +
 	"\bexternal\x18[ \x03(\tR\bexternal\x12:\n" +
 	"\rinvalidations\x18\\ \x03(\v2\x14.kvd.v1.InvalidationR\rinvalidations\"J\n" +
 	"\fInvalidation\x12\x18\n" +
-	"\aedition\x18\x01 \x01(\x04R\aedition\x12 \n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12 \n" +
 	"\vdirectories\x18\x02 \x03(\tR\vdirectories\"\xf2\x01\n" +
 	"\bRevision\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +

@@ -286,8 +286,8 @@ type WriteChunksResponse struct {
 	// Another holder has not taken the chunks, for this reason.
 	FailedNode uint64 `protobuf:"varint,2,opt,name=failed_node,json=failedNode,proto3" json:"failed_node,omitempty"`
 	Failure    string `protobuf:"bytes,3,opt,name=failure,proto3" json:"failure,omitempty"`
-	// A holder has begun to depart since the piece was opened. The writer should seal it, and open another.
-	Departing     bool `protobuf:"varint,4,opt,name=departing,proto3" json:"departing,omitempty"`
+	// A holder has begun to shut down since the piece was opened. The writer should seal it, and open another.
+	ShuttingDown  bool `protobuf:"varint,4,opt,name=shutting_down,json=shuttingDown,proto3" json:"shutting_down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -343,9 +343,9 @@ func (x *WriteChunksResponse) GetFailure() string {
 	return ""
 }
 
-func (x *WriteChunksResponse) GetDeparting() bool {
+func (x *WriteChunksResponse) GetShuttingDown() bool {
 	if x != nil {
-		return x.Departing
+		return x.ShuttingDown
 	}
 	return false
 }
@@ -488,13 +488,13 @@ const file_kvd_v1_holder_proto_rawDesc = "" +
 	"\x05batch\x18\x01 \x01(\v2\x12.kvd.v1.ChunkBatchR\x05batch\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x12\n" +
-	"\x04data\x18\x04 \x01(\fR\x04data\"\x86\x01\n" +
+	"\x04data\x18\x04 \x01(\fR\x04data\"\x8d\x01\n" +
 	"\x13WriteChunksResponse\x12\x16\n" +
 	"\x06unread\x18\x01 \x01(\bR\x06unread\x12\x1f\n" +
 	"\vfailed_node\x18\x02 \x01(\x04R\n" +
 	"failedNode\x12\x18\n" +
-	"\afailure\x18\x03 \x01(\tR\afailure\x12\x1c\n" +
-	"\tdeparting\x18\x04 \x01(\bR\tdeparting\"t\n" +
+	"\afailure\x18\x03 \x01(\tR\afailure\x12#\n" +
+	"\rshutting_down\x18\x04 \x01(\bR\fshuttingDown\"t\n" +
 	"\x15HolderProgressRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
 	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\x12\x1f\n" +

@@ -926,9 +926,9 @@ type ConfirmCopiesResponse struct {
 	// Changes whenever an earlier answer may no longer hold: at each start, and when the node finds a
 	// copy damaged, or a drive fails or recovers. It is read before the copies are examined.
 	Generation     uint64   `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Departing      bool     `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"`                                  // The node is about to stop and may not return, so others should take its copies.
+	ShuttingDown   bool     `protobuf:"varint,3,opt,name=shutting_down,json=shuttingDown,proto3" json:"shutting_down,omitempty"`        // The node is about to stop and may not return, so others should take its copies.
 	Stalled        []uint64 `protobuf:"fixed64,10,rep,packed,name=stalled,proto3" json:"stalled,omitempty"`                             // The IDs of the copies that could not be examined, because their drives hang.
-	Stopping       bool     `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                                    // The node is departing, and takes no more copies.
+	Stopping       bool     `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                                    // The node is shutting down, and takes no more copies.
 	AvailableBytes int64    `protobuf:"varint,20,opt,name=available_bytes,json=availableBytes,proto3" json:"available_bytes,omitempty"` // The space that the working drives have for more copies.
 	// These are set only in the answer to a request without assignments.
 	OpenNamespaces []uint32 `protobuf:"varint,5,rep,packed,name=open_namespaces,json=openNamespaces,proto3" json:"open_namespaces,omitempty"` // The writable namespaces in which a client that may write has a session.
@@ -981,9 +981,9 @@ func (x *ConfirmCopiesResponse) GetGeneration() uint64 {
 	return 0
 }
 
-func (x *ConfirmCopiesResponse) GetDeparting() bool {
+func (x *ConfirmCopiesResponse) GetShuttingDown() bool {
 	if x != nil {
-		return x.Departing
+		return x.ShuttingDown
 	}
 	return false
 }
@@ -1472,13 +1472,13 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\x0fuploads_blocked\x18F \x01(\bR\x0euploadsBlocked\"\x15\n" +
 	"\x13PrepareCopyResponse\"L\n" +
 	"\x14ConfirmCopiesRequest\x124\n" +
-	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\x93\x02\n" +
+	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\x9a\x02\n" +
 	"\x15ConfirmCopiesResponse\x12\x16\n" +
 	"\x06synced\x18\x01 \x03(\bR\x06synced\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x06R\n" +
-	"generation\x12\x1c\n" +
-	"\tdeparting\x18\x03 \x01(\bR\tdeparting\x12\x18\n" +
+	"generation\x12#\n" +
+	"\rshutting_down\x18\x03 \x01(\bR\fshuttingDown\x12\x18\n" +
 	"\astalled\x18\n" +
 	" \x03(\x06R\astalled\x12\x1a\n" +
 	"\bstopping\x18\x04 \x01(\bR\bstopping\x12'\n" +

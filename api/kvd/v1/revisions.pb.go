@@ -615,7 +615,7 @@ func (*LeaseResponse) Descriptor() ([]byte, []int) {
 type GetCatalogRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	MinEdition    uint64                 `protobuf:"varint,2,opt,name=min_edition,json=minEdition,proto3" json:"min_edition,omitempty"` // See Head.edition.
+	MinVersion    uint64                 `protobuf:"varint,2,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"` // See Head.version.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -657,16 +657,16 @@ func (x *GetCatalogRequest) GetNamespaceId() uint32 {
 	return 0
 }
 
-func (x *GetCatalogRequest) GetMinEdition() uint64 {
+func (x *GetCatalogRequest) GetMinVersion() uint64 {
 	if x != nil {
-		return x.MinEdition
+		return x.MinVersion
 	}
 	return 0
 }
 
 type GetCatalogResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Catalog       *Catalog               `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"` // Without jobs or leases. Unset if its edition is below min_edition.
+	Catalog       *Catalog               `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"` // Without jobs or leases. Unset if its version is below min_version.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -712,7 +712,7 @@ func (x *GetCatalogResponse) GetCatalog() *Catalog {
 type CatalogExchange struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Catalogs map[uint32]*Catalog    `protobuf:"bytes,1,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // The catalogs that the recipient may lack.
-	// In a request: the lowest edition that the caller lacks, for each catalog that it wants.
+	// In a request: the lowest version that the caller lacks, for each catalog that it wants.
 	Wanted        map[uint32]uint64 `protobuf:"bytes,2,rep,name=wanted,proto3" json:"wanted,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -806,8 +806,8 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\rLeaseResponse\"W\n" +
 	"\x11GetCatalogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1f\n" +
-	"\vmin_edition\x18\x02 \x01(\x04R\n" +
-	"minEdition\"?\n" +
+	"\vmin_version\x18\x02 \x01(\x04R\n" +
+	"minVersion\"?\n" +
 	"\x12GetCatalogResponse\x12)\n" +
 	"\acatalog\x18\x01 \x01(\v2\x0f.kvd.v1.CatalogR\acatalog\"\x9a\x02\n" +
 	"\x0fCatalogExchange\x12A\n" +

@@ -52,7 +52,7 @@ type RevisionsClient interface {
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
 	// GetCatalog returns a catalog from the node's mirror, which may be outdated. It needs no quorum.
 	GetCatalog(ctx context.Context, in *GetCatalogRequest, opts ...grpc.CallOption) (*GetCatalogResponse, error)
-	// ExchangeCatalogs leaves both nodes with the newer edition in their mirrors. Only nodes may call it.
+	// ExchangeCatalogs leaves both nodes with the newer version in their mirrors. Only nodes may call it.
 	ExchangeCatalogs(ctx context.Context, in *CatalogExchange, opts ...grpc.CallOption) (*CatalogExchange, error)
 }
 
@@ -176,7 +176,7 @@ type RevisionsServer interface {
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
 	// GetCatalog returns a catalog from the node's mirror, which may be outdated. It needs no quorum.
 	GetCatalog(context.Context, *GetCatalogRequest) (*GetCatalogResponse, error)
-	// ExchangeCatalogs leaves both nodes with the newer edition in their mirrors. Only nodes may call it.
+	// ExchangeCatalogs leaves both nodes with the newer version in their mirrors. Only nodes may call it.
 	ExchangeCatalogs(context.Context, *CatalogExchange) (*CatalogExchange, error)
 	mustEmbedUnimplementedRevisionsServer()
 }

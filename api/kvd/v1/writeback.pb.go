@@ -355,9 +355,9 @@ type Backlog struct {
 	LostChanges int64 `protobuf:"varint,24,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
 	// The pieces that the changes and the open blobs need, grouped by their holders. It is unset until the
 	// leader has scanned them.
-	Pieces         *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
-	DepartingNodes []uint64     `protobuf:"varint,26,rep,packed,name=departing_nodes,json=departingNodes,proto3" json:"departing_nodes,omitempty"` // They answer, but are about to stop.
-	LastRollback   uint64       `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`              // See Timeline.last_rollback.
+	Pieces            *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
+	ShuttingDownNodes []uint64     `protobuf:"varint,26,rep,packed,name=shutting_down_nodes,json=shuttingDownNodes,proto3" json:"shutting_down_nodes,omitempty"` // They answer, but are about to stop.
+	LastRollback      uint64       `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`                         // See Timeline.last_rollback.
 	// A change is waiting until an earlier request can no longer arrive in the origin, which takes a
 	// bounded time.
 	AwaitsLateRequest bool `protobuf:"varint,61,opt,name=awaits_late_request,json=awaitsLateRequest,proto3" json:"awaits_late_request,omitempty"`
@@ -519,9 +519,9 @@ func (x *Backlog) GetPieces() *DirtyPieces {
 	return nil
 }
 
-func (x *Backlog) GetDepartingNodes() []uint64 {
+func (x *Backlog) GetShuttingDownNodes() []uint64 {
 	if x != nil {
-		return x.DepartingNodes
+		return x.ShuttingDownNodes
 	}
 	return nil
 }
@@ -716,7 +716,7 @@ func (x *DirtyPieces) GetThrough() uint64 {
 	return 0
 }
 
-type DepartRequest struct {
+type AnnounceShutdownRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -725,20 +725,20 @@ type DepartRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *DepartRequest) Reset() {
-	*x = DepartRequest{}
+func (x *AnnounceShutdownRequest) Reset() {
+	*x = AnnounceShutdownRequest{}
 	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *DepartRequest) String() string {
+func (x *AnnounceShutdownRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*DepartRequest) ProtoMessage() {}
+func (*AnnounceShutdownRequest) ProtoMessage() {}
 
-func (x *DepartRequest) ProtoReflect() protoreflect.Message {
+func (x *AnnounceShutdownRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -750,33 +750,33 @@ func (x *DepartRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use DepartRequest.ProtoReflect.Descriptor instead.
-func (*DepartRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use AnnounceShutdownRequest.ProtoReflect.Descriptor instead.
+func (*AnnounceShutdownRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *DepartRequest) GetNamespaceId() uint32 {
+func (x *AnnounceShutdownRequest) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return 0
 }
 
-func (x *DepartRequest) GetNodeId() uint64 {
+func (x *AnnounceShutdownRequest) GetNodeId() uint64 {
 	if x != nil {
 		return x.NodeId
 	}
 	return 0
 }
 
-func (x *DepartRequest) GetStopping() bool {
+func (x *AnnounceShutdownRequest) GetStopping() bool {
 	if x != nil {
 		return x.Stopping
 	}
 	return false
 }
 
-type DepartResponse struct {
+type AnnounceShutdownResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Backlog       *Backlog               `protobuf:"bytes,1,opt,name=backlog,proto3" json:"backlog,omitempty"` // Of the whole namespace.
 	Dependence    *Dependence            `protobuf:"bytes,2,opt,name=dependence,proto3" json:"dependence,omitempty"`
@@ -784,20 +784,20 @@ type DepartResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *DepartResponse) Reset() {
-	*x = DepartResponse{}
+func (x *AnnounceShutdownResponse) Reset() {
+	*x = AnnounceShutdownResponse{}
 	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *DepartResponse) String() string {
+func (x *AnnounceShutdownResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*DepartResponse) ProtoMessage() {}
+func (*AnnounceShutdownResponse) ProtoMessage() {}
 
-func (x *DepartResponse) ProtoReflect() protoreflect.Message {
+func (x *AnnounceShutdownResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -809,34 +809,37 @@ func (x *DepartResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use DepartResponse.ProtoReflect.Descriptor instead.
-func (*DepartResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use AnnounceShutdownResponse.ProtoReflect.Descriptor instead.
+func (*AnnounceShutdownResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *DepartResponse) GetBacklog() *Backlog {
+func (x *AnnounceShutdownResponse) GetBacklog() *Backlog {
 	if x != nil {
 		return x.Backlog
 	}
 	return nil
 }
 
-func (x *DepartResponse) GetDependence() *Dependence {
+func (x *AnnounceShutdownResponse) GetDependence() *Dependence {
 	if x != nil {
 		return x.Dependence
 	}
 	return nil
 }
 
-// Dependence says what a namespace would lose if all departing nodes stopped now, and one of them in particular.
+// Dependence says what a namespace would lose if all nodes that are shutting down stopped now. "The
+// node" is the one that has asked.
 type Dependence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The pieces that have a copy on the node, and too few on nodes that stay.
-	DirtyPieces   int64 `protobuf:"varint,1,opt,name=dirty_pieces,json=dirtyPieces,proto3" json:"dirty_pieces,omitempty"`
-	OpenPieces    int64 `protobuf:"varint,2,opt,name=open_pieces,json=openPieces,proto3" json:"open_pieces,omitempty"`          // Of unfinished writes. While too_few_stay, all of them, until the node is stopping.
-	CachedPieces  int64 `protobuf:"varint,3,opt,name=cached_pieces,json=cachedPieces,proto3" json:"cached_pieces,omitempty"`    // Only those whose copies are about to be dropped.
-	QuorumDeparts bool  `protobuf:"varint,4,opt,name=quorum_departs,json=quorumDeparts,proto3" json:"quorum_departs,omitempty"` // The shard or the meta group needs a departing voter for its quorum.
-	TooFewStay    bool  `protobuf:"varint,5,opt,name=too_few_stay,json=tooFewStay,proto3" json:"too_few_stay,omitempty"`        // New writes may need the departing nodes. It is implied by quorum_departs.
+	DirtyPieces  int64 `protobuf:"varint,1,opt,name=dirty_pieces,json=dirtyPieces,proto3" json:"dirty_pieces,omitempty"`
+	OpenPieces   int64 `protobuf:"varint,2,opt,name=open_pieces,json=openPieces,proto3" json:"open_pieces,omitempty"`       // Of unfinished writes. While too_few_stay, all of them, until the node is stopping.
+	CachedPieces int64 `protobuf:"varint,3,opt,name=cached_pieces,json=cachedPieces,proto3" json:"cached_pieces,omitempty"` // Only those whose copies are about to be dropped.
+	// The quorum of the shard or of the meta group needs a voter that is shutting down.
+	QuorumShutsDown bool `protobuf:"varint,4,opt,name=quorum_shuts_down,json=quorumShutsDown,proto3" json:"quorum_shuts_down,omitempty"`
+	// New writes may need the nodes that are shutting down. It is implied by quorum_shuts_down.
+	TooFewStay bool `protobuf:"varint,5,opt,name=too_few_stay,json=tooFewStay,proto3" json:"too_few_stay,omitempty"`
 	// Other nodes that will ask again: those that are not stopping yet, and cache nodes that are still running.
 	OtherNodes int64 `protobuf:"varint,6,opt,name=other_nodes,json=otherNodes,proto3" json:"other_nodes,omitempty"`
 	// The leader's latest poll of all nodes, which began this long ago. It is unset if there has been none.
@@ -898,9 +901,9 @@ func (x *Dependence) GetCachedPieces() int64 {
 	return 0
 }
 
-func (x *Dependence) GetQuorumDeparts() bool {
+func (x *Dependence) GetQuorumShutsDown() bool {
 	if x != nil {
-		return x.QuorumDeparts
+		return x.QuorumShutsDown
 	}
 	return false
 }
@@ -3121,7 +3124,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
 	"\x06writer\x18P \x01(\bR\x06writer\x12\x18\n" +
 	"\aoverlap\x18Z \x01(\rR\aoverlap\x12!\n" +
-	"\ffor_revision\x18[ \x01(\bR\vforRevision\"\x9d\x06\n" +
+	"\ffor_revision\x18[ \x01(\bR\vforRevision\"\xa4\x06\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -3145,8 +3148,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"open_bytes\x18\x16 \x01(\x03R\topenBytes\x12%\n" +
 	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\x12!\n" +
 	"\flost_changes\x18\x18 \x01(\x03R\vlostChanges\x12+\n" +
-	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\x12'\n" +
-	"\x0fdeparting_nodes\x18\x1a \x03(\x04R\x0edepartingNodes\x12#\n" +
+	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\x12.\n" +
+	"\x13shutting_down_nodes\x18\x1a \x03(\x04R\x11shuttingDownNodes\x12#\n" +
 	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12.\n" +
 	"\x13awaits_late_request\x18= \x01(\bR\x11awaitsLateRequest\x12:\n" +
 	"\vdirectories\x18F \x03(\v2\x18.kvd.v1.DirectoryBacklogR\vdirectories\x12\x1a\n" +
@@ -3166,23 +3169,23 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\athrough\x18\x03 \x01(\x04R\athrough\x1a9\n" +
 	"\x05Group\x12\x18\n" +
 	"\aholders\x18\x01 \x03(\x04R\aholders\x12\x16\n" +
-	"\x06pieces\x18\x02 \x01(\x03R\x06pieces\"g\n" +
-	"\rDepartRequest\x12!\n" +
+	"\x06pieces\x18\x02 \x01(\x03R\x06pieces\"q\n" +
+	"\x17AnnounceShutdownRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
-	"\bstopping\x18\x03 \x01(\bR\bstopping\"o\n" +
-	"\x0eDepartResponse\x12)\n" +
+	"\bstopping\x18\x03 \x01(\bR\bstopping\"y\n" +
+	"\x18AnnounceShutdownResponse\x12)\n" +
 	"\abacklog\x18\x01 \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\x122\n" +
 	"\n" +
 	"dependence\x18\x02 \x01(\v2\x12.kvd.v1.DependenceR\n" +
-	"dependence\"\xdf\x02\n" +
+	"dependence\"\xe4\x02\n" +
 	"\n" +
 	"Dependence\x12!\n" +
 	"\fdirty_pieces\x18\x01 \x01(\x03R\vdirtyPieces\x12\x1f\n" +
 	"\vopen_pieces\x18\x02 \x01(\x03R\n" +
 	"openPieces\x12#\n" +
-	"\rcached_pieces\x18\x03 \x01(\x03R\fcachedPieces\x12%\n" +
-	"\x0equorum_departs\x18\x04 \x01(\bR\rquorumDeparts\x12 \n" +
+	"\rcached_pieces\x18\x03 \x01(\x03R\fcachedPieces\x12*\n" +
+	"\x11quorum_shuts_down\x18\x04 \x01(\bR\x0fquorumShutsDown\x12 \n" +
 	"\ftoo_few_stay\x18\x05 \x01(\bR\n" +
 	"tooFewStay\x12\x1f\n" +
 	"\vother_nodes\x18\x06 \x01(\x03R\n" +
@@ -3386,7 +3389,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xbe\x05\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xdc\x05\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
@@ -3396,8 +3399,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\aConfirm\x12\x16.kvd.v1.ConfirmRequest\x1a\x17.kvd.v1.ConfirmResponse\x125\n" +
 	"\tGetLosses\x12\x18.kvd.v1.GetLossesRequest\x1a\x0e.kvd.v1.Losses\x12L\n" +
 	"\rRestoreLosses\x12\x1c.kvd.v1.RestoreLossesRequest\x1a\x1d.kvd.v1.RestoreLossesResponse\x124\n" +
-	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x127\n" +
-	"\x06Depart\x12\x15.kvd.v1.DepartRequest\x1a\x16.kvd.v1.DepartResponse\x12=\n" +
+	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x12U\n" +
+	"\x10AnnounceShutdown\x12\x1f.kvd.v1.AnnounceShutdownRequest\x1a .kvd.v1.AnnounceShutdownResponse\x12=\n" +
 	"\bSendPart\x12\x17.kvd.v1.SendPartRequest\x1a\x18.kvd.v1.SendPartResponse\x12@\n" +
 	"\x05Probe\x12\x1a.kvd.v1.ProbeOriginRequest\x1a\x1b.kvd.v1.ProbeOriginResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
@@ -3416,52 +3419,52 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_kvd_v1_writeback_proto_goTypes = []any{
-	(ResolveRequest_Resolution)(0),  // 0: kvd.v1.ResolveRequest.Resolution
-	(Change_Condition)(0),           // 1: kvd.v1.Change.Condition
-	(WriteBackOp_Action)(0),         // 2: kvd.v1.WriteBackOp.Action
-	(*BacklogRequest)(nil),          // 3: kvd.v1.BacklogRequest
-	(*Backlog)(nil),                 // 4: kvd.v1.Backlog
-	(*DirectoryBacklog)(nil),        // 5: kvd.v1.DirectoryBacklog
-	(*DirtyPieces)(nil),             // 6: kvd.v1.DirtyPieces
-	(*DepartRequest)(nil),           // 7: kvd.v1.DepartRequest
-	(*DepartResponse)(nil),          // 8: kvd.v1.DepartResponse
-	(*Dependence)(nil),              // 9: kvd.v1.Dependence
-	(*ResolveRequest)(nil),          // 10: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),         // 11: kvd.v1.ResolveResponse
-	(*RollbackRequest)(nil),         // 12: kvd.v1.RollbackRequest
-	(*RollbackPlan)(nil),            // 13: kvd.v1.RollbackPlan
-	(*Losses)(nil),                  // 14: kvd.v1.Losses
-	(*Loss)(nil),                    // 15: kvd.v1.Loss
-	(*AcknowledgeLossRequest)(nil),  // 16: kvd.v1.AcknowledgeLossRequest
-	(*AcknowledgeLossResponse)(nil), // 17: kvd.v1.AcknowledgeLossResponse
-	(*GetLossesRequest)(nil),        // 18: kvd.v1.GetLossesRequest
-	(*RestoreLossesRequest)(nil),    // 19: kvd.v1.RestoreLossesRequest
-	(*RestoreLossesResponse)(nil),   // 20: kvd.v1.RestoreLossesResponse
-	(*ConfirmRequest)(nil),          // 21: kvd.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),         // 22: kvd.v1.ConfirmResponse
-	(*EvictRequest)(nil),            // 23: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),           // 24: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),         // 25: kvd.v1.SendPartRequest
-	(*UploadedPrefix)(nil),          // 26: kvd.v1.UploadedPrefix
-	(*SendPartResponse)(nil),        // 27: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),      // 28: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),     // 29: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                  // 30: kvd.v1.Change
-	(*KeyChanges)(nil),              // 31: kvd.v1.KeyChanges
-	(*Replacements)(nil),            // 32: kvd.v1.Replacements
-	(*OriginState)(nil),             // 33: kvd.v1.OriginState
-	(*WriteBackOp)(nil),             // 34: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                 // 35: kvd.v1.Arrival
-	(*DirtyPieces_Group)(nil),       // 36: kvd.v1.DirtyPieces.Group
-	(*RollbackPlan_Change)(nil),     // 37: kvd.v1.RollbackPlan.Change
-	(*ConfirmRequest_Key)(nil),      // 38: kvd.v1.ConfirmRequest.Key
-	(*ConfirmResponse_Result)(nil),  // 39: kvd.v1.ConfirmResponse.Result
-	(*Change_Chunks)(nil),           // 40: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),        // 41: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),        // 42: kvd.v1.WriteBackOp.Step
-	nil,                             // 43: kvd.v1.WriteBackOp.Step.OriginsEntry
-	(*Timeline)(nil),                // 44: kvd.v1.Timeline
-	(*ItemError)(nil),               // 45: kvd.v1.ItemError
+	(ResolveRequest_Resolution)(0),   // 0: kvd.v1.ResolveRequest.Resolution
+	(Change_Condition)(0),            // 1: kvd.v1.Change.Condition
+	(WriteBackOp_Action)(0),          // 2: kvd.v1.WriteBackOp.Action
+	(*BacklogRequest)(nil),           // 3: kvd.v1.BacklogRequest
+	(*Backlog)(nil),                  // 4: kvd.v1.Backlog
+	(*DirectoryBacklog)(nil),         // 5: kvd.v1.DirectoryBacklog
+	(*DirtyPieces)(nil),              // 6: kvd.v1.DirtyPieces
+	(*AnnounceShutdownRequest)(nil),  // 7: kvd.v1.AnnounceShutdownRequest
+	(*AnnounceShutdownResponse)(nil), // 8: kvd.v1.AnnounceShutdownResponse
+	(*Dependence)(nil),               // 9: kvd.v1.Dependence
+	(*ResolveRequest)(nil),           // 10: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),          // 11: kvd.v1.ResolveResponse
+	(*RollbackRequest)(nil),          // 12: kvd.v1.RollbackRequest
+	(*RollbackPlan)(nil),             // 13: kvd.v1.RollbackPlan
+	(*Losses)(nil),                   // 14: kvd.v1.Losses
+	(*Loss)(nil),                     // 15: kvd.v1.Loss
+	(*AcknowledgeLossRequest)(nil),   // 16: kvd.v1.AcknowledgeLossRequest
+	(*AcknowledgeLossResponse)(nil),  // 17: kvd.v1.AcknowledgeLossResponse
+	(*GetLossesRequest)(nil),         // 18: kvd.v1.GetLossesRequest
+	(*RestoreLossesRequest)(nil),     // 19: kvd.v1.RestoreLossesRequest
+	(*RestoreLossesResponse)(nil),    // 20: kvd.v1.RestoreLossesResponse
+	(*ConfirmRequest)(nil),           // 21: kvd.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),          // 22: kvd.v1.ConfirmResponse
+	(*EvictRequest)(nil),             // 23: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),            // 24: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),          // 25: kvd.v1.SendPartRequest
+	(*UploadedPrefix)(nil),           // 26: kvd.v1.UploadedPrefix
+	(*SendPartResponse)(nil),         // 27: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),       // 28: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),      // 29: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                   // 30: kvd.v1.Change
+	(*KeyChanges)(nil),               // 31: kvd.v1.KeyChanges
+	(*Replacements)(nil),             // 32: kvd.v1.Replacements
+	(*OriginState)(nil),              // 33: kvd.v1.OriginState
+	(*WriteBackOp)(nil),              // 34: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                  // 35: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),        // 36: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),      // 37: kvd.v1.RollbackPlan.Change
+	(*ConfirmRequest_Key)(nil),       // 38: kvd.v1.ConfirmRequest.Key
+	(*ConfirmResponse_Result)(nil),   // 39: kvd.v1.ConfirmResponse.Result
+	(*Change_Chunks)(nil),            // 40: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),         // 41: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),         // 42: kvd.v1.WriteBackOp.Step
+	nil,                              // 43: kvd.v1.WriteBackOp.Step.OriginsEntry
+	(*Timeline)(nil),                 // 44: kvd.v1.Timeline
+	(*ItemError)(nil),                // 45: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
 	44, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
@@ -3472,8 +3475,8 @@ var file_kvd_v1_writeback_proto_depIdxs = []int32{
 	5,  // 5: kvd.v1.Backlog.directories:type_name -> kvd.v1.DirectoryBacklog
 	45, // 6: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
 	36, // 7: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
-	4,  // 8: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
-	9,  // 9: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
+	4,  // 8: kvd.v1.AnnounceShutdownResponse.backlog:type_name -> kvd.v1.Backlog
+	9,  // 9: kvd.v1.AnnounceShutdownResponse.dependence:type_name -> kvd.v1.Dependence
 	0,  // 10: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
 	37, // 11: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
 	15, // 12: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
@@ -3501,7 +3504,7 @@ var file_kvd_v1_writeback_proto_depIdxs = []int32{
 	18, // 34: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
 	19, // 35: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
 	23, // 36: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	7,  // 37: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
+	7,  // 37: kvd.v1.WriteBack.AnnounceShutdown:input_type -> kvd.v1.AnnounceShutdownRequest
 	25, // 38: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
 	28, // 39: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
 	4,  // 40: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
@@ -3512,7 +3515,7 @@ var file_kvd_v1_writeback_proto_depIdxs = []int32{
 	14, // 45: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
 	20, // 46: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
 	24, // 47: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	8,  // 48: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
+	8,  // 48: kvd.v1.WriteBack.AnnounceShutdown:output_type -> kvd.v1.AnnounceShutdownResponse
 	27, // 49: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
 	29, // 50: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
 	40, // [40:51] is the sub-list for method output_type

@@ -19,17 +19,17 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	WriteBack_GetBacklog_FullMethodName      = "/kvd.v1.WriteBack/GetBacklog"
-	WriteBack_Resolve_FullMethodName         = "/kvd.v1.WriteBack/Resolve"
-	WriteBack_Rollback_FullMethodName        = "/kvd.v1.WriteBack/Rollback"
-	WriteBack_AcknowledgeLoss_FullMethodName = "/kvd.v1.WriteBack/AcknowledgeLoss"
-	WriteBack_Confirm_FullMethodName         = "/kvd.v1.WriteBack/Confirm"
-	WriteBack_GetLosses_FullMethodName       = "/kvd.v1.WriteBack/GetLosses"
-	WriteBack_RestoreLosses_FullMethodName   = "/kvd.v1.WriteBack/RestoreLosses"
-	WriteBack_Evict_FullMethodName           = "/kvd.v1.WriteBack/Evict"
-	WriteBack_Depart_FullMethodName          = "/kvd.v1.WriteBack/Depart"
-	WriteBack_SendPart_FullMethodName        = "/kvd.v1.WriteBack/SendPart"
-	WriteBack_Probe_FullMethodName           = "/kvd.v1.WriteBack/Probe"
+	WriteBack_GetBacklog_FullMethodName       = "/kvd.v1.WriteBack/GetBacklog"
+	WriteBack_Resolve_FullMethodName          = "/kvd.v1.WriteBack/Resolve"
+	WriteBack_Rollback_FullMethodName         = "/kvd.v1.WriteBack/Rollback"
+	WriteBack_AcknowledgeLoss_FullMethodName  = "/kvd.v1.WriteBack/AcknowledgeLoss"
+	WriteBack_Confirm_FullMethodName          = "/kvd.v1.WriteBack/Confirm"
+	WriteBack_GetLosses_FullMethodName        = "/kvd.v1.WriteBack/GetLosses"
+	WriteBack_RestoreLosses_FullMethodName    = "/kvd.v1.WriteBack/RestoreLosses"
+	WriteBack_Evict_FullMethodName            = "/kvd.v1.WriteBack/Evict"
+	WriteBack_AnnounceShutdown_FullMethodName = "/kvd.v1.WriteBack/AnnounceShutdown"
+	WriteBack_SendPart_FullMethodName         = "/kvd.v1.WriteBack/SendPart"
+	WriteBack_Probe_FullMethodName            = "/kvd.v1.WriteBack/Probe"
 )
 
 // WriteBackClient is the client API for WriteBack service.
@@ -56,9 +56,9 @@ type WriteBackClient interface {
 	RestoreLosses(ctx context.Context, in *RestoreLossesRequest, opts ...grpc.CallOption) (*RestoreLossesResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(ctx context.Context, in *EvictRequest, opts ...grpc.CallOption) (*EvictResponse, error)
-	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
-	// but only the leader answers. Only nodes may call it.
-	Depart(ctx context.Context, in *DepartRequest, opts ...grpc.CallOption) (*DepartResponse, error)
+	// AnnounceShutdown says that a node is about to stop, and returns what still depends on it. Any
+	// node takes note, but only the leader answers. Only nodes may call it.
+	AnnounceShutdown(ctx context.Context, in *AnnounceShutdownRequest, opts ...grpc.CallOption) (*AnnounceShutdownResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(ctx context.Context, in *SendPartRequest, opts ...grpc.CallOption) (*SendPartResponse, error)
 	// Probe fails unless the node can write to the origin. Only nodes may call it.
@@ -153,10 +153,10 @@ func (c *writeBackClient) Evict(ctx context.Context, in *EvictRequest, opts ...g
 	return out, nil
 }
 
-func (c *writeBackClient) Depart(ctx context.Context, in *DepartRequest, opts ...grpc.CallOption) (*DepartResponse, error) {
+func (c *writeBackClient) AnnounceShutdown(ctx context.Context, in *AnnounceShutdownRequest, opts ...grpc.CallOption) (*AnnounceShutdownResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DepartResponse)
-	err := c.cc.Invoke(ctx, WriteBack_Depart_FullMethodName, in, out, cOpts...)
+	out := new(AnnounceShutdownResponse)
+	err := c.cc.Invoke(ctx, WriteBack_AnnounceShutdown_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -207,9 +207,9 @@ type WriteBackServer interface {
 	RestoreLosses(context.Context, *RestoreLossesRequest) (*RestoreLossesResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(context.Context, *EvictRequest) (*EvictResponse, error)
-	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
-	// but only the leader answers. Only nodes may call it.
-	Depart(context.Context, *DepartRequest) (*DepartResponse, error)
+	// AnnounceShutdown says that a node is about to stop, and returns what still depends on it. Any
+	// node takes note, but only the leader answers. Only nodes may call it.
+	AnnounceShutdown(context.Context, *AnnounceShutdownRequest) (*AnnounceShutdownResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(context.Context, *SendPartRequest) (*SendPartResponse, error)
 	// Probe fails unless the node can write to the origin. Only nodes may call it.
@@ -248,8 +248,8 @@ func (UnimplementedWriteBackServer) RestoreLosses(context.Context, *RestoreLosse
 func (UnimplementedWriteBackServer) Evict(context.Context, *EvictRequest) (*EvictResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Evict not implemented")
 }
-func (UnimplementedWriteBackServer) Depart(context.Context, *DepartRequest) (*DepartResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Depart not implemented")
+func (UnimplementedWriteBackServer) AnnounceShutdown(context.Context, *AnnounceShutdownRequest) (*AnnounceShutdownResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AnnounceShutdown not implemented")
 }
 func (UnimplementedWriteBackServer) SendPart(context.Context, *SendPartRequest) (*SendPartResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SendPart not implemented")
@@ -422,20 +422,20 @@ func _WriteBack_Evict_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
-func _WriteBack_Depart_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DepartRequest)
+func _WriteBack_AnnounceShutdown_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AnnounceShutdownRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(WriteBackServer).Depart(ctx, in)
+		return srv.(WriteBackServer).AnnounceShutdown(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: WriteBack_Depart_FullMethodName,
+		FullMethod: WriteBack_AnnounceShutdown_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(WriteBackServer).Depart(ctx, req.(*DepartRequest))
+		return srv.(WriteBackServer).AnnounceShutdown(ctx, req.(*AnnounceShutdownRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -516,8 +516,8 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _WriteBack_Evict_Handler,
 		},
 		{
-			MethodName: "Depart",
-			Handler:    _WriteBack_Depart_Handler,
+			MethodName: "AnnounceShutdown",
+			Handler:    _WriteBack_AnnounceShutdown_Handler,
 		},
 		{
 			MethodName: "SendPart",

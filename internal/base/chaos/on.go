@@ -76,8 +76,8 @@ var names = [variants]string{
 	ResolvedLossForgotten: "resolved-loss-forgotten",
 	AppendResolvesLoss:    "append-resolves-loss",
 
-	OldAnswerContradicts:    "old-answer-contradicts",
-	OldAnswerOutlivesRecord: "old-answer-outlives-record",
+	StaleMetadataContradicts:    "stale-metadata-contradicts",
+	StaleMetadataOutlivesRecord: "stale-metadata-outlives-record",
 
 	EvictedResurfaces: "evicted-resurfaces",
 }

@@ -119,10 +119,11 @@ const (
 	ResolvedLossForgotten
 	// AppendResolvesLoss takes an append to a key for a replacement of what it has lost.
 	AppendResolvesLoss
-	// OldAnswerContradicts replaces a clean record because of a lookup that may predate its upload.
-	OldAnswerContradicts
-	// OldAnswerOutlivesRecord removes records without ending the clients' use of earlier answers.
-	OldAnswerOutlivesRecord
+	// StaleMetadataContradicts replaces a clean record because of a lookup that may predate its upload.
+	StaleMetadataContradicts
+	// StaleMetadataOutlivesRecord removes records without invalidating the clients' cached
+	// metadata.
+	StaleMetadataOutlivesRecord
 	// EvictedResurfaces answers a get of an absent key with the evictable value that the client has last read.
 	EvictedResurfaces
 	variants // number of variants

@@ -6,12 +6,12 @@
 // clients need to learn of a write. They share a table with the writers, in a mapped file:
 //
 //  1. A client reads the table's sequence number before it asks the origin, and keeps that number
-//     with the answer.
+//     with the metadata that it caches.
 //  2. After its request to the origin, a writer increments the sequence number. It stores the
 //     result in the slots to which the object's URL and those of its directories hash.
-//  3. The client reuses an answer only while the slot of its URL is not above its number.
+//  3. The client uses cached metadata only while the slot of its URL is not above its number.
 //
-// An answer that misses a write was requested before step 2, so its number is lower. A hash
+// Metadata that misses a write was requested before step 2, so its number is lower. A hash
 // collision only costs a request to the origin. No process waits for another, and the table has a
 // fixed size. If a writer dies before step 2, its write was never acknowledged, and clients notice
 // it within their TTL, like that of any other program.
@@ -85,7 +85,7 @@ func Open(path, dirURL string) (*Table, error) {
 	return t, nil
 }
 
-// Sequence returns the number to keep with the answer to a request that is about to be sent.
+// Sequence returns the number to keep with the result of a request that is about to be sent.
 func (t *Table) Sequence() uint64 {
 	if t == nil {
 		return 0

@@ -282,8 +282,8 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	return nil
 }
 
-// reopen makes the backend use no earlier answer of the origin. Python clients share a backend, and
-// each must see what the origin had after it was created.
+// reopen makes the backend disregard its cached metadata. Python clients share a backend, and each
+// must see what the origin had after it was created.
 func (c *conn) reopen(context.Context) error {
 	c.backend.client.Reopen()
 	return nil

@@ -114,7 +114,7 @@ func (d *DirectBackend) Dial(ctx context.Context, cfg core.Config) (*core.Client
 		DialCache: func(ctx context.Context) (*core.Client, error) { return d.dialCache(ctx, cfg) },
 		Changed: func(key string) {
 			if err := invalidate(location, key); err != nil {
-				direct.Logger.Warn("other programs on this host may not see a change until their cached answers expire",
+				direct.Logger.Warn("other programs on this host may not see a change until their cached metadata expires",
 					"key", key, "err", err)
 			}
 		},

@@ -300,8 +300,8 @@ func stoppingNodes(s admin.ClusterReport, node uint64) map[uint64]bool {
 			stops[r.GetNodeId()] = true
 		}
 	}
-	for _, departing := range departingNodes(s) {
-		stops[departing] = true
+	for _, node := range shuttingDownNodes(s) {
+		stops[node] = true
 	}
 	return stops
 }

@@ -24,7 +24,7 @@ func (c *checker) checkBacklogs() {
 		c.report.Reasons = append(c.report.Reasons, CheckBacklog(c.withoutSilentHolders(b))...)
 	}
 	// Such a node answers as usual, but its copies do not count, and it may be refusing writes.
-	for _, node := range departingNodes(c.cluster) {
+	for _, node := range shuttingDownNodes(c.cluster) {
 		c.add(Degraded, NodeStopping, []uint64{node},
 			fmt.Sprintf("node %d is stopping, and waits until no write depends on it; do not kill it", node))
 	}
@@ -66,10 +66,10 @@ func Pairs(cluster admin.ClusterReport) *kvdv1.PairCounts {
 	return nil
 }
 
-// departingNodes returns the sorted IDs of the nodes that have told a leader that they are about to stop.
-func departingNodes(cluster admin.ClusterReport) (nodes []uint64) {
+// shuttingDownNodes returns the sorted IDs of the nodes that have told a leader that they are about to stop.
+func shuttingDownNodes(cluster admin.ClusterReport) (nodes []uint64) {
 	for _, b := range Backlogs(cluster) {
-		nodes = append(nodes, b.GetDepartingNodes()...)
+		nodes = append(nodes, b.GetShuttingDownNodes()...)
 	}
 	slices.Sort(nodes)
 	return slices.Compact(nodes)
@@ -203,7 +203,7 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 }
 
 // PiecesWithout returns the writable namespaces that would have no copy of a dirty piece if the given node
-// stopped now, or of a piece of an unfinished write. It counts departing nodes as down, and like
+// stopped now, or of a piece of an unfinished write. It counts nodes that are shutting down as down, and like
 // QuorumWithout also those in a leaders-only drain. It includes those whose leaders have not looked
 // at their pieces yet.
 func PiecesWithout(cluster admin.ClusterReport, node uint64) (namespaces []string) {

@@ -51,10 +51,10 @@ func TestPiecesWithout(t *testing.T) {
 	require.Empty(t, PiecesWithout(cluster, 1))
 
 	cluster.Nodes[2].Err = nil
-	b.DepartingNodes = []uint64{3}
+	b.ShuttingDownNodes = []uint64{3}
 	require.Equal(t, needed, PiecesWithout(cluster, 2))
 
-	b.DepartingNodes = nil
+	b.ShuttingDownNodes = nil
 	restarting := &kvdv1.NodeRecord{NodeId: 3, State: kvdv1.NodeState_NODE_STATE_DRAINING, LeadersOnly: true}
 	cluster.Members = []*kvdv1.MemberStatus{{Node: restarting}}
 	require.Equal(t, needed, PiecesWithout(cluster, 2))

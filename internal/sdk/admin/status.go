@@ -82,8 +82,8 @@ func (a *Client) fetchStatus(ctx context.Context, addr string) (*kvdv1.StatusRes
 	return resp, nil
 }
 
-// forgetDeparted drops the members that no node lists anymore.
-func (a *Client) forgetDeparted(byAddr map[string]NodeReport) {
+// forgetRemoved drops the members that no node lists anymore.
+func (a *Client) forgetRemoved(byAddr map[string]NodeReport) {
 	listed := map[uint64]bool{}
 	for _, s := range byAddr {
 		for _, m := range s.Status.GetMembers() {
@@ -101,7 +101,7 @@ func (a *Client) forgetDeparted(byAddr map[string]NodeReport) {
 // mergeReports returns one entry per node, since a node may be reachable at several addresses. It
 // also returns an error if no node responded.
 func (a *Client) mergeReports(byAddr map[string]NodeReport) ([]NodeReport, error) {
-	a.forgetDeparted(byAddr)
+	a.forgetRemoved(byAddr)
 	a.mu.Lock()
 	idOf := make(map[string]uint64)
 	for id, addr := range a.mu.members {

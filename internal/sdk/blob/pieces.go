@@ -106,10 +106,10 @@ type flight struct {
 	chunks *kvdv1.ChunkBatch
 	cancel context.CancelFunc
 
-	done      chan struct{} // closed once err and culprit are final
-	err       error
-	culprit   uint64 // the node that has caused err
-	departing bool   // whether a holder has asked the writer to seal the piece
+	done         chan struct{} // closed once err and culprit are final
+	err          error
+	culprit      uint64 // the node that has caused err
+	shuttingDown bool   // whether a holder has asked the writer to seal the piece
 }
 
 // An opening is a request that opens the next piece before the current one is full, so that the
@@ -403,7 +403,7 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 		}
 		var resp *kvdv1.WriteChunksResponse
 		resp, f.err = s.client.holders.write(ctx, holder.GetNodeId(), f.chunks, b.buf, offset)
-		f.departing = resp.GetDeparting()
+		f.shuttingDown = resp.GetShuttingDown()
 		if f.err == nil && resp.GetFailedNode() != 0 {
 			f.culprit = resp.GetFailedNode()
 			f.err = errors.New(resp.GetFailure())
@@ -421,7 +421,7 @@ func (s *pieceSink) confirmFirst() {
 	s.flights = s.flights[1:]
 	s.failingSince = time.Time{}
 	s.delays.Reset()
-	s.ending = s.ending || f.departing
+	s.ending = s.ending || f.shuttingDown
 
 	p := f.piece
 	p.checksums = append(p.checksums, f.chunks.GetChecksums()...)

@@ -28,8 +28,8 @@ const (
 
 // A binding names the cluster that requests are meant for.
 type binding struct {
-	id         atomic.Pointer[string] // nil until Bind, and constant afterward
-	succession uint32
+	id    atomic.Pointer[string] // nil until Bind, and constant afterward
+	epoch uint32
 }
 
 func (b *binding) clusterID() string {
@@ -42,15 +42,15 @@ func (b *binding) clusterID() string {
 // ClusterID returns the ID of the cluster that the Pool is bound to, or "" if it is unbound.
 func (p *Pool) ClusterID() string { return p.binding.Load().clusterID() }
 
-// Succession returns the number of calls of Rebind.
-func (p *Pool) Succession() uint32 { return p.binding.Load().succession }
+// Epoch returns the number of calls of Rebind.
+func (p *Pool) Epoch() uint32 { return p.binding.Load().epoch }
 
 // Rebind moves the Pool to the successor of its cluster. The Remotes that Get has returned so far stay
 // bound to the predecessor.
 func (p *Pool) Rebind(id string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	b := &binding{succession: p.Succession() + 1}
+	b := &binding{epoch: p.Epoch() + 1}
 	b.id.Store(&id)
 	p.binding.Store(b)
 	for addr, r := range p.mu.remotes {

@@ -60,8 +60,9 @@ type Config struct {
 // Remote holds the gRPC clients for one address.
 type Remote struct {
 	Addr string
-	// Succession is the Pool's as of when it made this Remote, whose requests reach only that cluster.
-	Succession uint32
+	// Epoch is the Pool's epoch when it made this Remote. The Remote's requests reach only the
+	// cluster of that epoch.
+	Epoch uint32
 
 	KV        kvdv1.KVClient
 	Blobs     kvdv1.BlobsClient
@@ -173,7 +174,7 @@ func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reacha
 	}
 	return &Remote{
 		Addr:       addr,
-		Succession: b.succession,
+		Epoch:      b.epoch,
 		cc:         cc,
 		reach:      reach,
 		bound:      bound,

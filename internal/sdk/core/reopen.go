@@ -50,7 +50,7 @@ func (r *replacement) open(ctx context.Context, cfg Config) (*Client, error) {
 	}
 	if r.client.Load() == nil {
 		if cfg.Writable {
-			cfg.MaxAge = time.Nanosecond // a writer's reads accept no earlier answers
+			cfg.MaxAge = time.Nanosecond // a writer's reads accept no cached metadata
 		}
 		cfg.Writable = false
 		cfg.Timeline = ""

@@ -43,15 +43,15 @@ type lease struct {
 
 	commonFence atomic.Uint64 // a fence that all shards have
 
-	mu         sync.Mutex // also guards the state of the claims
-	id         uint64     // zero if the lease is not open
-	succession uint32     // of the lease; see session.Cluster.Succession
-	confirmed  uint64     // a log index at which the lease existed
-	ttl        time.Duration
-	deadline   time.Time
-	handovers  uint64    // see State
-	pending    []*change // the changes of locks whose callers are waiting, oldest first
-	closed     bool
+	mu        sync.Mutex // also guards the state of the claims
+	id        uint64     // zero if the lease is not open
+	epoch     uint32     // of the lease; see session.Cluster.Epoch
+	confirmed uint64     // a log index at which the lease existed
+	ttl       time.Duration
+	deadline  time.Time
+	handovers uint64    // see State
+	pending   []*change // the changes of locks whose callers are waiting, oldest first
+	closed    bool
 }
 
 // claims are the locks (a Table) or the reservations (a Reservations) that a lease keeps.
@@ -88,7 +88,7 @@ type SendFunc func(lockedAt uint64) (*kvdv1.WriteResponse, error)
 
 // remainingLocked returns for how much longer the lease is certain to last, if that is positive.
 func (l *lease) remainingLocked() time.Duration {
-	if l.id == 0 || l.closed || l.succession != l.cluster.Succession() {
+	if l.id == 0 || l.closed || l.epoch != l.cluster.Epoch() {
 		return 0
 	}
 	return time.Until(l.deadline)
@@ -195,7 +195,7 @@ func (l *lease) checkLocked(c *change) error {
 
 // open starts a lease. The caller must have the turn.
 func (l *lease) open(ctx context.Context) (lease uint64, err error) {
-	succession := l.cluster.Succession()
+	epoch := l.cluster.Epoch()
 	resp, err := l.call(ctx, l.shard(), func() *kvdv1.LockRequest {
 		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_OPEN, Secret: l.secret}
 	})
@@ -207,10 +207,10 @@ func (l *lease) open(ctx context.Context) (lease uint64, err error) {
 	if l.closed {
 		return 0, kvd.ErrClosed
 	}
-	if l.succession != succession {
+	if l.epoch != epoch {
 		l.commonFence.Store(0)
 	}
-	l.succession = succession
+	l.epoch = epoch
 	l.id = resp.GetApplied()
 	l.ttl = time.Duration(resp.GetTtlMs()) * time.Millisecond
 	interval := l.ttl / renewalsPerTTL
@@ -400,7 +400,7 @@ func (l *lease) shard() *session.Shard {
 func (l *lease) leasedFrom(r *conn.Remote) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.succession == r.Succession
+	return l.epoch == r.Epoch
 }
 
 // call sends a request to a shard's leader. It calls next for each attempt.

@@ -194,7 +194,7 @@ func (t *Table) lossesOr(losses *uint64) uint64 {
 // confirmedLocked returns a log index at which the client had its locks, or zero if it has none. It fails if
 // any were lost since State.Losses had the given value.
 func (t *Table) confirmedLocked(losses uint64) (uint64, error) {
-	replaced := t.succession != t.cluster.Succession()
+	replaced := t.epoch != t.cluster.Epoch()
 	switch {
 	case t.lost, t.losses != losses, replaced && len(t.held) > 0:
 		return 0, kvd.ErrLockLost

@@ -149,7 +149,7 @@ func (r *Reservation) confirmedLocked(losses uint64) (uint64, error) {
 	if _, err := s.locks.confirmedLocked(losses); err != nil {
 		return 0, err
 	}
-	if s.succession != s.cluster.Succession() || !r.inForceLocked() {
+	if s.epoch != s.cluster.Epoch() || !r.inForceLocked() {
 		return 0, errReservationLost
 	}
 	return r.confirmed, nil // the lease existed then too

@@ -21,7 +21,7 @@
 //  1. liveFinder.find checks whether the key is in a written directory. If so, it reads the key's
 //     record, and confirms that the origin has not replaced it since its upload (confirm.go).
 //  2. For a key without a record, liveOrigin.find uses the answer that the client remembers, if that
-//     is recent enough (answers.go).
+//     is recent enough (metadata.go).
 //  3. Otherwise liveOrigin.describe asks the node that owns the key, which asks the origin unless it
 //     has such an answer. The manifest follows from the key and the answer's version and size.
 //  4. Namespace.getChunked reads the chunks. Package chunk describes a hit and a miss.

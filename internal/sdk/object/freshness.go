@@ -56,8 +56,8 @@ type horizon struct {
 	mu            sync.Mutex
 	latest        instant
 	opened        stamp
-	succession    uint32
-	moved         instant             // when succession changed
+	epoch         uint32
+	moved         instant             // when epoch changed
 	head          *revision.Head      // the newest
 	invalidations []datedInvalidation // those of head; never modified
 }
@@ -72,22 +72,22 @@ func (h *horizon) noteHeadLocked(head *revision.Head) {
 	if !head.After(h.head) {
 		return
 	}
-	learned := map[uint64]instant{} // by edition
+	learned := map[uint64]instant{} // by version
 	if head.SameCluster(h.head) {
 		for _, i := range h.invalidations {
-			learned[i.Edition] = i.learned
+			learned[i.Version] = i.learned
 		}
 	}
 	now := h.nowLocked().sent
 	h.head = head
 	h.invalidations = nil
 	for _, i := range head.Invalidations {
-		h.invalidations = append(h.invalidations, datedInvalidation{i, cmp.Or(learned[i.Edition], now)})
+		h.invalidations = append(h.invalidations, datedInvalidation{i, cmp.Or(learned[i.Version], now)})
 	}
 }
 
 func newHorizon(cluster *session.Cluster, localWrites *invalidation.Table) *horizon {
-	h := &horizon{cluster: cluster, localWrites: localWrites, succession: cluster.Succession(), head: &revision.Head{}}
+	h := &horizon{cluster: cluster, localWrites: localWrites, epoch: cluster.Epoch(), head: &revision.Head{}}
 	h.reopen()
 	return h
 }
@@ -123,8 +123,8 @@ func (h *horizon) writtenSince(name string, s stamp) bool {
 func (h *horizon) freshnessAt(head *revision.Head, start instant, ages maxAges) freshness {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if succession := h.cluster.Succession(); succession != h.succession { // a successor has no records
-		h.succession = succession
+	if epoch := h.cluster.Epoch(); epoch != h.epoch { // a successor has no records
+		h.epoch = epoch
 		h.opened = h.nowLocked()
 		h.moved = h.opened.sent
 	}

@@ -398,7 +398,7 @@ func TestRequestsOfOpens(t *testing.T) {
 	})
 }
 
-func TestOldAnswerCannotContradictRecord(t *testing.T) {
+func TestStaleMetadataCannotContradictRecord(t *testing.T) {
 	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
 		reader := w.Dial("runs").CacheListings(time.Minute)
 		time.Sleep(time.Second)
@@ -418,7 +418,7 @@ func TestOldAnswerCannotContradictRecord(t *testing.T) {
 }
 
 // This test is not marked as slow, because broken variants run with -short.
-func TestOldAnswerEndsWithRecord(t *testing.T) {
+func TestStaleMetadataEndsWithRecord(t *testing.T) {
 	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
 		keys := make([][]byte, 1000) // enough tombstones to be pruned
 		for i := range keys {

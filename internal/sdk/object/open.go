@@ -48,9 +48,9 @@ func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Cons
 func (o *liveOrigin) mayBeGone(object *Object, start instant) bool {
 	name := string(object.Key)
 	opened, _ := o.opened.Get(name)
-	answer, _ := o.answers.key(name)
+	cached, _ := o.metadata.key(name)
 	confirmed, _ := o.confirmed.Get(name)
-	return opened != object.Version && max(answer.sent, confirmed.sent) < start
+	return opened != object.Version && max(cached.sent, confirmed.sent) < start
 }
 
 // openWith returns a Reader of the version that f finds.

@@ -22,10 +22,10 @@ import (
 // A liveOrigin gets the origin's answers through the nodes, and remembers them for all views of a
 // client. It is safe for concurrent use.
 type liveOrigin struct {
-	cluster *session.Cluster
-	chunks  *chunk.Reader
-	horizon *horizon
-	answers answerCache
+	cluster  *session.Cluster
+	chunks   *chunk.Reader
+	horizon  *horizon
+	metadata metadataCache
 
 	confirmed *gencache.Cache[string, confirmation]
 	opened    *gencache.Cache[string, uint64] // the version of each key that was last opened; see open.go
@@ -36,7 +36,7 @@ func newLiveOrigin(l Layers) *liveOrigin {
 		cluster:   l.Cluster,
 		chunks:    l.Chunks,
 		horizon:   newHorizon(l.Cluster, l.Invalidations),
-		answers:   newAnswerCache(),
+		metadata:  newMetadataCache(),
 		confirmed: gencache.New[string, confirmation](maxRememberedKeys, nil),
 		opened:    gencache.New[string, uint64](maxRememberedKeys, nil),
 	}
@@ -58,20 +58,20 @@ func namesOf(lookups []lookup) []string {
 
 // find sets the results to what the origin has.
 func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p purpose) {
-	var unanswered []lookup
+	var misses []lookup
 	for _, l := range lookups {
-		a, ok := o.answers.key(l.name)
-		if ok && f.accepts(l.name, a.stamp, f.cutoffOf(l.name, a.Description, p)) {
-			*l.result = o.resultOf(l.name, a.Description)
+		m, ok := o.metadata.key(l.name)
+		if ok && f.accepts(l.name, m.stamp, f.cutoffOf(l.name, m.Description, p)) {
+			*l.result = o.resultOf(l.name, m.Description)
 			continue
 		}
-		unanswered = append(unanswered, l)
+		misses = append(misses, l)
 	}
-	if len(unanswered) == 0 {
+	if len(misses) == 0 {
 		return
 	}
-	for i, r := range o.describe(ctx, f, namesOf(unanswered), p) {
-		*unanswered[i].result = r
+	for i, r := range o.describe(ctx, f, namesOf(misses), p) {
+		*misses[i].result = r
 	}
 }
 
@@ -95,7 +95,7 @@ func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, 
 		}
 		name := names[i]
 		cutoff := f.cutoffOf(name, q.Description, p)
-		o.answers.addKey(name, keyAnswer{asked.backdate(q.Age, cutoff), q.Description})
+		o.metadata.addKey(name, keyMetadata{asked.backdate(q.Age, cutoff), q.Description})
 		results[i] = o.resultOf(name, q.Description)
 	}
 	return results
@@ -104,7 +104,7 @@ func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, 
 // mayBeSmall reports whether a key's first chunk may be all of it, and so is worth fetching with its
 // description. A large file is often opened only to be replaced, touched or read in part.
 func (o *liveOrigin) mayBeSmall(name string) bool {
-	last, _ := o.answers.key(name)
+	last, _ := o.metadata.key(name)
 	return last.Size <= layout.ChunkSize
 }
 
@@ -129,7 +129,7 @@ func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func(
 	if !isDirectory || otherDelimiter {
 		return o.browse(ctx, f, q, yield)
 	}
-	first := o.answers.page(dir)
+	first := o.metadata.page(dir)
 	if _, reachesStart := first.find(string(q.StartAfter) + "\x00"); len(q.StartAfter) > 0 && !reachesStart {
 		return o.browse(ctx, f, q, yield)
 	}
@@ -163,7 +163,7 @@ func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func(
 // does before each file that it creates.
 func (o *liveOrigin) renewFirstPage(ctx context.Context, f freshness, dir directory) (*firstPage, error) {
 	parent := directory{prefix: parentOf(dir.prefix)}
-	if dir.prefix == "" || f.ages.listing == 0 || !o.answers.page(parent).lacks(dir.prefix) {
+	if dir.prefix == "" || f.ages.listing == 0 || !o.metadata.page(parent).lacks(dir.prefix) {
 		return o.fetchFirstPage(ctx, f, dir)
 	}
 	listing, err := o.fetchFirstPage(ctx, f, parent)
@@ -193,7 +193,7 @@ func (o *liveOrigin) fetchFirstPage(ctx context.Context, f freshness, dir direct
 		return nil, err
 	}
 	first.complete = len(first.items) < listPageSize
-	o.answers.addPage(dir, first)
+	o.metadata.addPage(dir, first)
 	return first, nil
 }
 
@@ -249,7 +249,7 @@ func (o *liveOrigin) browseWithMarkers(
 				req.StartAfter = bytes.Clone(it.GetKey())
 				page[i] = browsedItem(it, listed)
 				if !it.GetIsPrefix() {
-					o.answers.addKey(string(it.GetKey()), page[i].answer())
+					o.metadata.addKey(string(it.GetKey()), page[i].metadata())
 				}
 			}
 			left = max(left-len(page), 0)
@@ -270,6 +270,6 @@ func browsedItem(it *kvdv1.ListResponse_Item, listed stamp) Item {
 }
 
 // answer returns what an item of the origin's listing says about its key.
-func (it Item) answer() keyAnswer {
-	return keyAnswer{it.listed, layout.Description{Size: it.Size, ModTime: it.ModTime, Version: it.originVersion}}
+func (it Item) metadata() keyMetadata {
+	return keyMetadata{it.listed, layout.Description{Size: it.Size, ModTime: it.ModTime, Version: it.originVersion}}
 }

@@ -34,11 +34,11 @@ const refusedInterval = time.Second
 // CallTimeout if there is no leader. The waiter must then check for itself, and return that error to
 // [Until] if it has to wait on.
 type Poll struct {
-	cluster    *session.Cluster
-	shard      *session.Shard
-	succession uint32 // of the cluster that has accepted the poll
-	term       uint64 // of the leader that has accepted the poll
-	cancel     context.CancelFunc
+	cluster *session.Cluster
+	shard   *session.Shard
+	epoch   uint32 // of the cluster that has accepted the poll
+	term    uint64 // of the leader that has accepted the poll
+	cancel  context.CancelFunc
 
 	done  chan struct{} // closed when the leader has woken the waiter or ended the poll
 	woken bool          // valid once done is closed
@@ -97,7 +97,7 @@ func start(
 			}
 			return err
 		}
-		p.succession = r.Succession
+		p.epoch = r.Epoch
 		p.term = accepted.GetTerm()
 		p.cancel = cancel
 		return nil
@@ -151,7 +151,7 @@ func (p *Poll) Wait(ctx context.Context, tick <-chan time.Time) (Event, error) {
 
 // superseded reports whether the client knows of a later leader than the one that has accepted the poll.
 func (p *Poll) superseded() bool {
-	return p.succession != p.cluster.Succession() || p.cluster.Routes.Term(p.shard) > p.term
+	return p.epoch != p.cluster.Epoch() || p.cluster.Routes.Term(p.shard) > p.term
 }
 
 // Close ends the poll.

@@ -152,7 +152,7 @@ func (rd *Reader) NoteLocation(
 		l.GetLength() <= layout.HeaderSize || l.GetLength() > layout.MaxObjectSize {
 		return
 	}
-	rd.locations.Put(h, s.Epoch, location{
+	rd.locations.Put(h, s.Incarnation, location{
 		Place:   at,
 		Length:  l.GetLength(),
 		Version: version,

@@ -58,7 +58,7 @@ func (m *multiGet) getFromNode(shards []*shardState) {
 	ctx, cancel := m.withDeadline(m.ctx, m.Options)
 	defer cancel()
 	if len(shards) > 1 {
-		// A lasting error will recur below.
+		// A permanent error will recur below.
 		_ = m.leaderCall(shards[0]).Try(ctx, m.getManyRPC(shards...))
 	}
 	var wg sync.WaitGroup

@@ -22,9 +22,9 @@ func TestLocationCache(t *testing.T) {
 	got, ok := c.Get(h, 1)
 	require.True(t, ok)
 	require.Equal(t, at(5, 1), got)
-	for epoch := uint32(2); epoch < 2000; epoch++ { // some epochs map to the same set
-		_, ok = c.Get(h, epoch)
-		require.False(t, ok, "hit in a different epoch")
+	for incarnation := uint32(2); incarnation < 2000; incarnation++ { // some incarnations map to the same set
+		_, ok = c.Get(h, incarnation)
+		require.False(t, ok, "hit in a different incarnation")
 	}
 	_, ok = c.Get(layout.KeyHash{Lo: 9, Hi: 2}, 1)
 	require.False(t, ok, "hit for a different hash with the same high word")

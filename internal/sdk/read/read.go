@@ -237,7 +237,7 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	if why := whyUnusable(rt); why != reasonNone {
 		return r.fail(why)
 	}
-	loc, ok := r.locations.Get(g.hash, s.Epoch)
+	loc, ok := r.locations.Get(g.hash, s.Incarnation)
 	if !ok || s.BytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
 		r.count.locationMisses.Add(1)
 		return r.attemptCold(rt)
@@ -253,7 +253,7 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	g.begin(rt, loc.Place, buf)
 	if why := r.confirm(rt, loc.Gen); why != reasonNone {
 		if why == reasonLayout {
-			r.locations.Remove(g.hash, s.Epoch, loc)
+			r.locations.Remove(g.hash, s.Incarnation, loc)
 		}
 		return r.fail(why)
 	}
@@ -263,7 +263,7 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	case expired:
 		return absent
 	}
-	r.locations.Remove(g.hash, s.Epoch, loc)
+	r.locations.Remove(g.hash, s.Incarnation, loc)
 	r.count.retries[reasonMoved].Add(1)
 	if s.Query != nil {
 		r.byKey.Store(getsByKey)
@@ -290,7 +290,7 @@ func (r *readCall) attemptByKey(rt *session.Route, loc location) verdict {
 	case v == present:
 		r.byKey.Store(getsByKey)
 	default:
-		r.locations.Remove(r.g.hash, rt.Leader.Epoch, loc)
+		r.locations.Remove(r.g.hash, rt.Leader.Incarnation, loc)
 	}
 	return v
 }
@@ -429,7 +429,7 @@ func (r *readCall) countGet(s *session.Session) { r.count.gets[r.Consistency][s.
 // seen.
 func (r *readCall) noteObjectLocation(s *session.Session, at layout.Place, gen uint64) {
 	s.PrefetchRegion(at)
-	r.locations.Put(r.g.hash, s.Epoch, location{
+	r.locations.Put(r.g.hash, s.Incarnation, location{
 		Place: at, Length: uint32(r.object.Size()),
 		Version: r.object.Version, Gen: gen,
 	})

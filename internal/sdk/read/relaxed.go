@@ -47,7 +47,7 @@ func (r *readCall) nearest() []*session.Session {
 		return replicas
 	}
 	if i := slices.Index(replicas, rt.Leader); i > 0 {
-		loc, ok := r.locations.Get(r.g.hash, rt.Leader.Epoch)
+		loc, ok := r.locations.Get(r.g.hash, rt.Leader.Incarnation)
 		if ok && int(loc.Length) >= layout.ObjectSize(len(r.key), layout.BulkSize) {
 			return replicas[i:]
 		}
@@ -89,7 +89,7 @@ func (r *readCall) attemptAt(s *session.Session) verdict {
 // location is known or the location is stale.
 func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen uint64) (verdict, bool) {
 	g := r.g
-	loc, ok := r.locations.Get(g.hash, s.Epoch)
+	loc, ok := r.locations.Get(g.hash, s.Incarnation)
 	if !ok || loc.Gen != gen || s.BytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
 		return failed, false
 	}
@@ -114,7 +114,7 @@ func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen ui
 			return r.fail(reasonMoved), true
 		}
 	}
-	r.locations.Remove(g.hash, s.Epoch, loc)
+	r.locations.Remove(g.hash, s.Incarnation, loc)
 	return failed, false
 }
 

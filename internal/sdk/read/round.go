@@ -203,7 +203,7 @@ func (r *round) add(index int) {
 	s := sh.node.Session
 	// Skip the known locations for shared memory, where reading the node's index is just as fast.
 	if !s.Sync {
-		loc, ok := r.locations.Get(hash, s.Epoch)
+		loc, ok := r.locations.Get(hash, s.Incarnation)
 		if ok && loc.Gen >= sh.info.TableGen && s.BytesAt(loc.Place.Region, loc.Place.Offset) >= uint64(loc.Length) {
 			r.count.locationHits.Add(1)
 			it.state = itemLocated
@@ -558,7 +558,7 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	s.NoteBytes(len(o.Value))
 	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
 	if it.version == 0 && !s.Sync {
-		r.locations.Put(it.hash, s.Epoch, location{
+		r.locations.Put(it.hash, s.Incarnation, location{
 			Place:   it.at,
 			Length:  uint32(o.Size()),
 			Version: o.Version,
@@ -577,7 +577,7 @@ func (r *round) giveUp(it *roundItem) {
 	r.pack.Cancel(&r.results[it.index])
 	r.results[it.index] = Result{}
 	if it.sh.invalid == reasonNone && it.version != 0 {
-		r.locations.Remove(it.hash, it.sh.node.Session.Epoch, location{Version: it.version, Gen: it.gen})
+		r.locations.Remove(it.hash, it.sh.node.Session.Incarnation, location{Version: it.version, Gen: it.gen})
 	}
 	r.reschedule(it)
 }

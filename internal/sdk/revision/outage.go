@@ -125,10 +125,10 @@ func (s *Store) outcome(o *catalogOutage) (settled bool, err error) {
 func (s *Store) askMirrors(ctx context.Context, nodes []*session.Node) error {
 	ctx, cancel := s.cluster.WithFallbackTimeout(ctx)
 	defer cancel()
-	succession := s.cluster.Succession()
+	epoch := s.cluster.Epoch()
 	req := &kvdv1.GetCatalogRequest{NamespaceId: s.cluster.Namespace().ID}
-	if newest := s.newestCatalog.Load(); newest != nil && newest.edition.succession == succession {
-		req.MinEdition = newest.edition.number + 1
+	if newest := s.newestCatalog.Load(); newest != nil && newest.version.epoch == epoch {
+		req.MinVersion = newest.version.number + 1
 	}
 	failures := make([]error, len(nodes))
 	var calls sync.WaitGroup
@@ -137,7 +137,7 @@ func (s *Store) askMirrors(ctx context.Context, nodes []*session.Node) error {
 			failures[i] = n.Try(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
 				resp, err := r.Revisions.GetCatalog(ctx, req)
 				if c := resp.GetCatalog(); c != nil {
-					s.noteCatalog(c, succession)
+					s.noteCatalog(c, epoch)
 				}
 				return conn.FromRPC(r.Addr, err)
 			})

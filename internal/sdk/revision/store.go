@@ -71,24 +71,24 @@ type Head struct {
 	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
 	Unconfirmed bool
 
-	edition edition
-	version uint64 // of its record, if it comes from one
+	version       catalogVersion
+	recordVersion uint64 // of its record, if it comes from one
 }
 
 // After reports whether h is newer than other.
-func (h *Head) After(other *Head) bool { return other.edition.before(h.edition) }
+func (h *Head) After(other *Head) bool { return other.version.before(h.version) }
 
-// SameCluster reports whether the editions of two heads' invalidations can be compared.
-func (h *Head) SameCluster(other *Head) bool { return h.edition.succession == other.edition.succession }
+// SameCluster reports whether the versions of two heads' invalidations can be compared.
+func (h *Head) SameCluster(other *Head) bool { return h.version.epoch == other.version.epoch }
 
-// An edition orders the states of a catalog. Any state in a cluster's successor is the newer one.
-type edition struct {
-	succession uint32 // see session.Cluster.Succession
-	number     uint64 // see kvdv1.Head
+// A catalogVersion orders the states of a catalog. Any state in a cluster's successor is the newer one.
+type catalogVersion struct {
+	epoch  uint32 // see session.Cluster.Epoch
+	number uint64 // see kvdv1.Head
 }
 
-func (e edition) before(other edition) bool {
-	return cmp.Or(cmp.Compare(e.succession, other.succession), cmp.Compare(e.number, other.number)) < 0
+func (v catalogVersion) before(other catalogVersion) bool {
+	return cmp.Or(cmp.Compare(v.epoch, other.epoch), cmp.Compare(v.number, other.number)) < 0
 }
 
 // Head reads the head. Unless the read is linearizable, it needs no quorum and never returns an older
@@ -128,31 +128,31 @@ func (s *Store) Known() *Head { return s.newestHead.Load() }
 
 // readHead reads the head from its shard.
 func (s *Store) readHead(ctx context.Context, consistency read.Consistency) (*Head, error) {
-	succession := s.cluster.Succession()
+	epoch := s.cluster.Epoch()
 	record, err := s.get(ctx, s.headKey, consistency)
 	if err != nil {
 		return nil, err
 	}
-	if last := s.lastHead.Load(); last != nil && last.version == record.Version && last.edition.succession == succession {
+	if last := s.lastHead.Load(); last != nil && last.recordVersion == record.Version && last.version.epoch == epoch {
 		return last, nil
 	}
 	var stored kvdv1.Head
 	if err := proto.Unmarshal(record.Data, &stored); err != nil {
 		return nil, fmt.Errorf("decode the namespace's head: %w: %w", kvd.ErrCorrupt, err)
 	}
-	head := openHead(&stored, succession)
-	head.version = record.Version
+	head := openHead(&stored, epoch)
+	head.recordVersion = record.Version
 	s.noteHead(head)
 	s.lastHead.Store(head)
 	return head, nil
 }
 
-func openHead(stored *kvdv1.Head, succession uint32) *Head {
+func openHead(stored *kvdv1.Head, epoch uint32) *Head {
 	return &Head{
 		Invalidations: stored.GetInvalidations(),
 		Written:       stored.GetWritten(),
 		External:      stored.GetExternal(),
-		edition:       edition{succession, stored.GetEdition()},
+		version:       catalogVersion{epoch, stored.GetVersion()},
 	}
 }
 
@@ -160,7 +160,7 @@ func openHead(stored *kvdv1.Head, succession uint32) *Head {
 func (s *Store) noteHead(head *Head) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if newest := s.newestHead.Load(); newest == nil || !head.edition.before(newest.edition) {
+	if newest := s.newestHead.Load(); newest == nil || !head.version.before(newest.version) {
 		s.newestHead.Store(head)
 	}
 }
@@ -184,7 +184,7 @@ func (s *Store) Catalog(ctx context.Context, consistency read.Consistency) (*kvd
 
 // readCatalog reads the catalog from its shard.
 func (s *Store) readCatalog(ctx context.Context, consistency read.Consistency) (*kvdv1.Catalog, error) {
-	succession := s.cluster.Succession()
+	epoch := s.cluster.Epoch()
 	record, err := s.get(ctx, layout.CatalogKey(s.cluster.Namespace().ID), consistency)
 	if err != nil {
 		return nil, err
@@ -193,24 +193,24 @@ func (s *Store) readCatalog(ctx context.Context, consistency read.Consistency) (
 	if err := proto.Unmarshal(record.Data, c); err != nil {
 		return nil, fmt.Errorf("decode the namespace's catalog: %w: %w", kvd.ErrCorrupt, err)
 	}
-	s.noteCatalog(c, succession)
+	s.noteCatalog(c, epoch)
 	return c, nil
 }
 
 // A knownCatalog is an immutable catalog and its place among the others.
 type knownCatalog struct {
 	*kvdv1.Catalog
-	edition edition
+	version catalogVersion
 }
 
 // noteCatalog makes a catalog and its head the newest ones, unless they are older than those.
-func (s *Store) noteCatalog(c *kvdv1.Catalog, succession uint32) {
-	head := openHead(c.GetHead(), succession)
+func (s *Store) noteCatalog(c *kvdv1.Catalog, epoch uint32) {
+	head := openHead(c.GetHead(), epoch)
 	s.noteHead(head)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if newest := s.newestCatalog.Load(); newest == nil || !head.edition.before(newest.edition) {
-		s.newestCatalog.Store(&knownCatalog{c, head.edition})
+	if newest := s.newestCatalog.Load(); newest == nil || !head.version.before(newest.version) {
+		s.newestCatalog.Store(&knownCatalog{c, head.version})
 	}
 }
 

@@ -86,9 +86,9 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 // ID returns the ID of the cluster.
 func (c *Cluster) ID() string { return c.connector.pool.ClusterID() }
 
-// Succession returns how many times the client has moved on to a successor of its cluster. Log indexes,
-// and so writer IDs, leases and the versions of records, have a meaning only within one succession.
-func (c *Cluster) Succession() uint32 { return c.connector.pool.Succession() }
+// Epoch returns how many times the client has moved on to a successor of its cluster. Log indexes,
+// and so writer IDs, leases and the versions of records, have a meaning only within one epoch.
+func (c *Cluster) Epoch() uint32 { return c.connector.pool.Epoch() }
 
 // Renewal decides whether calls wait for new credentials.
 func (c *Cluster) Renewal() *conn.Renewal { return c.connector.pool.Renewal }

@@ -96,16 +96,16 @@ func (c *connector) openSession(
 func (c *connector) newSession(r *conn.Remote, st *stream) *Session {
 	boot := c.transports.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
 	s := &Session{
-		c:      c,
-		boot:   boot,
-		Epoch:  boot.epoch,
-		NodeID: st.opened.GetNodeId(),
-		BootID: boot.id,
-		id:     st.opened.GetSessionId(),
-		remote: r,
-		stream: st,
-		broken: make(chan struct{}),
-		reads:  newReadLog(),
+		c:           c,
+		boot:        boot,
+		Incarnation: boot.incarnation,
+		NodeID:      st.opened.GetNodeId(),
+		BootID:      boot.id,
+		id:          st.opened.GetSessionId(),
+		remote:      r,
+		stream:      st,
+		broken:      make(chan struct{}),
+		reads:       newReadLog(),
 	}
 	s.replicas = make([]Replica, c.Namespace().Shards+1)
 	s.ChunkTable.Store(st.opened.GetChunkTable())

@@ -105,7 +105,7 @@ func (ms *Members) keepInTouch() {
 func (ms *Members) applyFrom(from *conn.Remote, members []*kvdv1.Member, version uint64) {
 	ms.listMu.Lock()
 	defer ms.listMu.Unlock()
-	if from.Succession == ms.connector.pool.Succession() {
+	if from.Epoch == ms.connector.pool.Epoch() {
 		ms.applyLocked(members, version)
 	}
 }

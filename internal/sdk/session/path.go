@@ -97,10 +97,10 @@ func classifyPath(err error) pathReason {
 // nodeBoot rather than to a session, because they stay valid when the client reconnects or changes
 // transports.
 type nodeBoot struct {
-	id    uint64
-	epoch uint32 // tags known locations, so that a node restart invalidates them
-	cfg   *Config
-	mu    struct {
+	id          uint64
+	incarnation uint32 // tags known locations, so that a node restart invalidates them
+	cfg         *Config
+	mu          struct {
 		sync.Mutex
 		paths []path // indexed like Transports.list
 	}
@@ -134,8 +134,8 @@ func (ts *Transports) bootOf(node, id uint64) *nodeBoot {
 	defer ts.mu.Unlock()
 	b := ts.mu.boots[node]
 	if b == nil || b.id != id {
-		ts.mu.epoch++
-		b = &nodeBoot{id: id, epoch: ts.mu.epoch, cfg: ts.cfg}
+		ts.mu.incarnation++
+		b = &nodeBoot{id: id, incarnation: ts.mu.incarnation, cfg: ts.cfg}
 		b.mu.paths = make([]path, len(ts.list))
 		ts.mu.boots[node] = b
 	}

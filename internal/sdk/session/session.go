@@ -28,14 +28,14 @@ import (
 // together, so state from different boots never mixes. Reconnecting creates a new session, which
 // reuses the gRPC stream if it is still open.
 type Session struct {
-	c      *connector
-	boot   *nodeBoot
-	Epoch  uint32 // copy of boot.epoch
-	NodeID uint64
-	BootID uint64
-	id     []byte
-	remote *conn.Remote
-	stream *stream
+	c           *connector
+	boot        *nodeBoot
+	Incarnation uint32 // copy of boot.incarnation
+	NodeID      uint64
+	BootID      uint64
+	id          []byte
+	remote      *conn.Remote
+	stream      *stream
 
 	Conn        rdma.Conn    // nil if the node is read over gRPC
 	Query       rdma.Querier // nil if conn does not support server-side lookups

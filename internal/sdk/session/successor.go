@@ -78,7 +78,7 @@ func (c *connector) followSuccessor(ctx context.Context, r *conn.Remote, rejecti
 
 	c.lineage.following.Lock()
 	defer c.lineage.following.Unlock()
-	if r.Succession == c.pool.Succession() {
+	if r.Epoch == c.pool.Epoch() {
 		previous := c.pool.ClusterID()
 		if !c.lineage.advance(opened) {
 			return rejection

@@ -88,8 +88,8 @@ type Transports struct {
 
 	mu struct {
 		sync.Mutex
-		boots map[uint64]*nodeBoot // each node's latest process incarnation, by node ID
-		epoch uint32               // the last value assigned to a nodeBoot.epoch
+		boots       map[uint64]*nodeBoot // each node's latest process incarnation, by node ID
+		incarnation uint32               // the last value assigned to a nodeBoot.incarnation
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 // the client acknowledges that result, so a retry is never applied twice. The zero value is ready
 // to use, and it is safe for concurrent use.
 type Sequencer struct {
-	succession uint32 // see session.Cluster.Succession
+	epoch uint32 // see session.Cluster.Epoch
 
 	mu struct {
 		sync.Mutex
@@ -28,7 +28,7 @@ type Sequencer struct {
 // check fails if r leads to a successor cluster. That would take the writer ID for another client's,
 // and could answer with the result of one of its writes.
 func (w *Sequencer) check(r *conn.Remote) error {
-	if r.Succession != w.succession {
+	if r.Epoch != w.epoch {
 		return conn.ErrWriterLost
 	}
 	return nil

@@ -60,13 +60,13 @@ func NewSender(cluster *session.Cluster, window *Window, locations Locations) *S
 func (s *Sender) sequencer(sh *session.Shard) *Sequencer {
 	for {
 		known := s.sequencers.Load()
-		succession := s.cluster.Succession()
-		if known != nil && (*known)[sh.ID].succession == succession {
+		epoch := s.cluster.Epoch()
+		if known != nil && (*known)[sh.ID].epoch == epoch {
 			return &(*known)[sh.ID]
 		}
 		fresh := make([]Sequencer, s.cluster.Namespace().Shards+1)
 		for i := range fresh {
-			fresh[i].succession = succession
+			fresh[i].epoch = epoch
 		}
 		s.sequencers.CompareAndSwap(known, &fresh)
 	}
@@ -252,7 +252,7 @@ func (w *writeCall) nextTicket(ctx context.Context) (Ticket, error) {
 		if t, ok := w.seq.Next(); ok {
 			return t, nil
 		}
-		result := w.registering.DoChan(fmt.Sprintf("writer %d/%d", w.seq.succession, w.sh.ID), func() (any, error) {
+		result := w.registering.DoChan(fmt.Sprintf("writer %d/%d", w.seq.epoch, w.sh.ID), func() (any, error) {
 			done := make(chan error, 1)
 			if !w.cluster.Go(func() { done <- w.openWriter() }) {
 				return nil, kvd.ErrClosed

@@ -483,7 +483,7 @@ class Pool:
         return str(self._settings["timeline"])
 
     def reopen(self) -> None:
-        """Use no earlier answer of the origin from now on, as if the client were new."""
+        """Disregard the metadata that has been cached so far, as if the client were new."""
         self.run(Connection.call, Op.REOPEN)
 
     def shrink(self) -> None:

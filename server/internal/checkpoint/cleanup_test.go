@@ -78,7 +78,7 @@ func TestCleanupKeepsWhatCannotBeRecreated(t *testing.T) {
 	})
 }
 
-func TestCleanupLeavesARunningJobItsAnswers(t *testing.T) {
+func TestCleanupLeavesARunningJobItsCachedMetadata(t *testing.T) {
 	servertest.WithBucket(t, 1, func(t *testing.T, s *servertest.BucketFixture) {
 		cfg, _ := s.Grant("runs/")
 		cfg.Namespace = servertest.BucketURL + "runs/running/"

@@ -78,7 +78,7 @@
 // holders of a piece are lost before the origin has it, the write is lost. The changes that wait
 // for it stay queued and all others continue, so the origin keeps its last complete checkpoint
 // (writeback/loss.go). Nodes that are told to stop first hand their pieces to the nodes that stay,
-// or to the origin (writeback/stop.go).
+// or to the origin (writeback/shutdown.go).
 //
 // Every request with which package writeback changes the origin first waits for
 // [writeback.Permits], in origin.Origin.attemptWrite (origin/write.go). If the cluster

@@ -110,7 +110,7 @@ func TestSaveOutlastsItsHolders(t *testing.T) {
 }
 
 // A piece moves only once it is sealed, so its holders must not have to wait until it is full.
-func TestSlowWriterLeavesDepartingHolders(t *testing.T) {
+func TestSlowWriterLeavesShuttingDownHolders(t *testing.T) {
 	testutil.Slow(t)
 	withPlaced(t, 5, func(t *testing.T, w placedFixture) {
 		const batch = layout.RunChunks * smallChunk

@@ -52,7 +52,7 @@ type entry struct {
 	// Guarded by pool.mu.
 	users  int // requests, plus one while dialing
 	idle   *time.Timer
-	opened time.Time // the client uses no answer of the origin from before it
+	opened time.Time // the client uses no metadata that was cached before this time
 }
 
 func newPool(cfg core.Config, registry prometheus.Registerer) *pool {

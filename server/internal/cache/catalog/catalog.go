@@ -38,18 +38,18 @@ func (c Catalog) Next() uint64 {
 	return c.Sequence
 }
 
-// Invalidate makes live clients stop using the origin's earlier answers about some directories. Their other
-// answers stay, so that other jobs need not ask again.
+// Invalidate makes live clients stop using their cached metadata for some directories. They keep
+// the metadata of all other directories, so that unrelated jobs need not ask the origin again.
 func (c Catalog) Invalidate(dirs dirset.Set) {
 	if len(dirs) == 0 {
 		return
 	}
 	isCovered := func(i *kvdv1.Invalidation) bool { return dirs.ContainsAll(i.Directories) }
 	all := slices.DeleteFunc(slices.Clone(c.Head.Invalidations), isCovered)
-	all = append(all, &kvdv1.Invalidation{Edition: c.Head.Edition + 1, Directories: dirs})
+	all = append(all, &kvdv1.Invalidation{Version: c.Head.Version + 1, Directories: dirs})
 	for len(all) > 2 && proto.Size(&kvdv1.Head{Invalidations: all}) > maxInvalidationBytes {
 		oldest := dirset.Set(all[0].Directories).Union(all[1].Directories)
-		all[1] = &kvdv1.Invalidation{Edition: all[1].Edition, Directories: oldest.Tree()}
+		all[1] = &kvdv1.Invalidation{Version: all[1].Version, Directories: oldest.Tree()}
 		all = all[1:]
 	}
 	c.Head.Invalidations = all
@@ -135,7 +135,7 @@ func (c Catalog) put(r *kvdv1.Revision) {
 		r.LeasedUntilUnixMs = max(r.LeasedUntilUnixMs, existing.LeasedUntilUnixMs)
 		i := slices.Index(c.Revisions, existing)
 		if existing == c.Latest(r.Prefix) {
-			// Keeping its place spares an unchanged dataset a new edition, which goes to every node.
+			// Keeping its place spares an unchanged dataset a new version, which goes to every node.
 			c.Revisions[i] = r
 			return
 		}

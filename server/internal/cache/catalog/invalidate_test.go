@@ -18,13 +18,13 @@ func TestInvalidationsStaySmallAndComplete(t *testing.T) {
 	dirOf := func(job uint64) string { return fmt.Sprintf("proj/runs/%d/", job) }
 	for job := range uint64(jobs) {
 		c.Invalidate(dirset.Set{dirOf(job)})
-		c.Head.Edition++
+		c.Head.Version++
 	}
 	require.LessOrEqual(t, proto.Size(&kvdv1.Head{Invalidations: c.Head.Invalidations}), maxInvalidationBytes)
 
-	invalidatedAfter := func(edition uint64, dir string) bool {
+	invalidatedAfter := func(version uint64, dir string) bool {
 		return slices.ContainsFunc(c.Head.Invalidations, func(i *kvdv1.Invalidation) bool {
-			return i.Edition > edition && dirset.Set(i.Directories).Overlaps(dir)
+			return i.Version > version && dirset.Set(i.Directories).Overlaps(dir)
 		})
 	}
 	for job := range uint64(jobs) {

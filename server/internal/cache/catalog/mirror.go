@@ -22,15 +22,15 @@ import (
 // Cached chunks do not depend on Raft, but a client also needs a namespace's head and indexes,
 // which are replicated. If those required a quorum, losing a few hosts would stop training jobs
 // although the bucket and most of the cache were fine. So every node keeps a mirror: a read-only
-// duplicate of all catalogs, in memory and on its disk. A counter in the head, the edition, orders
+// duplicate of all catalogs, in memory and on its disk. A counter in the head, the version, orders
 // the states of a catalog. It grows with each change that matters to readers, which excludes
 // changes of jobs and leases.
 //
 // Mirrors stay current in two ways:
 //
-//  1. The node that commits a new edition sends it to all live nodes before Store.Update
+//  1. The node that commits a new version sends it to all live nodes before Store.Update
 //     returns, and waits up to a second for them (Mirror.Broadcast).
-//  2. Every second, each node asks one random peer for newer editions, consults its own replica if
+//  2. Every second, each node asks one random peer for newer versions, consults its own replica if
 //     it has one, and saves the result (Store.SyncMirror). This is anti-entropy (Demers et al.,
 //     1987), and repairs whatever a broadcast has missed. A cache node asks a server, or another
 //     cache node if it reaches none.
@@ -38,25 +38,25 @@ import (
 // A client uses them as follows:
 //
 //  1. It tries a linearizable read of the head. If that gets no answer in time, the client asks a
-//     few nodes for their mirrors (jobs.Service.GetCatalog), and uses the newest edition that
+//     few nodes for their mirrors (jobs.Service.GetCatalog), and uses the newest version that
 //     it has seen. It keeps probing for the quorum in the background.
 //  2. It reads indexes from the nodes' caches, as it always does. A node fills a miss from any one
 //     replica.
 //  3. If that node can reach no replica, it reads the index from the archive, which is the cluster's
 //     saved state in a bucket (archive.go). Clients thus need no credentials for that bucket.
 //
-// Suppose that a new tag commits edition 8 while node C is cut off, and that the catalog's shard
-// then loses its quorum. A client that can reach only C reads edition 7, and can open every revision
-// but not that tag. Once C reaches any peer, it pulls edition 8, and the client gets that with its next
+// Suppose that a new tag commits version 8 while node C is cut off, and that the catalog's shard
+// then loses its quorum. A client that can reach only C reads version 7, and can open every revision
+// but not that tag. Once C reaches any peer, it pulls version 8, and the client gets that with its next
 // request. New tags and revisions change the catalog, so they need the quorum to return.
 //
 // These rules make a mirror safe to read:
 //
 //   - A mirror holds only committed catalogs. A reader may get an old revision, but never one that
 //     Raft later discards.
-//   - A catalog in a mirror is replaced only by a higher edition, so delayed messages cannot take a
+//   - A catalog in a mirror is replaced only by a higher version, so delayed messages cannot take a
 //     node back in time.
-//   - A saved mirror is used only in the cluster that wrote it, because the editions of different
+//   - A saved mirror is used only in the cluster that wrote it, because the versions of different
 //     clusters cannot be compared.
 //
 // The price is that a read that falls back to a mirror can miss a recent tag. A program that
@@ -113,7 +113,7 @@ type Mirror struct {
 
 // savedMirror is the content of mirrorFile.
 type savedMirror struct {
-	// ClusterID identifies the cluster that wrote the file. The catalog editions of different
+	// ClusterID identifies the cluster that wrote the file. The catalog versions of different
 	// clusters cannot be compared.
 	ClusterID string `json:"cluster_id"`
 	Catalogs  []byte `json:"copies"` // a kvdv1.CatalogExchange
@@ -140,7 +140,7 @@ func OpenMirror(cfg MirrorConfig) *Mirror {
 func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, mirrorFile) }
 
 // forReaders returns a deep clone of the part of the catalog that readers need, which excludes jobs
-// and leases. Mirrors hold this part, and the catalog's edition grows whenever it changes.
+// and leases. Mirrors hold this part, and the catalog's version grows whenever it changes.
 func (c Catalog) forReaders() *kvdv1.Catalog {
 	part := proto.CloneOf(&kvdv1.Catalog{
 		Head:      c.Head,
@@ -166,17 +166,17 @@ func (m *Mirror) Get(namespace uint32) (_ Catalog, ok bool) {
 func (m *Mirror) adopt(namespace uint32, c Catalog) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if c.GetHead() != nil && c.Head.Edition >= m.wantedLocked(namespace) {
+	if c.GetHead() != nil && c.Head.Version >= m.wantedLocked(namespace) {
 		m.catalogs[namespace] = c.forReaders()
 		m.unsaved = true
 	}
 }
 
-// wantedLocked returns the lowest edition of a namespace's catalog that would be newer than the one
+// wantedLocked returns the lowest version of a namespace's catalog that would be newer than the one
 // on this node.
 func (m *Mirror) wantedLocked(namespace uint32) uint64 {
 	if c, ok := m.catalogs[namespace]; ok {
-		return c.GetHead().GetEdition() + 1
+		return c.GetHead().GetVersion() + 1
 	}
 	return 0
 }
@@ -189,8 +189,8 @@ func (m *Mirror) Exchange(req *kvdv1.CatalogExchange) *kvdv1.CatalogExchange {
 	}
 	resp := &kvdv1.CatalogExchange{Catalogs: map[uint32]*kvdv1.Catalog{}}
 	size := 0
-	for namespace, edition := range req.GetWanted() {
-		if c, ok := m.Get(namespace); ok && c.Head.Edition >= edition && size < maxExchangeBytes {
+	for namespace, version := range req.GetWanted() {
+		if c, ok := m.Get(namespace); ok && c.Head.Version >= version && size < maxExchangeBytes {
 			resp.Catalogs[namespace] = c.Catalog
 			size += proto.Size(c.Catalog)
 		}

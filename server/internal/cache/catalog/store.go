@@ -165,9 +165,9 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 			}
 			c.CollectionId = 0
 		}
-		newEdition := !proto.Equal(before, c.forReaders())
-		if newEdition {
-			c.Head.Edition++
+		newVersion := !proto.Equal(before, c.forReaders())
+		if newVersion {
+			c.Head.Version++
 		}
 		op := &kvdv1.CatalogOp{NamespaceId: namespace, IfVersion: stored.GetVersion()}
 		if op.Catalog, err = encoding.Marshal(c.Catalog); err != nil {
@@ -185,7 +185,7 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 			return Catalog{}, err
 		}
 		if outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-			if newEdition {
+			if newVersion {
 				s.Mirror.Broadcast(ctx, namespace, c)
 			}
 			return c, nil

@@ -55,7 +55,7 @@ func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) 
 			"the node has not yet received the catalog of %s; see kvctl cluster health", objecturl.Describe(ns.GetName()))
 	}
 	s.mirrorReads.record(ns.GetName())
-	if c.Head.Edition < req.GetMinEdition() {
+	if c.Head.Version < req.GetMinVersion() {
 		return &kvdv1.GetCatalogResponse{}, nil
 	}
 	return &kvdv1.GetCatalogResponse{Catalog: c.Catalog}, nil

@@ -51,7 +51,7 @@ func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
 // Browse implements kvdv1.CacheServer.
 func (s *Service) Browse(req *kvdv1.BrowseRequest, stream kvdv1.Cache_BrowseServer) error {
 	ctx := stream.Context()
-	want := freshness{s.answers.now(), time.Duration(req.GetMaxAgeNs())}
+	want := freshness{s.metadata.now(), time.Duration(req.GetMaxAgeNs())}
 	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
 		return err
@@ -91,17 +91,17 @@ func (st *store) browse(
 		size:      min(minSegmentItems, left),
 	}
 	for {
-		a, err := view.get(ctx, next.question(), func(ctx context.Context) (answer, error) {
+		m, err := view.get(ctx, next.query(), func(ctx context.Context) (metadata, error) {
 			listing, err := next.list(ctx, st.origin)
-			return answer{listing: listing}, err
+			return metadata{listing: listing}, err
 		})
 		if err != nil {
 			return err
 		}
-		items := a.listing.GetItems()
+		items := m.listing.GetItems()
 		left -= len(items)
 		done := left == 0 || len(items) < next.size
-		if err := sendSegment(send, a.listing, want.ageOf(a), done); err != nil || done {
+		if err := sendSegment(send, m.listing, want.ageOf(m), done); err != nil || done {
 			return err
 		}
 		next.after = string(items[len(items)-1].GetKey())
@@ -133,7 +133,7 @@ type segment struct {
 	size                     int
 }
 
-func (s segment) question() string {
+func (s segment) query() string {
 	return fmt.Sprintf("list %q %q %q %d", s.prefix, s.delimiter, s.after, s.size)
 }
 

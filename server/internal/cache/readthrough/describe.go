@@ -18,7 +18,7 @@ import (
 // Describe implements kvdv1.CacheServer.
 func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_DescribeServer) error {
 	ctx := stream.Context()
-	arrived := s.answers.now()
+	arrived := s.metadata.now()
 	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
 		return err
@@ -64,7 +64,7 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 func (s *Service) DescribeAtOwner(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, key string, maxAge time.Duration,
 ) (layout.Description, time.Duration, error) {
-	arrived := s.answers.now()
+	arrived := s.metadata.now()
 	st, err := s.store(ns)
 	if err != nil {
 		return layout.Description{}, 0, err
@@ -85,47 +85,47 @@ func (st *store) describe(
 	key := string(req.GetKey())
 	want := freshness{arrived, time.Duration(max(req.GetMaxAgeNs(), req.GetMaxAbsenceAgeNs()))}
 	for {
-		a, err := st.shareLookup(ctx, key, want, willRead)
+		m, err := st.shareLookup(ctx, key, want, willRead)
 		if err != nil {
 			return layout.Description{}, 0, err
 		}
-		// Only the answer tells which of the two limits applies.
+		// Only the result tells which of the two limits applies.
 		want.maxAge = time.Duration(req.GetMaxAbsenceAgeNs())
-		if a.description.Exists() {
+		if m.description.Exists() {
 			want.maxAge = time.Duration(req.GetMaxAgeNs())
 		}
-		if want.accepts(a) {
-			return a.description, want.ageOf(a), nil
+		if want.accepts(m) {
+			return m.description, want.ageOf(m), nil
 		}
 	}
 }
 
-// shareLookup returns the origin's answer about a key.
+// shareLookup returns the origin's metadata for a key.
 //
 // The node that looks a key up also owns its first chunk, so a first read of a small object takes
 // a single request. But if the node has seen the object, that is probably unchanged, and its bytes
 // must not be fetched again.
-func (st *store) shareLookup(ctx context.Context, key string, want freshness, willRead bool) (answer, error) {
+func (st *store) shareLookup(ctx context.Context, key string, want freshness, willRead bool) (metadata, error) {
 	view, err := st.view(ctx, want)
 	if err != nil {
-		return answer{}, err
+		return metadata{}, err
 	}
-	question := "key " + key
-	return view.get(ctx, question, func(ctx context.Context) (answer, error) {
-		mayBeCached := view.last(question).description.Exists() || (willRead && st.mayHaveFirstChunk(key))
+	query := "key " + key
+	return view.get(ctx, query, func(ctx context.Context) (metadata, error) {
+		mayBeCached := view.last(query).description.Exists() || (willRead && st.mayHaveFirstChunk(key))
 		o, err := st.lookUp(ctx, key, willRead && !mayBeCached)
 		if mayBeCached && errors.Is(err, origin.ErrNotFound) {
 			// The response to a HEAD has no body, so only a GET tells a deleted object from a missing bucket.
 			o, err = st.lookUp(ctx, key, true)
 		}
 		if errors.Is(err, origin.ErrNotFound) {
-			return answer{}, nil
+			return metadata{}, nil
 		}
 		if err != nil {
-			return answer{}, err
+			return metadata{}, err
 		}
 		st.rememberAttributes(o)
-		return answer{description: DescriptionOf(o)}, nil
+		return metadata{description: DescriptionOf(o)}, nil
 	})
 }
 

@@ -46,7 +46,7 @@
 // # Other protocols
 //
 //   - peers.go explains how a node fills misses from other nodes.
-//   - answers.go explains how live clients share their lookups and listings of the origin.
+//   - metadata.go explains how live clients share their lookups and listings of the origin.
 //   - ranges.go explains why some misses get only their range from the origin.
 //   - indexes.go explains how listings are cached like objects.
 //   - history.go explains how a tagged revision stays readable after the origin has changed.
@@ -67,8 +67,8 @@
 //  3. A chunk is cached only if it is complete, and only under the size and version with which the
 //     origin served it. A request with an invented size or version fails and caches nothing, so one
 //     client cannot corrupt the reads of others.
-//  4. An answer's age counts from before its request was sent. Otherwise a slow lookup could give
-//     a new job what the origin had before that started.
+//  4. The age of cached metadata counts from before its request was sent. Otherwise a slow lookup
+//     could give a new job what the origin had before that started.
 //  5. This package never changes a catalog, and a fetch reads one only if the requested version is
 //     no longer current. Thus a missing mount cannot shrink a dataset, and reads need no quorum.
 //  6. A slot is never reused during disk or origin I/O, because late I/O would overwrite a chunk

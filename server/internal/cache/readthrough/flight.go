@@ -18,9 +18,8 @@ const (
 	silenceInterval = maxSilence / 4
 )
 
-// flights lets concurrent requests for a chunk or an answer share one read.
-// Unlike with package singleflight, canceling the caller that reads does not fail the callers that
-// wait.
+// flights lets concurrent requests for a chunk or for metadata share one read. Unlike with package
+// singleflight, canceling the caller that reads does not fail the callers that wait.
 type flights struct {
 	mu     sync.Mutex
 	active map[layout.CacheKey]*flight

@@ -84,7 +84,7 @@ type Service struct {
 	slotQuotas   *slotQuotas
 	overflow     overflowCache
 	recentMisses recentMisses
-	answers      *answerCache
+	metadata     *metadataCache
 
 	mu struct {
 		sync.Mutex
@@ -99,7 +99,7 @@ func New(cfg Config) *Service {
 	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
 	s := &Service{
 		cfg:          cfg,
-		answers:      newAnswerCache(),
+		metadata:     newMetadataCache(),
 		originMemory: origin.NewMemory(int64(cfg.OriginBytes)),
 		metrics:      newMetrics(cfg.Metrics),
 		slotQuotas:   &slotQuotas{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
@@ -168,7 +168,7 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 		info:              ns,
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,
-		answers:           s.answers,
+		metadata:          s.metadata,
 		recentMisses:      &s.recentMisses,
 		prefetches:        semaphore.NewWeighted(int64(max(s.cfg.ReadRequests, minPrefetches))),
 		indexLoads:        semaphore.NewWeighted(maxIndexLoads),

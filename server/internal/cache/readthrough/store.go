@@ -46,7 +46,7 @@ type store struct {
 	hasPreviousOwners bool
 	previousOwners    circuitBreaker
 	overflow          *overflowCache // shared by all namespaces
-	answers           *answerCache   // shared by all namespaces
+	metadata          *metadataCache // shared by all namespaces
 	recentMisses      *recentMisses  // shared by all namespaces
 
 	// These fields track the reads in progress, so that concurrent requests can share them. Each

@@ -84,26 +84,26 @@ type Service struct {
 	writes activity
 	chains chainProgress
 
-	departing atomic.Bool
-	stopping  atomic.Bool
+	shuttingDown atomic.Bool
+	stopping     atomic.Bool
 
 	mu   sync.Mutex
 	open map[uint64]*openCopy // by copy ID
 }
 
-// Depart makes the node answer polls by saying that it is about to stop. It also asks the writers
+// BeginShutdown makes the node answer polls by saying that it is about to stop. It also asks the writers
 // of the open copies to continue in new pieces, since a piece can move only once it is sealed.
-func (s *Service) Depart() {
-	s.departing.Store(true)
+func (s *Service) BeginShutdown() {
+	s.shuttingDown.Store(true)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.open {
-		c.departing.Store(true)
+		c.shuttingDown.Store(true)
 	}
 }
 
-// StopAccepting makes a departing node refuse new copies. It still completes and serves those that
-// it has.
+// StopAccepting makes a node that is shutting down refuse new copies. It still completes and serves
+// those that it has.
 func (s *Service) StopAccepting() { s.stopping.Store(true) }
 
 // HasWriters reports whether a client that may write to a namespace is connected to this node.
@@ -117,8 +117,8 @@ type openCopy struct {
 	piece *kvdv1.Piece
 	// owner identifies the only client that may write to the file.
 	owner string
-	// departing is set if the node has begun to depart since it created the file.
-	departing atomic.Bool
+	// shuttingDown is set if the node has begun to shut down since it created the file.
+	shuttingDown atomic.Bool
 	// arrivals maps the first chunk of each unanswered batch from the writer to its time.Time of arrival.
 	arrivals sync.Map
 }
@@ -264,7 +264,7 @@ const receivingFor = 3 * time.Second
 // open, and reports for each whether it is complete and durable. A request without copies is a
 // poll.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
-	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), Departing: s.departing.Load()}
+	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), ShuttingDown: s.shuttingDown.Load()}
 	resp.Stopping = s.stopping.Load()
 	for _, d := range s.cfg.Store.Drives() {
 		resp.AvailableBytes += d.Available

@@ -277,12 +277,12 @@ func TestCopyOnAFailingDriveIsNotSynced(t *testing.T) {
 	})
 }
 
-func TestDepartingHolderCompletesItsCopies(t *testing.T) {
+func TestShuttingDownHolderCompletesItsCopies(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
-		f.second.Depart()
+		f.second.BeginShutdown()
 		f.second.StopAccepting()
-		require.True(t, f.write().GetDeparting())
+		require.True(t, f.write().GetShuttingDown())
 		f.requireCopies(f.second)
 		require.ErrorIs(t, f.prepare(f.second, "writer"), errStopping)
 

@@ -90,11 +90,11 @@ func (s *Service) fromWriter(
 		return &kvdv1.WriteChunksResponse{Unread: true}, nil
 	}
 	defer b.release()
-	departing := d.departing.Load()
+	shuttingDown := d.shuttingDown.Load()
 	for _, other := range d.piece.GetCopies()[1:] {
 		err := s.cfg.Chunks.Call(ctx, other.GetNodeId(), func(ctx context.Context, conn grpc.ClientConnInterface) error {
 			resp, err := forward(ctx, kvdv1.NewHolderClient(conn), d, b, other.GetId())
-			departing = departing || resp.GetDeparting()
+			shuttingDown = shuttingDown || resp.GetShuttingDown()
 			return err
 		})
 		if ctx.Err() != nil {
@@ -105,7 +105,7 @@ func (s *Service) fromWriter(
 		}
 	}
 	s.chains.add(d.lastHolder(), batch.GetSize())
-	return &kvdv1.WriteChunksResponse{Departing: departing}, nil
+	return &kvdv1.WriteChunksResponse{ShuttingDown: shuttingDown}, nil
 }
 
 // forward passes a batch of chunks to another node that must store it. It first sends only the
@@ -155,7 +155,7 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 	if b != nil {
 		b.release()
 	}
-	return &kvdv1.WriteChunksResponse{Unread: b == nil, Departing: d.departing.Load()}, nil
+	return &kvdv1.WriteChunksResponse{Unread: b == nil, ShuttingDown: d.shuttingDown.Load()}, nil
 }
 
 // findOpen checks that the caller may write to a namespace, and returns one of its open copies.

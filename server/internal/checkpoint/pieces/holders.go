@@ -85,7 +85,7 @@ func (h *holders) poll(ctx context.Context, node uint64) (*kvdv1.ConfirmCopiesRe
 	h.mu.Lock()
 	h.generations[node] = resp.GetGeneration()
 	h.mu.Unlock()
-	h.cfg.Health.PollAnswered(node, peerhealth.Departure(resp.GetDeparting(), resp.GetStopping()), sent)
+	h.cfg.Health.PollAnswered(node, peerhealth.ShutdownState(resp.GetShuttingDown(), resp.GetStopping()), sent)
 	return resp, nil
 }
 

@@ -103,7 +103,7 @@ func (l *leader) piece(id pieceID) (*kvdv1.Piece, error) {
 }
 
 // pieces returns all pieces of the shard, as of the call or later. The result must not be modified:
-// callers share a scan, since hundreds of nodes may depart at once. An error is a status error.
+// callers share a scan, since hundreds of nodes may shut down at once. An error is a status error.
 func (l *leader) pieces() ([]usedPiece, error) {
 	wanted := l.replica.AppliedIndex()
 	l.scan.Lock()

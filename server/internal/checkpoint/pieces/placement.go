@@ -117,10 +117,10 @@ func (v view) choose(c choice) (best *member) {
 // A rank is the placement score of a candidate holder. The fields are compared in order, and a
 // candidate is better if a flag is false, if a count is lower, or if score is higher.
 type rank struct {
-	failing    bool
-	departing  bool
-	sharesHost bool
-	unready    bool
+	failing      bool
+	shuttingDown bool
+	sharesHost   bool
+	unready      bool
 	// slow counts how often the writer has suspected the candidate of being slow. It follows
 	// sharesHost, because speed is no reason to keep both copies on one host.
 	slow int
@@ -140,7 +140,7 @@ func (v view) rank(c choice, m *member) rank {
 	id := m.GetNodeId()
 	r := rank{
 		failing:      !v.reachable(id) || slices.Contains(c.failed, id),
-		departing:    v.departs(id),
+		shuttingDown: v.isShuttingDown(id),
 		sharesHost:   sharesHost(m, c.holders),
 		unready:      !v.ready(m),
 		notPreferred: len(c.holders) > 0 || !slices.Contains(c.local, id),
@@ -161,7 +161,7 @@ func (v view) rank(c choice, m *member) rank {
 // compare returns a negative number if the node with rank a should store a piece in preference to
 // the node with rank b.
 func (a rank) compare(b rank) int {
-	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.departing, b.departing),
+	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.shuttingDown, b.shuttingDown),
 		compareBool(a.sharesHost, b.sharesHost),
 		compareBool(a.unready, b.unready), cmp.Compare(a.slow, b.slow), compareBool(a.notPreferred, b.notPreferred),
 		compareBool(a.serverForCache, b.serverForCache), cmp.Compare(a.domains, b.domains), cmp.Compare(b.score, a.score))

@@ -90,8 +90,8 @@ func (m *Manager) Repair(ctx context.Context) error {
 }
 
 // poll updates the health table by polling two kinds of nodes: the holders of the pieces in the
-// shards that this node leads, and the nodes that were unhealthy, which may have recovered.
-// For a departing node it polls all members, since that must know which of them stay.
+// shards that this node leads, and the nodes that were unhealthy, which may have recovered. While a
+// node is shutting down, it polls all members, since that node must know which of them stay.
 func (m *Manager) poll(ctx context.Context) {
 	v := m.directory.view()
 	m.holders.forgetUnless(v.isMember)
@@ -138,8 +138,8 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	// the clock has jumped back. The pass then runs at once, because waiting for the scheduled time
 	// could suspend repair for long.
 	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval
-	// A departing node waits for the pieces that writers are still sealing on it.
-	urgent := l.repairRequested.Swap(false) || len(v.departing()) > 0
+	// A node that is shutting down waits for the pieces that writers are still sealing on it.
+	urgent := l.repairRequested.Swap(false) || len(v.shuttingDown()) > 0
 	if unchanged && waiting && !urgent && len(audits)+len(reportedAt) == 0 {
 		return nil
 	}

@@ -46,15 +46,15 @@ func scanUses(shard *fsm.Shard) (all []usedPiece, err error) {
 	return all, err
 }
 
-// departs reports whether a node answers, but has said that it is about to stop.
-func (v view) departs(node uint64) bool {
-	return v.health[node] == peerhealth.Departing || v.health[node] == peerhealth.Stopping
+// isShuttingDown reports whether a node answers, but has said that it is about to stop.
+func (v view) isShuttingDown(node uint64) bool {
+	return v.health[node] == peerhealth.ShuttingDown || v.health[node] == peerhealth.Stopping
 }
 
 // stays reports whether a node answers, and nothing suggests that it will be stopped. An operator
 // may stop a drained node at any time, even one that has kept its replicas.
 func (v view) stays(node uint64) bool {
-	return v.inService(node) && v.health[node] < peerhealth.Departing
+	return v.inService(node) && v.health[node] < peerhealth.ShuttingDown
 }
 
 // inService reports whether a node is a member that is not being drained or removed.
@@ -174,10 +174,10 @@ func (v view) condition(p *kvdv1.Piece) Condition {
 // omits all that may not stay, since that holder cannot wait to see whether they return.
 func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
 	var colocated []*member
-	departing := hasCopyOn(p, v.departs)
+	shuttingDown := hasCopyOn(p, v.isShuttingDown)
 	for _, m := range v.syncedMembers(p) {
 		switch {
-		case m.leaving(), v.health[m.GetNodeId()] == peerhealth.Dead, departing && !v.stays(m.GetNodeId()):
+		case m.leaving(), v.health[m.GetNodeId()] == peerhealth.Dead, shuttingDown && !v.stays(m.GetNodeId()):
 		case sharesHost(m, kept):
 			colocated = append(colocated, m)
 		default:

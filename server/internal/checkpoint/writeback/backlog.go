@@ -228,7 +228,7 @@ func (s *Service) addUploadStatus(
 	}
 	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
 	b.WritersWaiting = s.claims.writersWaiting(ns.GetId())
-	b.DepartingNodes = s.cfg.Pieces.Departing()
+	b.ShuttingDownNodes = s.cfg.Pieces.ShuttingDown()
 	if b.Changes == 0 {
 		if l := s.leaderOf(ns.GetId()); l != nil && b.OpenBytes > 0 {
 			b.Pieces = l.uploader.dirtyPieces()

@@ -107,7 +107,7 @@ func (l *leader) confirm(
 		}
 
 		current, age, err := l.cfg.Cache.DescribeAtOwner(ctx, l.ns, name, time.Since(oldest))
-		if err == nil && !agrees(current) && !chaos.Broken(chaos.OldAnswerContradicts) {
+		if err == nil && !agrees(current) && !chaos.Broken(chaos.StaleMetadataContradicts) {
 			age = 0
 			current, err = l.lookUp(ctx, name)
 		}

@@ -31,7 +31,7 @@
 //   - room.go: the limits on dirty data.
 //   - loss.go: changes that have lost their data, and rollback.
 //   - rebuild.go: logs that have lost only what the origin already has.
-//   - stop.go: stopping a node without losing writes.
+//   - shutdown.go: stopping a node without losing writes.
 //   - confirm.go: clean records whose objects another program has changed.
 //   - space.go: evicting clean values and pruning their records.
 //   - marks.go: making sure that all nodes write to the same origin.

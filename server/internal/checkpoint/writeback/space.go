@@ -248,9 +248,9 @@ func oldestOfNewest(versions []uint64, n int) uint64 {
 	return versions[len(versions)-n]
 }
 
-// invalidateAnswers ends the clients' use of what the origin has said about the directories of some records.
-func (l *leader) invalidateAnswers(ctx context.Context, records []record) error {
-	if chaos.Broken(chaos.OldAnswerOutlivesRecord) {
+// invalidateMetadata ends the clients' use of what the origin has said about the directories of some records.
+func (l *leader) invalidateMetadata(ctx context.Context, records []record) error {
+	if chaos.Broken(chaos.StaleMetadataOutlivesRecord) {
 		return nil
 	}
 	var dirs dirset.Set
@@ -270,7 +270,7 @@ func (l *leader) forget(ctx context.Context, records []record) error {
 	if len(records) == 0 {
 		return nil
 	}
-	if err := l.invalidateAnswers(ctx, records); err != nil {
+	if err := l.invalidateMetadata(ctx, records); err != nil {
 		return err
 	}
 	steps := make([]*kvdv1.WriteBackOp_Step, len(records))

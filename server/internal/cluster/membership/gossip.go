@@ -162,29 +162,29 @@ func (g *Gossip) Start(ctx context.Context, metrics prometheus.Registerer) error
 		return err
 	}
 	g.agent.Store(agent)
-	m.Subscribe(g.forgetDeparted)
+	m.Subscribe(g.forgetRemoved)
 	metrics.MustRegister(gossipCollector{agent})
 	m.cfg.Life.Go(func(ctx context.Context) { g.joinPeers(ctx, seeds) })
 	m.log.Info("gossip started", "address", agent.Addr().String(), "boot_seq", state.BootSeq)
 	return nil
 }
 
-// forgetDeparted removes from the gossip agent the dead nodes that are no longer members of the
+// forgetRemoved removes from the gossip agent the dead nodes that are no longer members of the
 // cluster. The agent would otherwise keep trying to reach them, and they would eventually fill its
 // table.
-func (g *Gossip) forgetDeparted() {
+func (g *Gossip) forgetRemoved() {
 	agent := g.agent.Load()
 	for _, member := range agent.Members() {
 		r := g.members.Node(member.NodeID)
-		if departed(member) && (r == nil || removed(r)) {
+		if isGone(member) && (r == nil || removed(r)) {
 			agent.Forget(member.NodeID)
 			g.members.gossiped.Delete(member.NodeID)
 		}
 	}
 }
 
-// departed reports whether a member has died or left.
-func departed(m gossip.Member) bool { return m.State == gossip.Dead || m.State == gossip.Left }
+// isGone reports whether a member has died or left.
+func isGone(m gossip.Member) bool { return m.State == gossip.Dead || m.State == gossip.Left }
 
 // nextBootSeq increases the boot sequence number, which orders this node's restarts. It
 // saves the updated gossip state to disk and returns it.

@@ -45,19 +45,19 @@ func (m *Manager) Alive(id uint64) bool {
 	if m.exchangesStreams(r) {
 		return m.Connected(id)
 	}
-	return !m.departedByGossip(id) || m.gossipIsCutOff()
+	return !m.goneByGossip(id) || m.gossipIsCutOff()
 }
 
-func (m *Manager) departedByGossip(id uint64) bool {
+func (m *Manager) goneByGossip(id uint64) bool {
 	member, known := m.gossiped.Load(id)
-	return known && departed(member.(gossip.Member))
+	return known && isGone(member.(gossip.Member))
 }
 
 // gossipIsCutOff reports whether gossip has given up on a server that this node is connected to, as
 // when a firewall blocks only its port. It then says nothing about the other nodes either.
 func (m *Manager) gossipIsCutOff() bool {
 	return slices.ContainsFunc(m.Servers(), func(p Peer) bool {
-		return m.Connected(p.NodeID) && m.departedByGossip(p.NodeID)
+		return m.Connected(p.NodeID) && m.goneByGossip(p.NodeID)
 	})
 }
 

@@ -42,7 +42,7 @@
 // first presented has succeeded. Only then is a token that is still unknown treated as invalid.
 //
 // We rejected making cache nodes learners. They come and go in large numbers, each arrival and
-// departure would be a configuration change, and the leader would retain its log for absent ones.
+// removal would be a configuration change, and the leader would retain its log for absent ones.
 //
 // # Invariants
 //

@@ -43,9 +43,9 @@ const (
 	// Penalized means that the node has recently failed to store or confirm a copy. It gets new
 	// copies only if no healthy node can take them.
 	Penalized
-	// Departing means that the node is about to stop. It still takes the copies that no other node
+	// ShuttingDown means that the node is about to stop. It still takes the copies that no other node
 	// can take.
-	Departing
+	ShuttingDown
 	// Stopping means that the node is about to stop, and takes no more copies.
 	Stopping
 	// Down means that the node did not answer the latest poll.
@@ -65,8 +65,8 @@ type Table struct {
 }
 
 type holder struct {
-	departure HolderState // Healthy, Departing or Stopping, as the node has last said
-	announced time.Time   // when Announce last set departure, on the monotonic clock
+	shutdown  HolderState // Healthy, ShuttingDown or Stopping, as the node has last said
+	announced time.Time   // when Announce last set shutdown, on the monotonic clock
 	failedAt  time.Time   // when the node last failed to store or confirm a copy
 	downSince time.Time   // zero if the node answered the latest poll
 }
@@ -107,8 +107,8 @@ func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
 			states[node] = Dead
 		case !h.downSince.IsZero():
 			states[node] = Down
-		case h.departure != Healthy:
-			states[node] = h.departure
+		case h.shutdown != Healthy:
+			states[node] = h.shutdown
 		case now.Sub(h.failedAt).Abs() < penalty:
 			states[node] = Penalized
 		}
@@ -116,31 +116,31 @@ func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
 	return states
 }
 
-// Departure returns the state that a node describes by saying whether it is departing and stopping.
-func Departure(departing, stopping bool) HolderState {
+// ShutdownState returns the state that a node describes by saying whether it is shutting down and stopping.
+func ShutdownState(shuttingDown, stopping bool) HolderState {
 	switch {
 	case stopping:
 		return Stopping
-	case departing:
-		return Departing
+	case shuttingDown:
+		return ShuttingDown
 	}
 	return Healthy
 }
 
-// Announce records that a node has said that it is Departing or Stopping, and reports whether that
+// Announce records that a node has said that it is ShuttingDown or Stopping, and reports whether that
 // is news. Only a later poll takes it back.
-func (t *Table) Announce(node uint64, departure HolderState) (changed bool) {
+func (t *Table) Announce(node uint64, shutdown HolderState) (changed bool) {
 	t.update(node, func(h *holder) {
-		changed = departure > h.departure
-		h.departure = max(h.departure, departure)
+		changed = shutdown > h.shutdown
+		h.shutdown = max(h.shutdown, shutdown)
 		h.announced = time.Now()
 	})
 	return changed
 }
 
-// PollAnswered records that a node has answered a poll with a result of Departure. sent is the
+// PollAnswered records that a node has answered a poll with a result of ShutdownState. sent is the
 // value of time.Now before the poll, whose answer a later announcement may have overtaken.
-func (t *Table) PollAnswered(node uint64, departure HolderState, sent time.Time) {
+func (t *Table) PollAnswered(node uint64, shutdown HolderState, sent time.Time) {
 	t.update(node, func(h *holder) {
 		if !h.downSince.IsZero() {
 			// The node is back after an outage, which explains any recent failure to store data on
@@ -148,8 +148,8 @@ func (t *Table) PollAnswered(node uint64, departure HolderState, sent time.Time)
 			h.downSince = time.Time{}
 			h.failedAt = time.Time{}
 		}
-		if sent.After(h.announced) || departure > h.departure {
-			h.departure = departure
+		if sent.After(h.announced) || shutdown > h.shutdown {
+			h.shutdown = shutdown
 		}
 	})
 }

@@ -24,8 +24,8 @@ func TestHolderStates(t *testing.T) {
 
 	table.PollAnswered(1, Healthy, time.Now())
 	require.Empty(t, table.HolderStates(now), "a node that is back has no penalty")
-	table.PollAnswered(1, Departing, time.Now())
-	require.Equal(t, Departing, table.HolderStates(now)[1])
+	table.PollAnswered(1, ShuttingDown, time.Now())
+	require.Equal(t, ShuttingDown, table.HolderStates(now)[1])
 	table.RetainHolders(func(uint64) bool { return false })
 	require.Empty(t, table.HolderStates(now))
 }
@@ -34,7 +34,7 @@ func TestAnnouncementOutlastsEarlierPoll(t *testing.T) {
 	var table Table
 	sent := time.Now()
 	require.True(t, table.Announce(1, Stopping))
-	require.False(t, table.Announce(1, Departing), "a delayed request")
+	require.False(t, table.Announce(1, ShuttingDown), "a delayed request")
 	table.PollAnswered(1, Healthy, sent)
 	require.Equal(t, Stopping, table.HolderStates(sent)[1])
 	table.PollAnswered(1, Healthy, time.Now().Add(time.Second))

@@ -30,5 +30,5 @@ func TestQueuedPutsCausePathConflicts(t *testing.T) {
 	for _, c := range r.queued() {
 		r.step(kvdv1.WriteBackOp_ACTION_FINISH, c.Index, "v")
 	}
-	require.Empty(t, r.shard.outline.under)
+	require.Empty(t, r.shard.queueIndex.under)
 }

@@ -55,14 +55,14 @@ type Shard struct {
 	*StateMachine
 	Number uint32
 
-	cfg      ShardConfig
-	writers  *writers
-	spaces   atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
-	retired  atomic.Bool
-	usage    usageTable
-	outline  queueOutline
-	losses   lossCache
-	obsolete obsoleteValues
+	cfg        ShardConfig
+	writers    *writers
+	spaces     atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
+	retired    atomic.Bool
+	usage      usageTable
+	queueIndex queueIndex
+	losses     lossCache
+	obsolete   obsoleteValues
 
 	// lastWrite is indexed by key hash. Each element holds the log index of the latest write to any
 	// key that hashes to it, which lets Readmit detect a stale value without reading the engine.
@@ -169,7 +169,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return loads[namespace]
 	}
 	var usage usageTable
-	var outline queueOutline
+	var queued queueIndex
 	// Leave values of layout.BulkSize bytes or more on disk, because only the leader keeps them in
 	// memory, and a replica is never the leader while it loads.
 	skip := func(namespace uint32, key []byte, v engine.Value, size int) bool {
@@ -194,7 +194,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = usage.addBlobs(s.Store); err != nil {
 		return err
 	}
-	if err = usage.addChanges(s.Store, &outline); err != nil {
+	if err = usage.addChanges(s.Store, &queued); err != nil {
 		return err
 	}
 	if err = usage.addPieces(s.Store); err != nil {
@@ -204,7 +204,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return err
 	}
 	s.usage.set(&usage)
-	s.outline.set(&outline)
+	s.queueIndex.set(&queued)
 	for id, l := range loads {
 		l.Commit()
 		delete(loads, id)

@@ -176,8 +176,8 @@ func (t *usageTable) isQueued(id []byte) bool {
 	return t.queuedChunks[string(id)] > 0
 }
 
-// addChanges adds all stored changes to the usage, and the queued ones to outline too.
-func (t *usageTable) addChanges(store *engine.Group, outline *queueOutline) error {
+// addChanges adds all stored changes to the usage, and records those that await upload in queued.
+func (t *usageTable) addChanges(store *engine.Group, queued *queueIndex) error {
 	for _, kind := range []byte{auxChange, auxClean} {
 		err := store.ScanAux(kind, nil, nil, func(key, value []byte) (bool, error) {
 			c := &kvdv1.Change{}
@@ -187,7 +187,7 @@ func (t *usageTable) addChanges(store *engine.Group, outline *queueOutline) erro
 			namespace := binary.BigEndian.Uint32(key)
 			t.addChange(namespace, kind, c, +1)
 			if kind == auxChange {
-				outline.save(namespace, c)
+				queued.save(namespace, c)
 			}
 			return true, nil
 		})

@@ -221,7 +221,7 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 	if old != nil {
 		s.usage.addChange(namespace, auxChange, old, -1)
 	}
-	s.outline.save(namespace, c)
+	s.queueIndex.save(namespace, c)
 	return putRecord(b, auxChange, changeKey(namespace, c.Index), c)
 }
 
@@ -229,7 +229,7 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 // the stored record, or the wrong amount would be subtracted.
 func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	s.usage.addChange(namespace, auxChange, c, -1)
-	s.outline.delete(namespace, c, s.AppliedIndex())
+	s.queueIndex.delete(namespace, c, s.AppliedIndex())
 	return b.DeleteAux(auxChange, changeKey(namespace, c.Index))
 }
 
@@ -471,8 +471,8 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 
 // discard removes the write c from the upload queue without uploading it. If c is its key's latest
 // write, the key is set to point to the origin's object, which state describes, or to a tombstone
-// if there is no object. Simply deleting the key would make reads fall back to earlier answers
-// of the origin, which may name an older version of the object.
+// if there is no object. Simply deleting the key would make reads fall back to cached metadata of
+// the origin, which may name an older version of the object.
 func (s *Shard) discard(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {

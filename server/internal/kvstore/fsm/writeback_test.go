@@ -46,7 +46,7 @@ func (r *fixture) step(action kvdv1.WriteBackOp_Action, index uint64, originVers
 	})
 }
 
-// queued returns the queued changes, and checks that the outline agrees with them.
+// queued returns the queued changes, and checks that the queue index agrees with them.
 func (r *fixture) queued() (changes []*kvdv1.Change) {
 	var size int64
 	requireSize := func(through uint64) {

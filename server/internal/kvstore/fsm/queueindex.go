@@ -13,15 +13,15 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A queueOutline has the position, name and size of each change in a shard's upload queues, by the
+// A queueIndex has the position, name and size of each change in a shard's upload queues, by the
 // directory that its writer has declared. One queue serves many jobs, each of which queues a file
 // and a log for each rank. If appends, flushes or the uploader read the queue's records, their work
 // would grow with the square of the ranks, and with the backlogs of other jobs.
 //
-// The outline is derived from the auxChange records, and rebuilt by Load. All replicas therefore
+// The queue index is derived from the auxChange records, and rebuilt by Load. All replicas therefore
 // have the same one at the same log index, and the state machine may depend on it. Other readers
 // see the effect of an entry before the engine has committed it. It is safe for concurrent use.
-type queueOutline struct {
+type queueIndex struct {
 	mu         sync.Mutex
 	namespaces map[uint32]directoryList
 	// under counts the changes below each directory of their names, whatever their writers have declared.
@@ -36,25 +36,25 @@ type namespaceDir struct {
 }
 
 // A directoryList has the directories of one namespace that have changes, sorted by name.
-type directoryList []*directoryOutline
+type directoryList []*queueDirectory
 
-type directoryOutline struct {
+type queueDirectory struct {
 	name          string
 	ordered, logs entryList
 	bytes         int64
 }
 
-// An entryList is sorted by index.
-type entryList []outlineEntry
+// An entryList is sorted by log index.
+type entryList []queueEntry
 
-type outlineEntry struct {
+type queueEntry struct {
 	index uint64
 	size  int64
 	name  string
 }
 
 func (l entryList) search(index uint64) (position int, found bool) {
-	return slices.BinarySearchFunc(l, index, func(e outlineEntry, index uint64) int { return cmp.Compare(e.index, index) })
+	return slices.BinarySearchFunc(l, index, func(e queueEntry, index uint64) int { return cmp.Compare(e.index, index) })
 }
 
 // after returns the entries above an index.
@@ -66,9 +66,9 @@ func (l entryList) after(index uint64) entryList {
 	return l[i:]
 }
 
-func (d *directoryOutline) lists() [2]entryList { return [2]entryList{d.ordered, d.logs} }
+func (d *queueDirectory) lists() [2]entryList { return [2]entryList{d.ordered, d.logs} }
 
-func (d *directoryOutline) listOf(c *kvdv1.Change) *entryList {
+func (d *queueDirectory) listOf(c *kvdv1.Change) *entryList {
 	if c.Log {
 		return &d.logs
 	}
@@ -76,7 +76,7 @@ func (d *directoryOutline) listOf(c *kvdv1.Change) *entryList {
 }
 
 // next returns the index of the first change above an index, or zero.
-func (d *directoryOutline) next(after uint64) (index uint64) {
+func (d *queueDirectory) next(after uint64) (index uint64) {
 	for _, list := range d.lists() {
 		if later := list.after(after); len(later) > 0 && (index == 0 || later[0].index < index) {
 			index = later[0].index
@@ -86,81 +86,81 @@ func (d *directoryOutline) next(after uint64) (index uint64) {
 }
 
 func (l directoryList) search(name string) (position int, found bool) {
-	return slices.BinarySearchFunc(l, name, func(d *directoryOutline, name string) int {
+	return slices.BinarySearchFunc(l, name, func(d *queueDirectory, name string) int {
 		return cmp.Compare(d.name, name)
 	})
 }
 
 // save adds or updates a change. Its directory never changes, nor whether it is a log.
-func (o *queueOutline) save(namespace uint32, c *kvdv1.Change) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.namespaces == nil {
-		o.namespaces = map[uint32]directoryList{}
-		o.under = map[namespaceDir]int{}
+func (qi *queueIndex) save(namespace uint32, c *kvdv1.Change) {
+	qi.mu.Lock()
+	defer qi.mu.Unlock()
+	if qi.namespaces == nil {
+		qi.namespaces = map[uint32]directoryList{}
+		qi.under = map[namespaceDir]int{}
 	}
-	at, found := o.namespaces[namespace].search(string(c.Directory))
+	at, found := qi.namespaces[namespace].search(string(c.Directory))
 	if !found {
-		o.namespaces[namespace] = slices.Insert(o.namespaces[namespace], at, &directoryOutline{name: string(c.Directory)})
+		qi.namespaces[namespace] = slices.Insert(qi.namespaces[namespace], at, &queueDirectory{name: string(c.Directory)})
 	}
-	d := o.namespaces[namespace][at]
+	d := qi.namespaces[namespace][at]
 	list := d.listOf(c)
 	i, found := list.search(c.Index)
 	if !found {
-		*list = slices.Insert(*list, i, outlineEntry{index: c.Index, name: string(layout.WriteBackName(c.Key))})
-		o.countLocked(namespace, (*list)[i].name, +1)
+		*list = slices.Insert(*list, i, queueEntry{index: c.Index, name: string(layout.WriteBackName(c.Key))})
+		qi.countLocked(namespace, (*list)[i].name, +1)
 	}
 	d.bytes += c.Size - (*list)[i].size
 	(*list)[i].size = c.Size
 }
 
 // delete removes a change. applied is the shard's applied index before the current batch.
-func (o *queueOutline) delete(namespace uint32, c *kvdv1.Change, applied uint64) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	at, found := o.namespaces[namespace].search(string(c.Directory))
+func (qi *queueIndex) delete(namespace uint32, c *kvdv1.Change, applied uint64) {
+	qi.mu.Lock()
+	defer qi.mu.Unlock()
+	at, found := qi.namespaces[namespace].search(string(c.Directory))
 	if !found {
 		return
 	}
-	o.deletedAt = applied + 1
-	d := o.namespaces[namespace][at]
+	qi.deletedAt = applied + 1
+	d := qi.namespaces[namespace][at]
 	list := d.listOf(c)
 	if i, found := list.search(c.Index); found {
 		d.bytes -= (*list)[i].size
-		o.countLocked(namespace, (*list)[i].name, -1)
+		qi.countLocked(namespace, (*list)[i].name, -1)
 		*list = deleteAt(*list, i)
 	}
 	if len(d.ordered)+len(d.logs) == 0 {
-		o.namespaces[namespace] = slices.Delete(o.namespaces[namespace], at, at+1)
+		qi.namespaces[namespace] = slices.Delete(qi.namespaces[namespace], at, at+1)
 	}
 }
 
-func (o *queueOutline) countLocked(namespace uint32, name string, delta int) {
+func (qi *queueIndex) countLocked(namespace uint32, name string, delta int) {
 	for _, dir := range dirset.Ancestors(name) {
 		key := namespaceDir{namespace, dir}
-		o.under[key] += delta
-		if o.under[key] == 0 {
-			delete(o.under, key)
+		qi.under[key] += delta
+		if qi.under[key] == 0 {
+			delete(qi.under, key)
 		}
 	}
 }
 
-// set replaces the outline's contents with those of another, which must not be used again.
-func (o *queueOutline) set(other *queueOutline) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.namespaces = other.namespaces
-	o.under = other.under
+// set replaces the queue index's contents with those of another, which must not be used again.
+func (qi *queueIndex) set(other *queueIndex) {
+	qi.mu.Lock()
+	defer qi.mu.Unlock()
+	qi.namespaces = other.namespaces
+	qi.under = other.under
 }
 
 // overlapping yields the directories that overlap a prefix, in order of their names. It holds the
-// outline's lock meanwhile.
-func (q Queue) overlapping(prefix string) iter.Seq[*directoryOutline] {
-	return func(yield func(*directoryOutline) bool) {
-		o := &q.shard.outline
-		o.mu.Lock()
-		defer o.mu.Unlock()
-		all := o.namespaces[q.namespace]
+// queue index's lock meanwhile.
+func (q Queue) overlapping(prefix string) iter.Seq[*queueDirectory] {
+	return func(yield func(*queueDirectory) bool) {
+		qi := &q.shard.queueIndex
+		qi.mu.Lock()
+		defer qi.mu.Unlock()
+		all := qi.namespaces[q.namespace]
 		for end := range len(prefix) {
 			if end > 0 && prefix[end-1] != '/' {
 				continue
@@ -211,7 +211,7 @@ func (q Queue) Directories(prefix string, through uint64) (directories []Directo
 	return directories
 }
 
-func (d *directoryOutline) summarize(through uint64) Directory {
+func (d *queueDirectory) summarize(through uint64) Directory {
 	summary := Directory{Name: d.name, Bytes: d.bytes, Oldest: d.next(0)}
 	include := func(list entryList) (oldest uint64) {
 		later := list.after(through)
@@ -232,33 +232,33 @@ func (d *directoryOutline) summarize(through uint64) Directory {
 // AwaitRemovals waits until the records reflect the entries that have made Directories or LastUnder
 // omit a change. Only then can a reader tell whether the change was uploaded or discarded.
 func (q Queue) AwaitRemovals(ctx context.Context) error {
-	o := &q.shard.outline
-	o.mu.Lock()
-	deletedAt := o.deletedAt
-	o.mu.Unlock()
+	qi := &q.shard.queueIndex
+	qi.mu.Lock()
+	deletedAt := qi.deletedAt
+	qi.mu.Unlock()
 	return q.shard.WaitApplied(ctx, deletedAt)
 }
 
 // NumDirectories returns the number of directories that have queued changes.
 func (q Queue) NumDirectories() int {
-	o := &q.shard.outline
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return len(o.namespaces[q.namespace])
+	qi := &q.shard.queueIndex
+	qi.mu.Lock()
+	defer qi.mu.Unlock()
+	return len(qi.namespaces[q.namespace])
 }
 
 // HasChangesUnder reports, in constant time, whether a change is queued under a directory, which is empty
 // or ends in a slash.
 func (q Queue) HasChangesUnder(dir string) bool {
-	o := &q.shard.outline
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.under[namespaceDir{q.namespace, dir}] > 0
+	qi := &q.shard.queueIndex
+	qi.mu.Lock()
+	defer qi.mu.Unlock()
+	return qi.under[namespaceDir{q.namespace, dir}] > 0
 }
 
 // FirstUnder returns the log index of the oldest queued change whose name has a prefix, or zero.
 func (q Queue) FirstUnder(prefix string) (first uint64) {
-	isUnder := func(e outlineEntry) bool { return layout.NameHasPrefix(e.name, prefix) }
+	isUnder := func(e queueEntry) bool { return layout.NameHasPrefix(e.name, prefix) }
 	for d := range q.overlapping(prefix) {
 		for _, list := range d.lists() {
 			if i := slices.IndexFunc(list, isUnder); i >= 0 && (first == 0 || list[i].index < first) {

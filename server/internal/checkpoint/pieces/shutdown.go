@@ -13,37 +13,38 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
-// This file has the leader's side of stopping a node. The overview is in writeback/stop.go.
+// This file has the leader's side of a graceful shutdown. The overview is in writeback/shutdown.go.
 
-// maxSurveyAge is the age at which a departing node's question makes the leader poll again.
+// maxSurveyAge is the age at which a request from a node that is shutting down makes the leader
+// poll again.
 const maxSurveyAge = 300 * time.Millisecond
 
-// A survey is the result of polling all members, which a leader does for a departing node. It
-// is immutable.
+// A survey is the result of polling all members, which a leader does for a node that is shutting
+// down. It is immutable.
 type survey struct {
 	began   time.Time                               // on the monotonic clock
 	answers map[uint64]*kvdv1.ConfirmCopiesResponse // by node; nil for one that did not answer
 }
 
-// Depart records that a node is about to stop. Placement and repair take that into account at once.
+// AnnounceShutdown records that a node is about to stop. Placement and repair take that into account at once.
 // stopping means that the node takes no more copies.
-func (d *Directory) Depart(node uint64, stopping bool) {
-	if d.cfg.Health.Announce(node, peerhealth.Departure(true, stopping)) {
+func (d *Directory) AnnounceShutdown(node uint64, stopping bool) {
+	if d.cfg.Health.Announce(node, peerhealth.ShutdownState(true, stopping)) {
 		d.repairDue.Notify()
 	}
 }
 
-// Departing returns the sorted IDs of the nodes that answer, but are about to stop.
-func (d *Directory) Departing() []uint64 { return d.view().departing() }
+// ShuttingDown returns the sorted IDs of the nodes that answer, but are about to stop.
+func (d *Directory) ShuttingDown() []uint64 { return d.view().shuttingDown() }
 
-func (v view) departing() []uint64 {
-	return slices.DeleteFunc(sortedKeys(v.health), func(node uint64) bool { return !v.departs(node) })
+func (v view) shuttingDown() []uint64 {
+	return slices.DeleteFunc(sortedKeys(v.health), func(node uint64) bool { return !v.isShuttingDown(node) })
 }
 
-// Dependence describes what a namespace still needs a departing node for. It covers the entries
-// that this node, which must lead the namespace's shard, had applied before the call. An error is a
-// status error.
-func (d *Directory) Dependence(shard uint32, req *kvdv1.DepartRequest) (*kvdv1.Dependence, error) {
+// Dependence describes what in a namespace still depends on a node that is shutting down. It covers
+// the entries that this node, which must lead the namespace's shard, had applied before the call.
+// An error is a status error.
+func (d *Directory) Dependence(shard uint32, req *kvdv1.AnnounceShutdownRequest) (*kvdv1.Dependence, error) {
 	namespace := req.GetNamespaceId()
 	node := req.GetNodeId()
 	l, err := d.leaderOf(shard)
@@ -61,15 +62,15 @@ func (d *Directory) Dependence(shard uint32, req *kvdv1.DepartRequest) (*kvdv1.D
 		return nil, err
 	}
 	v := d.view()
-	v.health[node] = peerhealth.Departure(true, req.GetStopping()) // even if this node's polls do not reach it
+	v.health[node] = peerhealth.ShutdownState(true, req.GetStopping()) // even if this node's polls do not reach it
 	staying := v.countNodes(v.stays)
-	dep := &kvdv1.Dependence{QuorumDeparts: d.losesQuorum(v, l.replica, peerhealth.Departing)}
-	// If most nodes depart, those that stay are probably a few small servers without room for a
+	dep := &kvdv1.Dependence{QuorumShutsDown: d.losesQuorum(v, l.replica, peerhealth.ShuttingDown)}
+	// If most nodes shut down, those that stay are probably a few small servers without room for a
 	// save.
-	dep.TooFewStay = dep.QuorumDeparts || staying < v.required || staying < v.countNodes(v.departs)
+	dep.TooFewStay = dep.QuorumShutsDown || staying < v.required || staying < v.countNodes(v.isShuttingDown)
 	dep.OtherNodes = int64(v.countNodes(func(other uint64) bool {
 		isCache := v.byID[other].GetRole() == kvdv1.Role_ROLE_CACHE
-		return other != node && v.departs(other) && (isCache || v.health[other] == peerhealth.Departing)
+		return other != node && v.isShuttingDown(other) && (isCache || v.health[other] == peerhealth.ShuttingDown)
 	}))
 
 	// While too few nodes stay, the next piece of any write may need this one.
@@ -100,11 +101,11 @@ func (d *Directory) Dependence(shard uint32, req *kvdv1.DepartRequest) (*kvdv1.D
 	return dep, nil
 }
 
-// losesQuorum reports whether the shard of r or the meta group depends on a voter whose departure
+// losesQuorum reports whether the shard of r or the meta group depends on a voter whose shutdown
 // has reached the given stage. Uploads need both groups.
 func (d *Directory) losesQuorum(v view, r *replica.Replica, stage peerhealth.HolderState) bool {
-	goes := func(node uint64) bool { return v.departs(node) && v.health[node] >= stage }
-	if !slices.ContainsFunc(v.departing(), goes) {
+	goes := func(node uint64) bool { return v.isShuttingDown(node) && v.health[node] >= stage }
+	if !slices.ContainsFunc(v.shuttingDown(), goes) {
 		return false
 	}
 	for _, voters := range [][]uint64{r.Raft.Status().Conf.GetVoters(), d.cfg.MetaVoters()} {

@@ -10,9 +10,9 @@ import (
 // of them hang.
 const pollLimit = 5 * time.Second
 
-// A departure decides from the leader's answers how long a stopping node waits for one namespace.
-// The protocol is described in stop.go.
-type departure struct {
+// A shutdown decides from the leader's answers how long a stopping node waits for one namespace.
+// The protocol is described in shutdown.go.
+type shutdown struct {
 	timeout time.Duration
 	began   time.Time
 	stopped time.Time // when the second stage began, or zero
@@ -33,8 +33,8 @@ type departure struct {
 	served   time.Time // when a write last needed the node
 }
 
-func newDeparture(namespace string, timeout time.Duration, began time.Time) *departure {
-	return &departure{
+func newShutdown(namespace string, timeout time.Duration, began time.Time) *shutdown {
+	return &shutdown{
 		timeout:  timeout,
 		began:    began,
 		backlog:  &kvdv1.Backlog{Namespace: namespace},
@@ -45,12 +45,12 @@ func newDeparture(namespace string, timeout time.Duration, began time.Time) *dep
 }
 
 // stop begins the second stage.
-func (d *departure) stop() { d.stopped = time.Now() }
+func (d *shutdown) stop() { d.stopped = time.Now() }
 
-func (d *departure) isStopping() bool { return !d.stopped.IsZero() }
+func (d *shutdown) isStopping() bool { return !d.stopped.IsZero() }
 
 // update records the leader's answer to a question that was asked at the given time.
-func (d *departure) update(resp *kvdv1.DepartResponse, asked time.Time) {
+func (d *shutdown) update(resp *kvdv1.AnnounceShutdownResponse, asked time.Time) {
 	b := resp.GetBacklog()
 	dep := resp.GetDependence()
 	d.polled = time.Time{}
@@ -85,37 +85,37 @@ func (d *departure) update(resp *kvdv1.DepartResponse, asked time.Time) {
 // updateWithoutLeader records that no leader has answered. Every queued change then depends on this
 // node, for all that it knows. known says whether b is up to date, and writers whether any is
 // connected to this node.
-func (d *departure) updateWithoutLeader(b *kvdv1.Backlog, known, writers bool) {
+func (d *shutdown) updateWithoutLeader(b *kvdv1.Backlog, known, writers bool) {
 	if !d.needsOrigin() {
 		d.uploaded = time.Now()
 	}
 	d.backlog = b
-	d.dependence = &kvdv1.Dependence{QuorumDeparts: true, TooFewStay: true, WritersConnected: writers}
+	d.dependence = &kvdv1.Dependence{QuorumShutsDown: true, TooFewStay: true, WritersConnected: writers}
 	d.polled = time.Now()
 	d.unknown = !known
 }
 
 // needsOrigin reports whether acknowledged writes depend on the node until they are uploaded or
 // moved.
-func (d *departure) needsOrigin() bool {
-	queued := d.dependence.GetQuorumDeparts() && d.backlog.GetChanges() > 0
+func (d *shutdown) needsOrigin() bool {
+	queued := d.dependence.GetQuorumShutsDown() && d.backlog.GetChanges() > 0
 	return queued || d.unknown || d.dependence.GetDirtyPieces() > 0
 }
 
 // isRecent reports whether less than the timeout has passed since t.
-func (d *departure) isRecent(t time.Time) bool { return time.Since(t) < d.timeout }
+func (d *shutdown) isRecent(t time.Time) bool { return time.Since(t) < d.timeout }
 
 // isUploading reports whether acknowledged writes depend on the node, and are making progress.
-func (d *departure) isUploading() bool { return d.needsOrigin() && d.isRecent(d.uploaded) }
+func (d *shutdown) isUploading() bool { return d.needsOrigin() && d.isRecent(d.uploaded) }
 
 // isWriting reports whether unfinished writes depend on the node, and are making progress. Those of
 // a client that was killed make none.
-func (d *departure) isWriting() bool {
+func (d *shutdown) isWriting() bool {
 	return d.dependence.GetOpenPieces() > 0 && d.isRecent(d.written)
 }
 
 // servesWriters reports whether the node should remain in the first stage.
-func (d *departure) servesWriters() bool {
+func (d *shutdown) servesWriters() bool {
 	if time.Since(d.began) >= maxServeTimeouts*d.timeout {
 		return false
 	}
@@ -131,7 +131,7 @@ func (d *departure) servesWriters() bool {
 }
 
 // isNeeded reports whether the node should remain in the second stage.
-func (d *departure) isNeeded(isServer bool) bool {
+func (d *shutdown) isNeeded(isServer bool) bool {
 	if d.needsOrigin() || d.isWriting() {
 		d.served = time.Now()
 		return d.isUploading() || d.isWriting()
@@ -140,13 +140,13 @@ func (d *departure) isNeeded(isServer bool) bool {
 		return time.Since(d.stopped) < max(d.timeout, pollLimit)
 	}
 	// What remains loses no write, but spares other nodes and clients an error.
-	awaited := isServer && d.dependence.GetQuorumDeparts() && d.dependence.GetOtherNodes() > 0
+	awaited := isServer && d.dependence.GetQuorumShutsDown() && d.dependence.GetOtherNodes() > 0
 	needed := awaited || d.dependence.GetCachedPieces() > 0
 	return needed && (d.isRecent(d.stopped) || d.isRecent(d.served))
 }
 
 // leavesWrites reports whether acknowledged writes may depend on the node, at the end of the second
 // stage.
-func (d *departure) leavesWrites() bool {
+func (d *shutdown) leavesWrites() bool {
 	return d.needsOrigin() || (d.polled.Before(d.stopped) && d.backlog.GetChanges() > 0)
 }

@@ -18,8 +18,8 @@ const (
 	maxRememberedItems = 100_000
 )
 
-// A keyAnswer is an answer about one key.
-type keyAnswer struct {
+// A keyMetadata is an answer about one key.
+type keyMetadata struct {
 	stamp
 	layout.Description
 }
@@ -59,25 +59,25 @@ func (p *firstPage) lacks(name string) bool {
 	return ok && item == nil
 }
 
-// An answerCache holds the latest answers that a client has got. Each call decides whether they are recent
+// A metadataCache holds the latest answers that a client has got. Each call decides whether they are recent
 // enough for it. It is safe for concurrent use.
-type answerCache struct {
-	keys  *gencache.Cache[string, keyAnswer]
+type metadataCache struct {
+	keys  *gencache.Cache[string, keyMetadata]
 	pages *gencache.Cache[directory, *firstPage]
 }
 
-func newAnswerCache() answerCache {
-	return answerCache{
-		keys:  gencache.New[string, keyAnswer](maxRememberedKeys, nil),
+func newMetadataCache() metadataCache {
+	return metadataCache{
+		keys:  gencache.New[string, keyMetadata](maxRememberedKeys, nil),
 		pages: gencache.New[directory](maxRememberedItems, func(p *firstPage) int { return 1 + len(p.items) }),
 	}
 }
 
-func (c answerCache) addKey(name string, a keyAnswer) {
-	c.keys.PutUnless(name, a, func(old keyAnswer) bool { return old.sent > a.sent })
+func (c metadataCache) addKey(name string, m keyMetadata) {
+	c.keys.PutUnless(name, m, func(old keyMetadata) bool { return old.sent > m.sent })
 }
 
-func (c answerCache) addPage(dir directory, p *firstPage) {
+func (c metadataCache) addPage(dir directory, p *firstPage) {
 	isLater := func(old *firstPage) bool { return old.sent > p.sent }
 	c.pages.PutUnless(dir, p, isLater)
 	isSubdirectory := func(it Item) bool { return it.IsPrefix }
@@ -87,7 +87,7 @@ func (c answerCache) addPage(dir directory, p *firstPage) {
 }
 
 // key returns the latest answer about a key, which may follow from a listing.
-func (c answerCache) key(name string) (keyAnswer, bool) {
+func (c metadataCache) key(name string) (keyMetadata, bool) {
 	own, hasOwn := c.keys.Get(name)
 	page := c.page(directory{prefix: dirset.Dir(name)})
 	item, isListed := page.find(name)
@@ -95,13 +95,13 @@ func (c answerCache) key(name string) (keyAnswer, bool) {
 	case !isListed, hasOwn && own.sent >= page.sent:
 		return own, hasOwn
 	case item == nil:
-		return keyAnswer{stamp: page.stamp}, true
+		return keyMetadata{stamp: page.stamp}, true
 	}
-	return item.answer(), true
+	return item.metadata(), true
 }
 
 // page returns the latest answer about a directory, or nil. It may follow from a listing above it.
-func (c answerCache) page(dir directory) *firstPage {
+func (c metadataCache) page(dir directory) *firstPage {
 	own, _ := c.pages.Get(dir)
 	above := c.pageWithout(dir.prefix)
 	if above == nil || (own != nil && own.sent >= above.sent) {
@@ -111,7 +111,7 @@ func (c answerCache) page(dir directory) *firstPage {
 }
 
 // pageWithout returns the nearest listing above a directory if that shows it not to exist, or nil.
-func (c answerCache) pageWithout(prefix string) *firstPage {
+func (c metadataCache) pageWithout(prefix string) *firstPage {
 	for child := prefix; child != ""; child = parentOf(child) {
 		page, ok := c.pages.Get(directory{prefix: parentOf(child)})
 		if page.lacks(child) {

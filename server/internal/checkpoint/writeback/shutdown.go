@@ -23,13 +23,13 @@ import (
 // leader of each writable namespace, several times a second, what still depends on it (see
 // pieces.Directory.Dependence).
 //
-//  1. The node is departing. New copies go to the nodes that stay, and repair moves the dirty and
-//     open pieces there. If too few stay, the departing nodes still take copies. They then wait for
+//  1. The node is shutting down. New copies go to the nodes that stay, and repair moves the dirty and
+//     open pieces there. If too few stay, the nodes that are shutting down still take copies. They then wait for
 //     Config.FlushTimeout while a writer is connected to any node, since it may be about to save.
-//     The stage ends once no save needs the node (departure.servesWriters).
+//     The stage ends once no save needs the node (shutdown.servesWriters).
 //  2. The node is stopping. It refuses copies, and if the quorum depends on stopping servers, the
 //     leader refuses writes. What depends on the node can therefore only shrink. The node waits
-//     until its dirty pieces have been moved or uploaded. If the quorum departs, it waits until the
+//     until its dirty pieces have been moved or uploaded. If the quorum shuts down, it waits until the
 //     origin has everything, and servers also wait for the nodes that still need an answer.
 //  3. The node stops serving, and Service.Drain fails the parts that it is sending for others.
 //
@@ -37,7 +37,7 @@ import (
 // for Config.FlushTimeout.
 //
 // For example, three servers and their job get SIGTERM together. Nothing is dirty yet, but the
-// quorum departs and the job is connected, so the servers go on serving. The job saves and exits.
+// quorum shuts down and the job is connected, so the servers go on serving. The job saves and exits.
 // The servers then refuse writes, upload the checkpoint, and stop. Had only one server been
 // signaled, it would have stopped as soon as its dirty pieces were on the other two.
 //
@@ -45,7 +45,7 @@ import (
 //
 //  1. A node's last question is asked after it has begun to refuse copies, and is answered from a
 //     linearizable read. A copy is recorded before it is created, so the answer covers all of them.
-//  2. Copies and votes of departing nodes never count, and an answer is final only if the leader
+//  2. Copies and votes of nodes that are shutting down never count, and an answer is final only if the leader
 //     has polled all members since the stage began. Two nodes thus cannot rely on each other, even
 //     if the leader has changed, and none relies on a node that has failed unnoticed.
 //  3. A write is acknowledged only if, after its commit, the quorum does not depend on stopping
@@ -65,10 +65,12 @@ const (
 	maxServeTimeouts = 4
 )
 
-// Depart implements kvdv1.WriteBackServer. It records that a node is about to stop, and tells it
+// AnnounceShutdown implements kvdv1.WriteBackServer. It records that a node is about to stop, and tells it
 // what a namespace still needs it for.
-func (s *Service) Depart(ctx context.Context, req *kvdv1.DepartRequest) (*kvdv1.DepartResponse, error) {
-	s.cfg.Pieces.Depart(req.GetNodeId(), req.GetStopping())
+func (s *Service) AnnounceShutdown(
+	ctx context.Context, req *kvdv1.AnnounceShutdownRequest,
+) (*kvdv1.AnnounceShutdownResponse, error) {
+	s.cfg.Pieces.AnnounceShutdown(req.GetNodeId(), req.GetStopping())
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -81,10 +83,10 @@ func (s *Service) Depart(ctx context.Context, req *kvdv1.DepartRequest) (*kvdv1.
 	if err != nil {
 		return nil, err
 	}
-	if l := s.leaderOf(ns.GetId()); l != nil && (dep.GetQuorumDeparts() || dep.GetDirtyPieces() > 0) {
+	if l := s.leaderOf(ns.GetId()); l != nil && (dep.GetQuorumShutsDown() || dep.GetDirtyPieces() > 0) {
 		l.uploader.expedite("", b.GetThrough())
 	}
-	return &kvdv1.DepartResponse{Backlog: b, Dependence: dep}, nil
+	return &kvdv1.AnnounceShutdownResponse{Backlog: b, Dependence: dep}, nil
 }
 
 // Flush prepares this node to stop for good, as described above. It returns once no acknowledged
@@ -98,14 +100,14 @@ func (s *Service) Depart(ctx context.Context, req *kvdv1.DepartRequest) (*kvdv1.
 func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	began := time.Now()
 	var mu sync.Mutex
-	departures := map[uint32]*departure{}
-	departureOf := func(ns *kvdv1.NamespaceInfo) *departure {
+	shutdowns := map[uint32]*shutdown{}
+	shutdownOf := func(ns *kvdv1.NamespaceInfo) *shutdown {
 		mu.Lock()
 		defer mu.Unlock()
-		if departures[ns.GetId()] == nil {
-			departures[ns.GetId()] = newDeparture(ns.GetName(), s.cfg.FlushTimeout, began)
+		if shutdowns[ns.GetId()] == nil {
+			shutdowns[ns.GetId()] = newShutdown(ns.GetName(), s.cfg.FlushTimeout, began)
 		}
-		return departures[ns.GetId()]
+		return shutdowns[ns.GetId()]
 	}
 	report := func(b *kvdv1.Backlog) {
 		mu.Lock()
@@ -113,18 +115,18 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 		progress(b)
 	}
 
-	s.cfg.Holder.Depart()
+	s.cfg.Holder.BeginShutdown()
 	s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
-		d := departureOf(ns)
+		d := shutdownOf(ns)
 		s.awaitStage(ctx, ns, d, d.servesWriters, report)
 		return nil
 	})
 	s.cfg.Holder.StopAccepting()
 	return s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
-		d := departureOf(ns)
+		d := shutdownOf(ns)
 		d.stop()
 		s.awaitStage(ctx, ns, d, func() bool { return d.isNeeded(s.cfg.IsServer) }, report)
-		if s.cfg.IsServer && d.dependence.GetQuorumDeparts() && len(s.liveNodes()) > 1 {
+		if s.cfg.IsServer && d.dependence.GetQuorumShutsDown() && len(s.liveNodes()) > 1 {
 			syncutil.Sleep(ctx, signalSkew)
 		}
 		var loss *kvdv1.ItemError
@@ -147,9 +149,9 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 // leader's answers for as long as waits returns true. It gets one answer even if ctx is done, since
 // an earlier one may be outdated.
 func (s *Service) awaitStage(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, d *departure, waits func() bool, progress func(*kvdv1.Backlog),
+	ctx context.Context, ns *kvdv1.NamespaceInfo, d *shutdown, waits func() bool, progress func(*kvdv1.Backlog),
 ) {
-	req := &kvdv1.DepartRequest{NamespaceId: ns.GetId(), NodeId: s.cfg.NodeID, Stopping: d.isStopping()}
+	req := &kvdv1.AnnounceShutdownRequest{NamespaceId: ns.GetId(), NodeId: s.cfg.NodeID, Stopping: d.isStopping()}
 	var announcing sync.WaitGroup
 	defer announcing.Wait()
 	for _, voter := range s.cfg.Router.Shards.Voters(s.shardOf(ns)) {
@@ -161,7 +163,7 @@ func (s *Service) awaitStage(
 	for !s.cfg.Namespaces.Dropped(ns.GetId()) {
 		asked := time.Now()
 		resp, err := router.Call(context.WithoutCancel(ctx), s.cfg.Router, route,
-			kvdv1.WriteBack_Depart_FullMethodName, req, s.Depart)
+			kvdv1.WriteBack_AnnounceShutdown_FullMethodName, req, s.AnnounceShutdown)
 		if err == nil {
 			d.update(resp, asked)
 		} else {
@@ -180,16 +182,16 @@ func (s *Service) awaitStage(
 }
 
 // announce sends req to a voter that may become the leader later. The answer does not matter.
-func (s *Service) announce(ctx context.Context, voter uint64, req *kvdv1.DepartRequest) {
+func (s *Service) announce(ctx context.Context, voter uint64, req *kvdv1.AnnounceShutdownRequest) {
 	conn := s.cfg.Dialer.ConnTo(voter)
 	ctx, cancel := context.WithTimeout(ctx, signalSkew)
 	defer cancel()
-	_, _ = kvdv1.NewWriteBackClient(conn).Depart(ctx, req)
+	_, _ = kvdv1.NewWriteBackClient(conn).AnnounceShutdown(ctx, req)
 }
 
 // updateLocally updates d from what this node knows, after the leader has failed to answer with
 // err, perhaps because the other nodes have already stopped.
-func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, d *departure, err error) {
+func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, d *shutdown, err error) {
 	b := proto.CloneOf(d.backlog)
 	b.Error = rpcerr.Item(err)
 	known := false

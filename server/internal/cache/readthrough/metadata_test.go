@@ -16,19 +16,19 @@ import (
 
 func TestLateCallersShareTheNextRequest(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		c := newAnswerCache()
+		c := newMetadataCache()
 		var requests atomic.Int64
-		ask := func(context.Context) (answer, error) {
+		ask := func(context.Context) (metadata, error) {
 			number := requests.Add(1)
 			time.Sleep(time.Second)
-			return answer{description: layout.Description{Size: number}}, nil
+			return metadata{description: layout.Description{Size: number}}, nil
 		}
 		var callers sync.WaitGroup
 		call := func(maxAge time.Duration, wantRequest int64) {
 			callers.Go(func() {
-				a, err := c.get(t.Context(), layout.CacheKey{}, freshness{c.now(), maxAge}, ask)
+				m, err := c.get(t.Context(), layout.CacheKey{}, freshness{c.now(), maxAge}, ask)
 				assert.NoError(t, err)
-				assert.Equal(t, wantRequest, a.description.Size)
+				assert.Equal(t, wantRequest, m.description.Size)
 			})
 		}
 		call(0, 1)
@@ -42,10 +42,10 @@ func TestLateCallersShareTheNextRequest(t *testing.T) {
 	})
 }
 
-func TestPanicEndsFlightOfQuestion(t *testing.T) {
-	c := newAnswerCache()
+func TestPanicEndsFlightOfQuery(t *testing.T) {
+	c := newMetadataCache()
 	require.Panics(t, func() {
-		_, _ = c.get(t.Context(), layout.CacheKey{}, anyAge, func(context.Context) (answer, error) { panic("bug") })
+		_, _ = c.get(t.Context(), layout.CacheKey{}, anyAge, func(context.Context) (metadata, error) { panic("bug") })
 	})
 	require.Empty(t, c.flights.active)
 }
