@@ -1051,8 +1051,9 @@ type StatusResponse struct {
 	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`                                                             // Unset if the cluster keeps no state.
 	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // That of a namespace which has not been rolled back.
 	Pairs                    *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
-	Protocol                 uint32       `protobuf:"varint,64,opt,name=protocol,proto3" json:"protocol,omitempty"` // The newest protocol version that the node supports.
-	Rdma                     *RDMAStatus  `protobuf:"bytes,70,opt,name=rdma,proto3" json:"rdma,omitempty"`          // Unset if the node is configured not to use RDMA.
+	Protocol                 uint32       `protobuf:"varint,64,opt,name=protocol,proto3" json:"protocol,omitempty"`                      // The newest protocol version that the node supports.
+	Rdma                     *RDMAStatus  `protobuf:"bytes,70,opt,name=rdma,proto3" json:"rdma,omitempty"`                               // Unset if the node is configured not to use RDMA.
+	CpuTimeNs                int64        `protobuf:"varint,71,opt,name=cpu_time_ns,json=cpuTimeNs,proto3" json:"cpu_time_ns,omitempty"` // The user and system time of the node's process so far; zero if unknown.
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1351,6 +1352,13 @@ func (x *StatusResponse) GetRdma() *RDMAStatus {
 		return x.Rdma
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetCpuTimeNs() int64 {
+	if x != nil {
+		return x.CpuTimeNs
+	}
+	return 0
 }
 
 // RDMAStatus says what keeps reads from a node off RDMA devices. Its texts are human-readable.
@@ -3616,7 +3624,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xf0\f\n" +
+	"\rStatusRequest\"\x90\r\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3660,7 +3668,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12(\n" +
 	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x12\x1a\n" +
 	"\bprotocol\x18@ \x01(\rR\bprotocol\x12&\n" +
-	"\x04rdma\x18F \x01(\v2\x12.kvd.v1.RDMAStatusR\x04rdma\x1aA\n" +
+	"\x04rdma\x18F \x01(\v2\x12.kvd.v1.RDMAStatusR\x04rdma\x12\x1e\n" +
+	"\vcpu_time_ns\x18G \x01(\x03R\tcpuTimeNs\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xea\x01\n" +

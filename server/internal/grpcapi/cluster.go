@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"context"
 	"slices"
+	"syscall"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -22,8 +23,8 @@ type clusterService struct {
 	*Server
 }
 
-// Status returns the node's identity and the cluster's members. The other fields of the response
-// are set only if the caller is an operator.
+// Status returns the node's identity, the cluster's members, and the node's CPU time, which its metrics
+// show to anyone. The other fields of the response are set only if the caller is an operator.
 func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
 	ready := s.cfg.Life.Ready()
 	self := s.cfg.Members.Self()
@@ -34,6 +35,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		Version:   s.cfg.Version,
 		Protocol:  compat.Protocol.Max,
 		Address:   s.cfg.Members.Address(),
+		CpuTimeNs: cpuTime().Nanoseconds(),
 	}
 	if ready {
 		resp.Members, _ = s.cfg.Members.Members()
@@ -96,6 +98,15 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	}
 	resp.Shards = s.describeReplicas(nil)
 	return resp, nil
+}
+
+// cpuTime returns the user and system time of this process, or zero if it is unknown.
+func cpuTime() time.Duration {
+	var usage syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+		return 0
+	}
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
 
 // limits returns the use of the fixed limits, in a cluster with the given number of nodes.
