@@ -275,9 +275,7 @@ def test_a_gpu_that_has_failed_is_not_skipped(monkeypatch):
         raise RuntimeError("as PyTorch 2.6 and cuDNN raise it")
 
     dataset = GroupedDataset(range(2), [[0], [1]], lambda group: group[0] or fail())
-    monkeypatch.setattr("torch.cuda.is_initialized", lambda: True)
-    monkeypatch.setattr("torch.cuda.synchronize", lambda: None)
     assert flatten(DataLoader(dataset, max_bad_samples=9)) == [1, 1]
-    monkeypatch.setattr("torch.cuda.synchronize", fail)
+    monkeypatch.setattr("torch.cuda.is_initialized", lambda: True)
     with pytest.raises(RuntimeError):
         list(DataLoader(dataset, max_bad_samples=9))

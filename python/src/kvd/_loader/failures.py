@@ -71,19 +71,15 @@ def _is_ffmpeg_io_error(error: OSError) -> bool:
 
 
 def _is_device_error(error: BaseException) -> bool:
-    """Report whether a GPU is at fault. PyTorch often raises a plain `RuntimeError` for that."""
+    """Report whether a GPU may be at fault."""
     if isinstance(error, _DEVICE_ERRORS):
         return True
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
     if any(frame.f_globals is vars(torch.cuda) for frame in frames):
         return True  # as when CUDA cannot start in a forked worker
-    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        return False
-    try:
-        torch.cuda.synchronize()  # after a kernel has failed, so does every call
-    except RuntimeError:
-        return True
-    return False
+    # Only its text would tell a failure of cuDNN or cuFFT from that of a decoder.
+    uses_gpu: bool = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    return uses_gpu and type(error) is RuntimeError
 
 
 def _causes(error: Exception) -> Iterator[BaseException]:
