@@ -35,6 +35,10 @@ class Subset(NamedTuple):
     def name(self) -> str:
         return f"{self.configuration} ({self.split})" if self.split else self.configuration
 
+    def roots(self) -> list[str]:
+        """Return the URL of each glob, up to its first wildcard."""
+        return [self.directory + re.split(r"[*?\[]", glob)[0] for glob in self.globs]
+
     def select(self, url: str, names: Iterable[str]) -> list[str]:
         """Return the names of the subset's files, among some that follow `url`."""
         alternatives = "|".join(_GLOB_TOKEN.sub(_translate, glob) for glob in self.globs)
@@ -71,11 +75,14 @@ def parse(directory: str, card: bytes) -> list[Subset]:
 
 
 def _configs(metadata: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the configurations. Older cards have only names, which are those of directories."""
+    """Yield the configurations. Older cards have only names, those of directories or files."""
     infos = _as_list(metadata.get("dataset_info") or [])
     names = [info["config_name"] for info in infos if "config_name" in info]
     for config in _as_list(metadata.get("configs") or names):
-        yield {"config_name": config, "data_dir": config} if isinstance(config, str) else config
+        if isinstance(config, str):
+            yield {"config_name": config, "data_files": [f"**/{config}/**", f"**/{config}.*"]}
+        else:
+            yield config
 
 
 def _subsets(directory: str, config: dict[str, Any]) -> Iterator[Subset]:

@@ -225,36 +225,45 @@ def find_card(client: Client, prefix: str, files: list[Info]) -> list[_cards.Sub
         return []
     url = url_of(client)
     shared = url + posixpath.commonprefix([file.key for file in files])
-    directories = [shared[: slash.end()] for slash in re.finditer("(?<![:/])/", shared)]
-    levels = shared.count("/", len(url + prefix)) + 1 + _CARD_LEVELS
-    return _first_card(client, reversed(directories[-levels:]))
+    levels_below_prefix = shared.count("/", len(url + prefix))
+    return _nearest_card(client, shared, levels_below_prefix + _CARD_LEVELS)
 
 
-def _first_card(client: Client, directories: Iterable[str]) -> list[_cards.Subset]:
-    is_chosen = bool(client._revision_name)
-    view = client._limited(_CARD_TIMEOUT_NS) if is_chosen else client
-    try:
-        for directory in directories:
-            if subsets := _cards.parse(directory, _read_card(view, directory)):
-                return subsets
-    except UnavailableError as error:
-        if not is_chosen:
-            raise
-        log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
+def _nearest_card(client: Client, url: str, levels: int) -> list[_cards.Subset]:
+    """Look for a card in the directory of a URL, and in that many levels above."""
+    directories = [url[: slash.end()] for slash in re.finditer("(?<![:/])/", url)]
+    for directory in itertools.islice(reversed(directories), 1 + levels):
+        card = _card_in_revision(client, directory)
+        if card is None:
+            card = _current_card(client, directory)
+        if card is None:
+            break
+        if subsets := _cards.parse(directory, card):
+            return subsets
     return []
 
 
-def _read_card(client: Client, directory: str) -> bytes:
-    """Return the card under a URL, if any. It is the current one unless the revision has it."""
+def _card_in_revision(client: Client, directory: str) -> bytes | None:
+    """Return a directory's card, which is empty if absent, or None if the revision cannot say."""
     url = url_of(client)
     if directory.startswith(url):
         with contextlib.suppress(NotListedError, ChangedError):
             return client.get(directory.removeprefix(url) + _cards.NAME, b"")
+    return None
+
+
+def _current_card(client: Client, directory: str) -> bytes | None:
+    """Like `_card_in_revision`, from the bucket. The result is None if that is unavailable."""
+    is_chosen = bool(client._revision_name)
+    view = client._limited(_CARD_TIMEOUT_NS) if is_chosen else client
     try:
-        with client._sibling(directory) as parent:
-            return parent._view(timeout_ns=client._scope.timeout_ns).get(_cards.NAME, b"")
-    except UnavailableError:
-        raise
+        with view._sibling(directory) as parent:
+            return parent._view(timeout_ns=view._scope.timeout_ns).get(_cards.NAME, b"")
+    except UnavailableError as error:
+        if not is_chosen:
+            raise
+        log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
+        return None
     except Error as error:  # the caller's rights may end at its URL
         log.info("cannot look for a dataset card in %s: %s", directory, error)
         return b""
@@ -358,17 +367,23 @@ def check_directories(
 
 
 def _check_no_configurations(client: Client, prefix: str, remedy: str) -> None:
-    """Raise `InvalidError` if a prefix is a directory whose card has several configurations."""
+    """Raise `InvalidError` if a prefix is a directory that has several configurations."""
     directory = url_of(client) + prefix
     if not directory.endswith("/"):
         directory += "/"
-    card = _first_card(client, [directory])
-    if len({subset.configuration for subset in card}) > 1:
-        lines = "".join(f"\n  {subset.name}: {', '.join(subset.globs)}" for subset in card)
-        raise InvalidError(
-            f"{directory}{_cards.NAME} declares several configurations; choose the directory that "
-            f"has all files of one, or {remedy}:{lines}"
-        )
+    card = _nearest_card(client, directory, _CARD_LEVELS)
+    inside = [each for each in card if any(root.startswith(directory) for root in each.roots())]
+    if len({subset.configuration for subset in inside}) < 2:
+        return
+    # A directory below the card may be one configuration, of which others are parts.
+    owners = {subset.configuration for subset in inside if directory in subset.roots()}
+    if len(owners) == 1 and directory != card[0].directory:
+        return
+    lines = "".join(f"\n  {subset.name}: {', '.join(subset.globs)}" for subset in inside)
+    raise InvalidError(
+        f"{card[0].directory}{_cards.NAME} declares several configurations; choose the directory "
+        f"that has all files of one, or {remedy}:{lines}"
+    )
 
 
 def _browse(client: Client, prefix: str) -> list[Info]:

@@ -7,8 +7,8 @@ The rules are those of https://huggingface.co/docs/hub/datasets-file-names-and-s
   must be delimited by dashes, underscores, dots, spaces or digits.
 
 kvd never chooses a split, but only refuses to mix them. So it can afford to recognize more than
-the Hub: keywords in any case, a NAME with a keyword outside data/, and Hive partitions. A
-partition counts if its column is "split", or has the keywords of several splits as its values.
+the Hub: "holdout", keywords in any case, a NAME with a keyword outside data/, and Hive partitions.
+A partition counts if its column is "split", or has the keywords of several splits as its values.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ _SPLIT_OF_KEYWORD = {
     **dict.fromkeys(["train", "training"], "train"),
     **dict.fromkeys(["validation", "valid", "val", "dev"], "validation"),
     **dict.fromkeys(["test", "testing", "eval", "evaluation"], "test"),
+    **dict.fromkeys(["holdout", "heldout", "held_out", "held-out"], "holdout"),
 }
 _DELIMITERS = "-_. 0-9/"
 _KEYWORD = re.compile(
@@ -91,7 +92,7 @@ def _join_other_sources(groups: Groups) -> None:
     """Move the files of no split to the training split, if their names begin in other ways.
 
     A corpus keeps the names that its sources chose, as in books-0 beside stack-train-0. But
-    stack-holdout-0 would be another split of that source, and so may any file beside train-0.
+    stack-hard-0 would be another split of that source, and so may any file beside train-0.
     """
     if "train" not in groups or NO_SPLIT.name not in groups:
         return

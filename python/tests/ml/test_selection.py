@@ -229,8 +229,9 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
         (["books/0.x", "stack/train/0.x"], False),
         (["books-0.x", "stack-test-0.x"], True),
         (["books-0.x", "stack/train/0.x", "stack/train/test.x"], True),
-        (["stack-holdout-0.x", "stack-train-0.x"], True),
-        (["data/holdout.x", "data/train.x"], True),
+        (["holdout.x", "wiki_train.x"], True),
+        (["stack-hard-0.x", "stack-train-0.x"], True),
+        (["data/hard.x", "data/train.x"], True),
         (["Train/a", "Test/a"], True),
         (["split=train/a", "split=test/a"], True),
         (["set=train/a", "set=test/a"], True),
@@ -368,6 +369,26 @@ def test_a_card_applies_however_the_files_are_opened(root, write):
     for make in Dataset, ImageFolder:
         with pytest.raises(kvd.InvalidError, match="sample-10BT"):
             make(f"file://{root}")
+        with pytest.raises(kvd.InvalidError, match="sample-10BT"):
+            make(f"file://{root}", "sample")
+    assert len(Dataset(f"file://{root}", "data/")) == 2
+    assert len(Dataset(f"file://{root}/sample/10BT")) == 1
+
+
+@pytest.mark.parametrize("layout", ["{}.jsonl", "{}/0.jsonl", "data/{}/0.jsonl"])
+def test_a_card_that_only_names_its_configurations(root, write, layout):
+    write({"README.md": b"---\nconfigs: [en, de]\n---\n"})
+    write_lines(write, [layout.format("en"), layout.format("de")])
+    assert follow_advice(root) == [[layout.format("en")], [layout.format("de")]]
+
+
+def test_the_card_of_a_revision_is_awaited(root, write, monkeypatch):
+    monkeypatch.setattr("kvd._selection._CARD_TIMEOUT_NS", 1)
+    write_with_card(write, *WIKIPEDIA)
+    with kvd.Client(f"file://{root}") as client:
+        client.tag("v1")
+        with pytest.raises(kvd.InvalidError, match="configurations"):
+            Dataset(client, revision="v1")
 
 
 def test_a_revision_outlives_its_card(root, write):
