@@ -19,6 +19,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import BatchSampler, DistributedSampler, Subset, random_split
 
 import kvd
+from kvd._loader.epochs import PEERS, EpochCheck
 from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
 from ranks import SEED, flatten, gather, global_batches, run_ranks, unpadded
 
@@ -286,6 +287,32 @@ def test_epochs_are_compared_in_a_loop_without_collectives():
                     take(loader)
 
     run_ranks(2, run)
+
+
+def test_epochs_are_compared_if_collectives_do_not_wait():
+    class Group:
+        collectives = 0
+
+        def name(self):
+            return "nccl"
+
+        def _get_sequence_number_for_group(self):
+            return self.collectives
+
+    store = dist.HashStore()
+
+    def run_rank(epoch):
+        group = Group()
+        check = EpochCheck({PEERS: group}, store)
+        check.begin(epoch)
+        for batches in range(1, 5):
+            check.claim(batches, is_last=False)
+            group.collectives += 1
+            check.verify()
+
+    run_rank(0)
+    with pytest.raises(kvd.InvalidError, match="epochs 0 and 1"):
+        run_rank(1)
 
 
 def test_ranks_that_agree_get_no_error():

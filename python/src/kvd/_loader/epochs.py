@@ -20,10 +20,14 @@ none is left in a collective. A look makes no claim.
 Gloo also counts point-to-point messages, so ranks can reach one sequence number in different
 epochs. A claim of the first kind is therefore deleted once it is verified, and the key of the
 second kind includes the number of earlier passes that had a collective.
+
+Other backends, such as NCCL, only queue a collective, so a rank can verify a claim before a slower
+one has seen it. With them, the latest claims stay in the store, and the slower rank raises.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import threading
 from collections.abc import Mapping
@@ -63,6 +67,9 @@ class EpochCheck:
         self._collective = ""
         self._epochs_since_collective: dict[int, int] = {}  # the place of each
         self._claims: list[_Claim] = []
+        self._verified = collections.deque[str]()  # the keys of temporary claims, oldest first
+        has_gloo = any(group.name() == "gloo" for group in groups.values())
+        self._max_verified = 0 if has_gloo else _INTERVAL
         self._conflict = ""
 
     def begin(self, epoch: int) -> None:
@@ -95,7 +102,9 @@ class EpochCheck:
                 if epochs != claim.epoch:
                     self._conflict = epochs
                 elif claim.is_temporary:
-                    self._store.delete_key(claim.key)
+                    self._verified.append(claim.key)
+                if len(self._verified) > self._max_verified:
+                    self._store.delete_key(self._verified.popleft())
         if self._conflict:
             raise InvalidError(
                 f"the ranks are in the epochs {self._conflict}, so their samples overlap; on all "
