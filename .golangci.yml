@@ -12,7 +12,7 @@ issues:
 
 linters:
   default: none
-  enable: [depguard, forbidigo, godoclint, govet, ineffassign, misspell, revive, sloglint, staticcheck, unused]
+  enable: [depguard, errcheck, forbidigo, godoclint, govet, ineffassign, misspell, revive, sloglint, staticcheck, unused]
   settings:
     depguard:
       rules:
@@ -32,11 +32,13 @@ linters:
             - google.golang.org/protobuf
         production:
           list-mode: lax
-          files: ["!$test", "!**/*test/**"]
+          files: ["!$test", "!**/*test/**", "!**/jepsen/sim/**"]
           deny:
             - { pkg: testing, desc: for tests only }
             - { pkg: github.com/kvd-io/kvd/test/framework/testutil, desc: for tests only }
             - { pkg: github.com/kvd-io/kvd/rdma/rdmatest, desc: for tests only }
+    errcheck:
+      exclude-functions: [fmt.Fprint, fmt.Fprintf, fmt.Fprintln]
     forbidigo:
       analyze-types: true
       forbid:
@@ -68,7 +70,9 @@ linters:
       checks: [all, -QF*, -ST1000, -ST1003, -ST1016, -ST1020, -ST1021, -ST1022]
   exclusions:
     rules:
-      - path: _test\.go$|^(bench|cmd|demo|jepsen|test/(model|tools)|internal/tools)/
+      - source: ^\s*defer (\S+\.Close|os\.RemoveAll)\( # A writer also syncs or closes explicitly.
+        linters: [errcheck]
+      - path: _test\.go$|^(bench|cmd|demo|jepsen|test/(model|framework/tools)|internal/tools)/
         text: libraries return errors
       - path: _test\.go$|^(bench|cmd|jepsen|internal|test)/
         text: drops the monotonic reading
@@ -80,5 +84,5 @@ linters:
         text: use a typed atomic
       - path: ^test/framework/memfs/
         text: use memfs.New
-      - path: ^test/(testutil|sim)/ # The simulator always runs with GOMAXPROCS=1.
+      - path: ^(test/framework/testutil|jepsen/sim)/ # The simulator always runs with GOMAXPROCS=1.
         text: use testutil.Bubble

@@ -18,7 +18,7 @@ func TestConnectionsAreSharedWithHungOrigins(t *testing.T) {
 		open := func() *Origin {
 			o := newOrigin("s3://b/", Location{}, failingDriver{}, NewMemory(0))
 			o.LimitConnections(connections)
-			t.Cleanup(func() { o.Close() })
+			t.Cleanup(func() { _ = o.Close() })
 			return o
 		}
 		var sent atomic.Int64

@@ -57,11 +57,11 @@ func reopenAsRoot(fd int, name string) (*os.Root, error) {
 	}
 	got, err := root.Stat(".")
 	if err != nil {
-		root.Close()
+		_ = root.Close()
 		return nil, openError(name, err)
 	}
 	if idOf(got) != (fileID{uint64(want.Dev), want.Ino}) {
-		root.Close()
+		_ = root.Close()
 		return nil, notMounted(name, errReplaced)
 	}
 	return root, nil
@@ -99,7 +99,7 @@ func openDir(store, path string) (int, error) {
 	for _, name := range pathElements(path) {
 		parent := fd
 		fd, err = openChild(parent, name)
-		unix.Close(parent)
+		_ = unix.Close(parent)
 		if err != nil {
 			return -1, openError(filepath.Join(store, path), err)
 		}
@@ -114,7 +114,7 @@ func openChild(parent int, name string) (int, error) {
 		return -1, err
 	}
 	if err := checkRenames(parent, child); err != nil {
-		unix.Close(child)
+		_ = unix.Close(child)
 		return -1, err
 	}
 	return child, nil
@@ -161,7 +161,7 @@ func walkPath(start int, path string, links int) (int, error) {
 	dir := start
 	release := func() {
 		if dir != start {
-			unix.Close(dir)
+			_ = unix.Close(dir)
 		}
 	}
 	pending := pathElements(path)

@@ -104,7 +104,7 @@ func syncAncestors(root *os.Root, name string) error {
 			return err
 		}
 		err = dir.Sync()
-		dir.Close()
+		_ = dir.Close()
 		// Some network file systems cannot sync a directory, and do not need to.
 		if err != nil && !errors.Is(err, unix.EINVAL) && !errors.Is(err, errors.ErrUnsupported) {
 			return err
@@ -364,7 +364,7 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 		if err != nil {
 			return "", err
 		}
-		defer d.removeTemp(root, id)
+		defer func() { _ = d.removeTemp(root, id) }()
 		defer f.Close()
 		if err := writeAt(f, data, 0); err != nil {
 			return "", err
@@ -479,7 +479,7 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		// This fails while the file is there for another attempt.
-		defer root.Remove(d.tempDir(u.ID))
+		defer func() { _ = root.Remove(d.tempDir(u.ID)) }()
 		f, err := d.openTemp(root, u.ID, os.O_RDONLY) // an earlier attempt may have made it read-only
 		if err != nil {
 			return "", err

@@ -52,7 +52,7 @@ func (r *Requester) close() {
 	r.origins = nil
 	r.mu.Unlock()
 	for _, o := range origins {
-		o.Close()
+		_ = o.Close()
 	}
 }
 

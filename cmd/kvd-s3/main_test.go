@@ -41,7 +41,7 @@ func start(t *testing.T, args ...string) (string, error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		w.CloseWithError(root.ExecuteContext(ctx))
+		_ = w.CloseWithError(root.ExecuteContext(ctx))
 	}()
 	t.Cleanup(func() {
 		cancel()

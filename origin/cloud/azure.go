@@ -354,13 +354,13 @@ func (c *azureContainer) get(ctx context.Context, r origin.Range) (download, err
 	})
 	if err != nil {
 		if resp != nil {
-			resp.Body.Close() // the SDK leaves it open if a header is malformed
+			_ = resp.Body.Close() // the SDK leaves it open if a header is malformed
 		}
 		return download{}, convertAzureError(err)
 	}
 	obj, err := describeBlob(resp)
 	if err != nil {
-		resp.Body.Close()
+		_ = resp.Body.Close()
 		return download{}, err
 	}
 	return download{object: obj, contentRange: resp.Header.Get("Content-Range"), body: resp.Body}, nil

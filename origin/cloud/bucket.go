@@ -183,7 +183,7 @@ func (b *bucket) Read(ctx context.Context, r origin.Range) (origin.Object, io.Re
 	}
 	obj, err := d.check(r)
 	if err != nil {
-		d.body.Close()
+		_ = d.body.Close()
 		return origin.Object{}, nil, err
 	}
 	return obj, body{io.LimitReader(d.body, r.Length), d.body}, nil

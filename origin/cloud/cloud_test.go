@@ -414,7 +414,7 @@ func FuzzResponse(f *testing.F) {
 				n, err := io.Copy(io.Discard, r)
 				check(obj, err)
 				require.LessOrEqual(t, n, int64(4))
-				r.Close()
+				_ = r.Close()
 			}
 			page, err := d.List(t.Context(), origin.Query{Shallow: true})
 			check(origin.Object{}, err)

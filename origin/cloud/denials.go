@@ -89,7 +89,7 @@ func (b *bucket) repeat(ctx context.Context, r readRequest) error {
 	case getRequest:
 		d, err := b.api.get(ctx, origin.Range{Key: r.key, VersionID: r.versionID, Length: 1})
 		if err == nil {
-			d.body.Close()
+			_ = d.body.Close()
 		}
 		return err
 	default:

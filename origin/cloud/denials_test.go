@@ -31,7 +31,7 @@ func TestDenialOfWhatHasWorked(t *testing.T) {
 				_, listErr := d.List(t.Context(), origin.Query{Prefix: dir})
 				_, body, readErr := d.Read(t.Context(), origin.Range{Key: dir + "key", Length: 1})
 				if readErr == nil {
-					body.Close()
+					_ = body.Close()
 				}
 				return map[string]error{"stat": statErr, "list": listErr, "read": readErr}
 			}

@@ -467,7 +467,7 @@ func (r *hubRepository) resolve(ctx context.Context, revision, key string) (hubF
 	if err != nil {
 		return hubFile{}, err
 	}
-	resp.Body.Close()
+	_ = resp.Body.Close()
 	note(resp.Header)
 	f.hash = strings.Trim(strings.TrimPrefix(cmp.Or(hash, resp.Header.Get("ETag")), "W/"), `"`)
 	f.size, err = strconv.ParseInt(cmp.Or(size, resp.Header.Get("Content-Length")), 10, 64)
@@ -571,7 +571,7 @@ func (r *hubRepository) download(ctx context.Context, obj origin.Object, wanted 
 	contentRange := resp.Header.Get("Content-Range")
 	whole := contentRange == "" && resp.ContentLength == f.size
 	if !whole && !strings.HasSuffix(contentRange, fmt.Sprint("/", f.size)) {
-		resp.Body.Close()
+		_ = resp.Body.Close()
 		return download{}, malformed("the download does not have the file's size")
 	}
 	obj.Size = resp.ContentLength

@@ -340,5 +340,5 @@ func statusError(status int, code string) error {
 // discard reads the rest of a body before closing it, so that the connection can be reused.
 func discard(body io.ReadCloser) {
 	_, _ = io.Copy(io.Discard, body)
-	body.Close()
+	_ = body.Close()
 }

@@ -113,7 +113,7 @@ func (b *s3Bucket) explainRefusal(ctx context.Context, key, versionID string) er
 		return err
 	}
 	if err == nil {
-		d.body.Close()
+		_ = d.body.Close()
 	}
 	// Both requests need the same permission, so the cause has passed.
 	return fmt.Errorf("%w: the service refused to describe an object that it serves; check that no proxy blocks "+

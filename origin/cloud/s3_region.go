@@ -88,7 +88,7 @@ func (c regionClient) Do(req *http.Request) (*http.Response, error) {
 		return resp, err
 	}
 	body, _ := io.ReadAll(resp.Body) // the status is enough
-	resp.Body.Close()
+	_ = resp.Body.Close()
 	resp.Body = io.NopCloser(bytes.NewReader(body))
 	var document struct{ Region string }
 	if xml.Unmarshal(body, &document) == nil {

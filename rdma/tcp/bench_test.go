@@ -45,8 +45,8 @@ func pingPong(b *testing.B, size int) (once func()) {
 	nc, err := net.Dial("tcp", ln.Addr().String())
 	require.NoError(b, err)
 	b.Cleanup(func() {
-		nc.Close()
-		ln.Close()
+		_ = nc.Close()
+		_ = ln.Close()
 		wg.Wait()
 	})
 	request := make([]byte, rawRequestSize)

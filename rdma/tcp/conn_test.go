@@ -38,7 +38,7 @@ func newProxy(tb testing.TB, target string, up, down func(at int, piece []byte) 
 		}
 		server, err := net.Dial("tcp", target)
 		if err != nil {
-			client.Close()
+			_ = client.Close()
 			return
 		}
 		pump := func(dst, src net.Conn, corrupt func(int, []byte) bool) {
@@ -60,7 +60,7 @@ func newProxy(tb testing.TB, target string, up, down func(at int, piece []byte) 
 		pump(client, server, down)
 	})
 	tb.Cleanup(func() {
-		ln.Close()
+		_ = ln.Close()
 		p.wg.Wait()
 	})
 	return p
@@ -135,7 +135,7 @@ func TestCorruptStream(t *testing.T) {
 			}
 		}
 		require.NoError(t, c.Close())
-		p.ln.Close()
+		_ = p.ln.Close()
 	}
 	require.Positive(t, failed, "the proxy never caused a failure")
 }
@@ -196,12 +196,12 @@ func TestInvalidHandshake(t *testing.T) {
 				if nc, err := ln.Accept(); err == nil {
 					_, _ = nc.Write(send)
 					_, _ = io.Copy(io.Discard, nc)
-					nc.Close()
+					_ = nc.Close()
 				}
 			})
 			_, err = r.connectVia(ln.Addr().String())
 			require.ErrorIs(t, err, rdma.ErrHandshake)
-			ln.Close()
+			_ = ln.Close()
 			wg.Wait()
 			require.NoError(t, in.Close())
 		})

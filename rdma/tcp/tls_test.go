@@ -430,7 +430,7 @@ func TestTLSCorruptStream(t *testing.T) {
 		c, err := r.connectVia(via.ln.Addr().String())
 		if err != nil {
 			failed++
-			via.ln.Close()
+			_ = via.ln.Close()
 			continue
 		}
 		for range 30 {
@@ -451,7 +451,7 @@ func TestTLSCorruptStream(t *testing.T) {
 			require.True(t, bytes.Equal(r.memory.Bytes()[offset:][:n], b.Reads[0].Dst), "wrong data")
 		}
 		require.NoError(t, c.Close())
-		via.ln.Close()
+		_ = via.ln.Close()
 	}
 	require.Positive(t, failed, "the proxy never caused a failure")
 }
@@ -537,8 +537,8 @@ func securedPair(t *testing.T, keys io.Writer) (server, client *tlsConn) {
 	require.NoError(t, err)
 	require.NoError(t, <-done)
 	t.Cleanup(func() {
-		server.Close()
-		client.Close()
+		_ = server.Close()
+		_ = client.Close()
 	})
 	return server, client
 }

@@ -93,7 +93,7 @@ func (s *script) run(d *datadriven.TestData) string {
 	s.pages = d.HasArg("pages")
 	arg := func(i int) string { return d.CmdArgs[i].Key }
 	version := func(i int) (v uint64) {
-		fmt.Sscan(arg(i), &v)
+		_, _ = fmt.Sscan(arg(i), &v)
 		return v
 	}
 	size := 8

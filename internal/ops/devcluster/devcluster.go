@@ -273,7 +273,7 @@ func (c *Cluster) Kill() error {
 		errs = append(errs, n.Signal(syscall.SIGKILL))
 	}
 	for _, n := range c.nodes {
-		n.wait()
+		_ = n.wait()
 	}
 	return errors.Join(errs...)
 }

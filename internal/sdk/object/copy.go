@@ -102,12 +102,12 @@ func (c *copyCall) run(ctx context.Context) error {
 			return err
 		}
 		if want := c.opts.IfSourceVersion; want != 0 && want != r.info.Version {
-			r.Close()
+			_ = r.Close()
 			return &kvd.ConflictError{Current: r.info.Version, Source: true}
 		}
 		c.to, err = c.ns.destination.copy(ctx, c, r)
 		c.sourceVersion = r.info.Version
-		r.Close()
+		_ = r.Close()
 		switch {
 		case errors.Is(err, kvd.ErrChanged): // the source's bytes went away before they could be shared
 			if err := c.ns.checkReplaced(ctx, &r.object); err != nil {
@@ -184,7 +184,7 @@ func (ns *Namespace) openAppend(ctx context.Context, key []byte, opts WriteOptio
 			return nil, err
 		}
 		w, err := ns.extend(ctx, r, opts)
-		r.Close()
+		_ = r.Close()
 		if !errors.Is(err, kvd.ErrChanged) {
 			return w, err
 		}

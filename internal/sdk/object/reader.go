@@ -82,7 +82,7 @@ func (r *Reader) follow(ctx context.Context, err error) bool {
 		return false
 	}
 	if moved := r.ns.newReader(r.ctx, o, r.info); !r.moved.CompareAndSwap(nil, moved) {
-		moved.Close()
+		_ = moved.Close()
 	}
 	return true
 }

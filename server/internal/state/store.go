@@ -75,7 +75,7 @@ func openStore(stores []origin.Store, name string) (*store, error) {
 	return &store{name: name, objects: objects}, nil
 }
 
-func (s *store) close() { s.objects.Close() }
+func (s *store) close() { _ = s.objects.Close() }
 
 func (s *store) invalid(format string, args ...any) error {
 	return fmt.Errorf("state %s %w: %s", s.name, ErrInvalid, fmt.Sprintf(format, args...))

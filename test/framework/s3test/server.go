@@ -69,12 +69,12 @@ func Start(buckets map[string]Bucket) *Server {
 func Serve(l net.Listener, buckets map[string]Bucket) *Server {
 	s := &Server{URL: "http://" + l.Addr().String(), buckets: buckets, faults: newInjector(Faults{})}
 	s.http = &http.Server{Handler: s}
-	go s.http.Serve(l)
+	go func() { _ = s.http.Serve(l) }()
 	return s
 }
 
 // Close stops the server and closes its connections.
-func (s *Server) Close() { s.http.Close() }
+func (s *Server) Close() { _ = s.http.Close() }
 
 // BucketURL returns the URL by which kvd reads a bucket without credentials.
 func (s *Server) BucketURL(bucket string) string {

@@ -250,7 +250,7 @@ func TestGetsReturnTheLatestValueOrMiss(t *testing.T) {
 				f.MustStart(node)
 			case "death":
 				m.allowLosses(node)
-				f.Nodes[node].Kill()
+				_ = f.Nodes[node].Kill()
 				f.StopNode(node)
 				time.Sleep(peerhealth.DeadAfter)
 				m.run(false)

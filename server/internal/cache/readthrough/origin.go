@@ -317,6 +317,6 @@ func (s *Service) Close() {
 
 func (st *store) closeOrigin() {
 	if st.origin != nil {
-		st.origin.raw.Close()
+		_ = st.origin.raw.Close()
 	}
 }

@@ -291,7 +291,7 @@ func (s *Service) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range s.mu.origins {
-		o.Close()
+		_ = o.Close()
 	}
 }
 
@@ -307,7 +307,7 @@ func (s *Service) retireLeaders() {
 	}
 	for id, o := range s.mu.origins {
 		if s.cfg.Namespaces.Dropped(id) && s.mu.leaders[id] == nil {
-			o.Close()
+			_ = o.Close()
 			delete(s.mu.origins, id)
 		}
 	}

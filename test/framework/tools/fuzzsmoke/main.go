@@ -44,7 +44,7 @@ func main() {
 	passed, failed := runAll(targets, bin, *each, strings.Split(*unguided, ","))
 	fmt.Printf("fuzz: %d passed, %d failed\n", passed, failed)
 	if failed > 0 {
-		os.RemoveAll(bin)
+		_ = os.RemoveAll(bin)
 		os.Exit(1)
 	}
 }
