@@ -61,6 +61,9 @@ $(error -run in TEST_FLAGS would replace the selection of TEST_SHARD; use only o
 endif
 endif
 
+# with_programs begins a command that needs the programs $1 of other projects.
+with_programs = PATH=$$(GO='$(GO)' test/framework/tools/install.sh $1) &&
+
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS and JEPSEN_ARGS.
 # PKGS names the slowest packages first, so that the others run beside them.
 SLOWEST_PKGS = ./internal/sdk/object ./rdma/shm ./origin/cloud ./server/internal/checkpoint/writeback ./storage/engine ./storage/arena
@@ -218,28 +221,10 @@ test-upgrade: python-env-smoke ## upgrade a cluster from .ci/baseline while a jo
 	@test/framework/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
 		./test/e2e -python $(VENV)/python
 
-# fake-gcs-server is not a tool in go.mod for the same reason as golangci-lint.
-FAKE_GCS     = github.com/fsouza/fake-gcs-server@v1.56.1
-FAKE_GCS_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(FAKE_GCS))
-
-$(FAKE_GCS_BIN)/fake-gcs-server:
-	GOBIN=$(@D) $(GO) install $(FAKE_GCS)
-
-AZURITE     = azurite@3.37.0
-AZURITE_DIR = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/npm/$(AZURITE)
-AZURITE_BIN = $(AZURITE_DIR)/node_modules/.bin
-
-$(AZURITE_BIN)/azurite-blob:
-	mkdir -p $(AZURITE_DIR)
-	npm=$$(test/framework/tools/conda-bin.sh npm nodejs) && PATH="$$PATH:$${npm%/*}" \
-		npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(AZURITE_DIR) $(AZURITE)
-
 .PHONY: test-stores
-test-stores: python-env-smoke $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
+test-stores: python-env-smoke ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@weed=$$(test/framework/tools/conda-bin.sh weed seaweedfs) && minio=$$(test/framework/tools/conda-bin.sh minio minio-server) && \
-		npm=$$(test/framework/tools/conda-bin.sh npm nodejs) && \
-		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$${npm%/*}:$(FAKE_GCS_BIN):$(AZURITE_BIN)" \
+	@$(call with_programs,weed minio fake-gcs-server azurite-blob) \
 		$(GOTEST) -tags $(TAGS),e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
 		./origin/cloud ./test/e2e ./test/mount
 
@@ -252,23 +237,15 @@ test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/P
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
 	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./cmd/kvd-s3/internal/s3gateway
 
-# MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
 test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket
-	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
-	@set -e; for tool in 'aws awscli' 's5cmd s5cmd' 'rclone rclone' 'duckdb duckdb-cli duckdb-extension-httpfs'; do \
-		program=$$(test/framework/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
-	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
+	@$(call with_programs,aws s5cmd rclone duckdb) cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 .PHONY: mount-smoke test-mount
 mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./test/mount ./cmd/kvd-csi
 
-CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
-
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
-	@cargo=$$(test/framework/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
-		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
-	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
+	@$(call with_programs,fsx pjdfstest) $(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
 		./test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
@@ -313,19 +290,16 @@ model: ## run model-check with larger bounds (30 minutes)
 
 # The Python targets share a virtual environment. python-env-GROUP installs a dependency group from
 # python/pyproject.toml and a freshly built wheel.
-PYTHON ?= python3
-VENV    = $(CURDIR)/python/.venv/bin
+PYTHON    ?= python3
+PYTHON_ENV = PYTHON='$(PYTHON)' test/framework/tools/python-env.sh
+VENV       = $(CURDIR)/python/.venv/bin
 
 # Container images often set this. uv installs no bytecode, so each process would compile PyTorch again.
 unexport PYTHONDONTWRITEBYTECODE
 
-$(VENV)/uv:
-	$(PYTHON) -m venv python/.venv
-	$(VENV)/pip install --quiet uv
-
-python-env-%: build | $(VENV)/uv
+python-env-%: build
 	$(GO) build -buildvcs=false -o bin/ ./test/framework/tools/s3test ./test/framework/tools/fakeverbs
-	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
+	$(PYTHON_ENV) $*
 
 .PHONY: demo-train python-smoke training-smoke test-python test-python-oldest
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
@@ -342,19 +316,12 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and b
 		tests/ml/test_frameworks.py::test_accelerate
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
-	minio=$$(test/framework/tools/conda-bin.sh minio minio-server) && cd python && $(VENV)/mypy && \
-		PATH="$$PATH:$${minio%/*}" $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
+	cd python && $(VENV)/mypy
+	$(call with_programs,minio) cd python && $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
 
-OLDEST_VENV    = $(CURDIR)/python/.venv/oldest
-OLDEST_INSTALL = $(VENV)/uv pip install --python $(OLDEST_VENV)/bin/python
+OLDEST_VENV = $(CURDIR)/python/.venv/oldest
 
-test-python-oldest: build | $(VENV)/uv ## test the loader and the frameworks with the oldest versions that the package allows
-	$(GO) build -buildvcs=false -o bin/ ./test/framework/tools/s3test
-	python=$$(test/framework/tools/conda-bin.sh --always python python=3.10) && \
-		$(VENV)/uv venv --clear --python "$$python" $(OLDEST_VENV)
-	cd python && $(OLDEST_INSTALL) --resolution lowest-direct --requirements pyproject.toml \
-		$(addprefix --extra ,torch fsspec lightning transformers parquet)
-	cd python && $(OLDEST_INSTALL) --reinstall-package kvd-cache . pytest pytest-timeout 'datasets==4.1.*'
+test-python-oldest: python-env-oldest ## test the loader and the frameworks with the oldest versions that the package allows
 	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{loader,loader_ranks,bad_samples,groups,frameworks,evaluation,recipes,unpack}.py $(PYTEST_FLAGS)
 	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{into_tensor,stream,model_recipes,checkpoint_recipes}.py $(PYTEST_FLAGS)
 
@@ -406,18 +373,15 @@ test-rails: guest ## test pairing, striping and failover on four isolated Soft-R
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./test/e2e
 
-.PHONY: bin/bench bench bench-env bench-report bench-report-env bench-smoke
+.PHONY: bin/bench bench bench-report bench-report-env bench-smoke
 bin/bench:
 	$(GO) build -buildvcs=false -o bin/ ./bench
 
 bench: ## measure and publish docs/performance.md, or only SECTIONS='store s3' (see bench/README.md)
 	@bench/publish.sh $(SECTIONS)
 
-bench-env: python-env-bench
-	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
-
-bench-report-env: | $(VENV)/uv
-	cd python && $(VENV)/uv pip install --python $(VENV)/python --group report
+bench-report-env:
+	$(PYTHON_ENV) report
 
 bench-report: bench-report-env ## regenerate docs/performance.md from the saved results
 	$(VENV)/python python/tools/report.py
@@ -439,7 +403,8 @@ DOCKER ?= docker
 bin/NOTICES: build
 	GO='$(GO)' internal/tools/notices.sh ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi >$@
 
-release: bin/NOTICES | $(VENV)/uv ## build archives, packages, wheels and the chart in artifacts/release (needs a cross compiler)
+release: bin/NOTICES ## build archives, packages, wheels and the chart in artifacts/release (needs a cross compiler)
+	@$(PYTHON_ENV)
 	@GO='$(GO)' UV=$(VENV)/uv PYTHON=$(VENV)/python RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) \
 		internal/tools/release.sh
 
@@ -447,21 +412,15 @@ image: ## build the container image and tag it IMAGE
 	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
 
 test-release: release ## check the files of a release, and run the arm64 programs under QEMU
-	@actionlint=$$(test/framework/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
+	@$(call with_programs,actionlint) actionlint
 	@$(GOTEST) -tags $(TAGS),release -count=1 $(TEST_FLAGS) ./test/release
 
 test-deploy: release ## run the package, the image and the Compose file in containers (needs Debian and root)
 	@$(GOTEST) -tags $(TAGS),deploy -count=1 -exec $(CURDIR)/test/deploy/run.sh $(TEST_FLAGS) ./test/deploy
 
-CSI_SANITY     = github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v5.6.0
-CSI_SANITY_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(CSI_SANITY))
-
-$(CSI_SANITY_BIN)/csi-sanity:
-	GOBIN=$(@D) $(GO) install $(CSI_SANITY)
-
-test-kubernetes: bin/NOTICES $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
+test-kubernetes: bin/NOTICES ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags $(TAGS),kubernetes -count=1 -exec $(CURDIR)/test/kubernetes/run.sh \
+	@$(call with_programs,csi-sanity) $(GOTEST) -tags $(TAGS),kubernetes -count=1 -exec $(CURDIR)/test/kubernetes/run.sh \
 		$(TEST_FLAGS) ./test/kubernetes
 
 test-slurm: python-env-test ## run kvd.sbatch under real Slurm daemons, with preemptions (needs root, Slurm and munge)

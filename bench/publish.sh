@@ -64,7 +64,7 @@ check_prerequisites() {
 build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
-	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet|put ]] || targets+=(bench-env)
+	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet|put ]] || targets+=(python-env-bench)
 	make --no-print-directory "${targets[@]}"
 }
 

@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# Creates python/.venv, which has uv. Given a dependency group of python/pyproject.toml, it installs
+# that and a freshly built wheel. "oldest" creates python/.venv/oldest instead, with the oldest Python
+# and libraries that the package allows.
+set -euo pipefail
+tools=$(cd "$(dirname "$0")" && pwd)
+cd "$tools/../../../python"
+
+if [ ! -x .venv/bin/uv ]; then
+	"${PYTHON:-python3}" -m venv .venv
+	.venv/bin/pip install --quiet uv
+fi
+
+environment=.venv
+wheel=(--reinstall-package kvd-cache .)
+install() { .venv/bin/uv pip install --python "$environment/bin/python" "$@"; }
+
+case ${1-} in
+"") ;;
+report) install --group report ;;
+bench | s3clients)
+	install --group "$1" "${wheel[@]}"
+	# MosaicML Streaming requires older versions of packages that the others use, but works without them.
+	install --no-deps mosaicml-streaming
+	;;
+oldest)
+	environment=.venv/oldest
+	python=$("$tools/conda-bin.sh" --always python python=3.10)
+	.venv/bin/uv venv --clear --python "$python" "$environment"
+	install --resolution lowest-direct --requirements pyproject.toml \
+		--extra={torch,fsspec,lightning,transformers,parquet}
+	install "${wheel[@]}" pytest pytest-timeout 'datasets==4.1.*'
+	;;
+*) install --group "$1" "${wheel[@]}" ;;
+esac
