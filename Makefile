@@ -78,13 +78,14 @@ RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/
 	$(addprefix ./server/internal/,kvstore/kv kvstore/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
 	./origin ./storage/piece ./storage/vlog \
-	./internal/frontend/... ./cmd/kvd-s3/internal/s3gateway ./cmd/kvd-s3
+	./internal/frontend/... ./cmd/kvd-s3/...
 RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= $(addprefix ./server/internal/,cache checkpoint/writeback) \
 	./server ./internal/sdk/revision ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
 NOCGO_PKGS  ?= ./client ./internal/sdk/core ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/ops/doctor
-E2E_PKGS    ?= ./test/e2e ./jepsen/...
+JEPSEN_PKGS  = $(filter-out %/sim,$(shell $(GO) list ./jepsen/...))
+E2E_PKGS    ?= ./test/e2e $(JEPSEN_PKGS)
 RDMA_PKGS   ?= ./rdma/verbs/... ./internal/ops/doctor ./test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each run. With setup and checking, the runs take one hour.
@@ -138,7 +139,7 @@ SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
 # The tests of these tools build or start programs, or depend on real time. They run in test-full, or if
 # PKGS names them. Those of test/lint run in lint.
-TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools|test/(lint|tools/(fuzzsmoke|rdmaguest)))
+TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools|test/(lint|framework/tools/(fuzzsmoke|rdmaguest)))
 ALL_BUT_TOOLS = $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
 test: PKGS = $(SLOWEST_PKGS) $(filter-out $(CLUSTER_PKGS:./%=github.com/kvd-io/kvd/%),$(ALL_BUT_TOOLS))
 test: ## tier 1: fast tests with fixed seeds
@@ -250,7 +251,7 @@ test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real progr
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./test/... ./jepsen/... ./server ./server/internal/kvstore
-	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/framework/faults ./jepsen/...
+	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/framework/faults $(JEPSEN_PKGS)
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
 		./server/internal/kvstore ./jepsen/sim ./cmd/kvd
 

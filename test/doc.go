@@ -1,8 +1,6 @@
-// Package test has no code. Its directories are:
-//
-//   - Suites that test several packages or real programs together, such as e2e, mount and sim.
-//   - Fakes and helpers that the tests of other packages import, such as s3test and testutil.
-//   - In tools, the programs and scripts that the suites run.
+// Package test has no code. Each of its directories is a suite that tests several packages or real
+// programs together, except framework, which has the fakes and helpers that tests import.
+// The programs and scripts that the suites run are in framework/tools.
 //
 // A test of one package lives beside it, and starts a cluster with package server/servertest.
 //

@@ -37,13 +37,13 @@ var layers = map[string][]string{
 
 	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
 	"internal/sdk": {"conn", "leader", "session", "owner", "poll", "lock", "read", "write", "chunk",
-		"blob", "revision", "object", "core", "promstats", "clienttest", "sessiontest"},
+		"blob", "revision", "object", "core", "admin", "promstats", "clienttest", "sessiontest"},
 }
 
 // base may be imported by any package, so its packages import only each other.
 const base = "internal/base/..."
 
-// kvd's own programs use the SDK through these packages. Whoever may import core may also import values.
+// kvd's own programs use the SDK through these packages. Whoever may import core or api may also import values.
 const (
 	core   = "internal/sdk/core"
 	admin  = "internal/sdk/admin"
@@ -57,6 +57,7 @@ const servertest = "server/servertest"
 // entry of the closest parent directory applies. A pattern "x/..." matches x and its subpackages.
 var allowed = map[string][]string{
 	"api":            {"storage/layout"},
+	values:           {"storage/layout"},
 	"rdma":           {"rdma", "rdma/wire"},
 	"rdma/rdmatest":  {"rdma", "test/framework/testutil"},
 	"rdma/tcp":       {"rdma", "storage/layout"}, // the serving side of the TCP transport performs index lookups
@@ -72,14 +73,13 @@ var allowed = map[string][]string{
 	"storage/piece":     {"storage/layout"},
 	"origin":            {"storage/layout", "origin"},
 
-	"raft":               {"api/..."},
-	"server":             {"api/...", "raft", "rdma/...", "storage/...", "origin/...", "server/internal/..."},
-	"client":             {core},
-	"internal/sdk":       {"api/...", "rdma/...", "storage/index", "storage/layout", "origin", "internal/sdk/..."},
-	"internal/sdk/admin": {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
-	"client/clientprom":  {"client", core, "internal/sdk/promstats"},
-	"client/kvdtest":     {"client", "server", "origin"},
-	"client/local":       {core, "internal/frontend/localcache"},
+	"raft":              {"api/..."},
+	"server":            {"api/...", "raft", "rdma/...", "storage/...", "origin/...", "server/internal/..."},
+	"client":            {core},
+	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "origin", "internal/sdk/..."},
+	"client/clientprom": {"client", core, "internal/sdk/promstats"},
+	"client/kvdtest":    {"client", "server", "origin"},
+	"client/local":      {core, "internal/frontend/localcache"},
 
 	servertest: {"api/...", "server", "server/internal/...", "test/...", core, admin,
 		"raft", "rdma/...", "storage/...", "origin/..."},
@@ -117,10 +117,11 @@ var allowed = map[string][]string{
 	"cmd": {"..."},
 	"bench": {"bench/...", core, admin, "internal/ops/devcluster",
 		"test/framework/daemon", "test/framework/netns", "test/framework/s3test", "storage/piece"},
-	"demo": {"client/...", "internal/ops/devcluster", "test/framework/s3test"},
+	"demo":       {"client/...", "internal/ops/devcluster", "test/framework/s3test"},
+	"jepsen/sim": {"..."},
 	"jepsen": {"api/...", core, admin, "jepsen/...", "internal/ops/health",
-		"test/framework/corrupt", "test/framework/faultfs", "test/framework/faults", "test/framework/netns", "test/framework/s3test",
-		"test/framework/testcreds", "storage/layout"},
+		"test/framework/corrupt", "test/framework/faultfs", "test/framework/faults", "test/framework/netns",
+		"test/framework/s3test", "test/framework/testcreds", "storage/layout"},
 }
 
 func matches(pkg string, patterns ...string) bool {
@@ -171,7 +172,7 @@ func checkLayers(from, to string) error {
 // clusterTested are the packages of the SDK and the server whose tests start clusters. Each links a whole
 // node into its test binary, which adds two seconds to every run, so keep them few.
 var clusterTested = []string{
-	"internal/sdk/blob", "internal/sdk/lock", "internal/sdk/object", "internal/sdk/revision",
+	admin, "internal/sdk/blob", "internal/sdk/lock", "internal/sdk/object", "internal/sdk/revision",
 	"server/internal/access", "server/internal/cache", "server/internal/checkpoint", "server/internal/cluster",
 	"server/internal/cache/evictable", "server/internal/kvstore", "server/internal/state/integration",
 }
@@ -212,7 +213,7 @@ func checkImport(file, to string) error {
 	}
 	for dir := from; dir != "."; dir = path.Dir(dir) {
 		if patterns, ok := allowed[dir]; ok {
-			if matches(to, patterns...) || (to == values && matches(core, patterns...)) {
+			if matches(to, patterns...) || (to == values && (matches(core, patterns...) || matches("api", patterns...))) {
 				return nil
 			}
 			break
