@@ -221,6 +221,9 @@ breaking: ## compare the protobuf definitions, the Go API and the fixtures with 
 test-upgrade: python-env-smoke ## upgrade a cluster from .ci/baseline while a job with that commit's wheel runs
 	@test/framework/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
 		./test/e2e -python $(VENV)/python
+	test/framework/tools/baseline.sh sh -c '$(GO) -C "$$BASELINE" build -buildvcs=false -o $(CURDIR)/bin/baseline/ ./cmd/kvd'
+	$(GO) run ./jepsen --workload register,checkpoint --nemesis upgrade --time 30s --until-seen 5m \
+		--kvd-bin bin/kvd --upgrade-from bin/baseline/kvd $(JEPSEN_ARGS)
 
 .PHONY: test-stores
 test-stores: python-env-smoke ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
