@@ -9,16 +9,26 @@ import (
 )
 
 // TestJobSimulationDoesNotAge compares what the same jobs cost on a young cluster and on one that
-// is four times as old, and has been through several rounds of events.
+// is older, and has been through several rounds of events.
 func TestJobSimulationDoesNotAge(t *testing.T) {
 	testutil.Slow(t)
 	sc := newPlainScenario(1)
 	sc.versioned = true
-	// Eager pruning adds an invalidation to the namespace's head for each checkpoint. Their size is
-	// limited, but this test is too short to reach the limit, and would take them for a leak.
-	sc.eagerPruning = false
-	simulate(t, sc, "go test ./test/jobsim -run TestJobSimulationDoesNotAge", func(s *simulation) {
-		const warmUp, period = 2 * time.Minute, 3 * time.Minute
+	t.Run("before pruning", func(t *testing.T) {
+		sc.eagerPruning = false
+		checkAging(t, sc, 2*time.Minute)
+	})
+	// Pruning adds invalidations to the namespace's head until they reach their limit.
+	t.Run("with pruning", func(t *testing.T) {
+		sc.eagerPruning = true
+		checkAging(t, sc, 20*time.Minute)
+	})
+}
+
+// checkAging compares the costs after warmUp with those at four times that age.
+func checkAging(t *testing.T, sc scenario, warmUp time.Duration) {
+	simulate(t, sc, "go test ./test/jobsim -run "+t.Name(), func(s *simulation) {
+		const period = 3 * time.Minute
 		time.Sleep(warmUp)
 		young := s.costOf(period)
 		for i := range 4 {
