@@ -242,8 +242,10 @@ def test_thousands_of_tensors(host, remote, key, write):
     assert len({tensor.untyped_storage().data_ptr() for tensor in got.values()}) == len(tensors)
     assert read["Registrations"] < 20  # the agent may also add buffers of its own
     assert read["BouncedBytes"] < size / 20
-    assert registered(host) - before < size  # each device would count all of it
     assert (segments(os.getpid()), segments(remote.stats().agent_pid)) == (1, 0)
+    # Memory that stays registered would grow with each model, unlike the agent's own buffers.
+    models = [got, *(load_safetensors(remote, key) for _ in range(4))]
+    assert (registered(host) - before) / len(models) < size / 4
 
 
 def test_stream_registers_its_memory_once(host, remote, key, write):
