@@ -311,7 +311,7 @@ demo-train: python-env-demo ## train a PyTorch model through a cache namespace, 
 
 python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
 	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_tensors|_loader|lightning|transformers'
-	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
+	cd python && $(VENV)/pytest --numprocesses 2 --dist worksteal --ignore tests/ml $(PYTEST_FLAGS)
 
 training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and beside kvd, and a two-rank job under accelerate (needs root)
 	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
