@@ -34,7 +34,7 @@ func (c *Client) Stats() Stats {
 		Bytes:           s.Bytes,
 		Transports:      transports,
 		Chunks: map[string]uint64{
-			"memory": s.Chunks.OneSided + s.Chunks.Memory,
+			"memory": s.Chunks.Resident + s.Chunks.Memory,
 			"disk":   s.Chunks.Disk,
 			"peer":   s.Chunks.Peer,
 			"origin": s.Chunks.Origin,

@@ -149,6 +149,7 @@ func (n *Node) newAccess() *access.Access {
 		Clock:   cfg.Clock,
 		Logger:  n.log,
 		Metrics: n.metrics.registry,
+		Traffic: n.metrics.traffic,
 	})
 }
 
@@ -196,6 +197,7 @@ func (n *Node) newStore(sim simulation) *kvstore.Store {
 		Life:         n.life,
 		Clock:        cfg.Clock,
 		Logger:       n.log,
+		Traffic:      n.metrics.traffic,
 		Metrics:      n.metrics.registry,
 	})
 }
@@ -221,6 +223,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 		Life:              n.life,
 		Clock:             n.cfg.Clock,
 		Logger:            n.log,
+		Traffic:           n.metrics.traffic,
 		Metrics:           n.metrics.registry,
 		Stats:             n.cfg.RPCStats,
 	})
@@ -370,6 +373,7 @@ func (n *Node) openCache(disk *diskcache.Cache) *cache.Cache {
 		DataDir:    n.cfg.DataDir,
 		Life:       n.life,
 		Logger:     n.log,
+		Traffic:    n.metrics.traffic,
 		Metrics:    n.metrics.registry,
 
 		OriginConnections: n.cfg.originConnections(n.cfg.Memory.Machine),
@@ -437,6 +441,7 @@ func (n *Node) openCheckpoint() *checkpoint.Components {
 		Life:             n.life,
 		Clock:            n.cfg.Clock,
 		Logger:           n.log,
+		Traffic:          n.metrics.traffic,
 		Metrics:          n.metrics.registry,
 	})
 }

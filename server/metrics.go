@@ -8,6 +8,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/kvd-io/kvd/server/internal/grpcapi/activity"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 )
 
 // maxScrapes limits concurrent requests to the metrics endpoint, because it is unauthenticated.
@@ -18,14 +19,15 @@ type metrics struct {
 	registry *registry
 	handler  http.Handler
 	activity activity.Recorder
+	traffic  *traffic.Counters
 }
 
 // newMetrics returns a registry with the metrics of the process. t is nil if the node does not use
 // TLS.
 func newMetrics(t *TLS) *metrics {
-	m := &metrics{registry: &registry{Registry: prometheus.NewRegistry()}}
+	m := &metrics{registry: &registry{Registry: prometheus.NewRegistry()}, traffic: traffic.NewCounters()}
 	m.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	m.registry.MustRegister(certificateCollector{t})
+	m.registry.MustRegister(certificateCollector{t}, m.traffic)
 	m.handler = promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes})
 	return m
 }

@@ -2,13 +2,17 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
@@ -148,16 +152,28 @@ func parseConsistency(name string) (kvd.Consistency, error) {
 	return l, nil
 }
 
+// describeBytes says how many bytes each transport has carried.
+func describeBytes(byTransport map[string]uint64) string {
+	var parts []string
+	for _, transport := range slices.Sorted(maps.Keys(byTransport)) {
+		part := humanize.IBytes(byTransport[transport]) + " via " + transport
+		if kvd.IsOneSided(transport) {
+			part += " (one-sided)"
+		}
+		parts = append(parts, part)
+	}
+	return cmp.Or(strings.Join(parts, ", "), "none")
+}
+
 // explainRead says how a value was read. For one that is stored as chunks, the gets in st only found
 // its version, and may have taken another path than its data.
 func explainRead(w io.Writer, st kvd.Stats) {
 	subject := ""
 	if n := st.Chunks; n != (kvd.ChunkStats{}) {
 		subject = "lookup "
-		fmt.Fprintf(w, "data: %s by one-sided READs, %s over gRPC\n",
-			humanize.IBytes(st.ChunkBytes-st.ChunkRPCBytes), humanize.IBytes(st.ChunkRPCBytes))
+		fmt.Fprintf(w, "data: %s\n", describeBytes(st.Bytes))
 		fmt.Fprintf(w, "chunks: %d from memory, %d from disk, %d from other nodes, %d from the bucket\n",
-			n.OneSided+n.Memory, n.Disk, n.Peer, n.Origin)
+			n.Resident+n.Memory, n.Disk, n.Peer, n.Origin)
 	}
 	for _, g := range st.Gets {
 		fmt.Fprintf(w, "%sserved via %s (%s), using %s, %s, %s, %s, %s\n", subject,

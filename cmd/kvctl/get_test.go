@@ -68,10 +68,9 @@ func TestExplainReadSeparatesDataFromLookup(t *testing.T) {
 	require.Regexp(t, `^served via grpc .*\nfell back to gRPC 1 time: no_table\n$`, small.String())
 
 	st.Chunks.Origin = 3
-	st.ChunkBytes = 3 << 20
-	st.ChunkRPCBytes = 1 << 20
+	st.Bytes = map[string]uint64{"grpc": 1 << 20, "tcp": 2 << 20, "verbs": 3 << 20}
 	explainRead(&large, st)
-	require.Regexp(t, `^data: 2.0 MiB by one-sided READs, 1.0 MiB over gRPC
+	require.Regexp(t, `^data: 1.0 MiB via grpc, 2.0 MiB via tcp, 3.0 MiB via verbs \(one-sided\)
 chunks: 0 from memory, 0 from disk, 0 from other nodes, 3 from the bucket
 lookup served via grpc .*
 lookup fell back to gRPC 1 time: no_table

@@ -79,7 +79,7 @@ Without a URL, the namespace stores values in the cluster itself.` + boundaryHel
 	}
 	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
 	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false,
-		"disable one-sided READs and serve all reads over gRPC")
+		"disable READs of memory and serve all reads over gRPC")
 	cmd.Flags().StringVar(&spec.Origin, "origin", "", "the `URL` that the namespace caches")
 	cmd.Flags().BoolVar(&spec.Writable, "writable", false,
 		"accept writes and deletes in a namespace with --origin, and repeat them there in the background")
@@ -89,7 +89,7 @@ Without a URL, the namespace stores values in the cluster itself.` + boundaryHel
 	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject requests without TLS, "+
 		"and disable unencrypted READs over the network (the verbs transport, or tcp without TLS)")
 	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false,
-		"allow unencrypted one-sided READs despite --require-tls")
+		"allow unencrypted READs despite --require-tls")
 	return cmd
 }
 
@@ -316,6 +316,7 @@ type usageJSON struct {
 	DiskTierBytes  uint64 `json:"disk_tier_bytes"`
 	ReadFromMemory uint64 `json:"memory_read_bytes"`
 	ReadFromDisk   uint64 `json:"disk_read_bytes"`
+	ReadFromPeer   uint64 `json:"peer_read_bytes"`
 	ReadFromOrigin uint64 `json:"origin_read_bytes"`
 
 	Backlog *kvd.Backlog `json:"backlog,omitempty"`
@@ -329,6 +330,7 @@ func newUsageJSON(u admin.Usage) *usageJSON {
 		DiskTierBytes:  u.DiskTierBytes,
 		ReadFromMemory: u.ReadFromMemory,
 		ReadFromDisk:   u.ReadFromDisk,
+		ReadFromPeer:   u.ReadFromPeer,
 		ReadFromOrigin: u.ReadFromOrigin,
 		Backlog:        (*kvd.Backlog)(u.Backlog),
 	}
@@ -431,7 +433,7 @@ func storedText(u admin.Usage) string {
 
 func hitsText(u admin.Usage) string {
 	var parts []string
-	total := float64(u.ReadFromMemory + u.ReadFromDisk + u.ReadFromOrigin)
+	total := float64(u.ReadFromMemory + u.ReadFromDisk + u.ReadFromPeer + u.ReadFromOrigin)
 	add := func(tier string, bytes uint64) {
 		if bytes > 0 {
 			parts = append(parts, fmt.Sprintf("%s %.0f%%", tier, 100*float64(bytes)/total))
@@ -439,6 +441,7 @@ func hitsText(u admin.Usage) string {
 	}
 	add("memory", u.ReadFromMemory)
 	add("disk", u.ReadFromDisk)
+	add("other nodes", u.ReadFromPeer)
 	add("origin", u.ReadFromOrigin)
 	return strings.Join(parts, ", ")
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"testing"
 
+	dto "github.com/prometheus/client_model/go"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/server"
@@ -40,9 +41,9 @@ func (n *Node) LogEntries() int {
 	return int(entries)
 }
 
-// Metric returns the sum of all series of the named counter or gauge. If the label argument is not
-// empty, only the series whose first label has that value are included.
-func Metric(t testing.TB, n *Node, name, label string) (sum float64) {
+// Metric returns the sum of the series of the named counter or gauge whose labels, in the order of
+// their names, start with the given values. An empty value matches any.
+func Metric(t testing.TB, n *Node, name string, labels ...string) (sum float64) {
 	families, err := n.Metrics.Gather()
 	require.NoError(t, err)
 	for _, f := range families {
@@ -50,10 +51,19 @@ func Metric(t testing.TB, n *Node, name, label string) (sum float64) {
 			continue
 		}
 		for _, m := range f.GetMetric() {
-			if l := m.GetLabel(); label == "" || (len(l) > 0 && l[0].GetValue() == label) {
+			if hasLabels(m.GetLabel(), labels) {
 				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
 			}
 		}
 	}
 	return sum
+}
+
+func hasLabels(labels []*dto.LabelPair, values []string) bool {
+	for i, value := range values {
+		if value != "" && (i >= len(labels) || labels[i].GetValue() != value) {
+			return false
+		}
+	}
+	return true
 }

@@ -62,8 +62,9 @@ func diagnose(v *view) []finding {
 		if found := diagnoseReads(ns); len(found) > 0 {
 			jobs = append(jobs, found...)
 		} else {
-			traffic = append(traffic, describeTraffic(ns)...)
+			traffic = append(traffic, describeReads(ns)...)
 		}
+		traffic = append(traffic, describeWrites(ns)...)
 		if ns.Fallbacks > 0 && ns.isActive() {
 			fallbacks = append(fallbacks, diagnoseFallbacks(ns, v.Clients))
 		}
@@ -213,7 +214,7 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 	case rankBlocked:
 		blocked := fmt.Sprintf("Rank %d has been waiting for one batch of %s for at least %.0f s.",
 			slowest.Rank, objecturl.Describe(ns.Name), slowest.Blocked)
-		return newFinding(health.Degraded, "blocked", name+" is blocked on "+cause.name, blocked, cause.advice)
+		return newFinding(health.Degraded, "blocked", name+" is blocked on "+cause.name, blocked, cause.advice())
 	}
 	switch {
 	case slowest.Wait+slowest.Transform < slowest.LoopWait/2:
@@ -224,7 +225,7 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 		return newFinding(health.Degraded, "transform_bound", name+" is limited by its own transform", loop, workers,
 			"Add loader workers or CPUs, or make the transform cheaper.")
 	}
-	return newFinding(health.Degraded, cause.code, name+" is waiting for "+cause.name, loop, workers, cause.advice)
+	return newFinding(health.Degraded, cause.code, name+" is waiting for "+cause.name, loop, workers, cause.advice())
 }
 
 const loopUnknown = "kvd cannot see the training loop, so it does not know whether the job waits for data."
@@ -234,26 +235,34 @@ func diagnoseMount(ns *namespaceView, r *rankView) finding {
 	cause := findBottleneck(ns)
 	if r.state() == rankBlocked {
 		return newFinding(health.Degraded, "blocked", "The job on "+r.Job+" is blocked on "+cause.name,
-			fmt.Sprintf("A call has been waiting for at least %.0f s.", r.Blocked), cause.advice)
+			fmt.Sprintf("A call has been waiting for at least %.0f s.", r.Blocked), cause.advice())
 	}
 	title := fmt.Sprintf("The readers of %s spend about %.0f%% of their time waiting for it", r.Job, 100*r.Wait)
 	f := newFinding(health.Info, "unmeasured", title, loopUnknown)
-	if r.Wait >= waitingShare {
-		f.Details = append(f.Details, cause.advice)
+	if r.Wait >= waitingShare && ns.readRate() >= ns.Rates[flowWritten] {
+		f.Details = append(f.Details, cause.advice())
 	}
 	return f
 }
 
-// describeTraffic describes a namespace whose clients do not report how long they wait, unless it is idle.
-func describeTraffic(ns *namespaceView) []finding {
+func describeWrites(ns *namespaceView) []finding {
+	rate := ns.Rates[flowWritten]
+	if rate == 0 {
+		return nil
+	}
+	return []finding{newFinding(health.Info, "writing", ns.subject()+" is being written at "+formatRate(rate))}
+}
+
+// describeReads describes a namespace whose clients do not report how long they wait, unless it is
+// idle. It suggests no remedy, because nothing shows that they need one.
+func describeReads(ns *namespaceView) []finding {
 	name := ns.subject()
 	total := ns.readRate()
 	switch {
-	case ns.Rates[flowWritten] > total:
-		return []finding{newFinding(health.Info, "writing", name+" is being written at "+formatRate(ns.Rates[flowWritten]))}
 	case total > 0:
 		return []finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total),
-			findBottleneck(ns).advice, "Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")}
+			findBottleneck(ns).evidence,
+			"Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")}
 	case ns.Clients > 0 && ns.WarmDone < ns.WarmTotal:
 		return []finding{newFinding(health.Info, "warming", name+" is warming up")}
 	}
@@ -270,32 +279,42 @@ func describeIdle(clients int) finding {
 
 // A bottleneck is what a job that waits for its reads is waiting for.
 type bottleneck struct {
-	code, name, advice string
+	code, name, evidence, remedy string
 }
+
+func (b bottleneck) advice() string { return b.evidence + " " + b.remedy }
 
 // findBottleneck returns the slowest source that serves a significant share of a namespace's reads.
 func findBottleneck(ns *namespaceView) bottleneck {
 	total := ns.readRate()
-	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
+	share := func(rate float64) string { return fmt.Sprintf("%.0f%% of the bytes", 100*rate/total) }
+	const noReads = "No reads have completed recently."
 	switch {
 	case total == 0 && ns.originBlocked > 0:
-		return bottleneck{"origin_bound", ns.describeOrigin(), "No reads have completed recently. Check the origin."}
+		return bottleneck{"origin_bound", ns.describeOrigin(), noReads, "Check the origin."}
 	case total == 0:
-		return bottleneck{"kvd_bound", "kvd", "No reads have completed recently. Run kvctl doctor on the job's host."}
+		return bottleneck{"kvd_bound", "kvd", noReads, "Run kvctl doctor on the job's host."}
 	case ns.Rates[flowOrigin] > originShare*total:
 		return bottleneck{"origin_bound", ns.describeOrigin(),
-			share(flowOrigin) + " come from origin " + ns.Origin + ". This is normal in the first epoch, and warming " +
-				"the cache avoids it. If it persists, the dataset does not fit in the cache: add disk space or nodes."}
+			share(ns.Rates[flowOrigin]) + " come from origin " + ns.Origin + ".",
+			"This is normal in the first epoch, and warming the cache avoids it. " +
+				"If it persists, the dataset does not fit in the cache: add disk space or nodes."}
 	case ns.Rates[flowDisk] > slowShare*total:
-		return bottleneck{"disk_bound", "the disk tier",
-			share(flowDisk) + " come from the disk tier. To read faster, raise --memory or add nodes."}
+		return bottleneck{"disk_bound", "the nodes' disks",
+			share(ns.Rates[flowDisk]) + " come from the nodes' disks.",
+			"If the job reads them repeatedly, raise --memory or add nodes."}
+	case ns.Rates[flowPeer] > slowShare*total:
+		return bottleneck{"peer_bound", "transfers between nodes",
+			share(ns.Rates[flowPeer]) + " pass from one node to another first.",
+			"This is normal when a host first reads a large file. If it persists, run kvctl doctor on the job's host."}
 	case ns.Rates[flowRPC] > slowShare*total:
 		return bottleneck{"rpc_bound", "reads over gRPC",
-			share(flowRPC) + " pass through the nodes' CPUs. Either the clients have no one-sided transport or " +
-				"the values are not in memory; kvctl get -v on the job's host shows which."}
+			share(ns.Rates[flowRPC]) + " come from memory over gRPC, the slowest transport.",
+			"Run kvctl get -v on the job's host to see why."}
 	}
+	fromMemory := ns.Rates[flowOneSided] + ns.Rates[flowTCP] + ns.Rates[flowRPC]
 	return bottleneck{"kvd_bound", "kvd",
-		share(flowOneSided) + " are one-sided reads from memory. To read faster, use more workers or larger batches."}
+		share(fromMemory) + " come from memory.", "To read faster, use more workers or larger batches."}
 }
 
 // formatRate rounds up, so that a namespace with any traffic is never shown at 0 B/s.

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -27,9 +28,10 @@ type view struct {
 type flow string
 
 const (
-	flowOneSided flow = "oneSided" // read from memory without an RPC
-	flowRPC      flow = "rpc"      // read over gRPC, except for misses in a cache namespace
-	flowDisk     flow = "disk"     // read from the disk tier
+	flowOneSided flow = "oneSided" // read from memory without the node's CPU
+	flowTCP      flow = "tcp"      // read from memory with READs that a thread of the node serves
+	flowRPC      flow = "rpc"      // read from memory over gRPC
+	flowDisk     flow = "disk"     // read from the disk tier, a piece or a replica's engine
 	flowPeer     flow = "peer"     // read from the cache of another node
 	flowOrigin   flow = "origin"   // read from the origin while a client waited
 	flowFetched  flow = "fetched"  // read from the origin for any reason, including warm-up
@@ -37,26 +39,32 @@ const (
 )
 
 // readFlows lists the flows that together make up all bytes read by clients.
-var readFlows = []flow{flowOneSided, flowRPC, flowDisk, flowPeer, flowOrigin}
+var readFlows = []flow{flowOneSided, flowTCP, flowRPC, flowDisk, flowPeer, flowOrigin}
 
 // flowOf returns the kind of traffic that series s measures, or "" if s is not a traffic counter.
 func flowOf(s *kvdv1.Series) flow {
 	switch s.GetName() {
-	case "kvd_one_sided_read_bytes_total":
-		return flowOneSided
-	case "kvd_get_bytes_total":
-		return flowRPC
-	case "kvd_cache_read_bytes_total":
-		if tier := s.GetLabels()["tier"]; tier != "memory" {
-			return flow(tier)
-		}
-		return flowRPC
+	case "kvd_read_bytes_total":
+		return readFlow(s.GetLabels()["tier"], s.GetLabels()["transport"])
 	case "kvd_origin_read_bytes_total":
 		return flowFetched
 	case "kvd_put_bytes_total":
 		return flowWritten
 	}
 	return ""
+}
+
+// readFlow tells transports apart only for memory, since any other tier needs the node's CPU anyway.
+func readFlow(tier, transport string) flow {
+	switch {
+	case tier != "memory":
+		return flow(tier)
+	case kvd.IsOneSided(transport):
+		return flowOneSided
+	case transport == kvd.TransportGRPC:
+		return flowRPC
+	}
+	return flowTCP
 }
 
 // rateSamples is the number of samples that are averaged into a current rate.
@@ -76,6 +84,7 @@ func current(s *kvdv1.Series) (value float64) {
 type namespaceView struct {
 	Name         string             `json:"name"`
 	Origin       string             `json:"origin"`
+	Evict        bool               `json:"evict"`
 	History      map[flow][]float32 `json:"history"` // newest first
 	Rates        map[flow]float64   `json:"rates"`
 	OriginErrors float64            `json:"originErrors"`
@@ -101,6 +110,7 @@ func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse
 	ns := &namespaceView{
 		Name:         info.GetName(),
 		Origin:       info.GetOrigin(),
+		Evict:        info.GetEvict(),
 		History:      map[flow][]float32{},
 		Rates:        map[flow]float64{},
 		MemoryQuota:  info.GetMemoryQuotaBytes() * uint64(len(nodes)),
@@ -121,8 +131,8 @@ func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse
 				ns.add(s)
 			}
 		}
-		// Take the maximum over the nodes. A client has a session with every node, so a sum would
-		// count it many times.
+		// Take the maximum over the nodes. A client has a session with each node that it needs, so a
+		// sum would count it many times.
 		ns.Clients = max(ns.Clients, clients)
 		ns.Fallbacks = max(ns.Fallbacks, fallbacks)
 	}
@@ -247,7 +257,6 @@ type clientView struct {
 	Namespace  string   `json:"namespace"`
 	Transports []string `json:"transports"`
 	Fallback   string   `json:"fallback"` // why the client uses a slower transport, if it does
-	Reads      float64  `json:"reads"`
 	ReadRate   float64  `json:"readRate"`
 
 	lookups float64 // seconds per second that it waits to learn what the origin has
@@ -270,7 +279,6 @@ func newClientViews(namespace string, nodes []*kvdv1.ActivityResponse) (all []*c
 				c.Transports = append(c.Transports, session.GetTransport())
 			}
 			c.Fallback = cmp.Or(c.Fallback, session.GetFallbackReason())
-			c.Reads += session.GetReadsPerSecond()
 			c.ReadRate += session.GetBytesPerSecond()
 			c.lookups += session.GetLookupSecondsPerSecond()
 		}
@@ -299,7 +307,9 @@ func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *vie
 		ns.backlog = backlogs[ns.Name]
 		ns.Uploads = health.Uploads(ns.backlog)
 		v.Namespaces = append(v.Namespaces, ns)
-		v.Clients = append(v.Clients, newClientViews(info.GetName(), s.activity)...)
+		clients := newClientViews(info.GetName(), s.activity)
+		ns.Clients = max(ns.Clients, len(clients)) // There may be no node that all of them need.
+		v.Clients = append(v.Clients, clients...)
 	}
 	slices.SortFunc(v.Namespaces, func(a, b *namespaceView) int {
 		switch {

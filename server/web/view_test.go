@@ -2,6 +2,7 @@ package web
 
 import (
 	"encoding/json"
+	"fmt"
 	"slices"
 	"testing"
 
@@ -18,11 +19,11 @@ func twoNodes() *snapshot {
 	activity := &kvdv1.ActivityResponse{}
 	for _, ns := range []string{"train", "secret"} {
 		add := func(name, label, value string, values ...float32) {
-			activity.Series = append(activity.Series,
-				&kvdv1.Series{Name: name, Labels: map[string]string{"namespace": ns, label: value}, Values: values})
+			labels := map[string]string{"namespace": ns, "transport": "tcp", label: value}
+			activity.Series = append(activity.Series, &kvdv1.Series{Name: name, Labels: labels, Values: values})
 		}
-		add("kvd_one_sided_read_bytes_total", "transport", "tcp", slices.Repeat([]float32{100}, 2*rateSamples)...)
-		add("kvd_cache_read_bytes_total", "tier", "disk", 0, 10*rateSamples)
+		add("kvd_read_bytes_total", "tier", "memory", slices.Repeat([]float32{100}, 2*rateSamples)...)
+		add("kvd_read_bytes_total", "tier", "disk", 0, 10*rateSamples)
 		add("kvd_clients", "fallback", "none", 3)
 		add("kvd_clients", "fallback", "timeout", 1)
 		activity.Clients = append(activity.Clients, &kvdv1.ClientActivity{
@@ -43,7 +44,7 @@ func twoNodes() *snapshot {
 func TestViewCombinesNodes(t *testing.T) {
 	v := newView(twoNodes(), true, []*kvdv1.NamespaceInfo{{Name: "train"}})
 	ns := v.Namespaces[0]
-	require.Equal(t, map[flow]float64{flowOneSided: 200, flowDisk: 20}, ns.Rates)
+	require.Equal(t, map[flow]float64{flowTCP: 200, flowDisk: 20}, ns.Rates)
 	require.Equal(t, []float32{0, 20 * rateSamples}, ns.History[flowDisk])
 	require.Equal(t, 4, ns.Clients)
 	require.Equal(t, 1, ns.Fallbacks)
@@ -156,6 +157,7 @@ func TestDiagnose(t *testing.T) {
 		"transform_bound": {Rates: rates{flowOrigin: 1}, jobs: loop(0.2, rankView{Wait: 0.01, Transform: 0.18})},
 		"origin_bound":    {Rates: rates{flowOneSided: 90, flowOrigin: 10}, jobs: waiting},
 		"disk_bound":      {Rates: rates{flowOneSided: 25, flowDisk: 75}, jobs: waiting},
+		"peer_bound":      {Rates: rates{flowPeer: 1}, jobs: waiting},
 		"rpc_bound":       {Rates: rates{flowRPC: 1}, jobs: waiting},
 		"kvd_bound":       {Rates: rates{flowOneSided: 90, flowDisk: 9, flowOrigin: 1}, jobs: waiting},
 		"blocked":         {jobs: job(rankView{Wait: 0.1, Blocked: 4})},
@@ -186,9 +188,27 @@ func TestDiagnoseTellsSlowOriginFromBlockedOne(t *testing.T) {
 }
 
 func TestDiagnoseRoundsRatesUp(t *testing.T) {
-	for _, f := range []flow{flowOneSided, flowWritten} {
-		require.Contains(t, describeTraffic(&namespaceView{Rates: map[flow]float64{f: 0.4}})[0].Title, "at 1 B/s")
+	ns := &namespaceView{Rates: map[flow]float64{flowOneSided: 0.4, flowWritten: 0.4}}
+	require.Contains(t, describeReads(ns)[0].Title, "at 1 B/s")
+	require.Contains(t, describeWrites(ns)[0].Title, "at 1 B/s")
+}
+
+func TestWriterGetsNoAdviceForReaders(t *testing.T) {
+	mount := []*jobView{{ranks: []*rankView{{Job: "mount h:/d", Wait: 0.9}}}}
+	for _, jobs := range [][]*jobView{nil, mount} {
+		ns := &namespaceView{Rates: map[flow]float64{flowOneSided: 1, flowWritten: 1 << 20}, jobs: jobs}
+		found := diagnose(&view{Health: health.Report{Verdict: health.Healthy}, Namespaces: []*namespaceView{ns}})
+		require.Contains(t, fmt.Sprint(found), "written at 1.0 MiB/s")
+		require.NotContains(t, fmt.Sprint(found), "workers")
 	}
+}
+
+func TestViewCountsClientsOfDifferentNodes(t *testing.T) {
+	s := twoNodes()
+	for i := range s.activity {
+		s.activity[i] = &kvdv1.ActivityResponse{Clients: []*kvdv1.ClientActivity{{Name: fmt.Sprint(i), Namespace: "train"}}}
+	}
+	require.Equal(t, 3, newView(s, true, []*kvdv1.NamespaceInfo{{Name: "train"}}).Namespaces[0].Clients)
 }
 
 func TestViewSuggestsRevisionToLiveReader(t *testing.T) {
@@ -203,7 +223,7 @@ func TestViewSuggestsRevisionToLiveReader(t *testing.T) {
 	}
 	require.True(t, suggests(0.4))
 	require.False(t, suggests(0.1))
-	for _, name := range []string{"kvd_cache_read_bytes_total", "kvd_put_bytes_total"} {
+	for _, name := range []string{"kvd_read_bytes_total", "kvd_put_bytes_total"} {
 		labels := map[string]string{"namespace": "train", "tier": "origin"}
 		require.False(t, suggests(0.4, &kvdv1.Series{Name: name, Labels: labels, Values: []float32{1e6}}), name)
 	}

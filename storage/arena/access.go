@@ -16,7 +16,6 @@ func (s *Shard) Touch(key []byte) {
 	defer s.n.mu.Unlock()
 	if b, ok := s.findLocked(h, key); ok {
 		s.n.touchLocked(b)
-		s.n.mu.stats.HitBytes += uint64(b.header().ValueLen)
 	}
 }
 
@@ -30,10 +29,9 @@ func (s *Shard) Release(key []byte) {
 	}
 }
 
-// RecordReads records one-sided reads that a client reported. Its arguments are the layout.KeyTag
-// of each key, which need not be valid, and the total size of the values read. It returns whether
-// the namespace has had enough memory recently.
-func (n *Namespace) RecordReads(keys []uint64, bytes uint64) (spare bool) {
+// RecordReads records the READs that a client reported. keys has the layout.KeyTag of each, which
+// need not be valid. It returns whether the namespace has had enough memory recently.
+func (n *Namespace) RecordReads(keys []uint64) (spare bool) {
 	for batch := range slices.Chunk(keys, touchBatch) {
 		n.mu.Lock()
 		for _, key := range batch {
@@ -43,7 +41,6 @@ func (n *Namespace) RecordReads(keys []uint64, bytes uint64) (spare bool) {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.mu.stats.HitBytes += bytes
 	return n.mu.history == nil
 }
 

@@ -71,7 +71,6 @@ func (s *Shard) ReadAt(key []byte, size int, dst []byte, off int) (found bool, e
 			return false, ErrDamaged
 		}
 		s.n.touchLocked(b)
-		s.n.mu.stats.HitBytes += uint64(len(dst))
 		return true, nil
 	}
 }

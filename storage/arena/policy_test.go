@@ -72,7 +72,7 @@ func (w *dataset) read(order []int) float64 {
 		tick := (step+1)%(len(order)/5) == 0
 		if tick || len(w.pending) == 64 {
 			if w.rng.Float64() >= w.loss {
-				w.n.RecordReads(w.pending, 0)
+				w.n.RecordReads(w.pending)
 			}
 			w.pending = w.pending[:0]
 		}
@@ -312,10 +312,10 @@ func TestSmallObjectsDisplaceLargeOnesAtOnce(t *testing.T) {
 func TestRecordReadsIgnoresInvalidTags(t *testing.T) {
 	w := filled(t, 16<<10)
 	before := w.a.accesses.Load()
-	require.False(t, w.n.RecordReads([]uint64{0, 1 << 16, math.MaxUint64}, 0))
+	require.False(t, w.n.RecordReads([]uint64{0, 1 << 16, math.MaxUint64}))
 	require.Equal(t, before, w.a.accesses.Load())
 	w.wait(inactiveTicks + 1)
-	require.True(t, w.n.RecordReads(nil, 0))
+	require.True(t, w.n.RecordReads(nil))
 }
 
 func TestShouldLoad(t *testing.T) {

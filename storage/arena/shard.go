@@ -90,7 +90,6 @@ func (s *Shard) ShouldLoad(key []byte, size, length int) bool {
 	}
 	n.accessLocked()
 	n.recordShortageLocked(req)
-	n.mu.stats.MissBytes += uint64(length)
 	return false
 }
 
@@ -122,7 +121,6 @@ func (s *Shard) put(it Item, miss bool) (loc Location, resident bool) {
 		return Location{}, false
 	}
 	if miss {
-		s.n.mu.stats.MissBytes += uint64(len(it.Value))
 		if b, ok := s.findLocked(h, it.Key); ok && b.header().Version == it.Version {
 			return s.locationLocked(b), true // a concurrent read has already admitted the item
 		}

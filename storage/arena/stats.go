@@ -10,9 +10,6 @@ type Stats struct {
 	Evictions       uint64
 	NonResident     uint64 // puts that did not fit in memory
 	TableGrowths    uint64
-	// HitBytes is the total size of the values that reads found in memory, and MissBytes of those
-	// that they did not. Both are 0 for a shard.
-	HitBytes, MissBytes uint64
 }
 
 // counters holds the fields of Stats that are updated incrementally.
@@ -22,8 +19,6 @@ type counters struct {
 	Evictions    uint64
 	NonResident  uint64
 	TableGrowths uint64
-	HitBytes     uint64
-	MissBytes    uint64
 }
 
 func (c *counters) stats() Stats {
@@ -33,8 +28,6 @@ func (c *counters) stats() Stats {
 		Evictions:    c.Evictions,
 		NonResident:  c.NonResident,
 		TableGrowths: c.TableGrowths,
-		HitBytes:     c.HitBytes,
-		MissBytes:    c.MissBytes,
 	}
 }
 
@@ -81,8 +74,6 @@ func (a *Arena) Stats() Stats {
 		sum.Evictions += st.Evictions
 		sum.NonResident += st.NonResident
 		sum.TableGrowths += st.TableGrowths
-		sum.HitBytes += st.HitBytes
-		sum.MissBytes += st.MissBytes
 	}
 	return sum
 }

@@ -82,7 +82,7 @@ func (c *cachedDir) readOneSided(t *testing.T, transport func(*core.Config)) *co
 	await(t, "every chunk is read one-sidedly", func() error {
 		// Allow one chunk to be served over gRPC, which happens if two keys have the same
 		// fingerprint in the hash index.
-		if n := c.epoch(t, cl); n.OneSided < cachedChunks-1 || n.Origin > 0 {
+		if n := c.epoch(t, cl); n.Resident < cachedChunks-1 || n.Origin > 0 {
 			return fmt.Errorf("%+v", n)
 		}
 		return nil

@@ -41,7 +41,7 @@ func readLarge(t *testing.T, cl *core.Client, transport string, digest xxh3.Uint
 		require.NoError(t, err)
 		require.Equal(t, digest, hash.Sum128())
 		s := cl.Stats().Sub(before)
-		oneSided := s.Chunks.OneSided >= largeChunks && s.ChunkRPCBytes == 0
+		oneSided := s.Chunks.Resident >= largeChunks && s.ChunkRPCBytes == 0
 		if gets := getsVia(s, transport); gets == 0 || oneSided == (transport == kvd.TransportGRPC) {
 			return fmt.Errorf("%d gets, chunks %+v, %d bytes over gRPC", gets, s.Chunks, s.ChunkRPCBytes)
 		}

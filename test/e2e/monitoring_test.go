@@ -41,7 +41,7 @@ func TestMonitoringDashboard(t *testing.T) {
 	c := newDatasetCluster(t)
 	prometheus := startPrometheus(t, binary, c)
 	readDataset(t, c, "rpc", "grpc", 20*time.Millisecond)
-	_, err := readDataset(t, c, "one-sided", "tcp", 20*time.Millisecond).Warm(t.Context(), nil, kvd.WarmOptions{})
+	_, err := readDataset(t, c, "reader", "tcp", 20*time.Millisecond).Warm(t.Context(), nil, kvd.WarmOptions{})
 	require.NoError(t, err)
 	checkValues(t, c.dial(t, overTransport("grpc")), fill(t, c.dial(t, nil), "written", 10, 100))
 

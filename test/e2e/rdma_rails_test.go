@@ -205,7 +205,7 @@ func TestRailsByPosition(t *testing.T) {
 		cables[3].silence(t)
 		c.epoch(t, cl) // meets the silent rail with READs in flight
 		await(t, "reads are one-sided on three rails", func() error {
-			if n := c.epoch(t, cl); n.OneSided < cachedChunks-1 {
+			if n := c.epoch(t, cl); n.Resident < cachedChunks-1 {
 				return fmt.Errorf("%+v", n)
 			}
 			return nil

@@ -23,7 +23,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 var layers = map[string][]string{
 	"server": {"shared", "cluster", "access", "kvstore", "cache", "state", "checkpoint", "grpcapi", "clustertest"},
 
-	"server/internal/shared": {"rpcerr", "lifecycle", "proposal"},
+	"server/internal/shared": {"rpcerr", "lifecycle", "proposal", "traffic"},
 	"server/internal/cluster": {
 		"datadir", "peerhealth", "gossip", "peer", "router", "meta", "membership", "repair", "placement", "controller",
 	},

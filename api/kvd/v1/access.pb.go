@@ -1569,23 +1569,20 @@ func (x *LoaderUsage) GetLoopWaitNs() uint64 {
 	return 0
 }
 
-// ClientUsage describes a client's one-sided reads and lookups at one node since its previous report.
+// ClientUsage describes a client's reads and lookups at one node since its previous report.
 type ClientUsage struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Reads          uint64                 `protobuf:"varint,1,opt,name=reads,proto3" json:"reads,omitempty"`
-	ReadBytes      uint64                 `protobuf:"varint,2,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
-	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"` // That of the one-sided connection, or grpc if there is none.
-	Fallback       string                 `protobuf:"bytes,4,opt,name=fallback,proto3" json:"fallback,omitempty"`   // Code for why a preferred transport is not in use; empty if it is.
-	FallbackDetail string                 `protobuf:"bytes,5,opt,name=fallback_detail,json=fallbackDetail,proto3" json:"fallback_detail,omitempty"`
-	LookupNs       uint64                 `protobuf:"varint,6,opt,name=lookup_ns,json=lookupNs,proto3" json:"lookup_ns,omitempty"` // Time in requests for what the origin has, summed over concurrent ones.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bytes of values that READs have carried, indexed by the Tier in which they were found.
+	ReadBytes      []uint64 `protobuf:"varint,10,rep,packed,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
+	Transport      string   `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"` // That of the READs, or grpc if the client cannot make any.
+	Fallback       string   `protobuf:"bytes,4,opt,name=fallback,proto3" json:"fallback,omitempty"`   // Code for why a preferred transport is not in use; empty if it is.
+	FallbackDetail string   `protobuf:"bytes,5,opt,name=fallback_detail,json=fallbackDetail,proto3" json:"fallback_detail,omitempty"`
+	LookupNs       uint64   `protobuf:"varint,6,opt,name=lookup_ns,json=lookupNs,proto3" json:"lookup_ns,omitempty"` // Time in requests for what the origin has, summed over concurrent ones.
 	// Why the client does not use its host's RDMA device. Empty if it does, has none, or is configured not to.
-	RdmaFault string `protobuf:"bytes,7,opt,name=rdma_fault,json=rdmaFault,proto3" json:"rdma_fault,omitempty"`
-	// The bytes of values that the one-sided connection and gRPC have carried. Unlike read_bytes, they
-	// include those that the node had to load.
-	ConnectionBytes uint64 `protobuf:"varint,8,opt,name=connection_bytes,json=connectionBytes,proto3" json:"connection_bytes,omitempty"`
-	RpcBytes        uint64 `protobuf:"varint,9,opt,name=rpc_bytes,json=rpcBytes,proto3" json:"rpc_bytes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	RdmaFault     string `protobuf:"bytes,7,opt,name=rdma_fault,json=rdmaFault,proto3" json:"rdma_fault,omitempty"`
+	RpcBytes      uint64 `protobuf:"varint,9,opt,name=rpc_bytes,json=rpcBytes,proto3" json:"rpc_bytes,omitempty"` // The bytes of values that gRPC has carried.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClientUsage) Reset() {
@@ -1618,18 +1615,11 @@ func (*ClientUsage) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *ClientUsage) GetReads() uint64 {
-	if x != nil {
-		return x.Reads
-	}
-	return 0
-}
-
-func (x *ClientUsage) GetReadBytes() uint64 {
+func (x *ClientUsage) GetReadBytes() []uint64 {
 	if x != nil {
 		return x.ReadBytes
 	}
-	return 0
+	return nil
 }
 
 func (x *ClientUsage) GetTransport() string {
@@ -1665,13 +1655,6 @@ func (x *ClientUsage) GetRdmaFault() string {
 		return x.RdmaFault
 	}
 	return ""
-}
-
-func (x *ClientUsage) GetConnectionBytes() uint64 {
-	if x != nil {
-		return x.ConnectionBytes
-	}
-	return 0
 }
 
 func (x *ClientUsage) GetRpcBytes() uint64 {
@@ -2107,18 +2090,17 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"blocked_ns\x18\a \x01(\x04R\tblockedNs\x12&\n" +
 	"\x0floop_elapsed_ns\x18\b \x01(\x04R\rloopElapsedNs\x12 \n" +
 	"\floop_wait_ns\x18\t \x01(\x04R\n" +
-	"loopWaitNs\"\xa9\x02\n" +
-	"\vClientUsage\x12\x14\n" +
-	"\x05reads\x18\x01 \x01(\x04R\x05reads\x12\x1d\n" +
+	"loopWaitNs\"\xe8\x01\n" +
+	"\vClientUsage\x12\x1d\n" +
 	"\n" +
-	"read_bytes\x18\x02 \x01(\x04R\treadBytes\x12\x1c\n" +
+	"read_bytes\x18\n" +
+	" \x03(\x04R\treadBytes\x12\x1c\n" +
 	"\ttransport\x18\x03 \x01(\tR\ttransport\x12\x1a\n" +
 	"\bfallback\x18\x04 \x01(\tR\bfallback\x12'\n" +
 	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\x12\x1b\n" +
 	"\tlookup_ns\x18\x06 \x01(\x04R\blookupNs\x12\x1d\n" +
 	"\n" +
-	"rdma_fault\x18\a \x01(\tR\trdmaFault\x12)\n" +
-	"\x10connection_bytes\x18\b \x01(\x04R\x0fconnectionBytes\x12\x1b\n" +
+	"rdma_fault\x18\a \x01(\tR\trdmaFault\x12\x1b\n" +
 	"\trpc_bytes\x18\t \x01(\x04R\brpcBytes\"Y\n" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +

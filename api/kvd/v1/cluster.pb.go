@@ -2519,13 +2519,14 @@ type NamespaceUsage struct {
 	Keys        uint64                 `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`                                  // In the shards that the node leads.
 	StoredBytes uint64                 `protobuf:"varint,3,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"` // Size of those keys and their values.
 	MemoryBytes uint64                 `protobuf:"varint,4,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
-	// Bytes read since the node started, by whether they were in memory.
-	HitBytes      uint64   `protobuf:"varint,5,opt,name=hit_bytes,json=hitBytes,proto3" json:"hit_bytes,omitempty"`
-	MissBytes     uint64   `protobuf:"varint,6,opt,name=miss_bytes,json=missBytes,proto3" json:"miss_bytes,omitempty"`
-	DiskTierBytes uint64   `protobuf:"varint,7,opt,name=disk_tier_bytes,json=diskTierBytes,proto3" json:"disk_tier_bytes,omitempty"` // Cache namespaces only.
-	OriginBytes   uint64   `protobuf:"varint,8,opt,name=origin_bytes,json=originBytes,proto3" json:"origin_bytes,omitempty"`         // The part of miss_bytes that was not on disk either.
-	LogicalBytes  uint64   `protobuf:"varint,40,opt,name=logical_bytes,json=logicalBytes,proto3" json:"logical_bytes,omitempty"`     // Like stored_bytes, but counts shared bytes once for each value.
-	Backlog       *Backlog `protobuf:"bytes,26,opt,name=backlog,proto3" json:"backlog,omitempty"`                                    // Set by one node, if the namespace is writable and has an origin.
+	// The bytes of values that clients have read since the node started, by where they were found.
+	MemoryReadBytes uint64   `protobuf:"varint,5,opt,name=memory_read_bytes,json=memoryReadBytes,proto3" json:"memory_read_bytes,omitempty"`
+	DiskReadBytes   uint64   `protobuf:"varint,6,opt,name=disk_read_bytes,json=diskReadBytes,proto3" json:"disk_read_bytes,omitempty"`
+	OriginReadBytes uint64   `protobuf:"varint,8,opt,name=origin_read_bytes,json=originReadBytes,proto3" json:"origin_read_bytes,omitempty"`
+	PeerReadBytes   uint64   `protobuf:"varint,9,opt,name=peer_read_bytes,json=peerReadBytes,proto3" json:"peer_read_bytes,omitempty"`
+	DiskTierBytes   uint64   `protobuf:"varint,7,opt,name=disk_tier_bytes,json=diskTierBytes,proto3" json:"disk_tier_bytes,omitempty"`
+	LogicalBytes    uint64   `protobuf:"varint,40,opt,name=logical_bytes,json=logicalBytes,proto3" json:"logical_bytes,omitempty"` // Like stored_bytes, but counts shared bytes once for each value.
+	Backlog         *Backlog `protobuf:"bytes,26,opt,name=backlog,proto3" json:"backlog,omitempty"`                                // Set by one node, if the namespace is writable and has an origin.
 	// The sorted names of some of the fenced clients that have a session with the node and may write.
 	// Only an admin of the namespace gets them.
 	FencedClients []string `protobuf:"bytes,60,rep,name=fenced_clients,json=fencedClients,proto3" json:"fenced_clients,omitempty"`
@@ -2591,16 +2592,30 @@ func (x *NamespaceUsage) GetMemoryBytes() uint64 {
 	return 0
 }
 
-func (x *NamespaceUsage) GetHitBytes() uint64 {
+func (x *NamespaceUsage) GetMemoryReadBytes() uint64 {
 	if x != nil {
-		return x.HitBytes
+		return x.MemoryReadBytes
 	}
 	return 0
 }
 
-func (x *NamespaceUsage) GetMissBytes() uint64 {
+func (x *NamespaceUsage) GetDiskReadBytes() uint64 {
 	if x != nil {
-		return x.MissBytes
+		return x.DiskReadBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetOriginReadBytes() uint64 {
+	if x != nil {
+		return x.OriginReadBytes
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetPeerReadBytes() uint64 {
+	if x != nil {
+		return x.PeerReadBytes
 	}
 	return 0
 }
@@ -2608,13 +2623,6 @@ func (x *NamespaceUsage) GetMissBytes() uint64 {
 func (x *NamespaceUsage) GetDiskTierBytes() uint64 {
 	if x != nil {
 		return x.DiskTierBytes
-	}
-	return 0
-}
-
-func (x *NamespaceUsage) GetOriginBytes() uint64 {
-	if x != nil {
-		return x.OriginBytes
 	}
 	return 0
 }
@@ -3797,17 +3805,17 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
-	"namespaces\"\x8b\x03\n" +
+	"namespaces\"\xd4\x03\n" +
 	"\x0eNamespaceUsage\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
 	"\fstored_bytes\x18\x03 \x01(\x04R\vstoredBytes\x12!\n" +
-	"\fmemory_bytes\x18\x04 \x01(\x04R\vmemoryBytes\x12\x1b\n" +
-	"\thit_bytes\x18\x05 \x01(\x04R\bhitBytes\x12\x1d\n" +
-	"\n" +
-	"miss_bytes\x18\x06 \x01(\x04R\tmissBytes\x12&\n" +
-	"\x0fdisk_tier_bytes\x18\a \x01(\x04R\rdiskTierBytes\x12!\n" +
-	"\forigin_bytes\x18\b \x01(\x04R\voriginBytes\x12#\n" +
+	"\fmemory_bytes\x18\x04 \x01(\x04R\vmemoryBytes\x12*\n" +
+	"\x11memory_read_bytes\x18\x05 \x01(\x04R\x0fmemoryReadBytes\x12&\n" +
+	"\x0fdisk_read_bytes\x18\x06 \x01(\x04R\rdiskReadBytes\x12*\n" +
+	"\x11origin_read_bytes\x18\b \x01(\x04R\x0foriginReadBytes\x12&\n" +
+	"\x0fpeer_read_bytes\x18\t \x01(\x04R\rpeerReadBytes\x12&\n" +
+	"\x0fdisk_tier_bytes\x18\a \x01(\x04R\rdiskTierBytes\x12#\n" +
 	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\x12)\n" +
 	"\abacklog\x18\x1a \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\x12%\n" +
 	"\x0efenced_clients\x18< \x03(\tR\rfencedClients\"\x17\n" +

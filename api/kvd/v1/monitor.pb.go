@@ -186,7 +186,6 @@ type ClientActivity struct {
 	Namespace              string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	Transport              string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"`
 	FallbackReason         string                 `protobuf:"bytes,4,opt,name=fallback_reason,json=fallbackReason,proto3" json:"fallback_reason,omitempty"` // Why a faster transport is not used, or empty.
-	ReadsPerSecond         float64                `protobuf:"fixed64,5,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
 	BytesPerSecond         float64                `protobuf:"fixed64,6,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	LookupSecondsPerSecond float64                `protobuf:"fixed64,7,opt,name=lookup_seconds_per_second,json=lookupSecondsPerSecond,proto3" json:"lookup_seconds_per_second,omitempty"` // See ClientUsage.lookup_ns.
 	unknownFields          protoimpl.UnknownFields
@@ -251,13 +250,6 @@ func (x *ClientActivity) GetFallbackReason() string {
 	return ""
 }
 
-func (x *ClientActivity) GetReadsPerSecond() float64 {
-	if x != nil {
-		return x.ReadsPerSecond
-	}
-	return 0
-}
-
 func (x *ClientActivity) GetBytesPerSecond() float64 {
 	if x != nil {
 		return x.BytesPerSecond
@@ -289,13 +281,12 @@ const file_kvd_v1_monitor_proto_rawDesc = "" +
 	"\x06values\x18\x03 \x03(\x02R\x06values\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x98\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xee\x01\n" +
 	"\x0eClientActivity\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x1c\n" +
 	"\ttransport\x18\x03 \x01(\tR\ttransport\x12'\n" +
 	"\x0ffallback_reason\x18\x04 \x01(\tR\x0efallbackReason\x12(\n" +
-	"\x10reads_per_second\x18\x05 \x01(\x01R\x0ereadsPerSecond\x12(\n" +
 	"\x10bytes_per_second\x18\x06 \x01(\x01R\x0ebytesPerSecond\x129\n" +
 	"\x19lookup_seconds_per_second\x18\a \x01(\x01R\x16lookupSecondsPerSecond2H\n" +
 	"\aMonitor\x12=\n" +

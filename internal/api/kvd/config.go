@@ -50,9 +50,13 @@ func ParseConsistency(s string) (Consistency, error) {
 const (
 	// TransportAuto uses shm for nodes on the same host and verbs for others, falling back to tcp.
 	TransportAuto = "auto"
-	// TransportGRPC disables one-sided reads.
+	// TransportGRPC disables READs.
 	TransportGRPC = "grpc"
 )
+
+// IsOneSided reports whether the named transport reads a node's memory without the node's CPU.
+// Over tcp, a thread of the node serves each READ.
+func IsOneSided(transport string) bool { return transport == "verbs" || transport == "shm" }
 
 // Config has the fields of client.Config, which documents them. It names no new type, so that each is
 // assignable to the other, and the compiler keeps them the same.

@@ -5,7 +5,8 @@ package kvd
 type Stats struct {
 	// Gets counts completed gets, including those that returned ErrNotFound.
 	Gets []GetCount
-	// Bytes counts the bytes of values by what has carried them: a provider name or "grpc".
+	// Bytes counts the bytes of values by what has carried them: a provider name or "grpc". It
+	// leaves out manifests, catalogs and listings.
 	Bytes map[string]uint64
 
 	ObjectReads uint64 // READs of objects
@@ -23,14 +24,14 @@ type Stats struct {
 	// ChunkBytes counts the bytes that nodes sent for reads of chunks, including checksums, headers
 	// and index buckets, but not the transport's framing.
 	ChunkBytes uint64
-	// ChunkRPCBytes is the part of ChunkBytes that gRPC carried instead of one-sided READs.
+	// ChunkRPCBytes is the part of ChunkBytes that gRPC carried instead of READs.
 	ChunkRPCBytes uint64
 	// StagingFailures counts the chunks that were requested again over gRPC, because the memory in
 	// which a node had put them could not be read or failed its checksum.
 	StagingFailures uint64
 
 	Hedges    uint64            // extra control record READs caused by a slow voter
-	Retries   map[string]uint64 // retried one-sided attempts, by reason
+	Retries   map[string]uint64 // retried attempts with READs, by reason
 	Fallbacks map[string]uint64 // gets served over gRPC, by reason
 
 	// TransportFallbacks counts the times that a preferred transport could not be used for a node.
@@ -50,7 +51,7 @@ type Stats struct {
 // a cache namespace are stored as chunks of up to 1020 KiB. For them, Stats.Gets counts only the
 // lookup of the manifest.
 type ChunkStats struct {
-	OneSided uint64 // from a node's memory with one-sided READs
+	Resident uint64 // from a node's memory with READs
 	Memory   uint64 // from a node's memory over gRPC
 	Disk     uint64 // from a node's disk, by either means; see Stats.ChunkRPCBytes
 	Peer     uint64 // from a node that got it from the memory or disk of another
@@ -83,7 +84,7 @@ type PeerStats struct {
 	Idle        bool   // no call has needed the node yet, so the Client has not tried to connect
 	Connected   bool
 	Sessions    uint64 // gRPC sessions opened so far
-	Connections uint64 // one-sided connections established so far
+	Connections uint64 // connections for READs established so far
 }
 
 // TotalGets returns the total number of completed gets.
@@ -95,7 +96,7 @@ func (s Stats) TotalGets() uint64 {
 	return n
 }
 
-// TotalReads returns the total number of one-sided READs posted.
+// TotalReads returns the total number of READs posted.
 func (s Stats) TotalReads() uint64 { return s.ObjectReads + s.BucketReads + s.RecordReads }
 
 // Sub returns the difference between s and an earlier snapshot from the same Client. Peers is taken
@@ -120,7 +121,7 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Confirmed -= earlier.Confirmed
 	d.LocationHits -= earlier.LocationHits
 	d.LocationMisses -= earlier.LocationMisses
-	d.Chunks.OneSided -= earlier.Chunks.OneSided
+	d.Chunks.Resident -= earlier.Chunks.Resident
 	d.Chunks.Memory -= earlier.Chunks.Memory
 	d.Chunks.Disk -= earlier.Chunks.Disk
 	d.Chunks.Peer -= earlier.Chunks.Peer

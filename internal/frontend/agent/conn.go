@@ -326,7 +326,7 @@ func (c *conn) stats(context.Context) error {
 		"gets": gets, "bytes": carried, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
 		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
-			"memory": s.Chunks.OneSided + s.Chunks.Memory,
+			"memory": s.Chunks.Resident + s.Chunks.Memory,
 			"disk":   s.Chunks.Disk,
 			"peer":   s.Chunks.Peer,
 			"origin": s.Chunks.Origin,

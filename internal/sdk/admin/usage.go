@@ -17,9 +17,9 @@ type Usage struct {
 	// namespace they describe the latest revisions.
 	Keys, StoredBytes uint64
 	MemoryBytes       uint64
-	DiskTierBytes     uint64 // cache namespaces only
+	DiskTierBytes     uint64
 	// Bytes read by clients since each node started, by where they were found.
-	ReadFromMemory, ReadFromDisk, ReadFromOrigin uint64
+	ReadFromMemory, ReadFromDisk, ReadFromPeer, ReadFromOrigin uint64
 	// Backlog is set for a writable namespace with an origin, if the node that leads its queue responded.
 	Backlog *client.Backlog
 }
@@ -58,9 +58,10 @@ func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []s
 			u.StoredBytes += share.GetStoredBytes()
 			u.MemoryBytes += share.GetMemoryBytes()
 			u.DiskTierBytes += share.GetDiskTierBytes()
-			u.ReadFromMemory += share.GetHitBytes()
-			u.ReadFromDisk += share.GetMissBytes() - share.GetOriginBytes()
-			u.ReadFromOrigin += share.GetOriginBytes()
+			u.ReadFromMemory += share.GetMemoryReadBytes()
+			u.ReadFromDisk += share.GetDiskReadBytes()
+			u.ReadFromPeer += share.GetPeerReadBytes()
+			u.ReadFromOrigin += share.GetOriginReadBytes()
 			if b := share.GetBacklog(); b != nil {
 				u.Backlog = new(client.Backlog(conn.BacklogOf(b)))
 			}

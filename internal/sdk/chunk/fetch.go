@@ -125,7 +125,7 @@ func (r *Reader) applyResult(
 	case delivery == kvdv1.FetchResponse_DELIVERY_INLINE:
 		p.complete(result.GetTier())
 		r.count.addResponse(p.tier, p.Length)
-		n.NoteRPCBytes(p.Length)
+		n.NoteRPCBytes(p.valueBytes())
 	case delivery == kvdv1.FetchResponse_DELIVERY_OBJECT || delivery == kvdv1.FetchResponse_DELIVERY_SLOT:
 		p.place = layout.Place{Region: result.GetRegion(), Offset: result.GetOffset()}
 		p.answer = result

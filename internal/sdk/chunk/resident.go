@@ -2,6 +2,7 @@ package chunk
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"slices"
 
@@ -313,10 +314,11 @@ func (p *part) copyEdges() {
 func (a attempt) accept(p *part, tier kvdv1.Tier) {
 	p.Err = nil
 	p.late = nil
+	tier = cmp.Or(tier, kvdv1.Tier_TIER_MEMORY)
 	if p.purpose != forDeferredCopy {
-		a.Session.NoteBytes(p.Length)
+		a.Session.NoteBytes(tier, p.valueBytes())
 	}
-	if tier != kvdv1.Tier_TIER_UNSPECIFIED && tier != kvdv1.Tier_TIER_MEMORY {
+	if tier != kvdv1.Tier_TIER_MEMORY {
 		p.complete(tier)
 		a.reader.count.addTier(tier)
 		return
@@ -327,15 +329,14 @@ func (a attempt) accept(p *part, tier kvdv1.Tier) {
 		p.source = fromSharedMemory
 	}
 	if p.purpose != forDeferredCopy {
-		a.reader.count.oneSided.Add(1)
-		a.Session.NoteRead(p.hash.Tag(p.shard), p.hitBytes())
+		a.reader.count.resident.Add(1)
+		a.Session.NoteHit(p.hash.Tag(p.shard))
 	}
 }
 
-// hitBytes returns what a part adds to the namespace's hits. Those describe data, so the read of a
-// listing is reported only to keep its chunk in memory.
-func (p *part) hitBytes() int {
-	if p.cached() && layout.IsIndexKey(p.valueKey) {
+// valueBytes returns what a part adds to the statistics, which leave out listings.
+func (p *part) valueBytes() int {
+	if layout.IsIndexKey(p.valueKey) {
 		return 0
 	}
 	return p.Length

@@ -8,7 +8,7 @@ import (
 )
 
 type counters struct {
-	oneSided, memory, disk, peer, origin  atomic.Uint64
+	resident, memory, disk, peer, origin  atomic.Uint64
 	bytes, rpcBytes, stagingFailures      atomic.Uint64
 	objectReads, bucketReads, recordReads atomic.Uint64
 }
@@ -37,7 +37,7 @@ func (c *counters) addTier(tier kvdv1.Tier) {
 func (r *Reader) AddStats(s *kvd.Stats) {
 	c := r.count
 	s.Chunks = kvd.ChunkStats{
-		OneSided: c.oneSided.Load(),
+		Resident: c.resident.Load(),
 		Memory:   c.memory.Load(),
 		Disk:     c.disk.Load(),
 		Peer:     c.peer.Load(),

@@ -34,7 +34,7 @@ func TestChunksNeedNoConfirmation(t *testing.T) {
 		require.Equal(t, "abcdef", string(f.c.GetMany(t.Context(), Items([]byte(theKey)), nil)[0].Value.Data))
 		s := f.during(func() { f.want(t, theKey, "abcdef") })
 		require.EqualValues(t, 1, s.Confirmations)
-		require.EqualValues(t, 6, s.Chunks.OneSided)
+		require.EqualValues(t, 6, s.Chunks.Resident)
 	})
 }
 

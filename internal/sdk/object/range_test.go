@@ -79,7 +79,7 @@ func TestSmallRangesInMemory(t *testing.T) {
 			return readSmallRanges(t, cl, key, want, 10).Chunks.Memory == 0
 		})
 		s := readSmallRanges(t, cl, key, want, reads)
-		require.Equal(t, kvd.ChunkStats{OneSided: s.Chunks.OneSided}, s.Chunks)
+		require.Equal(t, kvd.ChunkStats{Resident: s.Chunks.Resident}, s.Chunks)
 		require.Less(t, s.ChunkBytes, uint64(reads*smallReadCost))
 	}
 

@@ -13,8 +13,9 @@ var (
 	gets = desc("gets_total",
 		"Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
 	chunks = desc("chunk_reads_total",
-		"Chunks read in a cache namespace, by source: one_sided, memory (over gRPC), disk, peer or origin.", "source")
-	fallbacks     = desc("fallbacks_total", "Gets served over gRPC instead of one-sided reads, by reason.", "reason")
+		"Chunks read, by source: memory, disk, peer or origin.", "source")
+	readBytes     = desc("read_bytes_total", "Bytes of values read, by transport.", "transport")
+	fallbacks     = desc("fallbacks_total", "Gets served over gRPC instead of by READs, by reason.", "reason")
 	pathFallbacks = desc("transport_fallbacks_total",
 		"Times a preferred transport could not be used for a node, by transport and reason.", "transport", "reason")
 	writes       = desc("writes_total", "Acknowledged writes.")
@@ -24,7 +25,9 @@ var (
 		"Transport used to read from each node; the value is always 1.", "node", "address", "transport")
 	connected = desc("peer_connected", "Whether the client has an open session with the node.", "node")
 
-	all = []*prometheus.Desc{gets, chunks, fallbacks, pathFallbacks, writes, writeRetries, unknown, peer, connected}
+	all = []*prometheus.Desc{
+		gets, chunks, readBytes, fallbacks, pathFallbacks, writes, writeRetries, unknown, peer, connected,
+	}
 )
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
@@ -54,8 +57,10 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	for _, g := range s.Gets {
 		count(gets, g.Count, g.Transport, g.Consistency.String())
 	}
-	count(chunks, s.Chunks.OneSided, "one_sided")
-	count(chunks, s.Chunks.Memory, "memory")
+	for transport, n := range s.Bytes {
+		count(readBytes, n, transport)
+	}
+	count(chunks, s.Chunks.Resident+s.Chunks.Memory, "memory")
 	count(chunks, s.Chunks.Disk, "disk")
 	count(chunks, s.Chunks.Peer, "peer")
 	count(chunks, s.Chunks.Origin, "origin")

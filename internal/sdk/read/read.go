@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
@@ -406,8 +407,8 @@ func (r *readCall) accept(s *session.Session) error {
 	o := &r.object
 	r.countGet(s)
 	if !r.Unreported {
-		s.NoteBytes(len(o.Value))
-		s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(o.Value))
+		s.NoteBytes(kvdv1.Tier_TIER_MEMORY, r.valueBytes(o))
+		s.NoteHit(r.g.hash.Tag(r.g.sh.ID))
 	}
 	if err := r.record.describe(o, r.Options); err != nil {
 		return err

@@ -71,6 +71,14 @@ const maxUnwantedBytes = 32 << 10
 // tooLarge reports whether the read should avoid fetching an object of the given size.
 func (o Options) tooLarge(size int) bool { return o.OmitValue && size > maxUnwantedBytes }
 
+// valueBytes returns what the read of an object adds to the statistics, which leave out metadata.
+func (o Options) valueBytes(object *layout.Object) int {
+	if o.OmitValue || object.Flags&layout.FlagManifest != 0 || layout.IsCatalogKey(object.Key) {
+		return 0
+	}
+	return len(object.Value)
+}
+
 // SetManifest decodes a manifest into the record.
 func (r *Record) SetManifest(encoded []byte) error {
 	m, err := layout.DecodeManifest(encoded)

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -555,8 +556,8 @@ func (r *round) notFound(it *roundItem) bool {
 // accept makes a validated object the item's result.
 func (r *round) accept(it *roundItem, o *layout.Object) {
 	s, res := it.sh.node.Session, &r.results[it.index]
-	s.NoteBytes(len(o.Value))
-	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
+	s.NoteBytes(kvdv1.Tier_TIER_MEMORY, r.valueBytes(o))
+	s.NoteHit(it.hash.Tag(it.sh.ID))
 	if it.version == 0 && !s.Sync {
 		r.locations.Put(it.hash, s.Incarnation, location{
 			Place:   it.at,

@@ -49,7 +49,7 @@ func (c *Cluster) OpenDiagConn(ctx context.Context, nodeID uint64) (*DiagConn, e
 	case current == nil:
 		return nil, fmt.Errorf("%w: no session with node %d at %s", kvd.ErrUnavailable, nodeID, n.Addr())
 	case current.Conn == nil:
-		return nil, fmt.Errorf("%w: no one-sided transport to node %d: %s", kvd.ErrUnavailable, nodeID, current.note)
+		return nil, fmt.Errorf("%w: no transport for READs to node %d: %s", kvd.ErrUnavailable, nodeID, current.note)
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()

@@ -231,9 +231,7 @@ func (n *Node) publish(s, before *Session) {
 	n.sess.Store(s)
 	s.published.Store(true)
 	n.c.tasks.Go(s.announce)
-	if s.Conn != nil {
-		n.c.tasks.Go(s.runReports)
-	}
+	n.c.tasks.Go(s.runReports)
 	if before != nil {
 		before.ended.Store(true)
 		n.c.routes.reroute(before)
@@ -375,6 +373,7 @@ func (n *Node) upgrade(lifetime context.Context, s *Session) *Session {
 // retire closes a replaced session after giving its in-flight READs time to complete.
 func (n *Node) retire(s *Session) {
 	if s.Conn == nil {
+		s.close()
 		return
 	}
 	linger := func() {

@@ -50,7 +50,7 @@ type ProbeResult struct {
 	RailError string      `json:"rail_error,omitempty"`
 }
 
-// probeTwoSided is the ProbeResult.Reason for a namespace that disables one-sided reads.
+// probeTwoSided is the ProbeResult.Reason for a namespace that disables READs.
 const probeTwoSided = "two_sided"
 
 // ProbeTransports tests every transport to every known node. It times the given number of control
@@ -97,7 +97,7 @@ func (c *connector) probeTransport(ctx context.Context, current *Session, i int,
 	}
 	switch {
 	case !opened.GetOneSided():
-		return unusable(probeTwoSided, "the namespace disables one-sided reads")
+		return unusable(probeTwoSided, "the namespace disables READs")
 	case !slices.Contains(opened.GetTransports(), t.name):
 		return unusable(pathNotServed.String(), "not served by the node")
 	case t.name == shmName && c.cfg.Transport != shmName && !sameHost(c.cfg.HostID, opened.GetHostId()):

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// reportInterval is the longest that the client waits before reporting a one-sided read to the
+	// reportInterval is the longest that the client waits before reporting a read to the
 	// node. The node may ask for a longer interval.
 	reportInterval = time.Second
 	// A node that is short of memory gets a report as soon as reportBatch reads are pending, but
@@ -22,37 +22,39 @@ const (
 	// maxReportedKeys limits the keys in one report. Further reads are counted, but their keys are
 	// not reported.
 	maxReportedKeys = 4096
-	// lookupReportDelay is how long lookups wait for a report of one-sided reads to carry them.
+	// lookupReportDelay is how long lookups wait for a report of reads to carry them.
 	lookupReportDelay = 5 * time.Second
 	// closeReportTimeout bounds how long the final reports can delay Close.
 	closeReportTimeout = 100 * time.Millisecond
 )
 
-// readLog collects a session's one-sided reads. The node cannot observe them, but needs them to
-// decide what to keep in memory. The log takes no lock, so a read that races with readLog.drain may
-// be reported with the key of an earlier read.
+// readLog collects a session's READs. The node cannot observe them, but needs them for its metrics
+// and to decide what to keep in memory. The log takes no lock, so a read that races with
+// readLog.drain may be reported with the key of an earlier read.
 type readLog struct {
-	reads, bytes atomic.Uint64
-	keys         [maxReportedKeys]atomic.Uint64
-	// connBytes and rpcBytes count the values that the one-sided connection and gRPC have carried.
-	// Unlike bytes, they include those that the node had to load.
-	connBytes, rpcBytes atomic.Uint64
+	hits atomic.Uint64
+	keys [maxReportedKeys]atomic.Uint64 // of the first hits
+	// readBytes and rpcBytes count the bytes of values that READs and gRPC have carried.
+	readBytes [kvdv1.NumTiers]atomic.Uint64
+	rpcBytes  atomic.Uint64
 	// The started channel is signaled when there is something to report. The batched channel is
 	// signaled when there are reportBatch unreported reads.
 	started, batched syncutil.Signal
+	closed           syncutil.Signal // signaled when the session has been closed
 }
 
 func newReadLog() *readLog {
-	return &readLog{started: syncutil.NewSignal(), batched: syncutil.NewSignal()}
+	return &readLog{started: syncutil.NewSignal(), batched: syncutil.NewSignal(), closed: syncutil.NewSignal()}
 }
 
-// NoteRead records a one-sided read for the next report to the node.
-func (s *Session) NoteRead(key layout.KeyTag, size int) { s.reads.add(key, size) }
+// NoteHit records that READs have found a key in the node's memory, so that the node keeps it there.
+func (s *Session) NoteHit(key layout.KeyTag) { s.reads.addHit(key) }
 
-// NoteBytes records that the one-sided connection has carried part of a value.
-func (s *Session) NoteBytes(size int) {
+// NoteBytes records that READs have carried part of a value, which was found in the given tier.
+func (s *Session) NoteBytes(tier kvdv1.Tier, size int) {
 	s.c.transports.bytes[s.Via].Add(uint64(size))
-	if size > 0 && s.reads.connBytes.Add(uint64(size)) == uint64(size) {
+	isKnown := tier >= 0 && int(tier) < kvdv1.NumTiers // a newer node may have more tiers
+	if isKnown && size > 0 && s.reads.readBytes[tier].Add(uint64(size)) == uint64(size) {
 		s.reads.started.Notify()
 	}
 }
@@ -71,22 +73,21 @@ func (n *Node) NoteLookup(took time.Duration) {
 	if s == nil || took <= 0 {
 		return
 	}
-	// A session may have no one-sided reads, whose report would carry this.
+	// A session may have no reads, whose report would carry this.
 	if isFirst := s.lookupTime.Add(int64(took)) == int64(took); isFirst {
 		time.AfterFunc(lookupReportDelay, s.reportLookups)
 	}
 }
 
 func (s *Session) reportLookups() {
-	if s.lookupTime.Load() > 0 && s.reads.reads.Load() == 0 && !s.ended.Load() {
+	if s.lookupTime.Load() > 0 && !s.reads.pending() && !s.ended.Load() {
 		s.report(lookupReportDelay)
 	}
 }
 
-// add records a read that found a value of the given size. It neither blocks nor allocates.
-func (l *readLog) add(key layout.KeyTag, size int) {
-	l.bytes.Add(uint64(size))
-	n := l.reads.Add(1)
+// addHit neither blocks nor allocates.
+func (l *readLog) addHit(key layout.KeyTag) {
+	n := l.hits.Add(1)
 	if n <= maxReportedKeys {
 		l.keys[n-1].Store(uint64(key))
 	}
@@ -101,22 +102,36 @@ func (l *readLog) add(key layout.KeyTag, size int) {
 // drain returns the key tags and usage counters not yet reported to the node, and resets the
 // readLog.
 func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
-	keys := make([]uint64, min(l.reads.Load(), maxReportedKeys))
+	keys := make([]uint64, min(l.hits.Swap(0), maxReportedKeys))
 	for i := range keys {
 		keys[i] = l.keys[i].Load()
 	}
-	return keys, &kvdv1.ClientUsage{Reads: l.reads.Swap(0), ReadBytes: l.bytes.Swap(0)}
+	usage := &kvdv1.ClientUsage{ReadBytes: make([]uint64, kvdv1.NumTiers), RpcBytes: l.rpcBytes.Swap(0)}
+	for tier := range l.readBytes {
+		usage.ReadBytes[tier] = l.readBytes[tier].Swap(0)
+	}
+	return keys, usage
 }
 
-// runReports tells the node which keys were read one-sidedly, until the session's connection
-// closes. It is idle while there are no reads to report.
+// pending reports whether there are READs that the node has not been told of.
+func (l *readLog) pending() bool {
+	for tier := range l.readBytes {
+		if l.readBytes[tier].Load() > 0 {
+			return true
+		}
+	}
+	return l.hits.Load() > 0
+}
+
+// runReports tells the node what was read, until the session is closed. It is idle while there are
+// no reads to report.
 func (s *Session) runReports() {
 	batched := s.reads.batched // set to nil below while the node has spare memory
 	interval := reportInterval
 	for {
 		select {
 		case <-s.reads.started:
-		case <-s.Conn.Done():
+		case <-s.reads.closed:
 			return
 		case <-s.c.ctx.Done():
 			return
@@ -154,8 +169,6 @@ func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	keys, usage := s.reads.drain()
 	usage.LookupNs = uint64(s.lookupTime.Swap(0))
 	usage.Transport = s.c.transports.names[s.Via]
-	usage.ConnectionBytes = s.reads.connBytes.Swap(0)
-	usage.RpcBytes = s.reads.rpcBytes.Swap(0)
 	usage.Fallback = s.fallback()
 	if usage.Fallback != "" {
 		usage.FallbackDetail = s.reason()
@@ -203,7 +216,7 @@ func (s *Session) rdmaFault() string {
 func flushReports(sessions []*Session) {
 	var wg sync.WaitGroup
 	for _, s := range sessions {
-		if s.Conn != nil && s.reads.reads.Load() > 0 {
+		if s.reads.pending() {
 			wg.Go(func() { s.report(closeReportTimeout) })
 		}
 	}

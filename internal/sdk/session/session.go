@@ -233,7 +233,7 @@ func (s *Session) connect(ctx context.Context, limit int) {
 		s.note = "gRPC is configured"
 		return
 	case !s.stream.opened.GetOneSided():
-		s.note = "the namespace disables one-sided reads"
+		s.note = "the namespace disables READs"
 		return
 	case s.remote.Relayed():
 		s.noTransport = true
@@ -468,6 +468,7 @@ func (s *Session) Fail(err error) {
 // close closes the connection, which fails any in-flight READs.
 func (s *Session) close() {
 	s.end()
+	s.reads.closed.Notify()
 	if s.Conn != nil {
 		if err := s.Conn.Close(); err != nil && !errors.Is(err, rdma.ErrClosed) {
 			s.c.cfg.Logger.Debug("failed to close connection",

@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/locate"
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
@@ -43,6 +44,7 @@ type Config struct {
 	Clock   clock.Clock
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	Traffic *traffic.Counters
 }
 
 // Access holds a node's components for authentication, admission control and sessions.
@@ -133,6 +135,7 @@ func (a *Access) OpenSessions(cfg SessionsConfig) {
 		Topology: a.Topology,
 		Life:     a.cfg.Life,
 		Logger:   a.cfg.Logger,
+		Traffic:  a.cfg.Traffic,
 	})
 	c.Members.OnConflict(func() { a.Sessions.EvictAll("another process has this node's identity") })
 	a.cfg.Metrics.MustRegister(a.Sessions)

@@ -30,6 +30,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/kvstore"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -64,6 +65,7 @@ type Config struct {
 	Life    *lifecycle.State
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	Traffic *traffic.Counters
 	// OriginConnections limits the connections to all origins. Zero means no limit.
 	OriginConnections int
 }
@@ -140,6 +142,7 @@ func Open(cfg Config) *Cache {
 		Local:          cfg.Local,
 		Limiter:        cfg.Limiter,
 		Logger:         cfg.Logger,
+		Traffic:        cfg.Traffic,
 		Metrics:        cfg.Metrics,
 	})
 	c.Evictable = evictable.New(evictable.Config{
@@ -159,6 +162,7 @@ func Open(cfg Config) *Cache {
 		Limiter:    cfg.Limiter,
 		Life:       cfg.Life,
 		Logger:     logutil.RateLimited(cfg.Logger),
+		Traffic:    cfg.Traffic,
 	})
 	c.registerCapacity()
 	return c

@@ -53,7 +53,7 @@ func TestCacheReadThrough(t *testing.T) {
 	require.NoError(t, r.Close())
 
 	require.EqualValues(t, 1, c.Epoch(c.Client, keys...).Origin)
-	require.Equal(t, kvd.ChunkStats{OneSided: 5}, c.Epoch(c.Dial("data"), keys...), "a new client needs no RPC")
+	require.Equal(t, kvd.ChunkStats{Resident: 5}, c.Epoch(c.Dial("data"), keys...), "a new client needs no RPC")
 
 	results := c.Client.GetMany(c.Ctx, core.Items(keys[2], []byte("missing")), nil)
 	require.Equal(t, servertest.RandomValue(100), results[0].Value.Data)

@@ -317,8 +317,7 @@ func testListingBytesPerSample(t *testing.T, l inventedListing, cacheBytes, samp
 		usage, _, err := c.Admin.Usage(c.Ctx)
 		require.NoError(t, err)
 		u := usage[c.NamespaceID()]
-		require.Zero(t, u.ReadFromDisk+u.ReadFromOrigin)
-		require.Less(t, u.ReadFromMemory, uint64(4000), "only the head has been read")
+		require.Zero(t, u.ReadFromMemory+u.ReadFromDisk+u.ReadFromPeer+u.ReadFromOrigin, "no value has been read")
 		require.InEpsilon(t, size, u.DiskTierBytes, 0.05, "the cluster caches one copy")
 		require.Zero(t, c.Driver.Requests.Load())
 	})

@@ -74,7 +74,7 @@ func TestRanksShareOneTransfer(t *testing.T) {
 		require.Zero(t, readsFrom(t, c.Nodes[1], "origin"), "only the client's node counts a read")
 
 		time.Sleep(2 * time.Minute) // longer than the overflow cache and the sessions last
-		require.Equal(t, kvd.ChunkStats{OneSided: servertest.ModelChunks}, c.Load(c.Dial("data"), c.Model), "a late rank")
+		require.Equal(t, kvd.ChunkStats{Resident: servertest.ModelChunks}, c.Load(c.Dial("data"), c.Model), "a late rank")
 		require.Equal(t, remoteChunks(c), peerChunks(t, c.Nodes[0], "tcp"))
 		require.Zero(t, peerChunks(t, c.Nodes[0], "grpc"))
 	}, func(cfg *server.Config) { cfg.ArenaBytes = 256 << 20 }) // with slots for the whole model
@@ -113,9 +113,9 @@ func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second) // until the client has reported its reads
 		require.Equal(t, remoteChunks(c), peerChunks(t, c.Nodes[0], "tcp"))
-		require.NotZero(t, servertest.Metric(t, c.Nodes[0], "kvd_one_sided_read_bytes_total", "data"))
+		require.NotZero(t, servertest.Metric(t, c.Nodes[0], "kvd_read_bytes_total", "data"))
 		for _, owner := range c.Nodes[1:] {
-			direct := servertest.Metric(t, owner, "kvd_one_sided_read_bytes_total", "data")
+			direct := servertest.Metric(t, owner, "kvd_read_bytes_total", "data")
 			require.Less(t, direct, float64(layout.BlockSize), "unaligned parts, as an S3 client reads them")
 		}
 	})
@@ -141,7 +141,7 @@ func TestRanksShareWhenMemoryIsFull(t *testing.T) {
 		other := c.Dial("data")
 		for _, file := range files {
 			chunks := c.Load(other, file)
-			require.EqualValues(t, layout.RunChunks, chunks.OneSided+chunks.Memory)
+			require.EqualValues(t, layout.RunChunks, chunks.Resident+chunks.Memory)
 		}
 		require.Equal(t, evictions, c.Nodes[0].Store.Arena.Stats().Evictions)
 	}, func(cfg *server.Config) { cfg.ArenaBytes = twoSlotArena })

@@ -176,13 +176,13 @@ func TestStagedTiers(t *testing.T) {
 		key := c.WriteFile("cold", slotSample)
 		c.Client = c.Snapshot("")
 		require.Equal(t, kvd.ChunkStats{Origin: 1}, c.Epoch(c.Client, key))
-		require.Equal(t, kvd.ChunkStats{OneSided: 1}, c.Epoch(c.Client, key))
+		require.Equal(t, kvd.ChunkStats{Resident: 1}, c.Epoch(c.Client, key))
 		evictAll(c.CacheFixture)
 		onDisk := c.overflow()
 		node := c.Nodes[0]
 		require.EqualValues(t, 1, readsFrom(t, node, "origin"))
 		require.EqualValues(t, c.Client.Stats().Chunks.Disk, readsFrom(t, node, "disk"))
-		require.Zero(t, servertest.Metric(t, node, "kvd_cache_grpc_bytes_total", "data"))
+		require.Zero(t, servertest.Metric(t, node, "kvd_read_bytes_total", "data", "", "grpc"))
 
 		const block = layout.BlockSize
 		ranges := [][2]int{
@@ -465,7 +465,7 @@ func TestStagedSegmentIsCorrupt(t *testing.T) {
 		c.MustStart(0)
 		c.Client = c.At(c.Client.Revision())
 		require.Equal(t, kvd.ChunkStats{Origin: 1}, c.Epoch(c.Client, onDisk[1]))
-		require.Equal(t, kvd.ChunkStats{OneSided: 1}, c.Epoch(c.Client, onDisk[1]))
+		require.Equal(t, kvd.ChunkStats{Resident: 1}, c.Epoch(c.Client, onDisk[1]))
 	})
 }
 
@@ -761,7 +761,7 @@ func TestGetRangesIsOneSided(t *testing.T) {
 				servertest.CheckRanges(t, c.Client, value, servertest.RandomRanges(rng, key, size, sample, batch))
 			}
 		})
-		require.NotZero(t, s.Chunks.OneSided)
+		require.NotZero(t, s.Chunks.Resident)
 		require.NotZero(t, s.Chunks.Disk)
 		require.Zero(t, s.Chunks.Origin)
 		// In so small a memory, a chunk is sometimes evicted before the client has read it at its address.

@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/kvstore"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 )
 
 // leftoverInterval is how often a node looks for the copies that it stored while it was a member of
@@ -63,6 +64,7 @@ type Config struct {
 	Clock   clock.Clock
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	Traffic *traffic.Counters
 }
 
 // Components store and upload a node's writes to writable namespaces.
@@ -158,6 +160,7 @@ func (c *Components) openPieces() {
 		Cache:       cfg.Cache.ReadThrough,
 		Sessions:    cfg.Access.Sessions,
 		Logger:      cfg.Logger,
+		Traffic:     cfg.Traffic,
 		Metrics:     cfg.Metrics,
 	})
 }

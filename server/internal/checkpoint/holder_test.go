@@ -427,7 +427,7 @@ func TestSaveAvoidsGRPC(t *testing.T) {
 	require.NoError(t, err)
 	require.True(t, slices.Equal(value, got.Data))
 	for _, n := range c.Nodes {
-		require.Zero(t, servertest.Metric(t, n, "kvd_cache_grpc_bytes_total", ""))
+		require.Zero(t, servertest.Metric(t, n, "kvd_read_bytes_total", "", "", "grpc"))
 		require.Zero(t, servertest.Metric(t, n, "kvd_cache_peer_bytes_total", ""))
 	}
 

@@ -83,7 +83,7 @@ func TestClientsConnectOnlyToTheNodesTheyNeed(t *testing.T) {
 		reader := dialCounted(c, "elsewhere")
 		require.Equal(t, 1, reader.nodes(t), "the endpoint")
 		require.Len(t, reader.Stats().Peers, nodes)
-		require.Equal(t, kvd.ChunkStats{OneSided: 1}, c.Load(reader.Client, sample))
+		require.Equal(t, kvd.ChunkStats{Resident: 1}, c.Load(reader.Client, sample))
 		require.LessOrEqual(t, reader.nodes(t), 2, "and the owner")
 		_, err = reader.Get(c.Ctx, []byte("absent"))
 		require.ErrorIs(t, err, kvd.ErrNotFound)

@@ -140,6 +140,7 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 			continue
 		}
 		u := s.backend().usage(ns)
+		s.cfg.Traffic.FillUsage(u)
 		if ns.HasQueue() && p.Allows(meta.RightAdmin, ns) {
 			u.FencedClients = s.backend().Sessions.FencedClients(ctx, ns)
 		}
@@ -151,8 +152,8 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 // usage returns this node's share of a namespace's usage.
 func (b *Backend) usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 	u := b.Quotas.Usage(ns)
+	b.Cache.FillUsage(u)
 	if ns.GetOrigin() != "" {
-		b.Cache.FillUsage(u)
 		b.Revisions.FillUsage(ns, u)
 		u.Backlog = b.WriteBack.LedBacklog(ns)
 	}

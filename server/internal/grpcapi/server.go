@@ -60,6 +60,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/snapshot"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/server/internal/state"
 	"github.com/kvd-io/kvd/storage/arena"
 )
@@ -110,6 +111,7 @@ type Config struct {
 	Clock   clock.Clock
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	Traffic *traffic.Counters
 	Stats   stats.Handler
 }
 

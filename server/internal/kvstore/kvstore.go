@@ -39,6 +39,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/snapshot"
 	"github.com/kvd-io/kvd/server/internal/kvstore/sweeper"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -67,6 +68,7 @@ type Config struct {
 	Clock   clock.Clock
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	Traffic *traffic.Counters
 }
 
 // A Store holds the components of the replicated key-value store. The node calls OpenStorage,
@@ -309,6 +311,7 @@ func (s *Store) OpenKV(cfg KVConfig) {
 		Pieces:         cfg.Pieces,
 		Evictor:        cfg.Evictor,
 		Logger:         s.cfg.Logger,
+		Traffic:        s.cfg.Traffic,
 		Metrics:        s.cfg.Metrics,
 	})
 	s.cfg.Metrics.MustRegister(quota.Collector{Manager: s.Quotas, Cache: cfg.Cache})

@@ -6,4 +6,5 @@
 //   - Package rpcerr builds and classifies the status errors that clients act on.
 //   - Package proposal submits a command to a Raft group, and converts the outcome to such an
 //     error.
+//   - Package traffic counts the bytes that clients read and write.
 package shared

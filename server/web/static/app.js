@@ -9,8 +9,9 @@ const TIMEOUT_MS = 20000;
 const METER_COLOR = "#7c8aa0";
 const READ_FLOWS = [
   { key: "oneSided", label: "Memory, one-sided", color: "#2bb3a3" },
-  { key: "rpc", label: "gRPC", color: "#9b7be0" },
-  { key: "disk", label: "Disk tier", color: "#4a86e0" },
+  { key: "tcp", label: "Memory, over TCP", color: "#8fbf4d" },
+  { key: "rpc", label: "Memory, over gRPC", color: "#9b7be0" },
+  { key: "disk", label: "Disk", color: "#4a86e0" },
   { key: "peer", label: "Other nodes", color: "#d86fa8" },
   { key: "origin", label: "Origin", color: "#f0a63a" },
 ];
@@ -51,10 +52,11 @@ function sources(ns) {
   const largest = READ_FLOWS.reduce((a, b) => (value(b) > value(a) ? b : a));
   const shares = bar(total, ...READ_FLOWS.map((flow) => [value(flow), flow.color]));
   shares.title = READ_FLOWS.map((flow) => `${flow.label}: ${percent(value(flow), total)}`).join("\n");
-  return [shares, percent(value(largest), total), muted(` ${largest.label.split(",")[0]}`)];
+  return [shares, percent(value(largest), total), muted(` ${largest.label}`)];
 }
 
-function kind({ name, origin }) {
+function kind({ name, origin, evict }) {
+  if (evict) return "evicts";
   if (!origin) return "replicated";
   return name === origin ? "cache" : `cache of ${origin}`;
 }
@@ -97,7 +99,7 @@ const NODE_COLUMNS = [
   ["CPU cores", "number", (n) => n.cores && n.cores.toFixed(2)],
   ["Memory for values", "", (n) => n.memoryLimit && usage(n.memory, n.memoryLimit)],
   ["Leaders / replicas", "number", (n) => n.replicas && `${n.leaders} / ${n.replicas}`],
-  ["Clients", "number", (n) => n.sessions && count(n.sessions)],
+  ["Sessions", "number", (n) => n.sessions && count(n.sessions)],
   ["Transports", "", (n) => n.transports?.join(", ")],
   ["Version", "", (n) => n.version],
 ];
@@ -105,8 +107,7 @@ const CLIENT_COLUMNS = [
   ["Name", "wrap", (c) => c.name],
   ["Data", "wrap", (c) => c.namespace],
   ["Transport", "", (c) => badge(c.fallback ? "degraded" : "healthy", c.transports.join(", "))],
-  ["One-sided reads", "number", (c) => c.reads && `${count(c.reads)}/s`],
-  ["One-sided throughput", "number", (c) => c.readRate && rate(c.readRate)],
+  ["Reads", "number", (c) => c.readRate && rate(c.readRate)],
   ["Reason for fallback", "wrap", (c) => c.fallback],
 ];
 
@@ -127,12 +128,15 @@ function renderFinding({ level, code, title, details }) {
 
 function renderTiles(namespaces) {
   const total = sum(namespaces, readRate);
-  const share = (key) => percent(sum(namespaces, (ns) => ns.rates[key]), total);
+  const flowRate = (key) => sum(namespaces, (ns) => ns.rates[key]);
+  const share = (...keys) => percent(sum(keys, flowRate), total);
   const tiles = [
     ["Read throughput", rate(total)],
+    ["From memory", share("oneSided", "tcp", "rpc")],
     ["From memory, one-sided", share("oneSided")],
-    ["From the disk tier", share("disk")],
+    ["From disk", share("disk")],
     ["From the origin", share("origin")],
+    ["Write throughput", rate(flowRate("written"))],
     ["Clients", count(sum(namespaces, (ns) => ns.clients))],
   ];
   $("#tiles").replaceChildren(...tiles.map(([label, value]) => element("div", "card", muted(label), element("strong", "", value))));

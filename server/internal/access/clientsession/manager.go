@@ -7,7 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -22,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -93,6 +93,7 @@ type Config struct {
 	Topology   *Topology
 	Life       *lifecycle.State
 	Logger     *slog.Logger
+	Traffic    *traffic.Counters
 }
 
 // Manager owns a node's sessions and implements kvdv1.AccessServer. Its RPC methods authorize the
@@ -100,15 +101,14 @@ type Config struct {
 type Manager struct {
 	kvdv1.UnimplementedAccessServer
 
-	cfg       Config
-	sessions  *sessionTable
-	readBytes *prometheus.CounterVec
-	loaders   loaderTable
+	cfg      Config
+	sessions *sessionTable
+	loaders  loaderTable
 }
 
 // NewManager returns a Manager without sessions.
 func NewManager(cfg Config) *Manager {
-	return &Manager{cfg: cfg, sessions: newSessionTable(), readBytes: newReadBytes()}
+	return &Manager{cfg: cfg, sessions: newSessionTable()}
 }
 
 // Count returns the number of sessions, including those that are still closing.
@@ -445,7 +445,7 @@ func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string
 			"%v lacks read permission on %s", auth.FromContext(ctx), objecturl.Describe(s.namespace.GetName()))
 	case !s.namespace.GetOneSided():
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-			"one-sided reads are disabled for %s; use gRPC", objecturl.Describe(s.namespace.GetName()))
+			"READs are disabled for %s; use gRPC", objecturl.Describe(s.namespace.GetName()))
 	}
 	for _, t := range m.cfg.Exporter.targets {
 		if t.name == transport && !meetsEncryption(t.Target, s.namespace) {
@@ -543,7 +543,7 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	resp := &kvdv1.ReportReadsResponse{SpareMemory: true, IntervalMs: uint32(m.reportInterval().Milliseconds())}
 	if s.canRead && m.cfg.Arena != nil {
 		memory := m.cfg.Arena.OpenNamespace(s.namespace.GetId())
-		resp.SpareMemory = memory.RecordReads(req.GetHits(), req.GetUsage().GetReadBytes())
+		resp.SpareMemory = memory.RecordReads(req.GetHits())
 	}
 	if s.canRead && s.namespace.GetEvict() {
 		m.cfg.Evictor.NoteReads(s.namespace, req.GetHits())

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -49,6 +50,7 @@ func newTestManager(t *testing.T) *Manager {
 		Topology:   topology,
 		Life:       lifecycle.New(e.cfg.Logger),
 		Logger:     e.cfg.Logger,
+		Traffic:    traffic.NewCounters(),
 	})
 }
 

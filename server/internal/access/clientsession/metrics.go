@@ -19,7 +19,6 @@ var (
 
 // Describe implements prometheus.Collector.
 func (m *Manager) Describe(ch chan<- *prometheus.Desc) {
-	m.readBytes.Describe(ch)
 	m.loaders.Describe(ch)
 	for _, d := range []*prometheus.Desc{
 		sessionsDesc, readsDesc, queriesDesc,

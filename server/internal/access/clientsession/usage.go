@@ -46,30 +46,21 @@ type usage struct {
 	transport, fallback, detail string // transport is empty until the first report
 	rdmaFault                   string
 
-	windowStart                    time.Time
-	reads, bytes, lookupSeconds    float64 // totals in the current averaging window
-	readRate, byteRate, lookupRate float64 // per second, in the previous averaging window
+	windowStart          time.Time
+	bytes, lookupSeconds float64 // totals in the current averaging window
+	byteRate, lookupRate float64 // per second, in the previous averaging window
 }
 
 // advance recomputes the client's read rates and starts a new averaging window, if the current one
 // has lasted at least rateWindow.
 func (u *usage) advance(now time.Time) {
 	if elapsed := now.Sub(u.windowStart); elapsed >= rateWindow {
-		u.readRate = u.reads / elapsed.Seconds()
 		u.byteRate = u.bytes / elapsed.Seconds()
 		u.lookupRate = u.lookupSeconds / elapsed.Seconds()
 		u.windowStart = now
-		u.reads = 0
 		u.bytes = 0
 		u.lookupSeconds = 0
 	}
-}
-
-func newReadBytes() *prometheus.CounterVec {
-	return prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_one_sided_read_bytes_total",
-		Help: "Bytes read one-sidedly from this node, as reported by clients.",
-	}, []string{"namespace", "transport"})
 }
 
 var clientsDesc = prometheus.NewDesc("kvd_clients",
@@ -85,23 +76,24 @@ func (m *Manager) reportInterval() time.Duration {
 // recordUsage adds a client's report to its session and to the metrics.
 func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	transport := knownOrOther(r.GetTransport(), append(m.transportsFor(s), "grpc"))
-	reads := float64(r.GetReads())
-	bytes := float64(r.GetReadBytes())
-	if reads > 0 {
-		m.readBytes.WithLabelValues(s.namespace.GetName(), transport).Add(bytes)
+	var readBytes uint64
+	for tier, bytes := range r.GetReadBytes() {
+		if tier != int(kvdv1.Tier_TIER_UNSPECIFIED) && tier < kvdv1.NumTiers {
+			m.cfg.Traffic.AddRead(s.namespace, kvdv1.Tier(tier), transport, bytes)
+			readBytes += bytes
+		}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	u := &s.mu.usage
 	u.transport = transport
-	if r.GetRpcBytes() > r.GetConnectionBytes() {
+	if r.GetRpcBytes() > readBytes {
 		u.transport = "grpc" // a client is listed under what carries most of its bytes
 	}
 	u.fallback = knownOrOther(cmp.Or(r.GetFallback(), "none"), fallbackCodes)
 	u.detail = printable(r.GetFallbackDetail())
 	u.rdmaFault = printable(r.GetRdmaFault())
-	u.reads += reads
-	u.bytes += bytes + float64(r.GetRpcBytes())
+	u.bytes += float64(readBytes + r.GetRpcBytes())
 	u.lookupSeconds += seconds(r.GetLookupNs())
 	u.advance(time.Now())
 }
@@ -133,13 +125,7 @@ func (t *sessionTable) usages(yield func(*session, usage) bool) {
 	}
 }
 
-// DeletePartialMatch deletes the series that have the given labels, like the method of a prometheus.MetricVec.
-func (m *Manager) DeletePartialMatch(labels prometheus.Labels) int {
-	return m.readBytes.DeletePartialMatch(labels)
-}
-
 func (m *Manager) collectUsage(ch chan<- prometheus.Metric) {
-	m.readBytes.Collect(ch)
 	counts := map[[3]string]float64{}
 	for s, u := range m.sessions.usages {
 		counts[[3]string{s.namespace.GetName(), u.transport, u.fallback}]++
@@ -160,7 +146,6 @@ func (m *Manager) Clients() []*kvdv1.ClientActivity {
 			Namespace:      s.namespace.GetName(),
 			Transport:      u.transport,
 			FallbackReason: u.detail,
-			ReadsPerSecond: u.readRate,
 			BytesPerSecond: u.byteRate,
 
 			LookupSecondsPerSecond: u.lookupRate,

@@ -27,9 +27,8 @@ func TestClientRates(t *testing.T) {
 		s := openReporter(t, m, "reader", nil)
 		for range rateWindow / time.Second {
 			<-time.After(time.Second)
-			m.recordUsage(s, &kvdv1.ClientUsage{Reads: 2, ReadBytes: 100, LookupNs: 5e8})
+			m.recordUsage(s, &kvdv1.ClientUsage{ReadBytes: []uint64{0, 60, 30}, RpcBytes: 10, LookupNs: 5e8})
 		}
-		require.EqualValues(t, 2, m.Clients()[0].GetReadsPerSecond())
 		require.EqualValues(t, 100, m.Clients()[0].GetBytesPerSecond())
 		require.EqualValues(t, 0.5, m.Clients()[0].GetLookupSecondsPerSecond())
 		<-time.After(2 * maxReportInterval)
@@ -37,14 +36,15 @@ func TestClientRates(t *testing.T) {
 	})
 }
 
-func TestOneSidedBytesKeepTheirTransport(t *testing.T) {
+func TestReportedBytesKeepTheirTransport(t *testing.T) {
 	m := newTestManager(t)
 	m.cfg.Exporter.targets = []*target{newTarget("verbs", newFakeTarget())}
-	report := &kvdv1.ClientUsage{Transport: "verbs", Reads: 1, ReadBytes: 10, ConnectionBytes: 10, RpcBytes: 20}
+	byTier := []uint64{kvdv1.Tier_TIER_UNSPECIFIED: 1, kvdv1.Tier_TIER_DISK: 10, kvdv1.NumTiers: 1}
+	report := &kvdv1.ClientUsage{Transport: "verbs", ReadBytes: byTier, RpcBytes: 20}
 	openReporter(t, m, "reader", report)
 	require.Equal(t, "grpc", m.Clients()[0].GetTransport())
-	require.False(t, m.readBytes.DeleteLabelValues("train", "grpc"))
-	require.True(t, m.readBytes.DeleteLabelValues("train", "verbs"))
+	require.Zero(t, m.cfg.Traffic.DeletePartialMatch(map[string]string{"transport": "grpc"}))
+	require.Equal(t, 1, m.cfg.Traffic.DeletePartialMatch(map[string]string{"transport": "verbs"}), "one tier is valid")
 }
 
 func TestClientsAreBounded(t *testing.T) {

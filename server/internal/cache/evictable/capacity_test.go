@@ -249,7 +249,7 @@ func TestValueEntersAHostOnce(t *testing.T) {
 			require.NoError(t, err)
 			require.True(t, bytes.Equal(value, got.Data))
 			if rank > 0 {
-				require.EqualValues(t, servertest.ModelChunks, client.Stats().Chunks.OneSided)
+				require.EqualValues(t, servertest.ModelChunks, client.Stats().Chunks.Resident)
 			}
 		}
 		require.EqualValues(t, remote*layout.ChunkSize, servertest.Metric(t, c.Nodes[0], "kvd_cache_peer_bytes_total", ""))

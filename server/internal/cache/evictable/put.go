@@ -98,6 +98,7 @@ func (s *Service) putChunk(
 			"put chunks on node %d: %v; run kvctl cluster health", s.cfg.NodeID, err)
 	}
 	uncommitted.add(c, time.Now().Add(s.cfg.ChunkGrace))
+	s.cfg.Traffic.AddWritten(ns, len(data))
 	return c.Nonce, nil
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -102,6 +103,7 @@ type Config struct {
 	Limiter    *admission.Limiter
 	Life       *lifecycle.State
 	Logger     *slog.Logger
+	Traffic    *traffic.Counters
 }
 
 // Service implements kvdv1.EvictableServer. It is safe for concurrent use.

@@ -172,6 +172,8 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	}
 	f := &fetch{
 		stream:    stream,
+		namespace: ns,
+		traffic:   s.cfg.Traffic,
 		dest:      readDestination{store: st, backing: backing, reply: r},
 		chunks:    chunks,
 		readAhead: req.GetReadAhead(),

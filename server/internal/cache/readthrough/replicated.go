@@ -41,6 +41,9 @@ func (s *Server) fetchReplicated(
 			c.fail(err)
 		}
 	})
+	if ns.GetOrigin() == "" { // The replicated chunks of a cache namespace are listings.
+		countInline(s.cfg.Traffic, ns, chunks)
+	}
 	return send(stream, &kvdv1.FetchResponse{Done: true}, chunks)
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 )
 
 // A node serves a request for cached chunks in one of four roles, which the request's mode selects.
@@ -49,6 +50,8 @@ type loadFunc func(ctx context.Context, misses []*chunk, d readDestination, done
 // the cache hits have their results, but nothing has been sent.
 type fetch struct {
 	stream    kvdv1.Cache_FetchServer
+	namespace *kvdv1.NamespaceInfo
+	traffic   *traffic.Counters
 	dest      readDestination
 	chunks    []*chunk
 	readAhead bool
@@ -152,12 +155,15 @@ func (f *fetch) respond(chunks []*chunk, done bool) error {
 	// reservation for it.
 	defer f.release()
 	st := f.dest.store
-	for _, c := range chunks {
-		// A read by another node is not counted here, because that node counts it when it serves
-		// its own client.
-		if !f.dest.peer {
+	// A read by another node is not counted here, because it counts when that node serves its own
+	// client.
+	if !f.dest.peer {
+		countInline(f.traffic, f.namespace, chunks)
+		for _, c := range chunks {
 			st.counts.countRead(c)
 		}
+	}
+	for _, c := range chunks {
 		if c.release != nil {
 			defer c.release()
 		}

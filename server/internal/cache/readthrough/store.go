@@ -176,9 +176,6 @@ func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
 	if err != nil {
 		st.log.Error("a cached chunk is damaged in memory; check this host's RAM", "key", c.object.Key)
 	}
-	if found && c.inIndex() {
-		st.counts.indexHitBytes.Add(uint64(len(dst)))
-	}
 	return found
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/piece"
@@ -68,6 +69,7 @@ type Config struct {
 
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	Traffic *traffic.Counters
 }
 
 // A Service stores this node's copies. It implements kvdv1.HolderServer, which receives chunks from

@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/piece"
 	"github.com/kvd-io/kvd/test/framework/faultfs"
@@ -106,6 +107,7 @@ func (f *fixture) startHolder(c *clustertest.Cluster, id uint64) *testHolder {
 		Cache:       f,
 		Sessions:    f,
 		Logger:      n.Logger,
+		Traffic:     traffic.NewCounters(),
 	})
 	kvdv1.RegisterHolderServer(n, h.Service)
 	require.NoError(f.t, f.prepare(h, auth.FromContext(f.ctx).Owner()))

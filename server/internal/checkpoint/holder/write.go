@@ -104,6 +104,7 @@ func (s *Service) fromWriter(
 			return &kvdv1.WriteChunksResponse{FailedNode: other.GetNodeId(), Failure: rpcerr.Item(err).GetMessage()}, nil
 		}
 	}
+	s.cfg.Traffic.AddWritten(d.namespace, int(batch.GetSize()))
 	s.chains.add(d.lastHolder(), batch.GetSize())
 	return &kvdv1.WriteChunksResponse{ShuttingDown: shuttingDown}, nil
 }

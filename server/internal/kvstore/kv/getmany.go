@@ -59,10 +59,12 @@ func (s *Service) GetMany(
 		}
 		r.EnsureTable(ns.GetId()) // so that the client can see for itself which keys are absent
 		for _, get := range byShard[shard] {
+			tier := tierOf(r, get)
 			value, err := s.readValue(p, ns, r, term, get)
 			if err != nil || !budget.take(proto.Size(value)) {
 				return err
 			}
+			s.countGet(ns, get.GetKey(), tier, value)
 			result.Values = append(result.Values, value)
 		}
 		return nil

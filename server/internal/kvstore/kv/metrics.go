@@ -6,6 +6,11 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -28,7 +33,7 @@ type fallbackCounts struct {
 func newFallbackCounts(reg prometheus.Registerer) *fallbackCounts {
 	vec := promauto.With(reg).NewCounterVec(prometheus.CounterOpts{
 		Name: "kvd_fallback_gets_total",
-		Help: "Gets served over gRPC, by the client's reason for not using a one-sided read.",
+		Help: "Gets served over gRPC, by the client's reason for not using READs.",
 	}, []string{"reason"})
 	other := vec.WithLabelValues(otherFallback)
 	return &fallbackCounts{vec: vec, byReason: map[string]prometheus.Counter{otherFallback: other}}
@@ -51,4 +56,42 @@ func (f *fallbackCounts) add(reason string) {
 		}
 	}
 	f.byReason[reason].Inc()
+}
+
+// isMetadata reports whether a key belongs to the catalog or the listings of a cache namespace.
+func isMetadata(ns *kvdv1.NamespaceInfo, key []byte) bool {
+	return ns.GetOrigin() != "" && !layout.IsWriteBackKey(key)
+}
+
+// tierOf returns the fastest tier that has a key. Call it before a read, which may load the key
+// into memory.
+func tierOf(r *replica.Replica, req keyRequest) kvdv1.Tier {
+	if space := r.Space(req.GetNamespaceId()); space != nil {
+		if _, ok := space.Lookup(req.GetKey()); ok {
+			return kvdv1.Tier_TIER_MEMORY
+		}
+	}
+	return kvdv1.Tier_TIER_DISK
+}
+
+// countGet counts the value in a response. It leaves chunks to the cache's Fetch, which gets them
+// here and then decides how they reach the client.
+func (s *Service) countGet(ns *kvdv1.NamespaceInfo, key []byte, tier kvdv1.Tier, resp *kvdv1.GetResponse) {
+	if !isMetadata(ns, key) && !layout.IsChunkKey(key) {
+		s.cfg.Traffic.AddRead(ns, tier, traffic.GRPC, uint64(len(resp.GetValue())))
+	}
+}
+
+// writtenBytes returns how many bytes of a client's value op carries.
+func writtenBytes(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) int {
+	if op.GetManifest() || isMetadata(ns, op.GetKey()) {
+		return 0
+	}
+	return len(op.GetValue())
+}
+
+func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		s.cfg.Traffic.AddWritten(ns, size)
+	}
 }

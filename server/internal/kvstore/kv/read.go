@@ -46,7 +46,13 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 			return resp, err
 		}
 	}
-	return s.readValue(p, ns, r, term, req)
+	tier := tierOf(r, req)
+	resp, err := s.readValue(p, ns, r, term, req)
+	if err != nil {
+		return nil, err
+	}
+	s.countGet(ns, req.GetKey(), tier, resp)
+	return resp, nil
 }
 
 // readValue answers an authorized get that has passed the read barrier of the given term.
@@ -62,7 +68,6 @@ func (s *Service) readValue(
 	defer releaseValue()
 	if resp := s.getResidentRange(r, req); resp != nil {
 		s.fallbacks.add(req.GetFallback())
-		s.getBytes.WithLabelValues(ns.GetName()).Add(float64(len(resp.Value)))
 		return resp, validateRead(r, term)
 	}
 	v, ok, err := r.Get(req.GetNamespaceId(), req.GetKey())
@@ -94,7 +99,6 @@ func (s *Service) readValue(
 		resp.Value = v.Data[start:end]
 		resp.ChunkLength = uint32(len(v.Data))
 	}
-	s.getBytes.WithLabelValues(ns.GetName()).Add(float64(len(resp.Value)))
 	if loc, ok := r.Readmit(req.GetNamespaceId(), req.GetKey(), v); ok {
 		resp.Location = s.location(loc)
 	}
@@ -119,11 +123,7 @@ func (s *Service) StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, 
 			return 0, false
 		}
 	}
-	hash, ok = r.Store.ReadUnverified(ns.GetId(), key, dst)
-	if ok {
-		s.getBytes.WithLabelValues(ns.GetName()).Add(float64(len(dst)))
-	}
-	return hash, ok
+	return r.Store.ReadUnverified(ns.GetId(), key, dst)
 }
 
 // getResidentRange serves a request for part of a chunk from the arena, which is possible because

@@ -39,7 +39,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
@@ -50,6 +49,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -143,6 +143,7 @@ type Config struct {
 	Pieces     Pieces
 	Logger     *slog.Logger
 	Metrics    prometheus.Registerer
+	Traffic    *traffic.Counters
 }
 
 // Service serves the key-value operations of clients. It is safe for concurrent use.
@@ -150,8 +151,6 @@ type Service struct {
 	*Shards
 	cfg         Config
 	fallbacks   *fallbackCounts
-	getBytes    *prometheus.CounterVec
-	putBytes    *prometheus.CounterVec
 	holds       holdTable
 	leaseTimers leaseTimers
 	polls       *pollLimiter
@@ -169,12 +168,6 @@ func New(cfg Config) *Service {
 		polls:     newPollLimiter(cfg.PollBytes),
 		paths:     newPathLatches(),
 		fallbacks: newFallbackCounts(cfg.Metrics),
-		getBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_get_bytes_total", Help: "Bytes of replicated values read over gRPC.",
-		}, []string{"namespace"}),
-		putBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_put_bytes_total", Help: "Bytes of values that clients wrote through this node.",
-		}, []string{"namespace"}),
 	}
 }
 

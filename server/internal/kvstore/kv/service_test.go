@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -108,6 +109,7 @@ func newFixture(t *testing.T) *fixture {
 		Limiter:        admission.NewLimiter(admission.DefaultLimits),
 		Permits:        stub{},
 		Logger:         log,
+		Traffic:        traffic.NewCounters(),
 	})
 	return f
 }

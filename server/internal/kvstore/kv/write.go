@@ -50,9 +50,8 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 func (s *Service) StartPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
 ) (_ *raft.Proposal, err error) {
-	size := len(req.GetValue())
 	now := s.nowMs()
-	release, err := s.admit(p, len(req.GetKey())+size+len(req.GetAttributes()))
+	release, err := s.admit(p, len(req.GetKey())+len(req.GetValue())+len(req.GetAttributes()))
 	if err != nil {
 		return nil, err
 	}
@@ -65,6 +64,7 @@ func (s *Service) StartPut(
 	if err != nil {
 		return nil, err
 	}
+	size := writtenBytes(ns, op)
 	return s.startWrite(b, op.GetKey(), putCommand(op, now), func(resp *kvdv1.WriteResponse, err error) {
 		release()
 		s.countPut(ns, size, resp)
@@ -182,16 +182,10 @@ func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 func (s *Service) put(
 	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
 ) (*kvdv1.WriteResponse, error) {
-	size := len(op.GetValue())
+	size := writtenBytes(ns, op)
 	resp, err := s.change(ctx, p, ns, op, putCommand(op, nowMs))
 	s.countPut(ns, size, resp)
 	return resp, err
-}
-
-func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
-	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		s.putBytes.WithLabelValues(ns.GetName()).Add(float64(size))
-	}
 }
 
 // Delete removes a key. A missing key or failed precondition is reported in the response's outcome,

@@ -207,8 +207,6 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 	u := &kvdv1.NamespaceUsage{
 		NamespaceId: ns.GetId(),
 		MemoryBytes: st.UsedBytes,
-		HitBytes:    st.HitBytes,
-		MissBytes:   st.MissBytes,
 	}
 	for _, r := range m.leading() {
 		stored := r.Usage(ns.GetId())
