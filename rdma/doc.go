@@ -1,4 +1,4 @@
-// Package rdma defines the interface to kvd's one-sided transports: a node exposes memory, and
+// Package rdma defines the interface to kvd's transports for READs: a node exposes memory, and
 // clients fetch it with READ operations. The package does not interpret the bytes.
 //
 // This package is not public: it may change in any release.

@@ -96,7 +96,7 @@ func (r *Network) explainFailure(result *Measurement) cause {
 		return problem("the rail does not work, although another rail reaches the node",
 			"check the link state, address, route and MTU at both ends; see the error under NETWORK")
 	}
-	return problem("one-sided reads failed", "see the error under NETWORK, and run kvctl cluster health")
+	return problem("READs failed", "see the error under NETWORK, and run kvctl cluster health")
 }
 
 // explainTransport describes a path that does not use RDMA.

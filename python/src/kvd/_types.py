@@ -173,9 +173,9 @@ class Stats:
     "peer" means that the node that was asked got the data from another node's cache.
     """
     fallbacks: dict[str, int]
-    """Gets served over gRPC instead of by one-sided reads, by reason."""
+    """Gets served over gRPC instead of by READs of a node's memory, by reason."""
     retries: dict[str, int]
-    """Retried one-sided reads by reason."""
+    """Retried READs of a node's memory, by reason."""
     writes: int
     peers: list[Peer]
     loaders: list[LoaderStats]
