@@ -117,13 +117,11 @@ EXPLAIN_WAIT = [ -e bin/kvd ] || printf '%s\n' \
 
 .PHONY: build
 build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
-	@GO='$(GO)' rdma/verbs/ibv/probe.sh
 	@$(EXPLAIN_WAIT)
 	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
 .PHONY: demo
 demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
-	@GO='$(GO)' rdma/verbs/ibv/probe.sh
 	@$(EXPLAIN_WAIT)
 	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ ./cmd/kvd ./demo
 	bin/demo $(DEMO_ARGS)
@@ -184,7 +182,7 @@ generate: ## regenerate the protobuf code and docs/reference
 	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./cmd/kvd-s3 ./server
 
 clean: ## remove binaries and test artifacts
-	rm -rf bin artifacts python/.venv python/src/kvd/{kvd,kvd-agent} rdma/verbs/ibv/probe.h
+	rm -rf bin artifacts python/.venv python/src/kvd/{kvd,kvd-agent}
 
 .PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos jepsen-controls jobsim replay model-check model
 test-full: ## run fast and slow tests with random seeds

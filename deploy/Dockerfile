@@ -4,7 +4,6 @@ ARG BASE=docker.io/library/debian:bookworm-slim
 ARG BINARIES=build
 
 FROM docker.io/library/golang:1.26-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends libibverbs-dev librdmacm-dev
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download

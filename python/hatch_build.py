@@ -53,7 +53,6 @@ class AgentHook(BuildHookInterface):
         out = Path(self.root, "src/kvd") if editable else Path(self.scratch.name)
         notices = Path(self.scratch.name, "NOTICES")
         packages = [f"./cmd/{program}" for program in PROGRAMS]
-        run("rdma/verbs/ibv/probe.sh")
         ldflags = f"-ldflags=-s -w -X main.version={os.environ.get('RELEASE_VERSION', 'dev')}"
         run(go, "build", "-buildvcs=false", ldflags, "-o", out, *packages)
         notices.write_bytes(run("internal/tools/notices.sh", *packages))

@@ -37,7 +37,7 @@ jobs:
         with: { init-shell: none }
       - run: |
           sudo apt-get update
-          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross libibverbs-dev librdmacm-dev python3-venv
+          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3-venv
       - run: make release ${MAKE_VERSION:+"$MAKE_VERSION"}
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with: { name: files, path: artifacts/release }

@@ -29,7 +29,7 @@ func verbsBuild() string {
 	s := ibv.Status()
 	switch {
 	case !s.Built:
-		return fmt.Sprintf("not built in: %s; rebuild on Linux with: %s", s.BuildNote, ibv.BuildCommand)
+		return fmt.Sprintf("not built in: %s; %s", s.BuildNote, ibv.BuildRemedy)
 	case !s.Verbs.Found:
 		return fmt.Sprintf("built in, but unusable on this host: %s: %s", s.Verbs.Name, s.Verbs.Err)
 	case !s.RDMACM.Found:

@@ -6,14 +6,12 @@ cd "$(dirname "$0")/../.."
 out=artifacts/release
 work=artifacts/release-work # must match .goreleaser.yaml
 
-# RDMA support needs cgo, and therefore a C compiler for each architecture. The libraries are loaded at
-# run time, and their headers are the same for all.
+# RDMA support needs cgo, and therefore a C compiler for each architecture.
 declare -A compiler=([amd64]=x86_64-linux-gnu-gcc [arm64]=aarch64-linux-gnu-gcc)
 export CGO_ENABLED=1
 for cc in "${compiler[@]}"; do
-	if ! CC=$cc rdma/verbs/ibv/probe.sh --require &>/dev/null; then
-		echo "release: $cc cannot build RDMA support; run: apt-get install gcc-aarch64-linux-gnu" \
-			"libc6-dev-arm64-cross libibverbs-dev librdmacm-dev" >&2
+	if ! "$cc" -E - <<<'#include <stdlib.h>' >/dev/null; then
+		echo "release: $cc cannot compile C; run: apt-get install gcc gcc-aarch64-linux-gnu libc6-dev-arm64-cross" >&2
 		exit 1
 	fi
 done

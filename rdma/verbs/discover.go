@@ -55,10 +55,9 @@ type Limits struct {
 	Completions     int    `json:"completions"`
 	Regions         int    `json:"regions"`
 	RegionBytes     uint64 `json:"region_bytes"`
-	ReadsServed     int    `json:"reads_served"`     // concurrent incoming READs per queue pair
-	ReadsOutbound   int    `json:"reads_outbound"`   // concurrent outgoing READs per queue pair
-	MemoryWindows   int    `json:"memory_windows"`   // 0 if unsupported
-	OnDemandPaging  bool   `json:"on_demand_paging"` // supported for READs
+	ReadsServed     int    `json:"reads_served"`   // concurrent incoming READs per queue pair
+	ReadsOutbound   int    `json:"reads_outbound"` // concurrent outgoing READs per queue pair
+	MemoryWindows   int    `json:"memory_windows"` // 0 if unsupported
 	ProtectionDoms  int    `json:"protection_domains"`
 	ScatterElements int    `json:"scatter_elements"`
 }
@@ -234,7 +233,6 @@ func describe(v deviceView) Device {
 			ReadsServed:     a.MaxQPRdAtomic,
 			ReadsOutbound:   a.MaxQPInitRdAtomic,
 			MemoryWindows:   a.MaxMW,
-			OnDemandPaging:  a.ODPReadRC,
 			ProtectionDoms:  a.MaxPD,
 			ScatterElements: a.MaxSGE,
 		},

@@ -7,6 +7,9 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
+// BuildRemedy says how to get this transport into a program that lacks it.
+const BuildRemedy = ibv.BuildRemedy
+
 var _ rdma.DeviceFinder = Provider{}
 
 // HasDevice implements rdma.DeviceFinder.

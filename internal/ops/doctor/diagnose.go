@@ -65,8 +65,7 @@ func (out *findings) devices(h Host, v verbs.Report, req Requirements) {
 	names := strings.Join(deviceNames(h, v), ", ")
 	switch {
 	case !builtWithVerbs(v):
-		out.add(Problem, "libraries",
-			"install the rdma-core headers (Debian: libibverbs-dev librdmacm-dev) and run make build with cgo enabled",
+		out.add(Problem, "libraries", verbs.BuildRemedy,
 			"this host has %s, but this program cannot use it: %s", names, v.Build)
 		return
 	case missing(v, "libibverbs") != "":

@@ -120,7 +120,7 @@ func TestDiagnoseHost(t *testing.T) {
 				{level: Problem, area: "memory", message: "does not fit in this host's 64 GiB", advice: "--memory"},
 			},
 		},
-		"no headers at build": {
+		"no cgo": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(_ *Host, v *verbs.Report) {
 				v.Build = "built without cgo"
@@ -133,11 +133,11 @@ func TestDiagnoseHost(t *testing.T) {
 					level:   Problem,
 					area:    "libraries",
 					message: "mlx5_0, but this program cannot use it: built without cgo",
-					advice:  "libibverbs-dev",
+					advice:  "CGO_ENABLED=1",
 				},
 			},
 		},
-		"no headers, and no device": {
+		"no cgo, and no device": {
 			base: bare, change: func(_ *Host, v *verbs.Report) {
 				v.Build = "built without cgo"
 				v.Libraries = []verbs.Library{{Name: "libibverbs.so.1", Problem: v.Build}}

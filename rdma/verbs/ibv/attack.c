@@ -3,8 +3,6 @@
 #include "attack.h"
 #include "shim_lib.h"
 
-#ifdef KVD_HAVE_VERBS
-
 #include <string.h>
 
 int kvd_post_attack(uintptr_t qp, int kind, uint64_t id, uint64_t local_addr, uint32_t length, uint32_t lkey, uint64_t remote_addr, uint32_t rkey)
@@ -27,12 +25,5 @@ int kvd_post_attack(uintptr_t qp, int kind, uint64_t id, uint64_t local_addr, ui
 		wr.wr.atomic.compare_add = 1;
 		wr.wr.atomic.swap = 2;
 	}
-	errno = 0;
-	return kvd_errno(ibv_post_send((struct ibv_qp *)qp, &wr, &bad));
+	return driver_post_send(qp, &wr, &bad);
 }
-
-#else
-
-int kvd_post_attack(uintptr_t qp, int kind, uint64_t id, uint64_t local_addr, uint32_t length, uint32_t lkey, uint64_t remote_addr, uint32_t rkey) { return 38; }
-
-#endif

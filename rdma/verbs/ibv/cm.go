@@ -13,22 +13,22 @@ import (
 type CMEventType int
 
 const (
-	CMAddrResolved CMEventType = iota
-	CMAddrError
-	CMRouteResolved
-	CMRouteError
-	CMConnectRequest
-	CMConnectResponse
-	CMConnectError
-	CMUnreachable
-	CMRejected
-	CMEstablished
-	CMDisconnected
-	CMDeviceRemoval
-	CMMulticastJoin
-	CMMulticastError
-	CMAddrChange
-	CMTimewaitExit
+	CMAddrResolved    CMEventType = iota // RDMA_CM_EVENT_ADDR_RESOLVED
+	CMAddrError                          // RDMA_CM_EVENT_ADDR_ERROR
+	CMRouteResolved                      // RDMA_CM_EVENT_ROUTE_RESOLVED
+	CMRouteError                         // RDMA_CM_EVENT_ROUTE_ERROR
+	CMConnectRequest                     // RDMA_CM_EVENT_CONNECT_REQUEST
+	CMConnectResponse                    // RDMA_CM_EVENT_CONNECT_RESPONSE
+	CMConnectError                       // RDMA_CM_EVENT_CONNECT_ERROR
+	CMUnreachable                        // RDMA_CM_EVENT_UNREACHABLE
+	CMRejected                           // RDMA_CM_EVENT_REJECTED
+	CMEstablished                        // RDMA_CM_EVENT_ESTABLISHED
+	CMDisconnected                       // RDMA_CM_EVENT_DISCONNECTED
+	CMDeviceRemoval                      // RDMA_CM_EVENT_DEVICE_REMOVAL
+	CMMulticastJoin                      // RDMA_CM_EVENT_MULTICAST_JOIN
+	CMMulticastError                     // RDMA_CM_EVENT_MULTICAST_ERROR
+	CMAddrChange                         // RDMA_CM_EVENT_ADDR_CHANGE
+	CMTimewaitExit                       // RDMA_CM_EVENT_TIMEWAIT_EXIT
 )
 
 var cmNames = [...]string{

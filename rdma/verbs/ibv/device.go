@@ -87,12 +87,29 @@ func kernelDeviceNames(sysfs fs.FS) []string {
 	for _, e := range entries {
 		text, _ := fs.ReadFile(sysfs, e.Name()+"/node_type") // such as "1: CA"
 		switch nodeType, _, _ := strings.Cut(string(text), ":"); nodeType {
-		case "1", "2", "3", "4": // see nodeTypeName
+		case "1", "2", "3", "4": // nodeCA to nodeRNIC
 			names = append(names, e.Name())
 		}
 	}
 	return names
 }
+
+// The values of rawDevice.nodeType.
+const (
+	nodeCA          = 1 + iota // IBV_NODE_CA
+	nodeSwitch                 // IBV_NODE_SWITCH
+	nodeRouter                 // IBV_NODE_ROUTER
+	nodeRNIC                   // IBV_NODE_RNIC
+	nodeUSNIC                  // IBV_NODE_USNIC
+	nodeUSNICUDP               // IBV_NODE_USNIC_UDP
+	nodeUnspecified            // IBV_NODE_UNSPECIFIED
+)
+
+// The values of rawDevice.transport that have reliable connections.
+const (
+	rawTransportIB    = iota // IBV_TRANSPORT_IB
+	rawTransportIWARP        // IBV_TRANSPORT_IWARP
+)
 
 // rawDevice is a device as reported by the C shim.
 type rawDevice struct {
@@ -105,9 +122,9 @@ type rawDevice struct {
 func (d rawDevice) info() DeviceInfo {
 	in := DeviceInfo{Name: d.name, NodeType: nodeTypeName(d.nodeType), GUID: d.guid, NUMANode: -1}
 	switch d.transport {
-	case 0:
+	case rawTransportIB:
 		in.Transport = TransportIB
-	case 1:
+	case rawTransportIWARP:
 		in.Transport = TransportIWARP
 	}
 	dev := filepath.Join(sysfsDevices, d.name, "device")
@@ -140,19 +157,19 @@ const sysfsDevices = "/sys/class/infiniband"
 
 func nodeTypeName(t int32) string {
 	switch t {
-	case 1:
+	case nodeCA:
 		return "channel adapter"
-	case 2:
+	case nodeSwitch:
 		return "switch"
-	case 3:
+	case nodeRouter:
 		return "router"
-	case 4:
+	case nodeRNIC:
 		return "RNIC"
-	case 5:
+	case nodeUSNIC:
 		return "usNIC"
-	case 6:
+	case nodeUSNICUDP:
 		return "usNIC UDP"
-	case 7:
+	case nodeUnspecified:
 		return "unspecified"
 	}
 	return "unknown"
@@ -242,9 +259,6 @@ type DeviceAttr struct {
 	AtomicCap         int // scope of atomic operations: 0 unsupported, 1 this device, 2 global
 	CapFlags          uint32
 	LocalCAAckDelay   int
-	// ODP reports support for on-demand paging, and ODPReadRC for using it with READs on reliable
-	// connections.
-	ODP, ODPReadRC bool
 }
 
 // QueryDevice returns the device's limits.
@@ -257,26 +271,26 @@ func (c *Context) QueryDevice() (DeviceAttr, error) {
 type AsyncEventType int
 
 const (
-	AsyncCQErr AsyncEventType = iota
-	AsyncQPFatal
-	AsyncQPRequestErr
-	AsyncQPAccessErr
-	AsyncCommEstablished
-	AsyncSQDrained
-	AsyncPathMigrated
-	AsyncPathMigrateErr
-	AsyncDeviceFatal
-	AsyncPortActive
-	AsyncPortErr
-	AsyncLIDChange
-	AsyncPKeyChange
-	AsyncSMChange
-	AsyncSRQErr
-	AsyncSRQLimitReached
-	AsyncQPLastWQEReached
-	AsyncClientReregister
-	AsyncGIDChange
-	AsyncWQFatal
+	AsyncCQErr            AsyncEventType = iota // IBV_EVENT_CQ_ERR
+	AsyncQPFatal                                // IBV_EVENT_QP_FATAL
+	AsyncQPRequestErr                           // IBV_EVENT_QP_REQ_ERR
+	AsyncQPAccessErr                            // IBV_EVENT_QP_ACCESS_ERR
+	AsyncCommEstablished                        // IBV_EVENT_COMM_EST
+	AsyncSQDrained                              // IBV_EVENT_SQ_DRAINED
+	AsyncPathMigrated                           // IBV_EVENT_PATH_MIG
+	AsyncPathMigrateErr                         // IBV_EVENT_PATH_MIG_ERR
+	AsyncDeviceFatal                            // IBV_EVENT_DEVICE_FATAL
+	AsyncPortActive                             // IBV_EVENT_PORT_ACTIVE
+	AsyncPortErr                                // IBV_EVENT_PORT_ERR
+	AsyncLIDChange                              // IBV_EVENT_LID_CHANGE
+	AsyncPKeyChange                             // IBV_EVENT_PKEY_CHANGE
+	AsyncSMChange                               // IBV_EVENT_SM_CHANGE
+	AsyncSRQErr                                 // IBV_EVENT_SRQ_ERR
+	AsyncSRQLimitReached                        // IBV_EVENT_SRQ_LIMIT_REACHED
+	AsyncQPLastWQEReached                       // IBV_EVENT_QP_LAST_WQE_REACHED
+	AsyncClientReregister                       // IBV_EVENT_CLIENT_REREGISTER
+	AsyncGIDChange                              // IBV_EVENT_GID_CHANGE
+	AsyncWQFatal                                // IBV_EVENT_WQ_FATAL
 )
 
 var asyncNames = [...]string{

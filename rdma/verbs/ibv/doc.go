@@ -1,9 +1,12 @@
 // Package ibv provides thin Go bindings for libibverbs and librdmacm. Policy, such as device
 // selection and access control, belongs in package verbs.
 //
-// The libraries are loaded with dlopen, so one binary runs on hosts with and without them. Building
-// the bindings requires Linux, cgo and the rdma-core headers. Without these, the package compiles
-// to stubs that return ErrUnavailable; see [Status].
+// The libraries are loaded with dlopen, so one binary runs on hosts with and without them. The file
+// abi.h declares what kvd uses of them, so a build needs only Linux and cgo. Without these, the package
+// compiles to stubs that return ErrUnavailable; see [Status].
+//
+// A Go constant whose value comes from the libraries has its C name as a line comment. TestABI compares
+// those constants and abi.h with the headers of rdma-core.
 //
 // This package is not public: it may change in any release.
 //

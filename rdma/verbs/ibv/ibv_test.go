@@ -43,8 +43,8 @@ func TestStatus(t *testing.T) {
 			t.Errorf("%+v: found without a path", l)
 		}
 	}
-	if err := Available(); !s.Built && !strings.Contains(fmt.Sprint(err), BuildCommand) {
-		t.Errorf("%v: want the command that enables verbs", err)
+	if err := Available(); !s.Built && !strings.Contains(fmt.Sprint(err), BuildRemedy) {
+		t.Errorf("%v: want the remedy", err)
 	}
 	if err := Available(); err == nil {
 		const none = "kvd-no-such-device"

@@ -3,8 +3,6 @@
 #include "message.h"
 #include "shim_lib.h"
 
-#ifdef KVD_HAVE_VERBS
-
 #include <arpa/inet.h>
 #include <string.h>
 
@@ -16,8 +14,7 @@ int kvd_post_message(uintptr_t qp, uint64_t id, uint32_t imm)
 	wr.opcode = IBV_WR_SEND_WITH_IMM;
 	wr.imm_data = htonl(imm);
 	wr.send_flags = IBV_SEND_SIGNALED | IBV_SEND_SOLICITED;
-	errno = 0;
-	return kvd_errno(ibv_post_send((struct ibv_qp *)qp, &wr, &bad));
+	return driver_post_send(qp, &wr, &bad);
 }
 
 int kvd_post_recv(uintptr_t qp, uint64_t id)
@@ -31,8 +28,7 @@ int kvd_post_recv(uintptr_t qp, uint64_t id)
 		wr.sg_list = &none;
 		wr.num_sge = 1;
 	}
-	errno = 0;
-	return kvd_errno(ibv_post_recv((struct ibv_qp *)qp, &wr, &bad));
+	return driver_post_recv(qp, &wr, &bad);
 }
 
 // Inline data is copied during the call and needs no registration.
@@ -49,8 +45,7 @@ int kvd_post_inline(uintptr_t qp, uint64_t id, const uint8_t *payload, int len)
 		wr.num_sge = 1;
 		wr.send_flags |= IBV_SEND_INLINE;
 	}
-	errno = 0;
-	return kvd_errno(ibv_post_send((struct ibv_qp *)qp, &wr, &bad));
+	return driver_post_send(qp, &wr, &bad);
 }
 
 int kvd_post_recv_into(uintptr_t qp, uint64_t id, uint64_t addr, uint32_t length, uint32_t lkey)
@@ -61,22 +56,10 @@ int kvd_post_recv_into(uintptr_t qp, uint64_t id, uint64_t addr, uint32_t length
 	wr.wr_id = id;
 	wr.sg_list = &sge;
 	wr.num_sge = 1;
-	errno = 0;
-	return kvd_errno(ibv_post_recv((struct ibv_qp *)qp, &wr, &bad));
+	return driver_post_recv(qp, &wr, &bad);
 }
 
 int kvd_arm_solicited(uintptr_t cq)
 {
-	errno = 0;
-	return kvd_errno(ibv_req_notify_cq((struct ibv_cq *)cq, 1));
+	return driver_arm(cq, 1);
 }
-
-#else
-
-int kvd_post_message(uintptr_t qp, uint64_t id, uint32_t imm) { return 38; }
-int kvd_post_recv(uintptr_t qp, uint64_t id) { return 38; }
-int kvd_post_inline(uintptr_t qp, uint64_t id, const uint8_t *payload, int len) { return 38; }
-int kvd_post_recv_into(uintptr_t qp, uint64_t id, uint64_t addr, uint32_t length, uint32_t lkey) { return 38; }
-int kvd_arm_solicited(uintptr_t cq) { return 38; }
-
-#endif

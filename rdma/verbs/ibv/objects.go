@@ -12,13 +12,13 @@ import (
 type Access uint32
 
 const (
-	AccessLocalWrite   Access = 1 << 0
-	AccessRemoteWrite  Access = 1 << 1 // needed for READ destinations on iWARP
-	AccessRemoteRead   Access = 1 << 2
-	AccessRemoteAtomic Access = 1 << 3 // used only in tests
+	AccessLocalWrite   Access = 1 << 0 // IBV_ACCESS_LOCAL_WRITE
+	AccessRemoteWrite  Access = 1 << 1 // IBV_ACCESS_REMOTE_WRITE; needed for READ destinations on iWARP
+	AccessRemoteRead   Access = 1 << 2 // IBV_ACCESS_REMOTE_READ
+	AccessRemoteAtomic Access = 1 << 3 // IBV_ACCESS_REMOTE_ATOMIC; used only in tests
 	// AccessRelaxedOrdering lets the device reorder its PCIe accesses to a region. Libraries before
 	// rdma-core 28 reject it.
-	AccessRelaxedOrdering Access = 1 << 20
+	AccessRelaxedOrdering Access = 1 << 20 // IBV_ACCESS_RELAXED_ORDERING
 )
 
 func (a Access) String() string {

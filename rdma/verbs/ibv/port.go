@@ -15,9 +15,9 @@ import (
 type LinkLayer uint8
 
 const (
-	LinkUnspecified LinkLayer = iota // reported by some iWARP devices
-	LinkInfiniBand
-	LinkEthernet
+	LinkUnspecified LinkLayer = iota // IBV_LINK_LAYER_UNSPECIFIED; reported by some iWARP devices
+	LinkInfiniBand                   // IBV_LINK_LAYER_INFINIBAND
+	LinkEthernet                     // IBV_LINK_LAYER_ETHERNET
 )
 
 func (l LinkLayer) String() string {
@@ -34,12 +34,12 @@ func (l LinkLayer) String() string {
 type PortState uint8
 
 const (
-	PortNop PortState = iota
-	PortDown
-	PortInit
-	PortArmed
-	PortActive
-	PortActiveDefer
+	PortNop         PortState = iota // IBV_PORT_NOP
+	PortDown                         // IBV_PORT_DOWN
+	PortInit                         // IBV_PORT_INIT
+	PortArmed                        // IBV_PORT_ARMED
+	PortActive                       // IBV_PORT_ACTIVE
+	PortActiveDefer                  // IBV_PORT_ACTIVE_DEFER
 )
 
 func (s PortState) String() string {
@@ -54,11 +54,11 @@ func (s PortState) String() string {
 type MTU uint8
 
 const (
-	MTU256 MTU = 1 + iota
-	MTU512
-	MTU1024
-	MTU2048
-	MTU4096
+	MTU256  MTU = 1 + iota // IBV_MTU_256
+	MTU512                 // IBV_MTU_512
+	MTU1024                // IBV_MTU_1024
+	MTU2048                // IBV_MTU_2048
+	MTU4096                // IBV_MTU_4096
 )
 
 // Bytes returns the MTU in bytes, or 0 if m is invalid.
@@ -245,11 +245,13 @@ func (g GID) String() string { return g.Addr().String() }
 type GIDType uint8
 
 const (
-	GIDTypeIB GIDType = iota // InfiniBand; also reported by iWARP devices
-	GIDTypeRoCEv1
-	GIDTypeRoCEv2
-	GIDTypeUnknown // the library or kernel is too old to report the GID type
+	GIDTypeIB     GIDType = iota // IBV_GID_TYPE_IB; also reported by iWARP devices
+	GIDTypeRoCEv1                // IBV_GID_TYPE_ROCE_V1
+	GIDTypeRoCEv2                // IBV_GID_TYPE_ROCE_V2
 )
+
+// GIDTypeUnknown means that the library or kernel is too old to report the type.
+const GIDTypeUnknown GIDType = 3
 
 func (t GIDType) String() string {
 	switch t {

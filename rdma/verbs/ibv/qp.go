@@ -101,13 +101,13 @@ type RTSParams struct {
 type QPState uint8
 
 const (
-	QPReset QPState = iota
-	QPInit
-	QPRTR
-	QPRTS
-	QPSQD
-	QPSQError
-	QPError
+	QPReset   QPState = iota // IBV_QPS_RESET
+	QPInit                   // IBV_QPS_INIT
+	QPRTR                    // IBV_QPS_RTR
+	QPRTS                    // IBV_QPS_RTS
+	QPSQD                    // IBV_QPS_SQD
+	QPSQError                // IBV_QPS_SQE
+	QPError                  // IBV_QPS_ERR
 )
 
 func (s QPState) String() string {
@@ -295,28 +295,28 @@ func (q *QP) Post(wrs []ReadWR) (posted int, err error) {
 type WCStatus uint32
 
 const (
-	WCSuccess WCStatus = iota
-	WCLocLenErr
-	WCLocQPOpErr
-	WCLocEECOpErr
-	WCLocProtErr
-	WCWRFlushErr
-	WCMWBindErr
-	WCBadRespErr
-	WCLocAccessErr
-	WCRemInvReqErr
-	WCRemAccessErr
-	WCRemOpErr
-	WCRetryExcErr
-	WCRNRRetryExcErr
-	WCLocRDDViolErr
-	WCRemInvRDReqErr
-	WCRemAbortErr
-	WCInvEECNErr
-	WCInvEECStateErr
-	WCFatalErr
-	WCRespTimeoutErr
-	WCGeneralErr
+	WCSuccess        WCStatus = iota // IBV_WC_SUCCESS
+	WCLocLenErr                      // IBV_WC_LOC_LEN_ERR
+	WCLocQPOpErr                     // IBV_WC_LOC_QP_OP_ERR
+	WCLocEECOpErr                    // IBV_WC_LOC_EEC_OP_ERR
+	WCLocProtErr                     // IBV_WC_LOC_PROT_ERR
+	WCWRFlushErr                     // IBV_WC_WR_FLUSH_ERR
+	WCMWBindErr                      // IBV_WC_MW_BIND_ERR
+	WCBadRespErr                     // IBV_WC_BAD_RESP_ERR
+	WCLocAccessErr                   // IBV_WC_LOC_ACCESS_ERR
+	WCRemInvReqErr                   // IBV_WC_REM_INV_REQ_ERR
+	WCRemAccessErr                   // IBV_WC_REM_ACCESS_ERR
+	WCRemOpErr                       // IBV_WC_REM_OP_ERR
+	WCRetryExcErr                    // IBV_WC_RETRY_EXC_ERR
+	WCRNRRetryExcErr                 // IBV_WC_RNR_RETRY_EXC_ERR
+	WCLocRDDViolErr                  // IBV_WC_LOC_RDD_VIOL_ERR
+	WCRemInvRDReqErr                 // IBV_WC_REM_INV_RD_REQ_ERR
+	WCRemAbortErr                    // IBV_WC_REM_ABORT_ERR
+	WCInvEECNErr                     // IBV_WC_INV_EECN_ERR
+	WCInvEECStateErr                 // IBV_WC_INV_EEC_STATE_ERR
+	WCFatalErr                       // IBV_WC_FATAL_ERR
+	WCRespTimeoutErr                 // IBV_WC_RESP_TIMEOUT_ERR
+	WCGeneralErr                     // IBV_WC_GENERAL_ERR
 )
 
 var wcNames = [...]string{

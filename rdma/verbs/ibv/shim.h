@@ -1,5 +1,5 @@
 // The interface between Go and rdma-core. It uses only integers and fixed-layout structs, so Go
-// needs no library headers. Handles are pointers cast to integers, and calls return 0 or a positive
+// sees nothing of abi.h. Handles are pointers cast to integers, and calls return 0 or a positive
 // errno. TestLayouts checks the Go mirrors of these structs.
 #ifndef KVD_IBV_SHIM_H
 #define KVD_IBV_SHIM_H
@@ -14,7 +14,6 @@ typedef struct {
 } kvd_library;
 
 typedef struct {
-	int32_t built; // compiled with the rdma-core headers
 	kvd_library verbs, rdmacm;
 } kvd_status;
 
@@ -30,7 +29,6 @@ typedef struct {
 	uint32_t vendor_id, vendor_part_id, hw_ver, cap_flags;
 	int32_t ports, max_qp, max_qp_wr, max_sge, max_cq, max_cqe, max_mr, max_pd, max_mw;
 	int32_t max_qp_rd_atom, max_qp_init_rd_atom, max_res_rd_atom, max_pkeys, atomic_cap, ack_delay;
-	int32_t odp, odp_read_rc;
 } kvd_device_attr;
 
 typedef struct {

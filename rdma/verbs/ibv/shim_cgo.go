@@ -32,12 +32,6 @@ import (
 var cStatus = sync.OnceValue(func() LibraryStatus {
 	var c C.kvd_status
 	C.kvd_load(&c)
-	if c.built == 0 {
-		const note = "built without verbs headers"
-		return LibraryStatus{
-			BuildNote: note, Verbs: Library{Name: libVerbs, Err: note}, RDMACM: Library{Name: libRDMACM, Err: note},
-		}
-	}
 	return LibraryStatus{
 		Built:     true,
 		BuildNote: "built with verbs",
@@ -124,8 +118,6 @@ func cQueryDevice(h uintptr) (DeviceAttr, errnoT) {
 		AtomicCap:         int(a.atomic_cap),
 		CapFlags:          uint32(a.cap_flags),
 		LocalCAAckDelay:   int(a.ack_delay),
-		ODP:               a.odp != 0,
-		ODPReadRC:         a.odp_read_rc != 0,
 	}, 0
 }
 

@@ -1,13 +1,12 @@
+//go:build linux && cgo
+
 // Wrappers for librdmacm.
 #include "shim.h"
 #include "shim_lib.h"
 
-#include <string.h>
-
-#ifdef KVD_HAVE_VERBS
-
 #include <arpa/inet.h>
 #include <netinet/in.h>
+#include <string.h>
 #include <sys/socket.h>
 
 static struct rdma_cm_id *ID(uintptr_t id) { return (struct rdma_cm_id *)id; }
@@ -105,14 +104,14 @@ int kvd_cm_listen(uintptr_t id, int backlog)
 
 void kvd_cm_addr(uintptr_t id, int remote, kvd_addr *out)
 {
-	struct sockaddr *sa = remote ? rdma_get_peer_addr(ID(id)) : rdma_get_local_addr(ID(id));
+	struct sockaddr_storage *sa = remote ? &ID(id)->route.addr.dst_storage : &ID(id)->route.addr.src_storage;
 	memset(out, 0, sizeof *out);
-	if (sa->sa_family == AF_INET) {
+	if (sa->ss_family == AF_INET) {
 		struct sockaddr_in *in = (struct sockaddr_in *)sa;
 		out->family = 4;
 		out->port = ntohs(in->sin_port);
 		memcpy(out->addr, &in->sin_addr, 4);
-	} else if (sa->sa_family == AF_INET6) {
+	} else if (sa->ss_family == AF_INET6) {
 		struct sockaddr_in6 *in = (struct sockaddr_in6 *)sa;
 		out->family = 6;
 		out->port = ntohs(in->sin6_port);
@@ -175,24 +174,3 @@ int kvd_cm_reject(uintptr_t id, const void *data, int len)
 	errno = 0;
 	return failed(kvd_f.rdma_reject(ID(id), data, len));
 }
-
-#else
-
-#define NONE { return 38; } // ENOSYS
-
-int kvd_cm_create_channel(uintptr_t *channel, int *fd) NONE
-void kvd_cm_destroy_channel(uintptr_t channel) {}
-int kvd_cm_get_event(uintptr_t channel, kvd_cm_event *out) NONE
-int kvd_cm_create_id(uintptr_t channel, uintptr_t *id) NONE
-int kvd_cm_destroy_id(uintptr_t id) NONE
-int kvd_cm_bind(uintptr_t id, const kvd_addr *addr) NONE
-int kvd_cm_listen(uintptr_t id, int backlog) NONE
-void kvd_cm_addr(uintptr_t id, int remote, kvd_addr *out) { memset(out, 0, sizeof *out); }
-const char *kvd_cm_device(uintptr_t id) { return NULL; }
-int kvd_cm_resolve_addr(uintptr_t id, const kvd_addr *src, const kvd_addr *dst, int timeout_ms) NONE
-int kvd_cm_resolve_route(uintptr_t id, int timeout_ms) NONE
-int kvd_cm_connect(uintptr_t id, const kvd_cm_params *p) NONE
-int kvd_cm_accept(uintptr_t id, const kvd_cm_params *p) NONE
-int kvd_cm_reject(uintptr_t id, const void *data, int len) NONE
-
-#endif

@@ -1,21 +1,20 @@
+//go:build linux && cgo
+
 // Loads the libraries at run time.
 #define _GNU_SOURCE
 #include "shim.h"
 #include "shim_lib.h"
 
-#include <string.h>
-
-#ifdef KVD_HAVE_VERBS
-
 #include <dlfcn.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 struct kvd_funcs kvd_f;
 
-// Request the symbol version that matches the header. libibverbs also exports legacy versions with
-// different struct layouts.
+// find returns a version of a symbol. It falls back to the default one, since a library may have been
+// built without versions, and only glibc can choose among them.
 static void *find(void *lib, const char *name, const char *version)
 {
 	void *p = NULL;
@@ -27,6 +26,8 @@ static void *find(void *lib, const char *name, const char *version)
 	return p ? p : dlsym(lib, name);
 }
 
+// The libraries are never closed, because the drivers that libibverbs loads cannot be unloaded
+// safely.
 static void *open_library(const char *name, const char *probe, kvd_library *out)
 {
 	void *lib = dlopen(name, RTLD_NOW | RTLD_LOCAL);
@@ -44,17 +45,18 @@ static void *open_library(const char *name, const char *probe, kvd_library *out)
 	return lib;
 }
 
-// The libraries are never closed, because the drivers that libibverbs loads cannot be unloaded
-// safely.
-#define LOOKUP(name, result, params) \
-	if (!(*(void **)&kvd_f.name = find(lib, #name, version)) && !missing) \
+#define RESOLVE(name, version, result, params) *(void **)&kvd_f.name = find(lib, #name, version);
+
+#define REQUIRE(name, version, result, params) \
+	RESOLVE(name, version, result, params) \
+	if (!kvd_f.name && !missing) \
 		missing = #name;
 
 static int lookup_verbs(void *lib, kvd_library *out)
 {
-	const char *version = "IBVERBS_1.1", *missing = NULL;
-	KVD_VERBS_FUNCS(LOOKUP)
-	*(void **)&kvd_f._ibv_query_gid_ex = find(lib, "_ibv_query_gid_ex", "IBVERBS_1.11");
+	const char *missing = NULL;
+	KVD_VERBS_FUNCS(REQUIRE)
+	KVD_OPTIONAL_VERBS_FUNCS(RESOLVE)
 	if (missing)
 		snprintf(out->err, sizeof out->err, "%s lacks %s", out->path, missing);
 	return !missing;
@@ -62,8 +64,8 @@ static int lookup_verbs(void *lib, kvd_library *out)
 
 static int lookup_rdmacm(void *lib, kvd_library *out)
 {
-	const char *version = "RDMACM_1.0", *missing = NULL;
-	KVD_RDMACM_FUNCS(LOOKUP)
+	const char *missing = NULL;
+	KVD_RDMACM_FUNCS(REQUIRE)
 	if (missing)
 		snprintf(out->err, sizeof out->err, "%s lacks %s", out->path, missing);
 	return !missing;
@@ -72,7 +74,6 @@ static int lookup_rdmacm(void *lib, kvd_library *out)
 void kvd_load(kvd_status *out)
 {
 	memset(out, 0, sizeof *out);
-	out->built = 1;
 	void *lib = open_library("libibverbs.so.1", "ibv_open_device", &out->verbs);
 	if (lib)
 		out->verbs.found = lookup_verbs(lib, &out->verbs);
@@ -80,9 +81,3 @@ void kvd_load(kvd_status *out)
 	if (lib)
 		out->rdmacm.found = lookup_rdmacm(lib, &out->rdmacm);
 }
-
-#else
-
-void kvd_load(kvd_status *out) { memset(out, 0, sizeof *out); }
-
-#endif

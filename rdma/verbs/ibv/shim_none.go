@@ -4,6 +4,7 @@ package ibv
 
 import (
 	"net/netip"
+	"runtime"
 	"syscall"
 	"time"
 )
@@ -14,7 +15,10 @@ import (
 const noShim = syscall.ENOSYS
 
 func cStatus() LibraryStatus {
-	const note = "built without cgo"
+	note := "built without cgo"
+	if runtime.GOOS != "linux" {
+		note = "built for " + runtime.GOOS
+	}
 	none := func(name string) Library { return Library{Name: name, Err: note} }
 	return LibraryStatus{BuildNote: note, Verbs: none(libVerbs), RDMACM: none(libRDMACM)}
 }

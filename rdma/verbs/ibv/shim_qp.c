@@ -1,8 +1,8 @@
+//go:build linux && cgo
+
 // Queue pairs and the data path.
 #include "shim.h"
 #include "shim_lib.h"
-
-#ifdef KVD_HAVE_VERBS
 
 #include <arpa/inet.h>
 #include <string.h>
@@ -105,7 +105,7 @@ static int poll_once(struct ibv_cq *cq, kvd_wc *out, int max)
 	int total = 0;
 	while (total < max) {
 		int want = max - total < BATCH_SIZE ? max - total : BATCH_SIZE;
-		int n = ibv_poll_cq(cq, want, wc);
+		int n = cq->context->ops.poll_cq(cq, want, wc);
 		if (n < 0) // return any completions already collected
 			return total ? total : -kvd_errno(n);
 		for (int i = 0; i < n; i++) {
@@ -171,27 +171,14 @@ int kvd_post(uintptr_t qp, const kvd_read *reads, int count, int *posted)
 			wr[i].wr.rdma.rkey = r[i].rkey;
 		}
 		struct ibv_send_wr *bad = NULL;
-		errno = 0;
-		int ret = ibv_post_send((struct ibv_qp *)qp, wr, &bad);
-		if (ret) {
+		int err = driver_post_send(qp, wr, &bad);
+		if (err) {
 			// If the driver does not identify the failed request, assume that none was posted.
 			if (bad >= wr && bad < wr + n)
 				*posted += bad - wr;
-			return kvd_errno(ret);
+			return err;
 		}
 		*posted += n;
 	}
 	return 0;
 }
-
-#else
-
-#define NONE { return 38; } // ENOSYS
-
-int kvd_create_qp(uintptr_t pd, uintptr_t scq, uintptr_t rcq, int send_wr, int recv_wr, uintptr_t *qp, uint32_t *num) NONE
-int kvd_destroy_qp(uintptr_t qp) NONE
-int kvd_modify_qp(uintptr_t qp, const kvd_qp_attr *p) NONE
-int kvd_poll(uintptr_t q, kvd_wc *out, int max, int64_t spin_ns) { return -38; }
-int kvd_post(uintptr_t qp, const kvd_read *reads, int count, int *posted) { *posted = 0; return 38; }
-
-#endif

@@ -1,8 +1,8 @@
+//go:build linux && cgo
+
 // Wrappers for libibverbs devices, protection domains, regions and completion queues.
 #include "shim.h"
 #include "shim_lib.h"
-
-#ifdef KVD_HAVE_VERBS
 
 #include <endian.h>
 #include <stdlib.h>
@@ -97,16 +97,6 @@ int kvd_query_device(uintptr_t ctx, kvd_device_attr *out)
 	out->max_pkeys = a.max_pkeys;
 	out->atomic_cap = a.atomic_cap;
 	out->ack_delay = a.local_ca_ack_delay;
-
-	struct verbs_context *v = verbs_get_ctx_op(c, query_device_ex);
-	if (v) {
-		struct ibv_device_attr_ex ex;
-		memset(&ex, 0, sizeof ex);
-		if (v->query_device_ex(c, NULL, &ex, sizeof ex) == 0) {
-			out->odp = (ex.odp_caps.general_caps & IBV_ODP_SUPPORT) != 0;
-			out->odp_read_rc = (ex.odp_caps.per_transport_caps.rc_odp_caps & IBV_ODP_SUPPORT_READ) != 0;
-		}
-	}
 	return 0;
 }
 
@@ -116,8 +106,7 @@ int kvd_query_port(uintptr_t ctx, int port, kvd_port *out)
 	struct ibv_port_attr a;
 	memset(&a, 0, sizeof a);
 	memset(out, 0, sizeof *out);
-	struct verbs_context *v = verbs_get_ctx_op(c, query_port);
-	int err = v ? v->query_port(c, port, &a, sizeof a) : kvd_f.ibv_query_port(c, port, &a);
+	int err = kvd_f.ibv_query_port(c, port, (struct _compat_ibv_port_attr *)&a);
 	if (err)
 		return kvd_errno(err);
 	out->state = a.state;
@@ -143,7 +132,7 @@ int kvd_query_gid(uintptr_t ctx, int port, int index, kvd_gid *out)
 	struct ibv_context *c = (struct ibv_context *)ctx;
 	memset(out, 0, sizeof *out);
 	if (kvd_f._ibv_query_gid_ex) {
-		struct kvd_gid_entry e;
+		struct ibv_gid_entry e;
 		memset(&e, 0, sizeof e);
 		int err = kvd_errno(kvd_f._ibv_query_gid_ex(c, port, index, &e, 0, sizeof e));
 		if (err != EOPNOTSUPP) {
@@ -165,7 +154,7 @@ int kvd_query_gid(uintptr_t ctx, int port, int index, kvd_gid *out)
 
 int kvd_query_pkey(uintptr_t ctx, int port, int index, uint16_t *out)
 {
-	__be16 k = 0;
+	kvd_be16 k = 0;
 	errno = 0;
 	int err = kvd_errno(kvd_f.ibv_query_pkey((struct ibv_context *)ctx, port, index, &k));
 	*out = be16toh(k);
@@ -272,7 +261,7 @@ int kvd_destroy_cq(uintptr_t cq, uintptr_t channel)
 
 int kvd_arm(uintptr_t cq)
 {
-	return kvd_errno(ibv_req_notify_cq((struct ibv_cq *)cq, 0));
+	return driver_arm(cq, 0);
 }
 
 int kvd_get_cq_event(uintptr_t channel)
@@ -285,26 +274,3 @@ int kvd_get_cq_event(uintptr_t channel)
 	kvd_f.ibv_ack_cq_events(cq, 1);
 	return 0;
 }
-
-#else
-
-#define NONE { return 38; } // ENOSYS
-
-int kvd_devices(kvd_device *out, int max, int *n) NONE
-int kvd_open(const char *name, uintptr_t *ctx, int *async_fd) NONE
-int kvd_close(uintptr_t ctx) NONE
-int kvd_query_device(uintptr_t ctx, kvd_device_attr *out) NONE
-int kvd_query_port(uintptr_t ctx, int port, kvd_port *out) NONE
-int kvd_query_gid(uintptr_t ctx, int port, int index, kvd_gid *out) NONE
-int kvd_query_pkey(uintptr_t ctx, int port, int index, uint16_t *out) NONE
-int kvd_get_async(uintptr_t ctx, kvd_async *out) NONE
-int kvd_alloc_pd(uintptr_t ctx, uintptr_t *pd) NONE
-int kvd_dealloc_pd(uintptr_t pd) NONE
-int kvd_reg_mr(uintptr_t pd, uintptr_t addr, uint64_t length, uint32_t access, uintptr_t *mr, uint32_t *lkey, uint32_t *rkey) NONE
-int kvd_dereg_mr(uintptr_t mr) NONE
-int kvd_create_cq(uintptr_t ctx, int depth, int with_channel, int vector, uintptr_t *cq, uintptr_t *channel, int *fd, int *got) NONE
-int kvd_destroy_cq(uintptr_t cq, uintptr_t channel) NONE
-int kvd_arm(uintptr_t cq) NONE
-int kvd_get_cq_event(uintptr_t channel) NONE
-
-#endif

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// BuildCommand is the shell command that builds kvd with verbs support on Debian and Ubuntu.
-const BuildCommand = "apt-get install gcc libibverbs-dev librdmacm-dev && CGO_ENABLED=1 make build"
+// BuildRemedy says how to get verbs support into a program that lacks it.
+const BuildRemedy = "rebuild the program for Linux with a C compiler and CGO_ENABLED=1"
 
 // LibraryStatus describes the RDMA support of this binary and host.
 type LibraryStatus struct {
@@ -36,7 +36,7 @@ func Status() LibraryStatus { return cStatus() }
 func Available() error {
 	s := Status()
 	if !s.Built {
-		return fmt.Errorf("%w: %s; rebuild on Linux with: %s", ErrUnavailable, s.BuildNote, BuildCommand)
+		return fmt.Errorf("%w: %s; %s", ErrUnavailable, s.BuildNote, BuildRemedy)
 	}
 	return s.Verbs.available("libibverbs (Debian: libibverbs1 and ibverbs-providers, Fedora: libibverbs)")
 }

@@ -29,6 +29,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -64,8 +65,7 @@ var compile = sync.OnceValues(func() ([]byte, error) {
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	library := filepath.Join(dir, libraryName)
-	args := strings.Fields(cmp.Or(os.Getenv("CC"), "cc"))
-	args = append(args, "-Wall", "-shared", "-fPIC", "-pthread", "-o", library, "-x", "c", "-")
+	args := []string{"-Wall", "-shared", "-fPIC", "-pthread", "-o", library}
 	for name, value := range map[string]uintptr{
 		"MAX_HOSTS":           maxHosts,
 		"MAX_DEVICES":         maxDevices,
@@ -78,13 +78,27 @@ var compile = sync.OnceValues(func() ([]byte, error) {
 	} {
 		args = append(args, fmt.Sprintf("-D%s=%d", name, value))
 	}
-	cmd := exec.Command(args[0], args[1:]...)
-	cmd.Stdin = strings.NewReader(source)
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return nil, fmt.Errorf("compile the fake libibverbs: %w\n%s", err, out)
+	if err := runCompiler(source, args...); err != nil {
+		return nil, fmt.Errorf("compile the fake libibverbs: %w", err)
 	}
 	return os.ReadFile(library)
 })
+
+// findHeaders fails without the headers of rdma-core. The library is compiled against them and not
+// against the declarations in package ibv, so that the two cannot share a mistake.
+var findHeaders = sync.OnceValue(func() error {
+	return runCompiler("#include <infiniband/verbs.h>", "-fsyntax-only")
+})
+
+func runCompiler(source string, flags ...string) error {
+	cc := strings.Fields(cmp.Or(os.Getenv("CC"), "cc"))
+	cmd := exec.Command(cc[0], slices.Concat(cc[1:], flags, []string{"-x", "c", "-"})...)
+	cmd.Stdin = strings.NewReader(source)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w\n%s", err, out)
+	}
+	return nil
+}
 
 // TB is the part of testing.TB that a fabric needs. A program can implement it too.
 type TB interface {
@@ -103,11 +117,14 @@ type Fabric struct {
 }
 
 // New returns a fabric without hosts, which lasts until the test ends. It skips the test if this
-// build has no verbs transport, which needs the same compiler and headers as the library.
+// build has no verbs transport, or the host lacks the headers of rdma-core.
 func New(t TB) *Fabric {
 	t.Helper()
 	if status := ibv.Status(); !status.Built {
 		t.Skip(status.BuildNote)
+	}
+	if err := findHeaders(); err != nil {
+		t.Skip("the fake devices require libibverbs-dev: ", err)
 	}
 	library, err := compile()
 	require.NoError(t, err)

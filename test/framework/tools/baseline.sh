@@ -11,7 +11,5 @@ fi
 BASELINE=$(mktemp -d)
 trap 'rm -rf "$BASELINE"' EXIT
 git archive "$commit" | tar -x -C "$BASELINE"
-# With the same generated header, the two trees share the build cache.
-"$BASELINE/rdma/verbs/ibv/probe.sh"
 export BASELINE
 "$@"

@@ -31,7 +31,6 @@ var hostPackages = []struct{ file, pkg string }{
 	{"dpkg-deb", "dpkg"},
 	{"apt-cache", "apt"},
 	{"/usr/include/infiniband/verbs.h", "libibverbs-dev"},
-	{"/usr/include/rdma/rdma_cma.h", "librdmacm-dev"},
 	{"/etc/libibverbs.d/rxe.driver", "ibverbs-providers"},
 	{"/usr/include/stdlib.h", "libc6-dev"},
 }
