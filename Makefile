@@ -184,7 +184,7 @@ generate: ## regenerate the protobuf code and docs/reference
 clean: ## remove binaries and test artifacts
 	rm -rf bin artifacts python/.venv python/src/kvd/{kvd,kvd-agent}
 
-.PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos jepsen-controls jobsim replay model-check model
+.PHONY: test-full race race-full nocgo build-macos fuzz-smoke e2e e2e-smoke chaos jepsen-controls jobsim replay model-check model
 test-full: ## run fast and slow tests with random seeds
 	@$(GOTEST) -count=1 $(TEST_LINKER) $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
@@ -202,6 +202,10 @@ race-full: ## run fast and slow tests under the race detector
 nocgo: ## build and test without cgo
 	CGO_ENABLED=0 $(GO) build work
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
+
+build-macos: ## cross-compile the Go SDK for macOS, and kvd and kvctl into bin/macos
+	GOOS=darwin GOARCH=arm64 CGO_ENABLED=0 $(GO) build -buildvcs=false ./client/...
+	GOOS=darwin GOARCH=arm64 CGO_ENABLED=0 $(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/macos/ ./cmd/kvd ./cmd/kvctl
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
 	@$(GO) run ./test/framework/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/kvstore/fsm,./server/internal/cluster/meta,./storage/engine

@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/internal/ownuser"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
@@ -207,6 +208,10 @@ func (s *devSettings) passStores() error {
 	switch {
 	case s.insecure:
 		s.nodeArgs = append(s.nodeArgs, "--insecure")
+	case !ownuser.Supported: // other users could use the stores with this one's credentials
+		if len(s.stores) > 0 {
+			return cliflags.Usagef("--store: keeping out the host's other users requires Linux; admit them with --insecure")
+		}
 	case len(s.stores) == 0 && len(s.hosts) == 0:
 		s.stores = defaultDevStores()
 	}

@@ -1,3 +1,5 @@
+//go:build linux
+
 package main
 
 import (
@@ -22,8 +24,6 @@ import (
 )
 
 const (
-	// askTimeout limits a question to a node, which may be starting.
-	askTimeout = 10 * time.Second
 	// leaveTimeout is how long kvd clean waits for programs that are just ending, such as a mount after umount.
 	leaveTimeout = 3 * time.Second
 	// exitTimeout limits the wait for a local node that has begun to stop.
@@ -31,6 +31,11 @@ const (
 	// retryInterval is the time between looks at such programs and nodes.
 	retryInterval = 50 * time.Millisecond
 )
+
+// localCommands returns the commands of mounts and the local cache.
+func localCommands() []*cobra.Command {
+	return []*cobra.Command{newMount(), newUnmount(), newClean(), newStandIn(), newCache()}
+}
 
 func newCache() *cobra.Command {
 	return &cobra.Command{

@@ -14,7 +14,6 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
-	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -77,11 +76,11 @@ func restart() error {
 }
 
 func exitCode(err error) int {
+	if code, ok := mountExitCode(err); ok {
+		return code
+	}
 	var usage cliflags.UsageError
-	var served *mount.ExitError
 	switch {
-	case errors.As(err, &served):
-		return served.Code
 	case errors.As(err, &usage), errors.Is(err, server.ErrConfig):
 		return exitUsage
 	case errors.Is(err, server.ErrRefused):
@@ -118,7 +117,7 @@ Exit codes:
 	}
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(cliflags.FlagError)
-	root.AddCommand(newStart(), newDev(), newMount(), newUnmount(), newStatus(), newClean(), newRecover(), newVersion())
-	root.AddCommand(newStandIn(), newCache())
+	root.AddCommand(newStart(), newDev(), newStatus(), newRecover(), newVersion())
+	root.AddCommand(localCommands()...)
 	return root
 }

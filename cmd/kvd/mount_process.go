@@ -1,3 +1,5 @@
+//go:build linux
+
 package main
 
 import (
@@ -253,4 +255,13 @@ func (p *servingProcess) serve(
 	stop, cancel := context.WithTimeout(context.Background(), p.stopTimeout)
 	defer cancel()
 	return m.Stop(stop)
+}
+
+// mountExitCode returns the exit code with which a serving process has ended a mount, if err has one.
+func mountExitCode(err error) (code int, ok bool) {
+	exit, ok := errors.AsType[*mount.ExitError](err)
+	if !ok {
+		return 0, false
+	}
+	return exit.Code, true
 }

@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -15,6 +16,9 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
+
+// askTimeout limits a question to a node, which may be starting.
+const askTimeout = 10 * time.Second
 
 func newStatus() *cobra.Command {
 	var endpoints []string

@@ -3,11 +3,13 @@
 package ownuser
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
 	"net/netip"
 	"os"
+	"runtime"
 	"strconv"
 	"strings"
 	"time"
@@ -22,9 +24,15 @@ const (
 	maxRefusals    = 16
 )
 
+// Supported reports whether [Listen] can work on this operating system.
+const Supported = runtime.GOOS == "linux"
+
 // Listen returns a listener that accepts only the connections of this user and root on this host. It answers
 // the HTTP and gRPC requests of other users with the text of refusal.
 func Listen(network, address, refusal string) (net.Listener, error) {
+	if !Supported {
+		return nil, errors.New("identifying local users requires Linux; admit everyone with --insecure")
+	}
 	if _, err := os.Stat("/proc/net/tcp"); err != nil {
 		return nil, fmt.Errorf("identify local users: %w; mount /proc, or admit everyone with --insecure", err)
 	}

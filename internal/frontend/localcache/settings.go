@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 )
 
@@ -23,6 +24,9 @@ const DirRemedy = "set " + DirVariable + " to a directory on a local disk with f
 // depends neither on the home, which may be shared or small, nor on TMPDIR or the host's name, of which each job
 // or container may have its own.
 func Root() (string, error) {
+	if runtime.GOOS != "linux" { // see Dir.Entry
+		return "", errors.New("the local cache requires Linux; use a cluster, such as that of kvd dev")
+	}
 	parents := []string{"/var/tmp", "/tmp"}
 	if dir := os.Getenv(DirVariable); dir != "" {
 		parents = []string{dir}

@@ -294,7 +294,8 @@ func (n *Node) Start(extra ...string) error {
 	cmd.Env = append(inheritedEnv(), n.cfg.Env...)
 	cmd.Stdout, cmd.Stderr = out, out
 	// Use a separate process group so that Ctrl-C reaches only the parent, which stops the nodes.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	killWithParent(cmd.SysProcAttr)
 	exited, err := startBound(cmd)
 	if err != nil {
 		return fmt.Errorf("devcluster: start node %d: %w", n.ID, err)

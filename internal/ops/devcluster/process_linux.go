@@ -1,0 +1,5 @@
+package devcluster
+
+import "syscall"
+
+func killWithParent(attr *syscall.SysProcAttr) { attr.Pdeathsig = syscall.SIGKILL }
