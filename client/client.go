@@ -67,6 +67,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	full := core.Config{Config: cfg, Env: os.Getenv}
 	switch {
 	case len(cfg.Endpoints) > 0:
+		core.WarnOfUnusableDevice(full)
 		return newClient(core.Dial(ctx, full))
 	case full.NamesCluster() || !core.IsURL(cfg.Namespace):
 		return nil, fmt.Errorf("dial: %w; %s", kvd.ErrNoCluster, remedy)

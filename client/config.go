@@ -91,7 +91,9 @@ type Config struct {
 	// Connect, if set, replaces gRPC connections entirely. A returned connection that implements io.Closer is
 	// closed with the Client. It must add the header that docs/reference/compatibility.md describes.
 	Connect func(addr string) (grpc.ClientConnInterface, error)
-	// Logger gets the Client's records, each with the attribute sdk=kvd. If it is nil, they are discarded.
+	// Logger gets the Client's records, each with the attribute sdk=kvd. If it is nil, they are discarded,
+	// except for one warning per process to [slog.Default] if the host has an RDMA device, but the program was
+	// built without cgo or cannot load libibverbs.
 	Logger *slog.Logger
 }
 

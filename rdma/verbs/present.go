@@ -19,3 +19,12 @@ func (p Provider) HasDevice() bool {
 		return allowed
 	})
 }
+
+// CheckLibrary returns an error if the host has a device, but this program cannot load libibverbs,
+// because it was built without cgo or the library is missing. It opens no device.
+func (p Provider) CheckLibrary() error {
+	if !p.HasDevice() {
+		return nil
+	}
+	return ibv.Available()
+}
