@@ -141,7 +141,7 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 // directory. Failing at startup gives the user an error message, whereas programs that hit the same
 // problem later would get only an errno.
 func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) error {
-	empty, err := awaitListing(ctx, fs, cfg)
+	empty, err := awaitListing(ctx, fs.CheckRead, cfg)
 	if err != nil {
 		return fmt.Errorf("read %s: %w", cfg.Source, err)
 	}
@@ -161,12 +161,12 @@ func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) erro
 	return nil
 }
 
-// awaitListing is like fs.CheckRead, but waits through an outage of the origin. A job that starts again must
+// awaitListing is like list, but waits through an outage of the origin. A job that starts again must
 // not fail for what it would have outlasted while it ran.
-func awaitListing(ctx context.Context, fs *filesystem.FS, cfg Config) (empty bool, err error) {
+func awaitListing(ctx context.Context, list func(context.Context) (bool, error), cfg Config) (empty bool, err error) {
 	for {
 		attempt, cancel := context.WithTimeout(ctx, checkTimeout)
-		empty, err = fs.CheckRead(attempt)
+		empty, err = list(attempt)
 		cancel()
 		mayBeOutage := errors.Is(err, kvd.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
 		if !mayBeOutage || !syncutil.Sleep(ctx, time.Second) {

@@ -23,6 +23,7 @@ type fakeCluster struct {
 	meta       []*kvdv1.ShardReplica
 	namespaces []admin.Namespace
 	err        error
+	shardsErr  error
 	afterPoll  func()
 }
 
@@ -44,7 +45,7 @@ func (c *fakeCluster) Namespaces(context.Context) ([]admin.Namespace, error) {
 }
 
 func (c *fakeCluster) Shards(context.Context, ...uint32) ([]admin.NodeShards, error) {
-	return []admin.NodeShards{{Replicas: c.meta}}, nil
+	return []admin.NodeShards{{Replicas: c.meta}}, c.shardsErr
 }
 
 func (c *fakeCluster) Report(context.Context) (admin.ClusterReport, error) {
@@ -121,6 +122,14 @@ func TestRestartWithoutQuorumFailsAtOnce(t *testing.T) {
 	err := c.wait(t.Context(), Restart)
 	require.ErrorIs(t, err, ErrNotSafe)
 	require.ErrorIs(t, err, kvd.ErrUnavailable)
+}
+
+func TestRefusedCheckDoesNotMakeANodeSafe(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := newFakeCluster()
+		c.shardsErr = kvd.ErrIncompatible
+		require.ErrorIs(t, c.wait(t.Context(), Stop), kvd.ErrIncompatible)
+	})
 }
 
 func TestRemoveWaitsForTheEndOfMembership(t *testing.T) {

@@ -263,6 +263,23 @@ func TestLocksOfOneClientShareEntries(t *testing.T) {
 	})
 }
 
+// A node refuses a whole update if it cannot admit one key's directory, which must not fail other locks.
+func TestLocksUnderAURLShareNoEntry(t *testing.T) {
+	servertest.WithWritable(t, 1, 0, func(t *testing.T, w *servertest.WritableFixture) {
+		const keys = 16
+		delayResponses(w.CacheFixture, time.Millisecond)
+		sdk := w.Dial("runs")
+		require.NoError(t, sdk.SetLock(w.Ctx, []byte("opens the lease"), core.Exclusive))
+		before := w.Nodes[0].LogEntries()
+		var callers sync.WaitGroup
+		for i := range keys {
+			callers.Go(func() { assert.NoError(t, sdk.SetLock(w.Ctx, fmt.Append(nil, i), core.Exclusive)) })
+		}
+		callers.Wait()
+		require.GreaterOrEqual(t, w.Nodes[0].LogEntries()-before, keys)
+	})
+}
+
 // Callers that give up at any moment must neither share a lock nor leave one behind.
 func TestLocksOfImpatientCallers(t *testing.T) {
 	servertest.WithCache(t, 1, func(t *testing.T, c *servertest.CacheFixture) {

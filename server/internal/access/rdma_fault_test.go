@@ -217,6 +217,22 @@ func TestRequireRDMACountsData(t *testing.T) {
 			require.ErrorContains(t, err, "the card is full")
 		})
 	})
+	t.Run("later, in a batch of small values", func(t *testing.T) {
+		withCards(t, nil, func(t *testing.T, c *cardFixture) {
+			c.ClientConfig.RequireRDMA = true
+			cl := c.Dial("default")
+			c.node.full.Store(true)
+			items := []kvd.Item{{Key: []byte("a")}, {Key: []byte("b")}}
+			for _, item := range items {
+				_, err := cl.Put(c.Ctx, item.Key, make([]byte, 64<<10))
+				require.NoError(t, err)
+			}
+			time.Sleep(time.Second)
+			for _, result := range cl.GetMany(c.Ctx, items, make([]byte, 1<<20)) {
+				require.ErrorIs(t, result.Err, kvd.ErrNoRDMA)
+			}
+		})
+	})
 	t.Run("later", func(t *testing.T) {
 		withCards(t, nil, func(t *testing.T, c *cardFixture) {
 			c.ClientConfig.RequireRDMA = true
