@@ -11,14 +11,17 @@ import (
 
 	etcdraft "go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/kvd-io/kvd/internal/base/logutil"
 )
 
 // Host runs all Raft groups on a node. It is safe for concurrent use.
 type Host struct {
-	cfg   Config
-	log   *slog.Logger
-	count counters
-	ids   atomic.Uint64 // last ID assigned to a proposal or read
+	cfg     Config
+	log     *slog.Logger
+	slowLog *slog.Logger // rate-limited
+	count   counters
+	ids     atomic.Uint64 // last ID assigned to a proposal or read
 
 	backlog backlog
 	writer  logWriter
@@ -59,6 +62,7 @@ func NewHost(cfg Config) (*Host, error) {
 		h.ids.Store(rand.Uint64())
 	}
 	h.boot = h.ids.Load()
+	h.slowLog = logutil.RateLimited(h.log)
 	h.backlog.limit = int64(cfg.MaxBacklogBytes)
 	h.live.init()
 	h.writer.init(h)

@@ -242,6 +242,7 @@ func (g *Group) stepProposalsLocked(ws []*Proposal) error {
 				continue
 			}
 			w.term = g.mu.core.leadTerm
+			w.trace.Enter("replicate")
 			w.dropData()
 			g.mu.waiters[w.id] = w
 		}
@@ -378,6 +379,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 			g.queueAppendLocked(p, m, voteRequests)
 			voteRequests = nil
 		case etcdraft.LocalApplyThread:
+			g.traceCommittedLocked(m.GetEntries())
 			g.h.backlog.add(m.GetEntries())
 			if g.apply.add(&applyTask{entries: m.GetEntries(), responses: m.GetResponses()}) {
 				p.applies = append(p.applies, g)

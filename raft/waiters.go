@@ -11,6 +11,8 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/internal/base/logutil"
 )
 
 // outcome is the result of a proposal or read.
@@ -51,6 +53,7 @@ type Proposal struct {
 	// Guarded by the group's lock.
 	term      uint64 // term of the proposal, or 0 until it is proposed
 	completed bool
+	trace     logutil.Trace
 }
 
 func (g *Group) newProposal(data ...[]byte) *Proposal {
@@ -59,6 +62,7 @@ func (g *Group) newProposal(data ...[]byte) *Proposal {
 
 func (g *Group) initProposal(w *Proposal, data [][]byte) *Proposal {
 	w.g, w.id = g, g.h.ids.Add(1)
+	w.trace = logutil.StartTrace("queue")
 	var header [headerBytes]byte
 	putHeader(header[:], w.id, g.h.cfg.NodeID)
 	size := headerBytes
@@ -101,7 +105,7 @@ func (w *Proposal) dropData() {
 }
 
 func (g *Group) newConfProposal(cc *raftpb.ConfChangeV2) (*Proposal, error) {
-	w := &Proposal{g: g, id: g.h.ids.Add(1), done: make(chan outcome, 1)}
+	w := &Proposal{g: g, id: g.h.ids.Add(1), done: make(chan outcome, 1), trace: logutil.StartTrace("queue")}
 	w.conf = proto.Clone(cc).(*raftpb.ConfChangeV2)
 	w.conf.Context = make([]byte, headerBytes)
 	putHeader(w.conf.Context, w.id, g.h.cfg.NodeID)
@@ -125,6 +129,9 @@ func (w *Proposal) complete(o outcome) {
 		return
 	}
 	w.completed = true
+	if w.trace.Elapsed() >= logutil.SlowWrite {
+		w.g.h.slowLog.Warn("raft: slow proposal", "group", uint64(w.g.id), "applied", o.err == nil, w.trace.Attr())
+	}
 	if w.notify != nil {
 		w.notify(o.value, o.index, o.err)
 	} else {
@@ -144,18 +151,32 @@ func (w *Proposal) Abandon(cause error) {
 	w.complete(outcome{err: cause})
 }
 
+// waiterLocked returns the in-flight proposal identified by hdr, or nil.
+func (g *Group) waiterLocked(hdr []byte) *Proposal {
+	id, node, ok := header(hdr)
+	if !ok || node != g.h.cfg.NodeID {
+		return nil
+	}
+	return g.mu.waiters[id]
+}
+
+// traceCommittedLocked records that the proposals of some entries now wait only to be applied.
+func (g *Group) traceCommittedLocked(entries []*raftpb.Entry) {
+	for _, e := range entries {
+		if w := g.waiterLocked(e.GetData()); w != nil {
+			w.trace.Enter("apply")
+		}
+	}
+}
+
 // resolveLocked completes the proposal identified by hdr. If the entry's term differs from the
 // proposal's, it is not the entry this replica appended, and the outcome is unknown.
 func (g *Group) resolveLocked(hdr []byte, e *raftpb.Entry, value any) {
-	id, node, ok := header(hdr)
-	if !ok || node != g.h.cfg.NodeID {
-		return
-	}
-	w := g.mu.waiters[id]
+	w := g.waiterLocked(hdr)
 	if w == nil {
 		return
 	}
-	delete(g.mu.waiters, id)
+	delete(g.mu.waiters, w.id)
 	if w.term != e.GetTerm() {
 		w.complete(outcome{err: fmt.Errorf("%w: proposal was made in term %d, but the applied entry with its ID has term %d",
 			ErrOutcomeUnknown, w.term, e.GetTerm())})

@@ -2,6 +2,8 @@ package raft
 
 import (
 	"errors"
+	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -10,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -130,4 +133,27 @@ func TestLateReadConfirmationIsValid(t *testing.T) {
 	}
 	m.settle()
 	require.Zero(t, leader.host.count.droppedInvalid.Load())
+}
+
+func TestSlowProposalsAreLogged(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		var log strings.Builder
+		m := newManual(t, 3, 1, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) })
+		m.elect(1, 0)
+		m.nodes[1].propose(0, "fast")
+		m.settle()
+		require.NotContains(t, log.String(), "slow proposal")
+
+		for range logutil.Burst + 1 {
+			m.nodes[1].propose(0, "slow")
+		}
+		for m.nodes[1].work() {
+		}
+		time.Sleep(2 * time.Second)
+		m.settleUnapplied()
+		time.Sleep(time.Second)
+		m.settle()
+		const want = "applied=true duration=3s phases.queue=0s phases.replicate=2s phases.apply=1s"
+		require.Equal(t, logutil.Burst, strings.Count(log.String(), want), log.String())
+	})
 }

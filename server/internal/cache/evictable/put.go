@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
@@ -72,6 +73,12 @@ func checkChunks(req *kvdv1.PutChunksRequest) error {
 func (s *Service) putChunk(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, put *kvdv1.PutChunksRequest_Chunk, data []byte,
 ) (uint64, error) {
+	trace := logutil.StartTrace("check")
+	defer func() {
+		if trace.Elapsed() >= logutil.SlowWrite {
+			s.cfg.Logger.Warn("slow write of chunks", "namespace", ns.GetName(), "bytes", len(data), trace.Attr())
+		}
+	}()
 	id, err := s.valueID(ctx, ns, put.GetValue())
 	if err != nil {
 		return 0, err
@@ -92,6 +99,7 @@ func (s *Service) putChunk(
 		return 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, interval/4,
 			"put chunks: node %d has too many uncommitted ones in namespace %s; retry later", s.cfg.NodeID, ns.GetName())
 	}
+	trace.Enter("cache")
 	if err := s.cfg.Tiers.PutChunk(ctx, ns, c, data); err != nil {
 		s.cfg.Tiers.DropChunk(ns, c)
 		return 0, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,

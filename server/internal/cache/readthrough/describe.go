@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -150,13 +151,17 @@ func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Obje
 	if !read {
 		return st.origin.stat(ctx, key)
 	}
+	trace := logutil.StartTrace("memory")
+	defer st.origin.logIfSlow(key, &trace)
 	release, err := st.origin.reserve(ctx, key, st.firstChunks.estimate())
 	if err != nil {
 		return origin.Object{}, err
 	}
 	defer release()
+	trace.Enter("response")
 	var first *buffer
 	o, _, err := st.origin.readFirst(ctx, key, layout.ChunkSize, func(size int) []byte {
+		trace.Enter("transfer")
 		st.firstChunks.observe(size)
 		first = newHeapBuffer(size)
 		return first.data
@@ -164,6 +169,7 @@ func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Obje
 	if first != nil {
 		defer first.release()
 		if err == nil {
+			trace.Enter("cache")
 			st.addPrefetched(ctx, o, first)
 		}
 	}

@@ -3,6 +3,7 @@ package readthrough
 import (
 	"context"
 	"io"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -40,7 +41,11 @@ func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
 		defer o.Close()
 		st := &store{
 			caching: lifecycle.NewGate(),
-			origin:  &meteredOrigin{raw: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")},
+			origin: &meteredOrigin{
+				raw:    o,
+				counts: newMetrics(prometheus.NewRegistry()).forNamespace("data"),
+				log:    slog.New(slog.DiscardHandler),
+			},
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
 		defer cancel()

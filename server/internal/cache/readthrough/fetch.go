@@ -7,6 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -179,10 +180,20 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 		readAhead: req.GetReadAhead(),
 		limiter:   s.cfg.Limiter,
 		release:   sync.OnceFunc(release),
+		trace:     logutil.StartTrace("cache"),
 	}
+	defer s.logIfSlow(ns, req, size, &f.trace)
 	defer f.release()
 	f.withHeartbeats(func() { backing.readLocal(ctx, chunks, r) })
 	return serve(f)
+}
+
+// logIfSlow logs the trace of a request for size bytes if it was slow.
+func (s *Server) logIfSlow(ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, size int, trace *logutil.Trace) {
+	if trace.Elapsed() >= logutil.SlowFetch {
+		s.cfg.Logger.Warn("slow fetch", "namespace", ns.GetName(), "chunks", len(req.GetChunks()), "bytes", size,
+			"read_ahead", req.GetReadAhead(), trace.Attr())
+	}
 }
 
 // backingOf returns a namespace's store, and where a request's chunks come from on a miss. A request never mixes

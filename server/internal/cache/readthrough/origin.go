@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
@@ -47,6 +48,14 @@ type meteredOrigin struct {
 func (s *meteredOrigin) reserve(ctx context.Context, key string, n int) (release func(), err error) {
 	defer s.counts.pending.begin(s.counts.name)()
 	return s.raw.For(ctx).Reserve(ctx, key, n)
+}
+
+// logIfSlow logs the trace of a read of an object if it was slow. The read waits in these phases: for
+// "memory", for the origin's "response", for the "transfer" of the data, and for the "cache" to take it.
+func (s *meteredOrigin) logIfSlow(key string, trace *logutil.Trace) {
+	if trace.Elapsed() >= logutil.SlowFetch {
+		s.log.Warn("slow read from the origin", "origin", s.raw.URL(), "key", key, trace.Attr())
+	}
 }
 
 func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, error) {

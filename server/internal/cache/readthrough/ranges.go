@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -84,15 +85,21 @@ func (st *store) readRanges(ctx context.Context, neighbors []*chunk, d destinati
 	last := neighbors[len(neighbors)-1]
 	start := offset(first)
 	size := int(offset(last)-start) + last.length
+	trace := logutil.StartTrace("memory")
+	defer st.origin.logIfSlow(first.object.Key, &trace)
 	release, err := st.origin.reserve(ctx, first.object.Key, size)
 	if err != nil {
 		return err
 	}
 	defer release()
+	trace.Enter("response")
 	buf := newHeapBuffer(size)
 	defer buf.release()
 	err = st.readVersion(ctx, first.object, first.revision, func(o origin.Object) error {
-		return st.origin.readRange(ctx, o, start, size, func(origin.Object) []byte { return buf.data })
+		return st.origin.readRange(ctx, o, start, size, func(origin.Object) []byte {
+			trace.Enter("transfer")
+			return buf.data
+		})
 	})
 	if err != nil {
 		return err

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -32,6 +33,8 @@ func (s *Server) fetchReplicated(
 		return err
 	}
 	defer release()
+	trace := logutil.StartTrace("replica")
+	defer s.logIfSlow(ns, req, size, &trace)
 	parallel(chunks, maxDiskReads, func(c *chunk) {
 		key := req.GetChunks()[c.result.GetPosition()].GetKey()
 		if s.stageReplicated(ctx, ns, key, c, r) {
@@ -44,6 +47,7 @@ func (s *Server) fetchReplicated(
 	if ns.GetOrigin() == "" { // The replicated chunks of a cache namespace are listings.
 		countInline(s.cfg.Traffic, ns, chunks)
 	}
+	trace.Enter("send")
 	return send(stream, &kvdv1.FetchResponse{Done: true}, chunks)
 }
 

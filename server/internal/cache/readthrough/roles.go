@@ -6,6 +6,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
@@ -56,6 +57,7 @@ type fetch struct {
 	chunks    []*chunk
 	readAhead bool
 	limiter   *admission.Limiter
+	trace     logutil.Trace
 	// release returns the memory reserved for the request to admission control, and may be called
 	// repeatedly. The reservation lasts only until the hits have been sent, so that an origin that
 	// hangs cannot tie up the node's resources.
@@ -150,6 +152,9 @@ func (f *fetch) withHeartbeats(step func()) {
 
 // respond sends the answers for some chunks. done marks the request's last response.
 func (f *fetch) respond(chunks []*chunk, done bool) error {
+	if done {
+		f.trace.Enter("send")
+	}
 	// Return the request's memory reservation to admission control once the first response is sent.
 	// Response data that is still queued stays accounted for, because the stream makes its own
 	// reservation for it.
@@ -183,6 +188,7 @@ type backgroundLoad struct {
 
 // startLoad calls load for the misses in the background. The caller must call finishLoad.
 func (f *fetch) startLoad(misses []*chunk, load loadFunc) *backgroundLoad {
+	f.trace.Enter("load")
 	ctx := f.stream.Context()
 	if f.readAhead {
 		ctx = origin.WithPriority(ctx, origin.ReadAhead)

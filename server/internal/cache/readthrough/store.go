@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
@@ -245,11 +246,14 @@ func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destination, use func(*chunk, blocks)) error {
 	first := neighbors[0]
 	size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
+	trace := logutil.StartTrace("memory")
+	defer st.origin.logIfSlow(first.object.Key, &trace)
 	release, err := st.origin.reserve(ctx, first.object.Key, size)
 	if err != nil {
 		return err
 	}
 	defer release()
+	trace.Enter("response")
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -259,6 +263,7 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 	// read directly are scarce, so a slow origin must not tie them up.
 	var buf *buffer
 	alloc := func(o origin.Object) []byte {
+		trace.Enter("transfer")
 		answered()
 		if first.index == 0 {
 			st.rememberAttributes(o)
@@ -279,6 +284,7 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 	if err != nil {
 		return err
 	}
+	trace.Enter("cache")
 	for i, c := range neighbors {
 		use(c, hashChunk(buf, i*layout.ChunkSize, c.size))
 	}

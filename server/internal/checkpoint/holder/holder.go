@@ -281,7 +281,11 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) 
 			return nil, err
 		}
 		s.close(id)
+		trace := logutil.StartTrace("sync")
 		err = s.cfg.Store.Confirm(ctx, id, contentsOf(a.GetPiece()))
+		if trace.Elapsed() >= logutil.SlowWrite {
+			s.cfg.Logger.Warn("slow sync of chunks", "bytes", a.GetPiece().GetSize(), trace.Attr())
+		}
 		switch {
 		case ctx.Err() != nil:
 			return nil, toStatus(ctx, ctx.Err())

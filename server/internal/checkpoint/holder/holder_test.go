@@ -2,6 +2,7 @@ package holder
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -48,7 +49,8 @@ type fixture struct {
 	piece         *kvdv1.Piece
 	first, second *testHolder
 
-	lent      string // the writer's shared memory
+	lent      string        // the writer's shared memory
+	lentDelay time.Duration // of reading it
 	released  []uint64
 	deleted   bool // the piece has no record
 	leaderErr error
@@ -126,6 +128,7 @@ func (*fixture) Open(*kvdv1.NamespaceInfo) {}
 func (*fixture) OpenNamespaces() []uint32  { return nil }
 
 func (f *fixture) ReadLent(_ context.Context, _, dst []byte, offset uint64) error {
+	time.Sleep(f.lentDelay)
 	_, err := strings.NewReader(f.lent).ReadAt(dst, int64(offset))
 	return err
 }
@@ -339,5 +342,21 @@ func TestReadErrorIsNoEvidenceOfLoss(t *testing.T) {
 		f.first.drive.Set(faultfs.Stale)
 		_, err := f.load(f.first)
 		clustertest.RequireReason(t, reasonNotReady, err)
+	})
+}
+
+func TestSlowWritesAreLogged(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		var log strings.Builder
+		f.first.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		f.first.drive.Set(faultfs.Slow)
+		f.lent = contents
+		f.lentDelay = 2 * time.Second
+		_, err := f.first.WriteLent(f.ctx, &kvdv1.WriteLentChunksRequest{Batch: f.batch()})
+		require.NoError(t, err)
+		require.Contains(t, log.String(), "phases.buffer=0s phases.receive=2s phases.forward=")
+		require.True(t, f.isSynced(f.first))
+		require.Contains(t, log.String(), "phases.sync=")
 	})
 }

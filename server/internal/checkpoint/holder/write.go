@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
@@ -35,6 +36,14 @@ type incomingBatch struct {
 	*openCopy
 	namespace *kvdv1.NamespaceInfo
 	batch     *kvdv1.ChunkBatch
+	trace     logutil.Trace
+}
+
+func (s *Service) logIfSlow(d *incomingBatch) {
+	if d.trace.Elapsed() >= logutil.SlowWrite {
+		s.cfg.Logger.Warn("slow write of chunks", "namespace", d.namespace.GetName(), "bytes", d.batch.GetSize(),
+			"last_holder", d.lastHolder(), d.trace.Attr())
+	}
 }
 
 // Write implements kvdv1.HolderServer. It receives a batch whose data is in the writer's request.
@@ -80,6 +89,7 @@ func (s *Service) fromWriter(
 	}
 	d.arrivals.Store(batch.GetFirstChunk(), time.Now())
 	defer d.arrivals.Delete(batch.GetFirstChunk())
+	defer s.logIfSlow(d)
 	s.writes.begin()
 	defer s.writes.end(d.batch.GetSize())
 	b, err := s.receive(ctx, d, s.buffer.fromWriters, from)
@@ -92,6 +102,7 @@ func (s *Service) fromWriter(
 	defer b.release()
 	shuttingDown := d.shuttingDown.Load()
 	for _, other := range d.piece.GetCopies()[1:] {
+		d.trace.Enter("forward")
 		err := s.cfg.Chunks.Call(ctx, other.GetNodeId(), func(ctx context.Context, conn grpc.ClientConnInterface) error {
 			resp, err := forward(ctx, kvdv1.NewHolderClient(conn), d, b, other.GetId())
 			shuttingDown = shuttingDown || resp.GetShuttingDown()
@@ -147,6 +158,7 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 			return s.cfg.Chunks.ReadMemory(ctx, first, d.namespace, reads)
 		}
 	}
+	defer s.logIfSlow(d)
 	s.writes.begin()
 	defer s.writes.end(d.batch.GetSize())
 	b, err := s.receive(ctx, d, s.buffer.fromHolders, from)
@@ -188,7 +200,7 @@ func (s *Service) newIncomingBatch(ctx context.Context, batch *kvdv1.ChunkBatch)
 		return nil, rpcerr.Invalid("a batch has %d bytes and %d checksums; it needs one for each of 1 to %d chunks",
 			batch.GetSize(), len(batch.GetChecksums()), layout.RunChunks)
 	}
-	return &incomingBatch{openCopy: c, namespace: ns, batch: batch}, nil
+	return &incomingBatch{openCopy: c, namespace: ns, batch: batch, trace: logutil.StartTrace("buffer")}, nil
 }
 
 // receive copies a batch into a buffer, verifies its checksums and starts writing it to the drive.
@@ -209,6 +221,7 @@ func (s *Service) receive(ctx context.Context, d *incomingBatch, share share, fr
 		return nil, err
 	}
 	defer b.release()
+	d.trace.Enter("receive")
 	transport := "grpc"
 	if from.read == nil {
 		b.unpack(from.data)

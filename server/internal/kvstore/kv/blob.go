@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -178,6 +179,7 @@ func (s *Service) proposeBlob(
 func (s *Service) PutChunk(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutChunkRequest,
 ) (*kvdv1.WriteResponse, error) {
+	trace := logutil.StartTrace("check")
 	release, err := s.admit(p, len(req.GetData()))
 	if err != nil {
 		return nil, err
@@ -211,7 +213,7 @@ func (s *Service) PutChunk(
 	}
 	key := layout.ChunkKey(layout.ValueID(req.GetId()), req.GetIndex())
 	op := &kvdv1.PutOp{NamespaceId: ns.GetId(), Key: key, Value: req.GetData(), Immutable: true}
-	return s.put(ctx, p, ns, op, s.nowMs())
+	return s.put(ctx, p, ns, op, s.nowMs(), &trace)
 }
 
 // checkBlobID rejects a blob ID that does not contain a valid shard number. The chunks of such

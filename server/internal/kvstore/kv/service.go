@@ -41,6 +41,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/audit"
@@ -162,6 +163,7 @@ type Service struct {
 
 // New returns a Service that serves clients from the replicas in cfg.Shards.
 func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	return &Service{
 		Shards:    cfg.Shards,
 		cfg:       cfg,

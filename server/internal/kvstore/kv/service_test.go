@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
@@ -253,4 +255,19 @@ func TestGetOmitsValue(t *testing.T) {
 	resp, err = f.Get(t.Context(), admin, req)
 	require.NoError(t, err)
 	require.False(t, resp.GetFound())
+}
+
+func TestSlowWritesAreLogged(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		var log strings.Builder
+		f.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		put := &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key")}
+		require.NoError(t, errOf(f.Put(t.Context(), admin, put)))
+		require.Empty(t, log.String())
+
+		f.life.BeforeProposal = func(context.Context, proto.Message) { time.Sleep(2 * time.Second) }
+		require.NoError(t, errOf(f.Put(t.Context(), admin, put)))
+		require.Regexp(t, "slow write.*namespace=default.*phases.check=0s phases.raft=2", log.String())
+	})
 }

@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/raft"
@@ -28,12 +29,13 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 		return nil, err
 	}
 	defer release()
+	trace := logutil.StartTrace("check")
 	now := s.nowMs()
 	ns, op, err := s.checkPut(ctx, p, req)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.put(ctx, p, ns, op, now)
+	resp, err := s.put(ctx, p, ns, op, now, &trace)
 	if concernsEvictor(ns, resp) {
 		acknowledged := syncutil.NewSignal()
 		s.cfg.Evictor.NoteWrite(ns, req.GetKey(), acknowledged.Notify)
@@ -180,10 +182,10 @@ func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 }
 
 func (s *Service) put(
-	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
+	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64, trace *logutil.Trace,
 ) (*kvdv1.WriteResponse, error) {
 	size := writtenBytes(ns, op)
-	resp, err := s.change(ctx, p, ns, op, putCommand(op, nowMs))
+	resp, err := s.change(ctx, p, ns, op, putCommand(op, nowMs), trace)
 	s.countPut(ns, size, resp)
 	return resp, err
 }
@@ -198,11 +200,12 @@ func (s *Service) Delete(
 		return nil, err
 	}
 	defer release()
+	trace := logutil.StartTrace("check")
 	ns, cmd, err := s.checkDelete(ctx, p, req)
 	if err != nil {
 		return nil, err
 	}
-	return s.change(ctx, p, ns, cmd.GetDelete(), cmd)
+	return s.change(ctx, p, ns, cmd.GetDelete(), cmd, &trace)
 }
 
 // StartDelete is to Delete what StartPut is to Put.

@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -31,14 +32,23 @@ const (
 	maxSourceVersionBytes = 1 << 10
 )
 
-// change commits a client's put or delete of a key.
+// change commits a client's put or delete of a key, and logs its trace if it was slow.
 func (s *Service) change(
 	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, op fsm.TimelineWrite, cmd *kvdv1.Command,
+	trace *logutil.Trace,
 ) (*kvdv1.WriteResponse, error) {
 	key := op.GetKey()
+	shard := s.ShardOf(key)
+	defer func() {
+		if trace.Elapsed() >= logutil.SlowWrite {
+			s.cfg.Logger.Warn("slow write", "namespace", ns.GetName(), "shard", shard, trace.Attr())
+		}
+	}()
 	if !layout.IsWriteBackKey(key) {
-		return s.write(ctx, key, cmd)
+		trace.Enter("raft")
+		return s.writeShard(ctx, shard, cmd)
 	}
+	trace.Enter("directory")
 	if cmd.GetPut().GetHierarchical() {
 		release, err := s.paths.acquire(ns.GetOrigin() + string(layout.WriteBackName(key)))
 		if err != nil {
@@ -53,8 +63,10 @@ func (s *Service) change(
 	if err != nil {
 		return nil, err
 	}
+	trace.Enter("raft")
 	resp, err := s.writeAudited(ctx, p, ns, key, cmd)
 	done()
+	trace.Enter("lease")
 	return s.acknowledge(ctx, ns, op, resp, err)
 }
 
