@@ -13,7 +13,7 @@ import (
 )
 
 // Errors from an Origin wrap one of these or the context's error. Their messages name the origin
-// and contain no credentials, so they may be sent to clients.
+// and contain no credentials, so they may be sent to clients, unless [Store.MessagesInErrors] is set.
 var (
 	// ErrNotFound means that the key names no object.
 	ErrNotFound = errors.New("object not found")
@@ -97,6 +97,9 @@ type Store struct {
 	Locate func(path string) Location
 	// Classifier is shared by the store's drivers. It is nil unless the store has credentials.
 	Classifier *Classifier
+	// MessagesInErrors means that errors quote the service's messages, which only the owner of the
+	// credentials may see.
+	MessagesInErrors bool
 
 	unconfined bool // see Unconfined
 }

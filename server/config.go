@@ -352,6 +352,11 @@ func (c Config) validateNode() error {
 	case (c.NoZone && c.Zone != "") || (c.NoRack && c.Rack != ""):
 		return errors.New("cannot both set and clear the zone or rack")
 	}
+	for _, s := range c.Stores {
+		if s.MessagesInErrors {
+			return fmt.Errorf("the errors of object store %s would show its messages to clients; log them instead", s.URL)
+		}
+	}
 	for _, addr := range c.Join {
 		if _, _, err := membership.SplitJoinAddress(addr); err != nil {
 			return err

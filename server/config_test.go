@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
@@ -32,6 +33,7 @@ func TestConfigValidate(t *testing.T) {
 		"wildcard advertised":    func(c *Config) { c.AdvertiseAddr = "0.0.0.0" },
 		"long zone":              func(c *Config) { c.Zone = strings.Repeat("z", 300) },
 		"zone set and cleared":   func(c *Config) { c.Zone, c.NoZone = "a", true },
+		"messages in errors":     func(c *Config) { c.Stores = []origin.Store{{MessagesInErrors: true}} },
 		"gossip without port":    func(c *Config) { c.Gossip.Listen = "127.0.0.1" },
 	} {
 		c := valid()

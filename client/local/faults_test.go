@@ -39,3 +39,15 @@ func TestFSReportsFaults(t *testing.T) {
 		})
 	}
 }
+
+func TestWriterGetsTheBucketsMessage(t *testing.T) {
+	server := s3test.Start(map[string]s3test.Bucket{"bucket": &s3test.Memory{}})
+	defer server.Close()
+	c, err := client.Dial(t.Context(), client.Config{Namespace: server.BucketURL("bucket"), Writable: true})
+	require.NoError(t, err)
+	defer c.Close()
+	server.SetFaults(s3test.Faults{Failure: s3test.Echo})
+	_, err = c.Put(t.Context(), []byte("key"), []byte("value"))
+	require.ErrorContains(t, err, s3test.EchoRequestID)
+	require.ErrorContains(t, err, s3test.EchoReason)
+}

@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/cloud"
 )
 
 // defaultDevPort is the default of kvd start too.
@@ -196,7 +197,7 @@ func (s *devSettings) dataKept(dir string, err error) error {
 func defaultDevStores() []string {
 	var specs []string
 	for _, spec := range []string{"s3://", "gs://", "az://", "hf://", "file:///"} {
-		if _, err := parseStores([]string{spec}); err == nil {
+		if _, err := parseStores([]string{spec}, cloud.Messages{}); err == nil {
 			specs = append(specs, spec)
 		}
 	}
@@ -218,7 +219,7 @@ func (s *devSettings) passStores() error {
 	for _, store := range s.stores {
 		s.nodeArgs = append(s.nodeArgs, "--store", store)
 	}
-	_, err := parseStores(s.stores)
+	_, err := parseStores(s.stores, cloud.Messages{})
 	return err
 }
 
@@ -233,7 +234,7 @@ func (s *devSettings) checkStores(ctx context.Context, cluster core.Config) erro
 	if err != nil {
 		return err
 	}
-	stores, err := parseStores(s.stores)
+	stores, err := parseStores(s.stores, cloud.Messages{})
 	if err != nil {
 		return err
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 	_ "github.com/kvd-io/kvd/test/framework/testenv"
 )
 
@@ -233,6 +234,27 @@ func TestStateIsInAStore(t *testing.T) {
 		_, err = s.config(slog.New(slog.DiscardHandler))
 		require.Equal(t, valid, err == nil, "%s: %v", state, err)
 	}
+}
+
+func TestNodeLogsTheMessagesOfItsStores(t *testing.T) {
+	bucket := s3test.Start(map[string]s3test.Bucket{"bucket": &s3test.Memory{}})
+	defer bucket.Close()
+	bucket.SetFaults(s3test.Faults{Failure: s3test.Echo})
+	args := []string{"--data-dir", t.TempDir(), "--shm-dir", t.TempDir(), "--store", bucket.BucketURL("bucket")}
+	s, _, err := load(t, args, nil, "")
+	require.NoError(t, err)
+	var log strings.Builder
+	cfg, err := s.config(slog.New(slog.NewTextHandler(&log, nil)))
+	require.NoError(t, err)
+	driver, err := cfg.Stores[0].Open("")
+	require.NoError(t, err)
+	for range logutil.Burst + 1 {
+		_, err = driver.Stat(t.Context(), "key")
+		require.ErrorContains(t, err, s3test.EchoRequestID)
+		require.NotContains(t, err.Error(), s3test.EchoReason)
+	}
+	require.Equal(t, logutil.Burst, strings.Count(log.String(), s3test.EchoReason))
+	require.NoError(t, driver.Close())
 }
 
 // traced is an error that prints a stack trace for %+v, as Pebble's errors do.

@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
+	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -497,7 +498,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg := s.Config
 	cfg.Logger, cfg.Version = log, version
 	// This precedes logEffective, so that a URL with credentials is rejected instead of logged.
-	stores, err := parseStores(s.stores)
+	stores, err := parseStores(s.stores, cloud.Messages{Log: logutil.RateLimited(log)})
 	if err != nil {
 		return cfg, err
 	}

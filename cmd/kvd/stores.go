@@ -13,10 +13,10 @@ var storeUsage = "`URL` of the data that the cluster may cache and write, such a
 
 // parseStores returns the stores defined by --store. Its errors omit the flag's value, because a URL
 // could contain a secret.
-func parseStores(urls []string) ([]origin.Store, error) {
+func parseStores(urls []string, messages cloud.Messages) ([]origin.Store, error) {
 	var stores []origin.Store
 	for _, url := range urls {
-		store, err := cloud.NewStore(url)
+		store, err := cloud.NewStore(url, messages)
 		if err != nil {
 			return nil, cliflags.Usagef("--store: %w", err)
 		}

@@ -28,6 +28,9 @@ type Access struct {
 	Credentials CredentialSource
 	// Classifier remembers whether the credentials have worked.
 	Classifier *origin.Classifier
+	Messages   Messages
+
+	reporter reporter // set by NewStore
 }
 
 // Settings are the constant part of an [Access]. They can be encoded as JSON, and may contain secrets.
@@ -109,15 +112,17 @@ func (s Settings) Service() string {
 }
 
 // newHTTPClient returns a client with its own connections, which uses the proxy and trusts the CAs.
-func (s Settings) newHTTPClient() httpClient {
+func (a Access) newHTTPClient() httpClient {
 	t := http.DefaultTransport.(*http.Transport).Clone()
 	t.DialContext = newSpreadingDialer(dialerOf(t), net.DefaultResolver.LookupNetIP).DialContext
-	proxy := s.Proxy.ProxyFunc()
+	proxy := a.Proxy.ProxyFunc()
 	t.Proxy = func(req *http.Request) (*url.URL, error) { return proxy(req.URL) }
-	if s.OnlyCAs || len(s.CAs) > 0 {
-		t.TLSClientConfig = &tls.Config{RootCAs: s.certPool()}
+	if a.OnlyCAs || len(a.CAs) > 0 {
+		t.TLSClientConfig = &tls.Config{RootCAs: a.certPool()}
 	}
-	return newHTTPClient(t)
+	c := newHTTPClient(t)
+	c.reporter = a.reporter
+	return c
 }
 
 type certPoolKey struct {

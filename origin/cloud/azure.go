@@ -3,6 +3,7 @@ package cloud
 import (
 	"cmp"
 	"context"
+	"encoding/xml"
 	"errors"
 	"fmt"
 	"maps"
@@ -242,24 +243,37 @@ func (c *azureContainer) blobClient(key, versionID string) (*blob.Client, error)
 	return client.NewBlobClient(key), nil
 }
 
-// An azureTransport drops the bodies of errors. The header has the error's code, and the SDK would
-// lose the status if it failed to read the body.
+// An azureTransport converts error responses itself, because the SDK would lose the status if it failed
+// to read the body.
 type azureTransport struct{ http httpClient }
+
+// A convertedError carries the error of an azureTransport through the SDK.
+type convertedError struct{ error }
 
 // Do implements policy.Transporter.
 func (t azureTransport) Do(req *http.Request) (*http.Response, error) {
 	resp, err := t.http.Do(req)
-	if err == nil && resp.StatusCode >= http.StatusMultipleChoices {
-		discard(resp.Body)
-		resp.Body = http.NoBody
+	if err != nil || resp.StatusCode < http.StatusMultipleChoices {
+		return resp, err
 	}
-	return resp, err
+	defer discard(resp.Body)
+	var document struct{ Message, AuthenticationErrorDetail string }
+	_ = xml.NewDecoder(resp.Body).Decode(&document) // the header is enough
+	failure := errorResponse{
+		Response: resp,
+		code:     resp.Header.Get("X-Ms-Error-Code"),
+		message:  strings.TrimSpace(document.Message + " " + document.AuthenticationErrorDetail),
+	}
+	return nil, convertedError{t.http.report(failure, azureError(resp.StatusCode, failure.code))}
 }
 
 // convertAzureError converts an error of the SDK, which may be nil.
 func convertAzureError(err error) error {
-	if response, ok := errors.AsType[*azcore.ResponseError](err); ok {
-		return azureError(response.StatusCode, response.ErrorCode)
+	if converted, ok := errors.AsType[convertedError](err); ok {
+		return converted.error
+	}
+	if success, ok := errors.AsType[*azcore.ResponseError](err); ok { // but not the one that the SDK expects
+		return fmt.Errorf("HTTP %d: %w", success.StatusCode, statusError(success.StatusCode, ""))
 	}
 	switch {
 	case err == nil, origin.IsFault(err):
@@ -272,36 +286,35 @@ func convertAzureError(err error) error {
 }
 
 func azureError(status int, code string) error {
-	response := describeStatus(status, code)
 	switch code {
 	case "ContainerNotFound", "FilesystemNotFound":
 		return fmt.Errorf("%w: the container does not exist; check its spelling and the account",
 			origin.ErrMisconfigured)
 	case "BlobArchived", "BlobBeingRehydrated":
-		return fmt.Errorf("%w (%s): rehydrate the blob to an online tier, and wait for that to finish",
-			origin.ErrArchived, response)
+		return fmt.Errorf("%w: rehydrate the blob to an online tier, and wait for that to finish",
+			origin.ErrArchived)
 	case "AuthorizationPermissionMismatch":
-		return fmt.Errorf("%w (%s): give the node's identity the role Storage Blob Data Reader, or its signature the "+
-			"permissions to read and list", origin.ErrDenied, response)
+		return fmt.Errorf("%w: give the node's identity the role Storage Blob Data Reader, or its signature the "+
+			"permissions to read and list", origin.ErrDenied)
 	case "AuthorizationFailure", "AuthorizationSourceIPMismatch":
-		return fmt.Errorf("%w (%s): check that the account's network rules, and any signature, allow the node's address",
-			origin.ErrDenied, response)
+		return fmt.Errorf("%w: check that the account's network rules, and any signature, allow the node's address",
+			origin.ErrDenied)
 	case "AuthenticationFailed":
-		return fmt.Errorf("%w (%s): check that the key or signature is this account's and has not expired, and "+
-			"check the node's clock", errBadSignature, response)
+		return fmt.Errorf("%w: check that the key or signature is this account's and has not expired, and "+
+			"check the node's clock", errBadSignature)
 	case "InvalidAuthenticationInfo", "ExpiredAuthenticationToken":
-		return credentialsError(status, code)
+		return errRejectedCredentials
 	case "KeyBasedAuthenticationNotPermitted":
-		return fmt.Errorf("%w (%s): the account accepts only identities; remove its key or signature from the "+
-			"node's environment", origin.ErrDenied, response)
+		return fmt.Errorf("%w: the account accepts only identities; remove its key or signature from the "+
+			"node's environment", origin.ErrDenied)
 	case "BlobUsesCustomerSpecifiedEncryption":
-		return fmt.Errorf("%w (%s): the blob is encrypted with a customer-provided key, which kvd does not support; "+
-			"copy it without one", origin.ErrMisconfigured, response)
+		return fmt.Errorf("%w: the blob is encrypted with a customer-provided key, which kvd does not support; "+
+			"copy it without one", origin.ErrMisconfigured)
 	case "PublicAccessNotPermitted", "ResourceNotFound": // a private container hides from anonymous requests
-		return fmt.Errorf("%w (%s): the container is not public; give the node credentials", origin.ErrDenied, response)
+		return fmt.Errorf("%w: the container is not public; give the node credentials", origin.ErrDenied)
 	}
 	if status == http.StatusNotFound && code == "" {
-		return proxyError(status)
+		return errFromProxy
 	}
 	return statusError(status, code)
 }
@@ -329,10 +342,26 @@ func (c *azureContainer) head(ctx context.Context, key, id string) (origin.Objec
 	}
 	var resp *http.Response
 	if _, err := client.GetProperties(policy.WithCaptureResponse(ctx, &resp), nil); err != nil {
-		return origin.Object{}, "", convertAzureError(err)
+		return origin.Object{}, "", c.explainRefusal(ctx, key, id, convertAzureError(err))
 	}
 	obj, err := describeBlob(resp)
 	return obj, "", err
+}
+
+// explainRefusal returns the error of a HEAD request. A refusal has a code but no message, so this
+// repeats the request as a GET.
+func (c *azureContainer) explainRefusal(ctx context.Context, key, versionID string, headErr error) error {
+	if !isRefusal(headErr) {
+		return headErr
+	}
+	d, err := c.get(ctx, origin.Range{Key: key, VersionID: versionID, Length: 1})
+	if isRefusal(err) {
+		return err
+	}
+	if err == nil {
+		discard(d.body)
+	}
+	return headErr
 }
 
 func (c *azureContainer) get(ctx context.Context, r origin.Range) (download, error) {

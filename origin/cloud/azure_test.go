@@ -313,7 +313,7 @@ func TestAzureBehindFaultyProxy(t *testing.T) {
 }
 
 func openAzure(t *testing.T, url string) *azureContainer {
-	store, err := NewStore(url)
+	store, err := NewStore(url, Messages{})
 	require.NoError(t, err)
 	d, err := store.Open("")
 	require.NoError(t, err)
@@ -340,7 +340,7 @@ func TestAzureSpellings(t *testing.T) {
 	} {
 		isolate(t)
 		t.Setenv("AZURE_STORAGE_CONNECTION_STRING", test.connection)
-		store, err := NewStore(test.url)
+		store, err := NewStore(test.url, Messages{})
 		require.NoError(t, err, test.url)
 		d, err := store.Open("")
 		require.NoError(t, err, test.url)

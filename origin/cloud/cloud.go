@@ -2,10 +2,11 @@
 // the Go SDK does not import this package.
 //
 // A driver is a file with a type that implements api, and an entry in schemes. The type makes single
-// requests and converts their errors, usually with statusError and transportError. It may also implement
-// writeAPI, historyAPI, orderAPI and tagAPI. newBucket checks its responses, and package origin adds
-// timeouts, retries and limits. A driver is done when it passes conform, in conformance_test.go, and has
-// its errors in the table of errors_test.go.
+// requests and converts their errors, usually with statusError and transportError. It quotes nothing from
+// a response, but passes it to a reporter (report.go). It may also implement writeAPI, historyAPI,
+// orderAPI and tagAPI. newBucket checks its responses, and package origin adds timeouts, retries and
+// limits. A driver is done when it passes conform, in conformance_test.go, and has its errors in the
+// tables of errors_test.go and report_test.go.
 //
 // This package is not public: it may change in any release.
 package cloud
@@ -63,11 +64,12 @@ func Schemes() string {
 // The bucket, the prefix and all parameters are optional. Without a bucket, the store covers all that
 // its credentials can read. Credentials come from the provider's default chain. Errors never quote
 // rawURL, in case it contains a secret.
-func NewStore(rawURL string) (origin.Store, error) {
+func NewStore(rawURL string, messages Messages) (origin.Store, error) {
 	a, err := resolve(rawURL)
 	if err != nil {
 		return origin.Store{}, err
 	}
+	a.Messages = messages
 	return a.NewStore(rawURL)
 }
 
@@ -119,10 +121,14 @@ func (a Access) NewStore(rawURL string) (origin.Store, error) {
 	if err != nil {
 		return origin.Store{}, err
 	}
+	recent := &recentCredentials{CredentialSource: a.Credentials}
+	a.Credentials = recent
+	a.reporter = reporter{messages: a.Messages, secrets: a.secrets(), recent: recent}
 	store, err := schemes[u.Scheme].newStore(normal, query, a)
 	store.URL = u.Dir()
 	store.Endpoint = withoutSecrets(a.Endpoint)
 	store.Classifier = a.Classifier
+	store.MessagesInErrors = a.Messages.InErrors
 	return store, err
 }
 

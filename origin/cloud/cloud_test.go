@@ -60,7 +60,7 @@ func storeAt(t *testing.T, url string) origin.Store {
 	if store, ok := fakeStores.Load(url); ok {
 		return store.(origin.Store)
 	}
-	store, err := NewStore(url)
+	store, err := NewStore(url, Messages{})
 	require.NoError(t, err)
 	return store
 }
@@ -75,7 +75,7 @@ func open(t *testing.T, url, path string) *origin.Origin {
 }
 
 func openDriver(t testing.TB, scheme string) origin.Driver {
-	store, err := NewStore(scheme + "://bucket")
+	store, err := NewStore(scheme+"://bucket", Messages{})
 	require.NoError(t, err)
 	d, err := store.Open("prefix")
 	require.NoError(t, err)
@@ -207,7 +207,7 @@ func TestNewStore(t *testing.T) {
 		"az://c", "az://c?account_name=hunter2.example.com", "az://c?account_name=abc&sig=hunter2", "abfs://c@hunter2",
 		"abfs://c:hunter2@abc.dfs.core.windows.net", "az://c?account_name=abc&endpoint=http://host",
 	} {
-		_, err := NewStore(u)
+		_, err := NewStore(u, Messages{})
 		require.Error(t, err, u)
 		require.NotContains(t, err.Error(), secret)
 	}
@@ -263,7 +263,7 @@ func TestStoreOfManyBuckets(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, []string{"a/1"}, keys)
 	}
-	store, err := NewStore(endpoint)
+	store, err := NewStore(endpoint, Messages{})
 	require.NoError(t, err)
 	for _, path := range []string{
 		"", "arn:aws:s3:us-east-1:1:accesspoint/x", "b?endpoint=x", "host@b", "b/../c",
@@ -302,7 +302,7 @@ func TestTransientFaults(t *testing.T) {
 
 func TestIncompleteListings(t *testing.T) {
 	s := startS3(t)
-	store, err := NewStore(s.BucketURL("many"))
+	store, err := NewStore(s.BucketURL("many"), Messages{})
 	require.NoError(t, err)
 	d, err := store.Open("")
 	require.NoError(t, err)

@@ -513,7 +513,7 @@ func testFault(url string, want error) func(*testing.T, fixture) {
 
 // testUnreachable calls the driver, because an Origin would retry for seconds.
 func testUnreachable(t *testing.T, f fixture) {
-	store, err := NewStore(f.unreachableURL)
+	store, err := NewStore(f.unreachableURL, Messages{})
 	require.NoError(t, err)
 	d, err := store.Open(f.dir)
 	require.NoError(t, err)

@@ -45,7 +45,7 @@ func TestClientsFindTheEndpointsOfStores(t *testing.T) {
 				name, value, _ := strings.Cut(variable, "=")
 				t.Setenv(name, value)
 			}
-			store, err := NewStore(c.scheme + "://")
+			store, err := NewStore(c.scheme+"://", Messages{})
 			require.NoError(t, err)
 			require.Equal(t, c.want, storeenv.Canonical(c.scheme, store.Endpoint))
 			require.Equal(t, c.want, storeenv.Canonical(c.scheme, storeenv.Env(os.Getenv).Endpoint(c.scheme)))

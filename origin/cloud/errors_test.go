@@ -191,7 +191,7 @@ func TestErrorClasses(t *testing.T) {
 				continue
 			}
 			t.Run(fmt.Sprint(scheme, test.reply), func(t *testing.T) {
-				store, err := NewStore(s.url)
+				store, err := NewStore(s.url, Messages{})
 				require.NoError(t, err)
 				d := driverOf(t, store)
 				s.reply.Store(&test.reply)
@@ -214,7 +214,7 @@ func TestErrorClasses(t *testing.T) {
 
 // driverAt returns a driver, which unlike an Origin does not retry for seconds.
 func driverAt(t *testing.T, url string) origin.Driver {
-	store, err := NewStore(url)
+	store, err := NewStore(url, Messages{})
 	require.NoError(t, err)
 	return driverOf(t, store)
 }

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"net/http"
 	"net/url"
@@ -125,19 +124,33 @@ func (b *gcsBucket) send(req *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// convertError converts a response. It searches the body for causes that have no status of their own.
+// convertError converts a response. Its body is JSON, except that a download's is plain text.
 func (b *gcsBucket) convertError(resp *http.Response) error {
 	body, _ := io.ReadAll(resp.Body) // the status is enough
-	mentions := func(text string) bool { return bytes.Contains(bytes.ToLower(body), []byte(text)) }
-	explain := func(class error, cause string) error {
-		return fmt.Errorf("%w (%s): %s", class, describeStatus(resp.StatusCode, ""), cause)
+	var document struct {
+		Error struct {
+			Message string
+			Errors  []struct{ Reason string }
+		}
 	}
+	_ = json.Unmarshal(body, &document)
+	failure := errorResponse{Response: resp, message: cmp.Or(document.Error.Message, string(body))}
+	if len(document.Error.Errors) > 0 {
+		failure.code = document.Error.Errors[0].Reason
+	}
+	return b.http.report(failure, b.causeOf(resp, body))
+}
+
+// causeOf returns the error that a response stands for. It searches the body for causes that have no
+// status of their own.
+func (b *gcsBucket) causeOf(resp *http.Response, body []byte) error {
+	mentions := func(text string) bool { return bytes.Contains(bytes.ToLower(body), []byte(text)) }
 	rejected := resp.StatusCode == http.StatusBadRequest || resp.StatusCode == http.StatusForbidden
 	switch {
 	case resp.StatusCode == http.StatusUnauthorized && !b.anonymous:
-		return credentialsError(resp.StatusCode, "")
+		return errRejectedCredentials
 	case resp.StatusCode == http.StatusNotFound && mentions("<html"):
-		return proxyError(resp.StatusCode)
+		return errFromProxy
 	case resp.StatusCode == http.StatusNotFound && mentions("the specified bucket does not exist"):
 		return errNoBucket
 	case resp.StatusCode == http.StatusServiceUnavailable && mentions(`"backenderror"`):

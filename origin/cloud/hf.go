@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"encoding/xml"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/url"
 	"os"
@@ -204,7 +206,7 @@ func (h *hub) redirectTarget(from *url.URL, resp *http.Response) (*url.URL, erro
 	}
 	if to.Scheme != "https" && to.Scheme != h.endpoint.Scheme {
 		return nil, fmt.Errorf("%w: the Hub redirects to %.100q without TLS; use an endpoint that does not",
-			origin.ErrMisconfigured, to.Hostname())
+			origin.ErrMisconfigured, h.hostOf(to, resp.Request))
 	}
 	for _, domain := range h.domains {
 		if strings.HasSuffix("."+strings.ToLower(to.Hostname()), "."+strings.ToLower(domain)) {
@@ -212,7 +214,7 @@ func (h *hub) redirectTarget(from *url.URL, resp *http.Response) (*url.URL, erro
 		}
 	}
 	return nil, fmt.Errorf("%w: the Hub redirects to %.100q; if you trust that host, add cdn=HOST to the URL",
-		origin.ErrMisconfigured, to.Hostname())
+		origin.ErrMisconfigured, h.hostOf(to, resp.Request))
 }
 
 // limitOf names the rate limit toward which a request counts.
@@ -315,12 +317,12 @@ func (r *hubRepository) send(ctx context.Context, method, address, byteRange str
 	if resp.StatusCode < http.StatusMultipleChoices || isRedirect(resp) {
 		return resp, nil
 	}
-	discard(resp.Body)
+	failure := readHubError(resp)
 	if resp.StatusCode == http.StatusTooManyRequests {
 		r.hub.limits.record(limit, resp.Header)
-		return nil, rateLimited(limit)
+		return nil, r.http.report(failure, rateLimited(limit))
 	}
-	err = r.convertError(req, resp)
+	err = r.http.report(failure, r.causeOf(failure))
 	// The Hub takes a request for an anonymous one if its token has expired, or is missing because its
 	// file is being replaced. The code may then claim that the repository does not exist.
 	if resp.StatusCode == http.StatusUnauthorized && r.hub.owns(req.URL) && r.hub.hadToken.Load() {
@@ -333,10 +335,32 @@ func isRedirect(resp *http.Response) bool {
 	return resp.StatusCode/100 == 3 && resp.Header.Get("Location") != ""
 }
 
-func (r *hubRepository) convertError(req *http.Request, resp *http.Response) error {
+// readHubError reads and closes the body of an error. The Hub repeats its message in a header, also for
+// a HEAD request. Its download servers answer like S3.
+func readHubError(resp *http.Response) errorResponse {
+	defer discard(resp.Body)
+	body, _ := io.ReadAll(resp.Body) // the status is enough
+	var document struct{ Code, Message, Error string }
+	if json.Unmarshal(body, &document) != nil {
+		_ = xml.Unmarshal(body, &document)
+	}
+	return errorResponse{
+		Response: resp,
+		code:     cmp.Or(resp.Header.Get("X-Error-Code"), document.Code),
+		message:  cmp.Or(resp.Header.Get("X-Error-Message"), document.Error, document.Message, string(body)),
+	}
+}
+
+// hostOf returns the host of a URL to which a request was redirected, for use in an error.
+func (h *hub) hostOf(u *url.URL, req *http.Request) string {
+	return h.access.reporter.redactor(req).redact(u.Hostname())
+}
+
+// causeOf returns the error that a response stands for.
+func (r *hubRepository) causeOf(resp errorResponse) error {
+	req := resp.Request
 	status := resp.StatusCode
-	code := resp.Header.Get("X-Error-Code")
-	response := describeStatus(status, code)
+	code := resp.Header.Get("X-Error-Code") // A download server's codes say nothing about the repository.
 	anonymous := req.Header.Get("Authorization") == ""
 	refused := status >= http.StatusBadRequest && status <= http.StatusNotFound
 	switch {
@@ -347,19 +371,19 @@ func (r *hubRepository) convertError(req *http.Request, resp *http.Response) err
 	case code == "RevisionNotFound":
 		return errNoRevision
 	case refused && !r.hub.owns(req.URL):
-		return fmt.Errorf("%w (%s): the download server %s refuses the address that the Hub gave; "+
-			"check the node's proxy and firewall", origin.ErrDenied, response, req.URL.Hostname())
+		return fmt.Errorf("%w: the download server %s refuses the address that the Hub gave; "+
+			"check the node's proxy and firewall", origin.ErrDenied, r.hub.hostOf(req.URL, req))
 	case code == "RepoNotFound", status == http.StatusUnauthorized && anonymous:
 		r.reloadCredentials() // the Hub does not admit that a private repository exists
 		return errNoRepository
 	case status == http.StatusUnauthorized:
-		return fmt.Errorf("%w (%s): the Hub rejects the token; with a valid one, %s",
-			origin.ErrDenied, response, hubLogin)
+		return fmt.Errorf("%w: the Hub rejects the token; with a valid one, %s",
+			origin.ErrDenied, hubLogin)
 	case status == http.StatusForbidden:
-		return fmt.Errorf("%w (%s): the Hub refuses the request; check on the repository's page that it is "+
-			"available, and that the node's token may read it", origin.ErrDenied, response)
+		return fmt.Errorf("%w: the Hub refuses the request; check on the repository's page that it is "+
+			"available, and that the node's token may read it", origin.ErrDenied)
 	case status == http.StatusNotFound:
-		return proxyError(status) // the Hub says what is missing
+		return errFromProxy // the Hub says what is missing
 	}
 	return statusError(status, code)
 }

@@ -105,7 +105,7 @@ func TestHubSpellings(t *testing.T) {
 	startHub(t, "org/name")
 	requireContent(t, open(t, "hf://models/org", "name"), "config", content)
 
-	store, err := NewStore("hf://")
+	store, err := NewStore("hf://", Messages{})
 	require.NoError(t, err)
 	invalid := []string{"", "gpt2", "datasets/squad", "buckets/a/b", "a/b@", "a/b@..", "a/b@%2e%2e", "a/b?c"}
 	for _, path := range invalid {

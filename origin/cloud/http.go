@@ -36,6 +36,7 @@ const (
 
 // httpClient has one origin's connections.
 type httpClient struct {
+	reporter
 	transport *http.Transport
 	conns     *connPool // for reads of data
 }
@@ -100,7 +101,7 @@ func (c httpClient) Do(req *http.Request) (*http.Response, error) {
 	}
 	resp, err := via.RoundTrip(req)
 	if err != nil {
-		return nil, &url.Error{Op: req.Method, URL: req.URL.Host, Err: err}
+		return nil, &url.Error{Op: req.Method, URL: req.URL.Host, Err: c.reportTransport(req, err)}
 	}
 	if resp.StatusCode >= http.StatusMultipleChoices {
 		resp.Body = http.MaxBytesReader(nil, resp.Body, maxErrorBytes)
@@ -247,31 +248,17 @@ func transportError(err error) error {
 	return malformed("the response is malformed")
 }
 
+var validMetadataName = regexp.MustCompile(`^[A-Za-z0-9._-]+$`)
+
 var (
-	validCode         = regexp.MustCompile(`^[A-Za-z.:]{1,40}$`)
-	validMetadataName = regexp.MustCompile(`^[A-Za-z0-9._-]+$`)
+	// errRejectedCredentials means that the store reports the credentials as expired or unknown.
+	errRejectedCredentials = origin.BadCredentials(
+		fmt.Errorf("%w: kvd's credentials are expired or unknown; renew them", origin.ErrDenied))
+	// errFromProxy means that a response comes from something in front of the store. A reverse proxy answers
+	// 404 while it has no route to the store, which must not pass for the absence of an object.
+	errFromProxy = origin.MaybeTransient(fmt.Errorf("%w: the response is not from the service; check any proxy "+
+		"in front of it, and the endpoint", origin.ErrMisconfigured))
 )
-
-// describeStatus returns as much of a response as an error may quote.
-func describeStatus(status int, code string) string {
-	if validCode.MatchString(code) {
-		return fmt.Sprintf("HTTP %d %s", status, code)
-	}
-	return fmt.Sprint("HTTP ", status)
-}
-
-// credentialsError returns the error for credentials that the store reports as expired or unknown.
-func credentialsError(status int, code string) error {
-	return origin.BadCredentials(fmt.Errorf("%w (%s): kvd's credentials are expired or unknown; renew them",
-		origin.ErrDenied, describeStatus(status, code)))
-}
-
-// proxyError returns the error for a response that comes from something in front of the store. A reverse proxy
-// answers 404 while it has no route to the store, which must not pass for the absence of an object.
-func proxyError(status int) error {
-	return origin.MaybeTransient(fmt.Errorf("%w (%s): the response is not from the service; check any proxy in front "+
-		"of it, and the endpoint", origin.ErrMisconfigured, describeStatus(status, "")))
-}
 
 // A serviceUnavailable is an HTTP 503 that is known to come from the store and not from a proxy. As after
 // an HTTP 500, the request may have taken effect, but cannot do so later.
@@ -280,9 +267,11 @@ type serviceUnavailable struct{ error }
 func (e serviceUnavailable) Unwrap() error      { return origin.Answered(e.error) }
 func (serviceUnavailable) Is(target error) bool { return target == origin.ErrInternal }
 
+// explain returns an error of a class, with a cause or a remedy.
+func explain(class error, text string) error { return fmt.Errorf("%w: %s", class, text) }
+
 // statusError converts an HTTP status and the provider's error code, which may be empty.
 func statusError(status int, code string) error {
-	response := describeStatus(status, code)
 	switch {
 	case code == "NoSuchBucket":
 		return errNoBucket
@@ -291,20 +280,16 @@ func statusError(status int, code string) error {
 	case code == "NoSuchUpload", code == "InvalidPart":
 		return origin.ErrNoUpload
 	case status == http.StatusInsufficientStorage, strings.HasSuffix(code, "QuotaExceeded"):
-		return fmt.Errorf("%w (%s): free some space in the service, or raise the bucket's quota", origin.ErrFull, response)
+		return fmt.Errorf("%w: free some space in the service, or raise the bucket's quota", origin.ErrFull)
 	case code == "BadDigest", code == "XAmzContentChecksumMismatch", code == "IncompleteBody":
-		return origin.Answered(fmt.Errorf("%w (%s): the data was damaged on its way; check the network",
-			origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w: the data was damaged on its way; check the network", origin.ErrUnavailable))
 	case code == "ConditionalRequestConflict", code == "OperationAborted":
-		return origin.Answered(fmt.Errorf("%w (%s); check whether another program writes the key",
-			origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w; check whether another program writes the key", origin.ErrUnavailable))
 	case code == "KeyTooLongError", code == "XMinioInvalidObjectName", code == "XMinioObjectExistsAsDirectory",
 		code == "ExistingObjectIsDirectory", code == "ExistingObjectIsFile":
-		return fmt.Errorf("%w (%s): the service cannot hold an object with this name; use another",
-			origin.ErrInvalidKey, response)
+		return fmt.Errorf("%w: the service cannot hold an object with this name; use another", origin.ErrInvalidKey)
 	case status == http.StatusNotImplemented, code == "NotImplemented":
-		return fmt.Errorf("%w (%s): the service does not implement this request; use one that does",
-			errNotImplemented, response)
+		return fmt.Errorf("%w: the service does not implement this request; use one that does", errNotImplemented)
 	case status == http.StatusNotFound:
 		return origin.ErrNotFound
 	case status == http.StatusPreconditionFailed:
@@ -312,9 +297,9 @@ func statusError(status int, code string) error {
 	case status == http.StatusRequestedRangeNotSatisfiable:
 		return errRange
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
-		return fmt.Errorf("%w (%s): check kvd's credentials and their permissions", origin.ErrDenied, response)
+		return fmt.Errorf("%w: check kvd's credentials and their permissions", origin.ErrDenied)
 	case status == http.StatusServiceUnavailable, status == http.StatusTooManyRequests:
-		err := fmt.Errorf("%w (%s); check the service's status and its limit on requests", origin.ErrOverloaded, response)
+		err := fmt.Errorf("%w; check the service's status and its limit on requests", origin.ErrOverloaded)
 		// A proxy also answers 503 if it has lost the store's response.
 		if status == http.StatusTooManyRequests {
 			return origin.Answered(err)
@@ -322,19 +307,18 @@ func statusError(status int, code string) error {
 		return err
 	case status == http.StatusInternalServerError, code == "InternalError":
 		// Unlike the errors of gateways, this one comes from the server that handled the request.
-		return origin.Answered(fmt.Errorf("%w (%s); check the service's status", origin.ErrInternal, response))
+		return origin.Answered(fmt.Errorf("%w; check the service's status", origin.ErrInternal))
 	case status == http.StatusBadRequest && code == "RequestTimeout":
-		return origin.Answered(fmt.Errorf("%w (%s): the service did not receive all of the request; check the network",
-			origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w: the service did not receive all of the request; check the network",
+			origin.ErrUnavailable))
 	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout",
 		status == statusClientClosedRequest:
-		return fmt.Errorf("%w (%s); check the service's status", origin.ErrUnavailable, response)
+		return fmt.Errorf("%w; check the service's status", origin.ErrUnavailable)
 	case status == http.StatusFound, status == http.StatusSeeOther, status == http.StatusTemporaryRedirect,
 		status == http.StatusProxyAuthRequired, status == http.StatusMisdirectedRequest:
-		return proxyError(status)
+		return errFromProxy
 	}
-	return fmt.Errorf("%w (%s): check the region and the endpoint",
-		origin.ErrMisconfigured, response)
+	return fmt.Errorf("%w: check the region and the endpoint", origin.ErrMisconfigured)
 }
 
 // discard reads the rest of a body before closing it, so that the connection can be reused.

@@ -53,7 +53,7 @@ func conformUnder(t *testing.T, url string) {
 
 // deleteAll uses the driver, because an Origin's listings omit hidden objects.
 func deleteAll(t *testing.T, url string) {
-	store, err := NewStore(url)
+	store, err := NewStore(url, Messages{})
 	require.NoError(t, err)
 	d, err := store.Open("")
 	require.NoError(t, err)

@@ -37,7 +37,7 @@ var s3RefusalStatuses = map[string]int{
 }
 
 // convertError converts an error of the SDK, which may be nil.
-func (o s3Options) convertError(err error) error {
+func (b *s3Bucket) convertError(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -48,33 +48,40 @@ func (o s3Options) convertError(err error) error {
 	if !ok || response.HTTPStatusCode() < http.StatusMultipleChoices {
 		return transportError(err)
 	}
-	status := response.HTTPStatusCode()
-	var code, message string
+	resp := errorResponse{Response: response.Response.Response, requestID: response.RequestID}
 	if e, ok := errors.AsType[smithy.APIError](err); ok {
-		code = e.ErrorCode()
-		message = e.ErrorMessage()
+		resp.code = e.ErrorCode()
+		resp.message = e.ErrorMessage()
 	}
+	// The SDK makes up a code and a message for a response that has none.
+	if resp.code == "UnknownError" || resp.code == "NotFound" {
+		resp.code = ""
+	}
+	if resp.message == "UnknownError" || resp.message == http.StatusText(resp.StatusCode) {
+		resp.message = ""
+	}
+	return b.http.report(resp, b.options.causeOf(resp))
+}
+
+// causeOf returns the error that a response stands for.
+func (o s3Options) causeOf(resp errorResponse) error {
+	status := resp.StatusCode
+	code := resp.code
 	if usual, ok := s3RefusalStatuses[code]; ok && status == http.StatusInternalServerError {
 		status = usual
 	}
-	// The SDK makes up a code for a response that has none.
-	hasCode := code != "" && code != "NotFound" && code != "UnknownError"
-	fromService := response.Response.Header.Get("X-Amz-Request-Id") != ""
-	if status == http.StatusNotFound && !hasCode && !fromService {
-		return proxyError(status)
+	fromService := resp.Header.Get("X-Amz-Request-Id") != ""
+	if status == http.StatusNotFound && code == "" && !fromService {
+		return errFromProxy
 	}
 	if status == http.StatusServiceUnavailable && fromService && !slices.Contains(s3ThrottlingCodes, code) {
-		return serviceUnavailable{o.statusError(status, code, message)}
+		return serviceUnavailable{o.statusError(status, code, resp.message)}
 	}
-	return o.statusError(status, code, message)
+	return o.statusError(status, code, resp.message)
 }
 
-// statusError adds the causes that S3 reports with a misleading status. It searches the message but
-// never quotes it, because stores echo secrets there.
+// statusError adds the causes that S3 reports with a misleading status.
 func (o s3Options) statusError(status int, code, message string) error {
-	explain := func(class error, cause string) error {
-		return fmt.Errorf("%w (%s): %s", class, describeStatus(status, code), cause)
-	}
 	mentions := func(text string) bool { return strings.Contains(strings.ToLower(message), text) }
 	fromKMS := strings.HasPrefix(code, "KMS.") || strings.HasPrefix(code, "kms:")
 	switch {
@@ -84,7 +91,7 @@ func (o s3Options) statusError(status int, code, message string) error {
 		return origin.MaybeTransient(
 			explain(origin.ErrMisconfigured, "the node's clock differs from the service's; synchronize it"))
 	case slices.Contains(s3CredentialsCodes, code), status == http.StatusUnauthorized && !o.anonymous:
-		return credentialsError(status, code)
+		return errRejectedCredentials
 	case code == "SignatureDoesNotMatch":
 		return explain(errBadSignature, "check kvd's credentials, and that no proxy alters requests")
 	case slices.Contains(s3ThrottlingCodes, code):
@@ -121,7 +128,7 @@ func isRefusal(err error) bool { return origin.IsFault(err) && !errors.Is(err, o
 // needs names the permission that a request lacks, if err says that it lacks one.
 func needs(permission string, err error) error {
 	if errors.Is(err, errNotPermitted) {
-		return fmt.Errorf("%w: grant the node %s", origin.ErrDenied, permission)
+		return replaceCause(err, explain(origin.ErrDenied, "grant the node "+permission))
 	}
 	return err
 }

@@ -36,7 +36,7 @@ func (b *s3Bucket) do(ctx context.Context, request func(*s3.Client) error) error
 		b.client.Store(client)
 		err = request(client)
 	}
-	return b.options.convertError(err)
+	return b.convertError(err)
 }
 
 // callS3 runs an operation of the SDK with [s3Bucket.do]. The input may be sent twice, so it must have no body.

@@ -117,10 +117,13 @@ func (g *s3Getter) newRequest(ctx context.Context, in *s3.GetObjectInput) (*http
 }
 
 func responseError(resp *http.Response) error {
-	var document struct{ Code, Message string }
+	var document struct {
+		Code, Message string
+		RequestID     string `xml:"RequestId"`
+	}
 	body, _ := io.ReadAll(resp.Body) // the status is enough
 	_ = xml.Unmarshal(body, &document)
-	return &awshttp.ResponseError{ResponseError: &smithyhttp.ResponseError{
+	return &awshttp.ResponseError{RequestID: document.RequestID, ResponseError: &smithyhttp.ResponseError{
 		Response: &smithyhttp.Response{Response: resp},
 		Err:      &smithy.GenericAPIError{Code: document.Code, Message: document.Message},
 	}}

@@ -63,7 +63,7 @@ func DefaultSpoolDir() string { return cmp.Or(os.Getenv("TMPDIR"), "/var/tmp") }
 
 // OpenDirect returns a DirectBackend for a URL. It does not contact a bucket.
 func OpenDirect(rawURL string, opts Options) (*DirectBackend, error) {
-	store, err := cloud.NewStore(rawURL)
+	store, err := cloud.NewStore(rawURL, cloud.Messages{InErrors: true})
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}

@@ -71,6 +71,12 @@ type Faults struct {
 	Omit []string
 }
 
+// The message of the failure Echo begins with EchoReason.
+const (
+	EchoReason    = "explicit deny in a VPC endpoint policy"
+	EchoRequestID = "7Q3ZK1"
+)
+
 // A Failure is a way in which a request fails.
 type Failure string
 
@@ -83,6 +89,7 @@ const (
 	RequestTimeout Failure = "request-timeout" // 400 RequestTimeout
 	Denied         Failure = "denied"          // 403 AccessDenied
 	Expired        Failure = "expired"         // 400 ExpiredToken
+	Echo           Failure = "echo"            // like Denied, with EchoReason and the request's credentials
 	UnknownKey     Failure = "unknown-key"     // 403 InvalidAccessKeyId
 	NotImplemented Failure = "not-implemented" // 501 NotImplemented, which no client retries
 	NoRoute        Failure = "no-route"        // 404 from a reverse proxy that has lost the store
@@ -259,6 +266,11 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		writeError(w, http.StatusBadRequest, "RequestTimeout")
 	case Denied:
 		writeError(w, http.StatusForbidden, "AccessDenied")
+	case Echo:
+		w.Header().Set("X-Amz-Request-Id", EchoRequestID)
+		w.WriteHeader(http.StatusForbidden)
+		fmt.Fprintf(w, "<Error><Code>AccessDenied</Code><Message>%s: %s %s</Message></Error>",
+			EchoReason, r.Header.Get("Authorization"), r.Header.Get("X-Amz-Security-Token"))
 	case Expired:
 		writeError(w, http.StatusBadRequest, "ExpiredToken")
 	case UnknownKey:

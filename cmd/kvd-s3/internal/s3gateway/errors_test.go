@@ -1,6 +1,7 @@
 package s3gateway
 
 import (
+	"fmt"
 	"log/slog"
 	"net/http"
 	"os"
@@ -13,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
@@ -76,4 +78,33 @@ func TestSkippedNamesAreReported(t *testing.T) {
 	text, err := os.ReadFile(log.Name())
 	require.NoError(t, err)
 	require.Contains(t, string(text), "Icon")
+}
+
+func TestTenantGetsTheRequestIDButNotTheMessage(t *testing.T) {
+	t.Parallel()
+	c := startNode(t, false)
+	c.create(t, admin.NamespaceSpec{Name: "cache", Origin: "s3://data", Writable: true})
+	e := c.serve(t, Config{})
+	sdk := c.dial(t, "cache")
+	seen := map[string]any{}
+
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Echo})
+	_, seen["get"] = e.get("cache", "key")
+	_, seen["list"] = send(t, e.request(time.Now(), "GET", "/cache?list-type=2", nil))
+	_, seen["stat"] = sdk.Stat(t.Context(), []byte("key"))
+	_, seen["revision"] = sdk.At(t.Context(), "")
+
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Echo, Suffix: "key"})
+	defer c.origin.SetFaults(s3test.Faults{})
+	_, err := sdk.Put(t.Context(), []byte("key"), []byte("data"))
+	require.NoError(t, err)
+	seen["flush"] = sdk.Flush(t.Context(), nil, nil)
+	report, err := c.admin.Report(t.Context())
+	require.NoError(t, err)
+	seen["status"] = report.Nodes[0].Status
+
+	for call, result := range seen {
+		require.Contains(t, fmt.Sprint(result), "AccessDenied (request ID "+s3test.EchoRequestID, call)
+		require.NotContains(t, fmt.Sprint(result), s3test.EchoReason, call)
+	}
 }

@@ -58,7 +58,7 @@ func startNode(t *testing.T, tokens bool) *cluster {
 	c := &cluster{objects: &s3test.Memory{}}
 	c.origin = s3test.Start(map[string]s3test.Bucket{"data": c.objects})
 	t.Cleanup(c.origin.Close)
-	store, err := cloud.NewStore(c.origin.BucketURL("data"))
+	store, err := cloud.NewStore(c.origin.BucketURL("data"), cloud.Messages{})
 	require.NoError(t, err)
 	cfg := server.Config{
 		DataDir:     t.TempDir(),

@@ -90,7 +90,12 @@ func (s *userSet) idle() bool { return len(s.names()) == 0 }
 // storeOf returns the store that a request describes. Unless it is confined, it covers the whole scheme, because a
 // namespace begins above the client's URL.
 func storeOf(req localcache.Request, credentials cloud.CredentialSource) origin.Store {
-	access := cloud.Access{Settings: req.Store.Settings, Credentials: credentials, Classifier: &origin.Classifier{}}
+	access := cloud.Access{
+		Settings:    req.Store.Settings,
+		Credentials: credentials,
+		Classifier:  &origin.Classifier{},
+		Messages:    cloud.Messages{InErrors: true},
+	}
 	if req.Returning {
 		access.Classifier.AssumeWorked()
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/origin/cloud"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -58,4 +59,18 @@ func TestCredentialsComeFromTheUser(t *testing.T) {
 		c.users.expire()
 		require.Nil(t, c.users.requesters.Get("id"))
 	})
+}
+
+func TestUserGetsTheBucketsMessage(t *testing.T) {
+	server := s3test.Start(map[string]s3test.Bucket{"bucket": &s3test.Memory{}})
+	defer server.Close()
+	server.SetFaults(s3test.Faults{Failure: s3test.Echo})
+	access, err := cloud.Resolve(server.BucketURL("bucket"))
+	require.NoError(t, err)
+	req := localcache.Request{Store: &localcache.Store{Scheme: "s3", Query: "anonymous=true", Settings: access.Settings}}
+	driver, err := storeOf(req, access.Credentials).Open("bucket")
+	require.NoError(t, err)
+	_, err = driver.Stat(t.Context(), "key")
+	require.ErrorContains(t, err, s3test.EchoReason)
+	require.NoError(t, driver.Close())
 }

@@ -150,7 +150,7 @@ func startBucket(t *testing.T) *bucket {
 	b.server = s3test.Start(map[string]s3test.Bucket{"bucket": b.Memory})
 	t.Cleanup(b.server.Close)
 	var err error
-	b.store, err = cloud.NewStore(b.server.BucketURL("bucket"))
+	b.store, err = cloud.NewStore(b.server.BucketURL("bucket"), cloud.Messages{})
 	require.NoError(t, err)
 	return b
 }

@@ -240,7 +240,8 @@ func TestDirectoryRenameReportsAReplacedObjectAsEIO(t *testing.T) {
 	}))
 	t.Cleanup(inconsistent.Close)
 	var err error
-	b.store, err = cloud.NewStore(strings.Replace(b.server.BucketURL("bucket"), b.server.URL, inconsistent.URL, 1))
+	url := strings.Replace(b.server.BucketURL("bucket"), b.server.URL, inconsistent.URL, 1)
+	b.store, err = cloud.NewStore(url, cloud.Messages{})
 	require.NoError(t, err)
 	s := b.writeBack()
 	require.ErrorIs(t, s.mount().rename("dir/f", "file"), syscall.ESTALE)
