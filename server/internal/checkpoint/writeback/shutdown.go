@@ -15,58 +15,77 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
-// # Stopping a node
+// # Graceful shutdown
 //
-// A scheduler may stop any group of nodes at once, together with the jobs on their hosts, and erase
-// their disks. The jobs then save a last checkpoint. A node cannot tell that from its own restart,
-// so it always stops as if it would not return. It goes through two stages, and in both asks the
-// leader of each writable namespace, several times a second, what still depends on it (see
-// pieces.Directory.Dependence).
+// A scheduler may signal any group of nodes at once, together with the jobs on their hosts, and
+// then erase their disks. The jobs react by saving a last checkpoint. A node cannot tell such a
+// signal from an ordinary restart, so it always shuts down as if it would never return.
 //
-//  1. The node is shutting down. New copies go to the nodes that stay, and repair moves the dirty and
-//     open pieces there. If too few stay, the nodes that are shutting down still take copies. They then wait for
-//     Config.FlushTimeout while a writer is connected to any node, since it may be about to save.
-//     The stage ends once no save needs the node (shutdown.servesWriters).
-//  2. The node is stopping. It refuses copies, and if the quorum depends on stopping servers, the
-//     leader refuses writes. What depends on the node can therefore only shrink. The node waits
-//     until its dirty pieces have been moved or uploaded. If the quorum shuts down, it waits until the
-//     origin has everything, and servers also wait for the nodes that still need an answer.
-//  3. The node stops serving, and Service.Drain fails the parts that it is sending for others.
+// A write can depend on a node in two ways. The node may have one of the copies of its pieces, or
+// the node may be a server whose vote is needed for the quorum of the upload queue or of the meta
+// group. A piece is open while its write is unfinished, and dirty from the commit until the upload.
+// A node is said to stay if it is in service and not shutting down.
 //
-// Waiting lasts for as long as there is progress. Flush reports the backlog if there has been none
-// for Config.FlushTimeout.
+// Several times a second, the node asks the leader of each upload queue for a report of what still
+// depends on it (see pieces.Directory.Dependence). The reports drive one state machine for each
+// namespace (shutdown_state.go) through two stages:
 //
-// For example, three servers and their job get SIGTERM together. Nothing is dirty yet, but the
-// quorum shuts down and the job is connected, so the servers go on serving. The job saves and exits.
-// The servers then refuse writes, upload the checkpoint, and stop. Had only one server been
-// signaled, it would have stopped as soon as its dirty pieces were on the other two.
+//  1. The node announces that it is shutting down, and continues to serve writers. The leaders
+//     place new copies on the nodes that stay, and move the dirty and open pieces to those nodes.
+//     If too few nodes stay, this one still accepts copies. In that case it also waits for
+//     Config.FlushTimeout while a writer is connected to any node, since the writer may be about to
+//     save. The stage ends once no writer of any namespace needs the node.
+//  2. The node is stopping, which means that it refuses new copies. If a quorum needs the votes of
+//     stopping servers, the leader also refuses new writes. The data that depends on the node can
+//     therefore only shrink, and the node waits until its dirty pieces have been moved or uploaded.
+//     If the quorum is shutting down, nobody could upload afterwards, so the node waits until the
+//     queue is empty. A server then also waits for the other nodes that still need a report.
+//
+// After the second stage, the node stops serving requests, and Service.Drain fails the parts that
+// it is uploading for other nodes.
+//
+// The node waits for uploads as long as they make progress. If they make none for
+// Config.FlushTimeout, Service.Flush gives up and returns the backlog.
+//
+// For example, three servers and their job get SIGTERM together. Nothing is dirty yet, but no node
+// stays and the job is connected, so the servers go on serving. The job saves and exits. The
+// servers then refuse writes, upload the checkpoint, and exit. Had only one server been signaled,
+// it would have exited as soon as its dirty pieces were on the other two.
 //
 // # Invariants
 //
-//  1. A node's last question is asked after it has begun to refuse copies, and is answered from a
-//     linearizable read. A copy is recorded before it is created, so the answer covers all of them.
-//  2. Copies and votes of nodes that are shutting down never count, and an answer is final only if the leader
-//     has polled all members since the stage began. Two nodes thus cannot rely on each other, even
-//     if the leader has changed, and none relies on a node that has failed unnoticed.
+//  1. A node requests its last report after it has begun to refuse copies, and the leader bases the
+//     report on a linearizable read. A copy is recorded in the Raft log before it is created, so
+//     the report covers all of the node's copies.
+//  2. A report never relies on the copies or votes of nodes that are shutting down. It is confirmed
+//     only if the leader has polled all members since the stage began, and only a confirmed report
+//     shows that queued changes are safe without the node. Two nodes thus cannot both exit because
+//     each counts on the other, even if the leader has changed, and no node counts on one whose
+//     failure has gone unnoticed.
 //  3. A write is acknowledged only if, after its commit, the quorum does not depend on stopping
-//     servers. Those announce their stage to all voters. In case a new leader has missed that,
-//     RemainingBacklogs reports what is left in a server's own replicas when no leader answers.
+//     servers. Each node announces its stage to all voters, since any of them may become the
+//     leader. In case a new leader has missed the announcement, a server that exits without finding
+//     a leader reports the changes in its own replicas (Service.RemainingBacklogs).
 
 const (
-	// signalSkew is how far apart the nodes of a group may get their signals. A node does not trust
-	// that the others stay until that long after its own. A server that the quorum needs also waits
-	// that long at the end, so that the other servers get their last answers.
+	// signalSkew is how far apart the nodes of a group may get their signals. Until that long after
+	// its own signal, a node does not trust that the others stay. A server that the quorum needs
+	// also waits that long after the second stage, so that the other servers get their last
+	// reports.
 	signalSkew = time.Second
 	// savePause is how long a job may pause between the files of a checkpoint, or take to connect
 	// after its signal, without losing the nodes that it needs.
 	savePause = 2 * time.Second
-	// maxServeTimeouts limits the first stage, in units of Config.FlushTimeout. A job that has not
-	// been told to stop may never pause.
+	// maxServeTimeouts limits the first stage, in units of Config.FlushTimeout. Without it, a job
+	// that has not been signaled and writes continuously would keep the node running forever.
 	maxServeTimeouts = 4
+	// pollLimit is how long a leader may need to confirm a report while some members hang. It must
+	// finish the poll that is under way, and then make a new one.
+	pollLimit = 5 * time.Second
 )
 
-// AnnounceShutdown implements kvdv1.WriteBackServer. It records that a node is about to stop, and tells it
-// what a namespace still needs it for.
+// AnnounceShutdown implements kvdv1.WriteBackServer. It records that the calling node is shutting
+// down. If this node leads the namespace's queue, it also reports what depends on the caller.
 func (s *Service) AnnounceShutdown(
 	ctx context.Context, req *kvdv1.AnnounceShutdownRequest,
 ) (*kvdv1.AnnounceShutdownResponse, error) {
@@ -105,7 +124,7 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 		mu.Lock()
 		defer mu.Unlock()
 		if shutdowns[ns.GetId()] == nil {
-			shutdowns[ns.GetId()] = newShutdown(ns.GetName(), s.cfg.FlushTimeout, began)
+			shutdowns[ns.GetId()] = newShutdown(ns.GetName(), s.cfg.FlushTimeout, s.cfg.IsServer, began)
 		}
 		return shutdowns[ns.GetId()]
 	}
@@ -117,16 +136,15 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 
 	s.cfg.Holder.BeginShutdown()
 	s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
-		d := shutdownOf(ns)
-		s.awaitStage(ctx, ns, d, d.servesWriters, report)
+		s.awaitStage(ctx, ns, shutdownOf(ns), report)
 		return nil
 	})
 	s.cfg.Holder.StopAccepting()
 	return s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
-		d := shutdownOf(ns)
-		d.stop()
-		s.awaitStage(ctx, ns, d, func() bool { return d.isNeeded(s.cfg.IsServer) }, report)
-		if s.cfg.IsServer && d.dependence.GetQuorumShutsDown() && len(s.liveNodes()) > 1 {
+		sd := shutdownOf(ns)
+		sd.stop()
+		s.awaitStage(ctx, ns, sd, report)
+		if s.cfg.IsServer && sd.report.dependence.GetQuorumShutsDown() && len(s.liveNodes()) > 1 {
 			syncutil.Sleep(ctx, signalSkew)
 		}
 		var loss *kvdv1.ItemError
@@ -135,9 +153,9 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 		}
 		switch {
 		case s.cfg.Namespaces.Dropped(ns.GetId()):
-		case d.leavesWrites():
-			d.backlog.Loss = loss
-			return d.backlog
+		case sd.leavesWrites():
+			sd.report.backlog.Loss = loss
+			return sd.report.backlog
 		case loss != nil:
 			return &kvdv1.Backlog{Namespace: ns.GetName(), Loss: loss}
 		}
@@ -145,13 +163,13 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 	})
 }
 
-// awaitStage announces the stage of d to the voters of a namespace's shard, and updates d with the
-// leader's answers for as long as waits returns true. It gets one answer even if ctx is done, since
-// an earlier one may be outdated.
+// awaitStage announces the current stage of sd to the voters of a namespace's shard, and passes the
+// leader's reports to sd until the stage ends or ctx is done. It gets at least one report even if
+// ctx is done, since a report from the previous stage may be outdated.
 func (s *Service) awaitStage(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, d *shutdown, waits func() bool, progress func(*kvdv1.Backlog),
+	ctx context.Context, ns *kvdv1.NamespaceInfo, sd *shutdown, progress func(*kvdv1.Backlog),
 ) {
-	req := &kvdv1.AnnounceShutdownRequest{NamespaceId: ns.GetId(), NodeId: s.cfg.NodeID, Stopping: d.isStopping()}
+	req := &kvdv1.AnnounceShutdownRequest{NamespaceId: ns.GetId(), NodeId: s.cfg.NodeID, Stopping: sd.state.isStopping()}
 	var announcing sync.WaitGroup
 	defer announcing.Wait()
 	for _, voter := range s.cfg.Router.Shards.Voters(s.shardOf(ns)) {
@@ -165,15 +183,15 @@ func (s *Service) awaitStage(
 		resp, err := router.Call(context.WithoutCancel(ctx), s.cfg.Router, route,
 			kvdv1.WriteBack_AnnounceShutdown_FullMethodName, req, s.AnnounceShutdown)
 		if err == nil {
-			d.update(resp, asked)
+			sd.update(resp, asked)
 		} else {
-			s.updateLocally(ns, d, err)
+			s.updateLocally(ns, sd, err)
 		}
-		if !waits() {
+		if sd.state.endsStage() {
 			return
 		}
-		if d.needsOrigin() {
-			progress(d.backlog)
+		if sd.report.hasDirtyData() {
+			progress(sd.report.backlog)
 		}
 		if !syncutil.Sleep(ctx, maxWait) {
 			return
@@ -189,10 +207,10 @@ func (s *Service) announce(ctx context.Context, voter uint64, req *kvdv1.Announc
 	_, _ = kvdv1.NewWriteBackClient(conn).AnnounceShutdown(ctx, req)
 }
 
-// updateLocally updates d from what this node knows, after the leader has failed to answer with
+// updateLocally updates sd from what this node knows, after the leader has failed to answer with
 // err, perhaps because the other nodes have already stopped.
-func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, d *shutdown, err error) {
-	b := proto.CloneOf(d.backlog)
+func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, sd *shutdown, err error) {
+	b := proto.CloneOf(sd.report.backlog)
 	b.Error = rpcerr.Item(err)
 	known := false
 	switch local := s.localBacklog(ns); {
@@ -200,14 +218,14 @@ func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, d *shutdown, err error)
 		// The node has neither a replica nor a copy.
 		b.Changes = 0
 		known = true
-	case local != nil && local.GetThrough() >= d.lastQueued:
+	case local != nil && local.GetThrough() >= sd.lastQueued:
 		// If the replica lags and misses some writes, they do not go unreported: the node that
 		// acknowledged them has them in its own replica, and reports them when it stops.
 		b.Changes = local.GetChanges()
 		b.Bytes = local.GetBytes()
 		known = true
 	}
-	d.updateWithoutLeader(b, known, s.cfg.Holder.HasWriters(ns.GetId()))
+	sd.updateWithoutLeader(b, known, s.cfg.Holder.HasWriters(ns.GetId()))
 }
 
 // RemainingBacklogs returns the backlogs according to this node's replicas, for the namespaces
