@@ -15,17 +15,21 @@ import (
 const (
 	// acquireTimeout limits an acquisition, which continues even if the client stops waiting.
 	acquireTimeout = 20 * time.Second
-	// saveTimeout keeps an outage of the bucket from stopping a job whose directory already has a mark.
+	// saveTimeout limits how long the acquisition of a directory that already has a mark waits for
+	// the cluster state to be saved in its bucket. Without the limit, a job could not start while
+	// that bucket is down.
 	saveTimeout = time.Second
-	// maxMarks is the number of marked directories from which a namespace prefers to mark their ancestors.
+	// Once a namespace has marks in maxMarks directories, it tries to put each further mark in a
+	// parent directory, where one mark can serve many jobs.
 	maxMarks = 128
 )
 
 var errChanging = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 10*time.Millisecond,
 	"the directory is being prepared for writing")
 
-// Acquire makes a namespace the owner of a directory, except for the parts that other namespaces serve. It needs no
-// quorum if that is so already.
+// Acquire makes a namespace the owner of a directory, except for the parts that other namespaces
+// serve. It needs no quorum if the namespace already owns the directory. Concurrent calls for the
+// same directory share one acquisition.
 func (s *Service) Acquire(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
 	result := s.acquiring.DoChan(fmt.Sprint(ns.GetId(), " ", dir), func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), acquireTimeout)
@@ -40,7 +44,7 @@ func (s *Service) Acquire(ctx context.Context, ns *kvdv1.NamespaceInfo, dir stri
 	}
 }
 
-// acquire is like Acquire, but is not shared with other callers.
+// acquire does the work of Acquire.
 func (s *Service) acquire(ctx context.Context, namespace uint32, dir string) error {
 	bounds, _ := s.cfg.Meta.LatestBoundaries(ctx)
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, namespace)
@@ -48,7 +52,9 @@ func (s *Service) acquire(ctx context.Context, namespace uint32, dir string) err
 		return err
 	}
 	if _, isExcluded := bounds.ExcludedDir(ns, dir); isExcluded {
-		return errChanging // The boundary is new. The client's next attempt finds it.
+		// A boundary has been added since the client looked up the namespace of its URL. When the
+		// client retries, it gets the boundary's namespace.
+		return errChanging
 	}
 	if meta.MayWriteAll(ns, dir, bounds.Excluded(ns)) {
 		return nil
@@ -84,12 +90,16 @@ func (s *Service) acquire(ctx context.Context, namespace uint32, dir string) err
 	}
 	ctx, cancel := context.WithTimeout(ctx, saveTimeout)
 	defer cancel()
-	_ = s.cfg.State.AwaitSaved(ctx, 0) // the save is retried, and uploads wait for the same bucket
+	// The error is ignored because saving the cluster state is retried in the background. The
+	// client may write meanwhile, since uploads have their own wait for the state's bucket.
+	_ = s.cfg.State.AwaitSaved(ctx, 0)
 	return nil
 }
 
-// mark writes the namespace's mark for the changes under dir, and returns the directory that has it. That is the top
-// of the origin if that is granted or configured for writing. Otherwise the nodes may have no permission above dir.
+// mark writes a mark that covers dir, and returns the directory in which it has put the mark. If
+// the whole origin is configured as writable or has a write grant, one mark at its root covers
+// everything. Otherwise the mark normally goes in dir itself, because the nodes' credentials may
+// not allow them to write above dir.
 func (s *Service) mark(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) (string, error) {
 	all := s.cfg.Meta.Namespaces.List()
 	isGranted := slices.Contains(s.cfg.Meta.Tokens.GrantedURLs(meta.RightWrite), ns.GetOrigin())

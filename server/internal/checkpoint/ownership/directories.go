@@ -13,15 +13,17 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
-// recordedDirs holds the directories that a leader has found in all the heads that need them. It counts for
-// one term, because another leader may since have begun a release of which this node does not know yet.
+// recordedDirs caches the directories in which a leader may admit writes without updating a
+// catalog: they are written in its own namespace, and external in the namespaces that it overrides.
+// The cache is valid for one Raft term only. Between two terms, another leader may have begun a
+// release of which this node does not know yet.
 type recordedDirs struct {
 	replica *replica.Replica
 	term    uint64
 	written dirset.Set
 }
 
-// contains reports whether r is of the current term, and has the directories of the keys.
+// contains reports whether r is still valid and includes the directory of each key. r may be nil.
 func (r *recordedDirs) contains(keys []string) bool {
 	if r == nil || r.replica.Retired() || r.replica.ServedTerm() != r.term {
 		return false
@@ -35,7 +37,8 @@ func (s *Service) Admit(ctx context.Context, ns *kvdv1.NamespaceInfo, key string
 	return s.admit(ctx, ns, needs{owned: keys, written: keys})
 }
 
-// AdmitLocks is like Admit for a proposal that locks or reserves keys. It does not affect their readers.
+// AdmitLocks is like Admit for a proposal that locks or reserves keys. It acquires the keys, but
+// does not make their directories written, since a lock changes nothing that readers see.
 func (s *Service) AdmitLocks(ctx context.Context, ns *kvdv1.NamespaceInfo, keys []string) (done func(), err error) {
 	return s.admit(ctx, ns, needs{owned: keys})
 }
@@ -67,7 +70,9 @@ func (s *Service) admit(ctx context.Context, ns *kvdv1.NamespaceInfo, n needs) (
 	return func() { g.writes.Release(1) }, nil
 }
 
-// notProposed keeps the unknown outcome of a preparation from passing for that of the client's change.
+// notProposed converts an error from a step that precedes a client's change. If the outcome of that
+// step is unknown, it returns a retryable error instead. The client would otherwise conclude that
+// its change may have been applied, although the change was never proposed.
 func notProposed(err error) error {
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
 		return errChanging
@@ -100,8 +105,10 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 		dirs = dirs.Union(dirset.Set{dirset.Dir(key)})
 	}
 	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), func(c catalog.Catalog) error {
-		// If this node's metadata lags, only the catalog shows that the namespace may have been collected: it is
-		// marked, or was deleted.
+		// Package cleanup may be dropping this namespace as idle, and this node may not have heard
+		// of that from the meta group yet. The catalog shows the possibility: either it has a
+		// collection ID, or it looks empty because it has been deleted. The collection must then be
+		// canceled, which fails if the namespace is already gone.
 		if meta.IsUnnamed(ns) && (c.CollectionId != 0 || len(c.Head.Written) == 0) {
 			if err := s.cfg.Meta.CancelCollection(ctx, ns.GetId()); err != nil {
 				return err
@@ -109,16 +116,21 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 			c.CollectionId = 0
 		}
 		c.Head.Written = dirset.Set(c.Head.Written).Union(dirs)
-		if len(dirs) > 0 { // A lock must not need disk space.
-			c.Next() // see trim.go
+		// Advancing the sequence makes a concurrent trim fail (see trim.go). A request for locks
+		// has no directories and skips that write, so that locks still work when the disks are
+		// full.
+		if len(dirs) > 0 {
+			c.Next()
 		}
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	// This node must know of every release that an earlier leader has begun, and of every namespace whose Inherit
-	// may have read the catalog before the update above.
+	// This node catches up with the meta group for two reasons. It must not admit writes to a
+	// directory that an earlier leader has begun to release. And it must announce the directories
+	// to any new default namespace, whose Inherit may have read the catalog before the update
+	// above.
 	if err := s.cfg.Meta.CatchUp(ctx); err != nil {
 		return err
 	}
@@ -130,7 +142,9 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 		return err
 	}
 	recorded := &recordedDirs{replica: r, term: term}
-	if len(dirs) > 0 { // Otherwise an earlier leader's trim may yet succeed.
+	// The written directories may be cached only if the update has advanced the sequence. If it has
+	// not, a trim by an earlier leader could still remove some of them.
+	if len(dirs) > 0 {
 		recorded.written = c.Head.Written
 	}
 	g.recorded.Store(recorded)
@@ -198,9 +212,12 @@ func (s *Service) writeExternal(ctx context.Context, namespace uint32, dirs dirs
 	return err
 }
 
-// Inherit must succeed before a client reads a directory of ns. It makes the directories external that other
-// namespaces had written before ns was created, and so could not announce to it. It needs a quorum only for this
-// node's first client above such a namespace.
+// Inherit must succeed before a client reads the directory dir of ns. A leader announces its
+// written directories only to the namespaces that exist at the time, so a default namespace that is
+// created later has missed some. Inherit copies them into the external directories of ns.
+//
+// Inherit does nothing unless dir overlaps a namespace that overrides ns and has an upload queue.
+// In that case it needs a quorum, until it has succeeded once on this node.
 func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
 	all := s.cfg.Meta.Namespaces.List()
 	// A namespace that has released its keys counts too. It keeps its written directories, and would not announce

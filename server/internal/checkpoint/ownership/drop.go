@@ -8,8 +8,9 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 )
 
-// DropNamespace is like [meta.Client.DropNamespace], but fails with REASON_DIRTY if the origin lacks some of the
-// namespace's writes. A concurrent write either makes it fail, or is refused.
+// DropNamespace is like [meta.Client.DropNamespace], but fails with REASON_DIRTY if the origin
+// lacks some of the namespace's writes. If a write races with the drop, either the drop fails or
+// the write is refused.
 func (s *Service) DropNamespace(
 	ctx context.Context, req *kvdv1.DropNamespaceRequest,
 ) (*kvdv1.DropNamespaceResponse, error) {
@@ -21,7 +22,8 @@ func (s *Service) DropNamespace(
 		return s.cfg.Meta.DropNamespace(ctx, req)
 	}
 	if meta.OwnsAny(ns, "") {
-		// The router would otherwise retry the leader's refusal.
+		// The route is unrepeatable so that the caller gets the leader's REASON_DIRTY at once. The
+		// router would otherwise treat that error as temporary, and retry.
 		route := router.Route{Shard: s.shardOf(ns.GetId()), Unrepeatable: true}
 		drop := &kvdv1.DropCleanRequest{NamespaceId: ns.GetId()}
 		_, err = router.Call(ctx, s.cfg.Router, route, kvdv1.Ownership_DropClean_FullMethodName, drop, s.DropClean)
@@ -31,7 +33,8 @@ func (s *Service) DropNamespace(
 	if err != nil && !isDropped(err) {
 		return nil, err
 	}
-	// The caller should no longer see the namespace on this node, but the drop is committed either way.
+	// Catching up hides the namespace from the caller's next request to this node. An error is
+	// ignored, because the drop is already committed.
 	_ = s.cfg.Meta.CatchUp(ctx)
 	return &kvdv1.DropNamespaceResponse{}, nil
 }
@@ -42,7 +45,9 @@ func (s *Service) DropClean(ctx context.Context, req *kvdv1.DropCleanRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	// Looking first keeps a request that will be refused from disturbing the writers.
+	// Beginning a release forces all writers to acquire their directories again. This early check
+	// spares them that if the drop would fail anyway. The check after beginRelease is the decisive
+	// one.
 	if err := s.checkClean(ctx, ns); err != nil {
 		return nil, err
 	}
@@ -61,8 +66,8 @@ func (s *Service) DropClean(ctx context.Context, req *kvdv1.DropCleanRequest) (*
 	return &kvdv1.DropCleanResponse{}, s.dropReleased(ctx, ns, releaseID)
 }
 
-// checkClean fails unless this node leads the namespace's queue, and that is empty. Only the leader's gate knows of the
-// writes in flight.
+// checkClean fails unless this node leads the namespace's queue and the queue is empty. Leadership
+// matters because beginRelease waits only for the writes that this node has admitted.
 func (s *Service) checkClean(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns.GetId())); err != nil {
 		return err

@@ -21,7 +21,8 @@ const (
 	pollTimeout = time.Second
 	// closeDelay is the time that nodes get to notice that a client has closed its sessions.
 	closeDelay = 250 * time.Millisecond
-	// uploadPollInterval is how often a client asks for a boundary under which changes are being uploaded.
+	// uploadPollInterval is how often an operator's client retries the creation of a boundary while
+	// changes in that directory are still being uploaded.
 	uploadPollInterval = 250 * time.Millisecond
 )
 
@@ -66,7 +67,8 @@ func (s *Service) Release(ctx context.Context, req *kvdv1.ReleaseRequest) (*kvdv
 	if err != nil {
 		return nil, err
 	}
-	// Looking first keeps a request that will be refused from disturbing the prefix's writers.
+	// Beginning a release forces the prefix's writers to acquire their directories again. This
+	// early check spares them that if the release would fail anyway. release checks again.
 	if use, err := s.findUse(ctx, ns, req); err != nil || inUse(use) {
 		return use, err
 	}
@@ -103,7 +105,8 @@ func (s *Service) release(
 		ReleaseId:   releaseID,
 	})
 	if !resp.GetApplied() {
-		// A client has canceled the release, as by writing. The next attempt finds out whether it is still there.
+		// A client has canceled the release, for example by writing. KIND_UPLOAD makes the caller
+		// retry, and the next attempt finds out whether that client still uses the directory.
 		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: req.GetPrefix()}, err
 	}
 	return &kvdv1.PrefixUse{}, nil
@@ -147,7 +150,9 @@ func (s *Service) findUse(
 	return s.cfg.Queues.FindChanges(ctx, ns, req.GetPrefix())
 }
 
-// findWriter asks all live nodes. The clients of one that does not answer count as cut off.
+// findWriter asks all live nodes whether one of their clients can write under the prefix. A node
+// that does not respond counts as having no writers. That is safe, because a later write by one of
+// its clients either cancels the release or is refused.
 func (s *Service) findWriter(ctx context.Context, req *kvdv1.ReleaseRequest) *kvdv1.PrefixUse {
 	if use := s.cfg.Sessions.FindWriter(req); inUse(use) {
 		return use

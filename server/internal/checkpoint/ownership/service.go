@@ -32,7 +32,8 @@ type Shards interface {
 
 // Queues gives access to the upload queues that this node leads. writeback.Service implements it.
 type Queues interface {
-	// FindChanges reports whether a prefix has dirty changes or unacknowledged losses, and hastens the uploads.
+	// FindChanges reports whether a prefix has dirty changes or unacknowledged losses. It also
+	// starts any deferred uploads under the prefix.
 	FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (*kvdv1.PrefixUse, error)
 	// Forget removes the records of the uploaded keys under a prefix, and reports whether none is left.
 	Forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
@@ -63,11 +64,13 @@ type Sessions interface {
 	FindWriter(*kvdv1.ReleaseRequest) *kvdv1.PrefixUse
 }
 
-// State saves namespaces for the cluster's successor. state.Service implements it.
+// State saves the namespaces in a bucket, from which a replacement for this cluster can load them.
+// state.Service implements it.
 type State interface {
 	// CheckChange returns an error unless the cluster may change namespaces.
 	CheckChange() error
-	// AwaitSaved waits until all namespaces are saved, and the catalog of the given one unless that is zero.
+	// AwaitSaved waits until the settings of all namespaces are saved. If namespace is not zero, it
+	// also waits until that namespace's catalog is saved.
 	AwaitSaved(ctx context.Context, namespace uint32) error
 }
 
@@ -101,7 +104,8 @@ type Service struct {
 	gates map[uint32]*gate // by namespace ID
 }
 
-// allWrites is the size of gate.writes.
+// allWrites is the size of gate.writes. Acquiring that many units waits for all writes in flight,
+// and holds off new ones.
 const allWrites = math.MaxInt32
 
 // A gate admits the writes of one namespace while this node leads its queue.

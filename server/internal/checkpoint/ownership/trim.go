@@ -11,15 +11,19 @@ import (
 
 // # Trimming directories
 //
-// A trim reads a catalog, makes sure that nobody needs a directory, and removes it by compare-and-swap. Whoever
-// comes to need the directory in between would still find it in the head, and so have nothing to write. It
-// therefore advances the catalog's sequence, which makes the swap fail.
+// A trim removes the written or external directories that are no longer needed. It reads a catalog,
+// checks that a directory is unused, and writes the catalog back by compare-and-swap.
+//
+// A leader may admit a write to that directory between the check and the swap. The directory is
+// still in the head, so adding it would not change the catalog, and the swap would succeed. To
+// prevent that, a leader that adds a directory always advances the catalog's sequence number too
+// (catalog.Catalog.Next). The trim's swap then fails.
 //
 // For example, a leader finds a directory empty, and is paused. A new leader admits a write there. Without the
 // new leader's update, the old leader could then remove the directory, and hide the write from readers.
 
-// TrimWritten removes the written directories that have no records and lie under none of the active ones. This
-// node must lead the namespace's queue.
+// TrimWritten removes the written directories that have no records, except those under the
+// directories in active, which writers have open. This node must lead the namespace's queue.
 func (s *Service) TrimWritten(ctx context.Context, ns *kvdv1.NamespaceInfo, active []string) error {
 	known, _ := s.cfg.Catalogs.Mirror.Get(ns.GetId())
 	written := dirset.Set(known.GetHead().GetWritten())
@@ -27,7 +31,7 @@ func (s *Service) TrimWritten(ctx context.Context, ns *kvdv1.NamespaceInfo, acti
 	for _, dir := range active {
 		needed = needed.Union(written.Under(dir))
 	}
-	// Looking first keeps a trim that has nothing to do from disturbing writers.
+	// The steps below briefly hold up all writes, so they are skipped if every directory is needed.
 	needed, err := s.cfg.Queues.AddRecordDirs(ctx, ns, needed)
 	if err != nil || needed.ContainsAll(written) {
 		return err
@@ -107,7 +111,9 @@ func (s *Service) TrimExternal(ctx context.Context, ns *kvdv1.NamespaceInfo) err
 		if err != nil {
 			return err
 		}
-		// A client may have an answer of the origin from before a directory was written.
+		// A client ignores its cached metadata while a directory is external. That metadata may
+		// predate the other namespace's writes, so it must be invalidated before the client would
+		// use it again.
 		c.Invalidate(dirset.Set(c.Head.External).Without(needed))
 		c.Head.External = needed.Intersect(c.Head.External)
 		return nil
