@@ -54,8 +54,10 @@ func (s *Service) ownBacklog(
 	if err != nil {
 		return nil, err
 	}
-	// A flush never gives up at its first response, so that need not withhold a loss (see addFailure). An
-	// unmount waits for no other response.
+	// addFailure hides a loss while earlier changes can still be uploaded, so that a flush does not
+	// give up too soon. The first request of a flush, which has no Wait, is told of the loss
+	// anyway. That does no harm, because a flush with changes left never gives up at its first
+	// response. And it is necessary, because an unmount looks only at that first response.
 	if l := s.leaderOf(ns.GetId()); l != nil && req.GetFlush() && !req.GetWait() && b.GetLostChanges() > 0 {
 		l.uploader.reportLoss(b, l.uploader.lostUnder(req.GetPrefix()))
 	}
@@ -66,19 +68,24 @@ func (s *Service) ownBacklog(
 		return b, nil
 	}
 	l := s.leaderOf(ns.GetId())
-	b.Pieces = nil // It lists most nodes of the cluster, and a flush has no use for it.
+	// b.Pieces is large, since it can name most nodes of the cluster, and a flush does not use it.
+	b.Pieces = nil
 	if b.GetChanges() == 0 && s.queueIsEmpty(ns) {
 		s.cfg.Permits.ReportClean(ctx, ns.GetId())
 	}
-	// This comes last, because any delay would make an earlier discard seem to have happened during the flush.
+	// The client compares the age of a discard with the duration of its flush, to tell whether the
+	// discard concerns it. The age is computed last, because ReportClean can take seconds. An age
+	// from before that delay would make an old discard seem to have happened during the flush.
 	if l != nil && req.GetWait() && b.GetChanges() == 0 {
 		l.uploader.discards.report(b, req.GetPrefix())
 	}
 	return b, nil
 }
 
-// revisionBacklog is like backlog, but leaves out what does not hold up the changes under the prefix, such
-// as a log that the same job writes elsewhere.
+// revisionBacklog is like backlog for a client that is about to read the prefix from the origin.
+// That client needs only the keys under the prefix. The result is therefore empty once those are
+// uploaded, even if their job has other changes queued, such as a log outside the prefix. It has an
+// error only if that error holds up a key under the prefix.
 func (s *Service) revisionBacklog(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {
@@ -97,7 +104,8 @@ func (s *Service) revisionBacklog(
 	err = s.asLeader(ctx, ns, func(_ context.Context, l *leader) error {
 		oldest := l.uploader.queue.FirstUnder(string(req.GetPrefix()))
 		switch {
-		case l.replica.Retired(): // its queue may be partly deleted
+		// The replica is being removed from this node, so its queue may wrongly look empty.
+		case l.replica.Retired():
 			return rpcerr.NoReplica(l.replica.Number)
 		case oldest == 0, oldest > b.Through:
 			b = &kvdv1.Backlog{Through: b.Through}
@@ -155,7 +163,8 @@ func (s *Service) backlog(
 		return nil, status.FromContextError(err).Err()
 	}
 	if len(directories) > 0 {
-		// Every host of a job may be waiting here, so only the oldest change is read.
+		// Every host of a job may be flushing at once, so this path must not scan the queue. The
+		// totals come from memory, and only the oldest change is read from storage.
 		oldest, err := queue.Change(directories[0].Oldest)
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
@@ -184,8 +193,9 @@ func awaitUploads(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, prefix
 		if changes == 0 {
 			return
 		}
-		// Nearly every change needs a log entry of its own to leave the queue. Looking again after each
-		// entry would multiply the work of the uploads by the number of flushes that wait.
+		// Each change takes about one log entry to leave the queue, so the loop sleeps for half as
+		// many entries as there are changes. If every flush woke for every entry, the leader's work
+		// would grow with the product of the two.
 		entries := max(uint64(changes)/2, 1)
 		_ = shard.WaitApplied(ctx, applied+entries) // WaitApplied fails only if ctx is done
 	}
@@ -244,9 +254,9 @@ func (s *Service) addUploadStatus(
 	return b, nil
 }
 
-// BlockedReason returns why the uploads of the writers that have declared a directory were blocked
-// when this node, as the leader of their queue, last checked. It returns "" if they were not. It is
-// cheap enough to call for every write.
+// BlockedReason returns why the uploads of a declared directory are blocked, or "" if they are not
+// or this node is not the leader. It reads the result of a periodic check, and so is cheap enough
+// to call for every write.
 func (s *Service) BlockedReason(namespace uint32, directory string) string {
 	return s.blockedBy(namespace, directory).GetMessage()
 }
@@ -271,7 +281,7 @@ func (s *Service) recordQueueErrors() {
 		if r == nil || r.ServedTerm() == 0 || r.Usage(ns.GetId()).DirtyChanges == 0 {
 			continue
 		}
-		b, _ := s.wholeBacklog(ns, r) // as in LedBacklog
+		b, _ := s.wholeBacklog(ns, r) // the replica reports its own storage errors
 		if b.GetError() == nil && b.GetLostChanges() == 0 {
 			continue
 		}
@@ -293,7 +303,8 @@ func (s *Service) directoryBacklogs(
 	if l := s.leaderOf(ns.GetId()); l != nil {
 		return l.uploader.describeDirectories(ns.GetOrigin())
 	}
-	// Whatever keeps the uploader from starting holds up all directories.
+	// No uploader is running, for example because the origin cannot be opened. The namespace's
+	// error then applies to every directory.
 	backlogs := map[string]*kvdv1.DirectoryBacklog{}
 	queue := r.Queue(ns.GetId())
 	for _, d := range queue.Directories("", wholeQueue) {
@@ -305,7 +316,7 @@ func (s *Service) directoryBacklogs(
 func newDirectoryBacklog(
 	queue fsm.Queue, originURL string, d fsm.Directory, failure *kvdv1.ItemError, now time.Time,
 ) *kvdv1.DirectoryBacklog {
-	oldest, _ := queue.Change(d.Oldest) // as in LedBacklog
+	oldest, _ := queue.Change(d.Oldest) // the replica reports its own storage errors
 	age := ageMs(oldest, now)
 	return &kvdv1.DirectoryBacklog{
 		Url:      prefixURL(originURL, d.Name),

@@ -20,25 +20,29 @@ import (
 
 // # Confirming records
 //
-// A dirty record is the truth about its key. A clean one is only a cached copy of what the origin
-// had, and other programs can change that. A job may save step 100 through the cluster, go on to
-// step 900 without it, and return. So a client that finds a record has the leader confirm it, and
-// says how old the evidence may be.
+// A dirty record is newer than the origin's object, so readers can trust it. A clean record is only
+// a cached copy of the object, which other programs can replace. For example, a job writes "latest"
+// through the cluster at step 100, runs without the cluster until step 900, and returns. It must
+// not resume from step 100. A client that finds a record therefore asks the leader to confirm it,
+// and gives the maximum age of the evidence. The leader takes these steps:
 //
-//  1. A record stands if it is dirty, or was still dirty recently enough.
-//  2. Otherwise the leader asks the key's owner, which shares the origin's answers. The record
-//     stands if that names the version that was uploaded.
-//  3. Otherwise the leader asks the origin itself. If that contradicts the record too, it commits a
-//     step that replaces the record by a stub of the origin's object, or by a tombstone. The step
-//     does nothing if the key has been written since.
+//  1. It confirms a record that is dirty, or was still dirty within the maximum age.
+//  2. Otherwise it asks the key's owner for the object's metadata, which may come from that node's
+//     cache. It confirms the record if the metadata names the version that was uploaded.
+//  3. Otherwise it sends a new lookup to the origin. If the result also differs from the record,
+//     the leader replaces the record by a stub of the origin's object, or by a tombstone if there
+//     is no object. The replacement has no effect if the key has been written meanwhile.
 //
 // Only step 3 can contradict a record (invariant 10). Suppose that a reader finds a key absent, and
-// that a job then writes it. After the upload, the owner still remembers the absence, and taking
-// its word would undo the write. The lookup of step 3 is sent after the record was seen to be
-// clean. It also keeps one node whose path leads to the wrong directory from hiding files.
+// that a job then writes it. After the upload, the owner's cache still says that the key is absent,
+// and trusting the cache would undo the write. The lookup of step 3 cannot be outdated in that way,
+// because it is sent after the record was seen to be clean. Step 3 also protects against a
+// misconfigured owner, which looks in the wrong directory and finds no files.
 //
-// Since the record itself changes, conditions, appends and renames act on what readers see. Removing
-// the record would do as much, but would cost the clients of all other jobs their answers (space.go).
+// The leader corrects the record, instead of telling the reader to ignore it, so that conditional
+// writes, appends and renames act on the version that readers see. Removing the record would
+// achieve that too, but would require invalidating all clients' cached metadata for the directory
+// (space.go).
 
 const (
 	// confirmConcurrency is the number of a request's keys that are looked up at a time.
@@ -47,8 +51,8 @@ const (
 	recentUploads = 1 << 14
 )
 
-// Confirm implements kvdv1.WriteBackServer. Reading suffices as a right, because a caller can only
-// make the cluster notice what the origin has.
+// Confirm implements kvdv1.WriteBackServer. Although it can change records, it requires only the
+// right to read, because a caller can only make the cluster notice what the origin has.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmRequest) (*kvdv1.ConfirmResponse, error) {
 	arrived := time.Now()
 	ns, err := s.authorizeCache(ctx, meta.RightRead, req.GetNamespaceId())
@@ -86,7 +90,7 @@ func (l *leader) confirm(
 	name := string(req.GetKey())
 	key := layout.WriteBackKey(l.ns.GetId(), req.GetKey())
 	oldest := arrived.Add(-time.Duration(req.GetMaxAgeNs()))
-	var found *layout.Description // by step 3 of an earlier iteration
+	var found *layout.Description // the result of step 3 in an earlier iteration
 	for {
 		r, err := l.uploader.queue.Record(key)
 		if err != nil {
@@ -114,7 +118,9 @@ func (l *leader) confirm(
 		switch {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
-		case errors.Is(err, origin.ErrInvalidKey): // the tombstone of a write that the origin rejected
+		// The origin cannot have an object with this name. The record is the tombstone that was
+		// left when the rejected write was discarded, and is correct.
+		case errors.Is(err, origin.ErrInvalidKey):
 			return result, nil
 		case err != nil:
 			result.Error = readthrough.ItemError(err)
@@ -124,7 +130,8 @@ func (l *leader) confirm(
 			return result, nil
 		}
 
-		// A concurrent request may get there first with an older answer, so the loop looks again.
+		// A concurrent request may correct the record first, from an older lookup, and this step
+		// then has no effect. The loop therefore reads the record again after the commit.
 		found = &current
 		step := &kvdv1.WriteBackOp_Step{
 			Action: kvdv1.WriteBackOp_ACTION_CORRECT,
@@ -138,11 +145,13 @@ func (l *leader) confirm(
 	}
 }
 
-// lookUp describes a key by a request that is sent after the call. If this node cannot use the
-// origin, the key's owner sends it.
+// lookUp returns a key's metadata from a new request to the origin, never from a cache. If this
+// node cannot use the origin, it has the key's owner send the request.
 func (l *leader) lookUp(ctx context.Context, key string) (layout.Description, error) {
 	obj, err := l.origin.Stat(ctx, key)
-	if errors.Is(err, origin.ErrNotFound) { // only a GET tells a deleted object from a missing bucket
+	// A HEAD request fails alike for a deleted object and for a missing bucket. Only a GET tells
+	// them apart, and a missing bucket must not turn records into tombstones.
+	if errors.Is(err, origin.ErrNotFound) {
 		obj, _, err = l.origin.ReadFirst(ctx, key, 1, func(size int) []byte { return make([]byte, size) })
 	}
 	if err == nil || errors.Is(err, origin.ErrNotFound) {

@@ -20,7 +20,8 @@ import (
 // conflicts:
 //
 //   - The writer relied on the earlier version, through a condition, an append or an edit, and the
-//     origin now has another. The delete that ends a rename is dropped instead (task.delete).
+//     origin now has another. As an exception, if the change is the delete of a renamed file's old
+//     name, it is dropped without a conflict (task.delete).
 //   - The change is stale, which means older than staleAfter, and the origin has an object that the
 //     cluster does not know.
 //   - The object comes from a later change. A recovery from quorum loss can restore a queue from
@@ -38,7 +39,8 @@ import (
 //     origin has under its key. No upload waits for that.
 //  2. Before each request, task.attempt passes the origin's current object to
 //     observedObject.conflict. The request is conditional on that object. A store that ignores
-//     conditions can lose a write that another program makes between the two.
+//     conditions can lose a write that another program makes between the inspection and the
+//     request.
 //  3. After a conflict, the task keeps retrying, and later changes wait. A conflict is not stored,
 //     so a new leader finds it by itself, and it ends if the other program's change is undone.
 //  4. An operator calls Service.Resolve. Overwriting removes the change's condition. Discarding
@@ -50,10 +52,11 @@ import (
 //
 // # Outdated changes
 //
-// "kvd recover" can bring back a queue after another cluster has held the lease. Its changes are
-// then outdated, and no look at their own keys shows whether they are still right. For example, the
-// queue has only the marker of step 1, and the other cluster has deleted that step's files as
-// incomplete. The marker's key is absent as expected, yet it must not be uploaded.
+// "kvd recover" can bring back a queue after another cluster has held the lease on uploading, and
+// so may have changed the origin. The changes in that queue are called outdated, whatever their
+// age. Inspecting the key of such a change cannot show whether it is still safe to upload. For
+// example, the queue has only the marker of step 1, and the other cluster has deleted that step's
+// files as incomplete. The marker's key is absent as expected, yet it must not be uploaded.
 //
 // Each outdated change is therefore a conflict, unless the origin already has its result. An
 // operator either overwrites it, or rolls the namespace back as after a loss (loss.go).
@@ -120,7 +123,8 @@ func (o observedObject) isKnown() bool {
 	write, related := o.relatedWrite()
 	switch {
 	case o.known == nil && related:
-		// conflict has ruled out a later change, so the object is one that this change follows.
+		// This cluster or a related one has uploaded the object. The method conflict has already
+		// checked that the object is not from a later change, so it is safe to replace.
 		return true
 	case seen == 0:
 		return o.current.Version == string(o.known.GetVersion())
@@ -162,8 +166,9 @@ func (o observedObject) isFromLaterChange() bool {
 
 // writeIDFormat is the format of a write ID, which is stored with each uploaded object and names
 // the change that wrote it. It joins the result of keyTag with the change's generation, version and
-// time. The time does not order related writes. It keeps the IDs of two clusters apart that were
-// recovered from the same one without a state, and so have the same generation.
+// time. The generation and version order the writes of related clusters. The time is needed to make
+// the ID unique: if a cluster that saves no state in a bucket is recovered twice, both new clusters
+// get the same generation, and can assign the same versions.
 const writeIDFormat = "%x-%d-%d-%d"
 
 func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {

@@ -13,9 +13,9 @@ import (
 // maxDiscards is the number of discarded keys that a leader remembers.
 const maxDiscards = 1024
 
-// discards lists the keys that an operator has discarded during a leader's term. That empties the
-// backlog of a flush that is waiting for them, which must not take it for success. It is safe for
-// concurrent use.
+// discards lists the keys that an operator has discarded during a leader's term. A discard removes
+// changes from the queue just as an upload does, so without this list, a flush that was waiting for
+// those changes would report success. The list is safe for concurrent use.
 type discards struct {
 	mu     sync.Mutex
 	latest []discard // oldest first
@@ -36,8 +36,9 @@ func (d *discards) add(c *kvdv1.Change) {
 	d.latest = append(d.latest, discard{name: layout.WriteBackName(c.Key), index: c.Index, time: time.Now()})
 }
 
-// report makes the latest discard under a prefix the failure of b. Its age tells a client whether
-// its flush had already begun.
+// report sets b.Error if one of the changes under a prefix that b covers has been discarded. It
+// also sets the age of the latest such discard, so that the client can ignore one from before its
+// flush.
 func (d *discards) report(b *kvdv1.Backlog, prefix []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

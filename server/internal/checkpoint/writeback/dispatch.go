@@ -18,14 +18,15 @@ import (
 // of the whole queue, one job's backlog would keep all other jobs from uploading. Each directory
 // that writers have declared therefore has a limit of its own, which no other can use up.
 //
-// A change gets its task only after all earlier changes of overlapping directories have theirs. Its
-// predecessors are among those, so a task needs to wait only for other tasks. The oldest change of
-// the queue always qualifies, so there is no deadlock.
+// A change gets its task only after all earlier changes of overlapping directories have theirs.
+// Those include all of its predecessors, which are the changes that it must wait for (order.go). A
+// task therefore never waits for a change that has no task. The oldest change of the queue always
+// qualifies, so there is no deadlock.
 
 const (
 	// The directories that have changes divide sharedTasks evenly, but each gets from minTasks to
-	// maxTasks. Logs do not count, because they would keep other uploads from starting while theirs
-	// are deferred.
+	// maxTasks. The tasks of logs do not count toward the limit, because they are idle while their
+	// uploads are deferred, and would keep other uploads from starting.
 	sharedTasks = 4096
 	minTasks    = 16
 	maxTasks    = 512
@@ -40,8 +41,8 @@ type dispatcher struct {
 	// changed is notified whenever another task may be able to start.
 	changed syncutil.Signal
 
-	// starting is held from reading a change until its task has started. It guards paused, and
-	// precedes mu.
+	// starting is held from reading a change until its task has started. It guards paused, and must
+	// be locked before mu.
 	starting sync.Mutex
 	paused   []uint64 // the sorted indexes of the changes that must have no running task
 
@@ -83,10 +84,14 @@ func (d *dispatcher) dispatch(ctx context.Context, applied uint64) error {
 				return err
 			}
 			if c == nil {
-				break // It has just left the queue, which causes another call.
+				// The change has just left the queue. The log entry that removed it triggers
+				// another dispatch.
+				break
 			}
 			d.add(ctx, c)
-			d.changed.Notify() // It may now be the turn of an overlapping directory.
+			// A change of an overlapping directory may have been waiting for this one to get its
+			// task.
+			d.changed.Notify()
 		}
 	}
 	return nil
@@ -168,9 +173,10 @@ func (d *dispatcher) remove(t *task) {
 	d.changed.Notify()
 }
 
-// pause returns once the given changes have no running task. They keep their turns. Other tasks go
-// on, because a request that is canceled delays the next change of its key (see task.go). The caller
-// must call resume before it pauses again.
+// pause returns once the given changes have no running task. The changes keep their places in the
+// order of uploads. All other tasks keep running, because canceling a request to the origin would
+// delay the next change of its key (see task.go). The caller must call resume before it pauses
+// again.
 func (d *dispatcher) pause(indexes []uint64) {
 	d.starting.Lock()
 	d.paused = slices.Sorted(slices.Values(indexes))

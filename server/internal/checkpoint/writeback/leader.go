@@ -34,7 +34,8 @@ type leader struct {
 	ctx  context.Context // canceled when the term ends
 	stop context.CancelFunc
 
-	// lastRead has the time.Time at which a client last had a record confirmed, by directory.
+	// lastRead maps each directory to the time.Time at which a client last asked to confirm a clean
+	// record in it. ForgetIdle keeps the records of directories that were read recently.
 	lastRead sync.Map
 
 	clean struct {
@@ -63,7 +64,8 @@ func (l *leader) rollbackAfter() time.Duration {
 	return time.Duration(l.cfg.Namespaces.ByID(l.ns.GetId()).GetRollbackAfterMs()) * time.Millisecond
 }
 
-// Describe implements Cluster. It returns the origin's object, ignoring writes of the key.
+// Describe implements Cluster. It returns the origin's object, ignoring the key's record and its
+// queued changes.
 func (l *leader) Describe(ctx context.Context, key string) (layout.Description, error) {
 	d, _, err := l.cfg.Cache.DescribeAtOwner(ctx, l.ns, key, learnMaxAge)
 	return d, err

@@ -16,7 +16,9 @@ import (
 const (
 	learnInterval      = time.Second
 	learnRetryInterval = 10 * time.Second
-	// learnMaxAge lets the lookup with which a writer began also serve its upload.
+	// learnMaxAge is the maximum age of the cached metadata that learn accepts. A writer usually
+	// looks a key up just before writing it, so learn can often reuse that result instead of asking
+	// the origin.
 	learnMaxAge = time.Minute
 	// learnConcurrency is the number of keys that are looked up in the origin at a time, for all
 	// jobs together. A key that is known to be absent takes one request to upload instead of two.

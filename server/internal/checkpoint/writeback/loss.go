@@ -33,16 +33,17 @@ import (
 //  2. After peerhealth.DeadAfter, which outlasts a restart, the change counts as lost
 //     (lostIndexes). Service.CheckLoss then refuses new dependents, and flushes fail with the names
 //     of the files.
-//  3. If a holder returns, uploads resume by themselves, because the loss is derived and not
-//     stored.
+//  3. If a holder returns, uploads resume by themselves, because the loss is computed from the
+//     nodes' current health and is not stored.
 //  4. Otherwise someone who may write there calls Service.Rollback, first to see the plan and then to
 //     confirm it. uploader.discardLost stops the tasks of the lost changes and their dependents,
 //     aborts their multipart uploads, and discards them. If the namespace has opted in, watchLosses
 //     does that unattended.
-//  5. The same log entry records the discarded keys (see package fsm). That fences the clients whose
-//     directories contain one (see state/timeline.go). Those that are opened later can write and
-//     flush, so that the job can restart. The flush of a client that is not opened for writing speaks
-//     for unknown jobs, and fails until the keys are replaced or their loss is acknowledged.
+//  5. The log entry that discards the changes also records their keys (see package fsm). Every open
+//     client whose directory contains one of those keys is then fenced (see state/timeline.go).
+//     Writers that are opened later can write and flush, so that the job can restart. A flush by a
+//     client that is not opened for writing, such as "kvctl flush", asks about all earlier writes
+//     under its URL. It fails until the keys have been written again or their loss is acknowledged.
 //
 // For example, a job has queued step-2/a, step-2/b, the marker of step 2, and the deletes of step 1,
 // and both holders of step-2/b fail. The origin gets step-2/a and nothing else. After the rollback,
@@ -157,10 +158,11 @@ func indexesOf(changes []*kvdv1.Change) (indexes []uint64) {
 	return indexes
 }
 
-// A dependentsCache saves the writes of healthy jobs a scan of the queue while another job has a loss.
-// It stays valid while the same changes are lost, because new dependents are refused.
+// A dependentsCache holds the lost changes and their dependents. While any job has a loss, every
+// new write must be checked against them, and without the cache each check would scan the queue.
+// The cache stays valid while the same changes are lost, because new dependents are refused.
 type dependentsCache struct {
-	// anyLost is what watchLosses has found last.
+	// anyLost is whether the latest check by watchLosses found a lost change.
 	anyLost atomic.Bool
 
 	mu     sync.Mutex
@@ -188,7 +190,9 @@ func (u *uploader) mayHaveLoss() bool {
 	return (report != nil && len(report.Queued) > 0) || u.dependents.anyLost.Load()
 }
 
-// lostPredecessors returns the lost changes of the directories for whose losses c would wait.
+// lostPredecessors returns the lost changes that would keep c from being uploaded. If c would wait
+// for one lost change of a directory, directly or through its dependents, the result has all lost
+// changes of that directory.
 func (u *uploader) lostPredecessors(c *kvdv1.Change) (lost []*kvdv1.Change) {
 	d := &u.dependents
 	d.mu.Lock()
@@ -280,7 +284,9 @@ func (u *uploader) discardLost(ctx context.Context, roots []uint64, plan fsm.Rol
 	}
 	defer u.dependents.forget()
 	err = u.whilePaused(ctx, indexesOf(plan.Discarded), func() error {
-		// The tasks may have begun uploads, or finished them because a holder has returned.
+		// The plan is computed again now that the tasks are paused. Since it was made, they may
+		// have created multipart uploads that must be aborted, or even finished because a holder
+		// has returned.
 		current, err := u.queue.PlanRollback(roots)
 		if err != nil || !slices.Equal(indexesOf(current.Discarded), indexesOf(plan.Discarded)) {
 			return err
@@ -308,7 +314,7 @@ func (u *uploader) discardLost(ctx context.Context, roots []uint64, plan fsm.Rol
 // expediteChanges ends the deferral of the logs among the changes with the given indexes.
 func (u *uploader) expediteChanges(indexes []uint64) {
 	for _, index := range indexes {
-		if c, _ := u.queue.Change(index); c != nil { // as in lostChanges
+		if c, _ := u.queue.Change(index); c != nil { // the replica reports its own storage errors
 			u.expedite(string(c.Directory), index)
 		}
 	}
@@ -339,21 +345,26 @@ func (u *uploader) expediteEarlier(earlier []uint64) error {
 	return nil
 }
 
-// whyBlocked returns the failure that holds up a change, with its remedy. A flush might report a later
-// loss instead.
+// whyBlocked returns the message of the failure that holds up c, including its remedy. It considers
+// only the changes up to c. Referring the operator to "kvctl flush" is a last resort, because a
+// flush covers later changes too, and might report only the loss that the operator is trying to
+// roll back.
 func (u *uploader) whyBlocked(c *kvdv1.Change) string {
 	b := &kvdv1.Backlog{Through: c.Index}
 	u.describe(b, string(c.Directory))
 	return cmp.Or(b.GetError().GetMessage(), "see kvctl flush "+shellword.Quote(u.url+dirset.Dir(string(c.Directory))))
 }
 
-// watchLosses rolls back a directory's lost changes once the oldest has counted as lost for the time
-// that after returns, unless that is zero. A new leader counts that time again, since it cannot know
-// whether the holders were back in between. watchLosses returns when ctx is done.
+// watchLosses performs unattended rollbacks until ctx is done. The function after returns the
+// namespace's delay for them, or zero if they are disabled. A directory is rolled back once its
+// oldest lost change has been lost for that long. A new leader starts the delay again, since it
+// cannot know whether the holders were back in between.
 func (u *uploader) watchLosses(ctx context.Context, after func() time.Duration) {
 	var since map[uint64]time.Time // by the index of each directory's oldest lost change
 	for syncutil.Sleep(ctx, lossCheckInterval) {
-		u.expediteChanges(u.copyableChanges()) // such a log cannot be read until it is uploaded
+		// A log that must be rebuilt from the origin (rebuild.go) is unreadable until its upload
+		// has finished, so that upload is not deferred.
+		u.expediteChanges(u.copyableChanges())
 		groups := byDirectory(u.lostChanges())
 		u.dependents.anyLost.Store(len(groups) > 0)
 		previous := since
@@ -382,7 +393,7 @@ func (u *uploader) mergeRollbacks(groups [][]*kvdv1.Change) (merged [][]*kvdv1.C
 	}
 	var disjoint []rollback
 	for _, lost := range groups {
-		plan, _ := u.queue.PlanRollback(indexesOf(lost)) // as in lostChanges
+		plan, _ := u.queue.PlanRollback(indexesOf(lost)) // the replica reports its own storage errors
 		joined := rollback{lost: lost, keys: map[string]bool{}}
 		for _, c := range plan.Discarded {
 			joined.keys[string(c.Key)] = true
@@ -424,19 +435,21 @@ func (u *uploader) rollBackUnattended(ctx context.Context, lost []*kvdv1.Change)
 	}
 }
 
-// cleanUp aborts the multipart uploads of changes that are about to be discarded. If a request may have
-// taken effect without an answer, or another cluster may have changed the key, it looks up what the
-// origin has now, and returns that by the change's index. It ignores failures, so that changes can be
-// discarded while the origin is down.
+// cleanUp aborts the multipart uploads of changes that are about to be discarded. If a request may
+// have taken effect without an answer, or another cluster may have changed the key, it looks up
+// what the origin has now, and returns the results in a map by the changes' log indexes. It ignores
+// failures, so that changes can be discarded while the origin is down.
 func (u *uploader) cleanUp(ctx context.Context, changes []*kvdv1.Change) map[uint64]*kvdv1.OriginState {
 	ctx, cancel := context.WithTimeout(ctx, cleanUpTimeout)
 	defer cancel()
-	minGeneration, _ := u.cluster.MinUploadGeneration() // as in lostOrOutdated
+	minGeneration, _ := u.cluster.MinUploadGeneration() // without the lease, no change counts as outdated
 	states := make([]*kvdv1.OriginState, len(changes))
 	var g errgroup.Group
 	g.SetLimit(cleanUpConcurrency)
 	for i, c := range changes {
-		// Only listed changes are looked up for being outdated, which bounds the rollback's log entry.
+		// A whole queue can be outdated, and each lookup adds its result to the rollback's log
+		// entry. To bound that entry, being outdated causes a lookup only for the first
+		// listedChanges changes.
 		uncertain := c.Attempts > 0 || (isOutdated(c, minGeneration) && i < listedChanges)
 		g.Go(func() error {
 			u.abortDiscarded(ctx, c)

@@ -18,10 +18,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
-// A mark is an object with a unique name that is written to a namespace's origin when the namespace
-// is created. Each node defines its own stores, so the same URL can lead to different buckets on
-// different nodes, or to an empty mount point. A node therefore writes to an origin only if it has
-// just seen the mark there.
+// A mark is an object with a unique name that is written to a namespace's origin before the first
+// write to a directory that no mark covers yet. Each node has its own configuration of object
+// stores, so the same URL can lead to different buckets on different nodes, or to an empty mount
+// point. A node therefore writes to an origin only if it has just seen the mark there.
 //
 // A bucket's lifecycle rule may delete the mark. A node recreates it only in a bucket where that
 // node has seen it, and records those buckets on its own disk, because a record in the meta group
@@ -98,8 +98,9 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 	return o.CheckMark(ctx)
 }
 
-// isMarkOrphaned reports whether this node must upload to a namespace's bucket, and no live node has
-// ever seen one of the namespace's marks. It is called when this node has just missed one.
+// isMarkOrphaned reports whether this node must upload to a namespace's bucket, and no live node
+// has ever seen one of the namespace's marks. It is called when this node has just failed to find a
+// mark.
 func (s *Service) isMarkOrphaned(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
 	if s.leaderOf(ns.GetId()) == nil || s.queueIsEmpty(ns) || s.cfg.SeenMarks.hasAny(s.marksName(ns.GetId())) {
 		return false
@@ -118,8 +119,9 @@ func (s *Service) isMarkOrphaned(ctx context.Context, ns *kvdv1.NamespaceInfo) b
 	return !mayBeKnown.Load()
 }
 
-// marksName returns the name under which SeenMarks has the locations of a namespace's marks. It
-// includes the seed, because the file can outlive a cluster.
+// marksName returns the name under which SeenMarks has the locations of a namespace's marks. The
+// name depends on the cluster's hash seed, because the node may keep the file when it joins an
+// unrelated cluster, which uses the same namespace IDs.
 func (s *Service) marksName(namespace uint32) string {
 	return s.cfg.Cache.MarkID(fmt.Sprint(namespace)) + " "
 }
@@ -193,7 +195,8 @@ func (s *SeenMarks) add(mark string) {
 	}
 }
 
-// forget removes the marks with a name, in all locations. The file follows with the next add.
+// forget removes the marks with a name, in all locations. It changes only the set in memory. The
+// next call of add that records a new mark rewrites the file.
 func (s *SeenMarks) forget(name string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

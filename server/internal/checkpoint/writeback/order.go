@@ -37,9 +37,12 @@ import (
 // Ranks close their files at different times, and completing a multipart upload takes long, so by
 // that rule 512 ranks would queue behind each other for minutes. A file above the inline size
 // therefore waits only for the changes from before its writer opened it (Change.Opened), if the
-// origin has no object under its key (task.awaitTurn). Such a file destroys nothing, and can declare
-// others complete only if it was opened after them. That does not hold for a writer that commits
-// files long after its program has closed them, which therefore sets PutRequest.OrderedByCommit.
+// origin has no object under its key (task.awaitTurn).
+//
+// That is safe for two reasons. A new file overwrites nothing. And if it serves as a completion
+// marker, the program opens it only after closing the files that it vouches for, so it still waits
+// for those. The second reason fails if a client commits files long after the program has closed
+// them. Such a client sets PutRequest.OrderedByCommit, which turns the exception off.
 //
 // # Logs
 //
@@ -51,7 +54,8 @@ import (
 // A delete does wait for logs, because it may remove data that has been moved into a log, or a file
 // that the log's previous version names. A put destroys nothing under another key. The deferral
 // ends early (expedite) if a change or a flush waits for the log, or if writers wait for room. A
-// flush waits for the earlier logs of its directories, so that each needs only one watermark.
+// flush waits for all earlier changes of its directories, including logs. One log index for each
+// directory, its watermark, is therefore enough to say what has been uploaded.
 
 // logInterval is how long the upload of a log is deferred, so that many appends share one upload.
 // The deferral ends early if a flush or another upload waits for the log.
@@ -119,8 +123,9 @@ func (t *turn) key() string { return string(layout.WriteBackName(t.storedKey)) }
 // predecessors is a method of fsm.ChangeSet that finds one kind of a change's predecessors.
 type predecessors func(*fsm.ChangeSet, *kvdv1.Change) iter.Seq[uint64]
 
-// find returns the turn of one of c's predecessors, or nil. It is a late one, so that few are left
-// once it has ended.
+// find returns the turn of one of c's predecessors, or nil. It prefers a recently queued
+// predecessor. By the time that one is uploaded, most others are too, so await needs few
+// iterations.
 func (o *order) find(kind predecessors, c *kvdv1.Change) *turn {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -14,8 +14,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// This file serves the clients above a boundary, whose URLs span several upload queues, and empties a directory for
-// a new boundary. See package ownership.
+// A client's URL can contain directories that other namespaces write, each with its own upload
+// queue. This file extends flushes and similar requests to all of those queues. It also removes a
+// directory's records before the directory moves to another namespace. Package ownership explains
+// both.
 
 // GetBacklog implements kvdv1.WriteBackServer. The first response to a flush, or for a revision, names the other
 // namespaces that own objects under its prefix, and the client then waits for each of those.
@@ -42,7 +44,8 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 
 func (s *Service) otherOwners(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) ([]uint32, error) {
 	all, confirmed := s.cfg.Meta.ConfirmedList(ctx)
-	// A job's flush of its own directory does not depend on the meta group's quorum.
+	// Without a quorum of the meta group, the list may lack a namespace. That does not matter if ns
+	// owns the whole prefix, so a job can still flush its own directory.
 	if !confirmed && !meta.MayWriteAll(ns, prefix, nil) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 			"find all writers of %s: the servers have no quorum; see kvctl cluster health", prefixURL(ns.GetOrigin(), prefix))
@@ -95,7 +98,9 @@ func (s *Service) queuesUnder(ctx context.Context, namespace uint32, prefix []by
 		ns = s.cfg.Meta.Latest(ctx, ns)
 	}
 	var owners []uint32
-	if !auth.ClaimsPeer(ctx) { // the node that forwards a request asks the other owners itself
+	// A request from another node was forwarded by callQueue, and is meant for this queue alone.
+	// The forwarding node visits the other queues itself.
+	if !auth.ClaimsPeer(ctx) {
 		owners, err = s.otherOwners(ctx, ns, string(prefix))
 		if err != nil {
 			return nil, err
@@ -121,7 +126,8 @@ func (s *Service) queuesUnder(ctx context.Context, namespace uint32, prefix []by
 	return queues, nil
 }
 
-// callQueue has the leader of a queue serve a request. A client finds that of its own namespace by itself.
+// callQueue runs serve on the leader of a queue. A client sends its request to the leader of its
+// own namespace's queue, so only the requests for other namespaces are forwarded.
 func callQueue[Req, Resp any](
 	ctx context.Context, s *Service, q queuePrefix, method string, req *Req,
 	serve func(context.Context, *kvdv1.NamespaceInfo, *Req) (*Resp, error),
@@ -134,8 +140,10 @@ func callQueue[Req, Resp any](
 	return router.Call(ctx, s.cfg.Router, route, method, req, local)
 }
 
-// FindChanges implements ownership.Queues. It also counts the changes that a writer above the prefix has made
-// outside it, because those can be copies for which the origin has yet to read an object inside.
+// FindChanges implements ownership.Queues. If a writer has declared a directory that contains the
+// prefix, all changes of that directory count, even those outside the prefix. One of them may be a
+// server-side copy whose source is inside the prefix, and a new owner must not change that source
+// before the copy is made.
 func (s *Service) FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (*kvdv1.PrefixUse, error) {
 	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
 	if err != nil {
@@ -143,7 +151,8 @@ func (s *Service) FindChanges(ctx context.Context, ns *kvdv1.NamespaceInfo, pref
 	}
 	widest := prefix
 	for _, declared := range r.Queue(ns.GetId()).Directories(prefix, math.MaxUint64) {
-		widest = min(widest, declared.Name) // One of the two is a prefix of the other.
+		// One of the two names is a prefix of the other, so the lesser one is the wider directory.
+		widest = min(widest, declared.Name)
 	}
 	b, err := s.ownBacklog(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: ns.GetId(), Prefix: []byte(widest)})
 	switch {
@@ -174,11 +183,13 @@ func (s *Service) Forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix st
 
 func (l *leader) forgetAll(ctx context.Context, prefix []byte) (bool, error) {
 	id := l.ns.GetId()
-	// An empty commit waits for the proposals whose clients have given up.
+	// A write whose client has given up may still be on its way through Raft. Once an empty entry
+	// has been applied, all earlier proposals have been too.
 	if err := l.Commit(ctx); err != nil {
 		return false, err
 	}
-	// The scan ignores the watermarks, which another job can hold back.
+	// The scan gets the highest possible watermark, because another job's backlog can keep the real
+	// one below the versions of clean records here. scanClean still skips each dirty record.
 	err := l.scanClean(prefix, layout.EncodeWatermarks(nil, math.MaxUint64), func(page []record) error {
 		return l.forget(ctx, page)
 	})

@@ -21,8 +21,9 @@ const (
 	// much sooner; see senders.isStraggler.
 	partTimeout = 30 * time.Second
 	timePerMiB  = 4 * time.Second
-	// maxYield limits how long the upload of a part yields to writers. Its share depends on their
-	// progress, so writers that wait for a hung drive would otherwise stop all uploads.
+	// maxYield limits how long the upload of a part yields to writers. While clients are writing,
+	// uploads get bandwidth in proportion to the bytes that the node receives. Without the limit,
+	// writers that are stuck on a hung drive would therefore stop all uploads.
 	maxYield = 5 * time.Second
 )
 

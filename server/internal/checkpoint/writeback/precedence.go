@@ -21,32 +21,38 @@ import (
 // latest=300 straight to the bucket, and the node restarts.
 //
 // Yet replacing such an object is normal: yesterday's job ran without a cluster, and today's has
-// one. A change may therefore replace it if it is known to precede the change. What uploader.learn
-// has recorded does not show that, because it looks only after the change. These do:
+// one. A change may therefore replace the object if the object is known to be the older of the two.
+// The version that uploader.learn has recorded is no evidence, because learn looks at the origin
+// only after the change was committed. Either of the following is sufficient:
 //
-//   - The origin dates the object before the change. The uploader measures the offset of the
-//     origin's clock, so the two need not be synchronized.
-//   - The origin's time is too coarse to tell, and the time in the write ID is before the change.
-//     That time counts only if the origin's confirms it, so a wrong clock can misorder only writes
-//     that are less than maxTie apart.
+//   - The object's modification time in the origin is before the time of the change. The uploader
+//     measures the offset of the origin's clock from its own, so the clocks need not be
+//     synchronized.
+//   - The modification time is too coarse to decide, but the other writer's own timestamp, in the
+//     object's write ID, is before the change. That timestamp is trusted only if it agrees with the
+//     modification time, so a wrong clock can misorder only writes that are less than maxTie apart.
 //
 // If the change's client had seen the object's version, or has relied on it, the object counts as
-// earlier unless the same evidence shows it to be later. The version alone proves nothing, because a
-// bucket derives it from the bytes: it stays the same if the other writer stores those again.
+// earlier unless the same evidence shows it to be later. The version alone proves nothing, because
+// a bucket derives it from the bytes: it stays the same if the other writer stores the same bytes
+// again.
 //
-// A change is dated by the leader that accepted it. If another uploads it, the difference between
-// their clocks adds to the error. S3 dates a multipart upload by its start, so a file that was open
-// during the change counts as earlier, which is a valid order of two concurrent writes.
+// A change is dated by the leader that accepted it. If a later leader uploads the change, the
+// difference between their clocks adds to the error. S3 dates a multipart upload by its start, so a
+// file that was open during the change counts as earlier, which is a valid order of two concurrent
+// writes.
 //
 // An object may also come from another namespace of this cluster, which served the key before a
 // boundary was added or dropped. The cluster has then dated both writes, so the origin need not
-// confirm the time. It often could not, because it dates the upload, which may be much later.
+// confirm the time. The origin often could not, because it records the time of the upload, which
+// may be long after the write.
 //
 // A delete leaves no write ID, and neither does a file system without extended attributes. Both
 // count as another program's change.
 
 const (
-	// modTimeResolution is that of an HTTP date, the coarsest of any origin.
+	// modTimeResolution is the precision that is assumed for an origin's times. No origin is
+	// coarser than an HTTP date, which has whole seconds.
 	modTimeResolution = time.Second
 	// maxTie is the longest interval within which a writer's own clock decides the order.
 	maxTie = 5 * time.Second
@@ -61,7 +67,9 @@ func (o observedObject) checkPrecedence(ctx context.Context, originClock *origin
 	if o.change.Condition == kvdv1.Change_CONDITION_NONE || o.writeID == "" || related || o.isEarlierOwnWrite() {
 		return nil
 	}
-	// Any other condition names the version to replace.
+	// An ordinary write has CONDITION_UNTIL_STALE. With the remaining conditions, the writer has
+	// relied on a particular version, and the method conflict has checked that the origin has that
+	// version.
 	replacesAny := o.change.Condition == kvdv1.Change_CONDITION_UNTIL_STALE
 	isEarlier := !replacesAny || (o.known.GetSeen() != 0 && o.isKnown())
 	if !o.current.ModTime.IsZero() {

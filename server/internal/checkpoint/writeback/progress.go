@@ -28,8 +28,10 @@ func (u *uploader) describe(b *kvdv1.Backlog, prefix string) {
 	u.addProgress(b, u.queue.Directories(prefix, b.Through), lost)
 }
 
-// addProgress adds to b the progress of some directories' changes up to b.Through, and the first
-// failure among them and their blockers, which it returns. lost has all lost changes.
+// addProgress adds to b the progress of some directories' changes up to b.Through. It also adds the
+// first failure among those changes and their blockers, which are the changes of other directories
+// for which they ultimately wait. It returns the blockers. lost must list all lost changes of the
+// queue.
 func (u *uploader) addProgress(
 	b *kvdv1.Backlog, directories []fsm.Directory, lost []*kvdv1.Change,
 ) (blockers []*kvdv1.Change) {
@@ -122,8 +124,9 @@ func conflictsBefore(tasks []*task, index uint64) bool {
 	})
 }
 
-// blocker follows the oldest predecessors of a change, and returns the change at which they end,
-// which may be the given one. It returns nil if that has left the queue.
+// blocker returns the change for which the change with a log index ultimately waits. It follows the
+// chain of predecessors until it reaches a change that waits for no other, which may be the given
+// change itself. It returns nil if the given change has left the queue.
 func (u *uploader) blocker(index uint64) (last *kvdv1.Change) {
 	for c, _ := u.queue.Change(index); c != nil; c = u.oldestPredecessor(c) {
 		last = c
@@ -131,8 +134,10 @@ func (u *uploader) blocker(index uint64) (last *kvdv1.Change) {
 	return last
 }
 
-// oldestPredecessor looks for a predecessor of c among the oldest changes of each directory. A
-// change that keeps failing ends up among those.
+// oldestPredecessor returns a change for which c waits, or nil. To avoid a scan of the queue, it
+// considers only the oldest log and the oldest other change of each overlapping directory. That is
+// enough to find a persistent failure, because the failing change becomes the oldest once those
+// before it have been uploaded.
 func (u *uploader) oldestPredecessor(c *kvdv1.Change) *kvdv1.Change {
 	var candidates fsm.ChangeSet
 	for _, d := range u.queue.Directories(string(c.Directory), wholeQueue) {
@@ -176,8 +181,8 @@ func prefixURL(originURL, prefix string) string {
 	return originURL + name
 }
 
-// checkEarlier returns a status error while a change before a log index lacks its data, unless that
-// is a log or its directory does not overlap the given one.
+// checkEarlier enforces invariant 8. It returns a status error if a change before the log index, in
+// a directory that overlaps the given one, lacks its data. It ignores logs.
 func (u *uploader) checkEarlier(directory string, index uint64) error {
 	var lacking []uint64
 	for _, v := range u.unavailableChanges() {

@@ -15,11 +15,14 @@ import (
 
 // # Rebuilding a log
 //
-// A log whose unavailable pieces all lie in its uploaded prefix (see package fsm) is not lost. It is
-// uploaded at once, with that prefix read from the origin and the rest from its holders. It is then a
-// clean value without copies, which pieces.Monitor evicts, so that reads and appends continue from the
-// origin's object. An append that already shares the unavailable pieces is refused, and its client
-// writes the log again in full.
+// A log is uploaded repeatedly as it grows, so the origin often has the first bytes of a dirty log
+// already. Those bytes are the log's uploaded prefix (see package fsm). If holders fail, and all
+// unavailable pieces lie within that prefix, no data is lost.
+//
+// The leader uploads such a log at once, reading the prefix from the origin and the rest from the
+// holders. The log is then clean but still lacks copies, so pieces.Monitor replaces it by a stub.
+// Reads and appends continue from the origin's object. An append that was already under way and
+// refers to the unavailable pieces is refused, and its client writes the whole log again.
 
 // copyableChanges returns the queued changes whose unavailable bytes the origin has.
 func (u *uploader) copyableChanges() (indexes []uint64) {
@@ -66,7 +69,10 @@ type valueRange struct {
 	uploaded  *kvdv1.UploadedPrefix // of the value; nil if the holders have everything
 }
 
-// partSource returns the range as a part. It is streamed if that does not mean reading it twice.
+// partSource returns the range as the contents of a part. The part's checksum is needed before its
+// bytes are sent. If the checksum is available without reading the whole range, the part is
+// streamed chunk by chunk. Otherwise it is loaded into memory at once, so that it is not read
+// twice.
 func (r valueRange) partSource() origin.PartSource {
 	if r.uploaded != nil || !r.reader.HasCRC32(r.namespace, r.manifest) {
 		return origin.PartSource{Size: r.manifest.Size, Load: r.load}
@@ -75,8 +81,8 @@ func (r valueRange) partSource() origin.PartSource {
 	return origin.PartSource{Size: r.manifest.Size, Load: r.loadChunk, CRC32: crc}
 }
 
-// loadChunk is like load, but stops at the end of a chunk. It takes several if they are short, as those of
-// a log are.
+// loadChunk is like load, but stops at the end of a chunk. If the chunks are short, as they are in
+// a log, it loads several of them.
 func (r valueRange) loadChunk(ctx context.Context, off, n int64) (segments [][]byte, free func(), err error) {
 	const minBytes = layout.BlockSize
 	if n > minBytes {

@@ -91,8 +91,9 @@ func (s *Service) rollBack(
 	return plan, err
 }
 
-// AcknowledgeLoss implements kvdv1.WriteBackServer. It fails if a flush of the prefix would still
-// report a loss, because that may also concern keys elsewhere.
+// AcknowledgeLoss implements kvdv1.WriteBackServer. It acknowledges the losses that lie entirely
+// under the prefix. A loss that may also concern other keys remains, and AcknowledgeLoss returns it
+// as an error, because a flush of the prefix would still fail.
 func (s *Service) AcknowledgeLoss(
 	ctx context.Context, req *kvdv1.AcknowledgeLossRequest,
 ) (*kvdv1.AcknowledgeLossResponse, error) {
@@ -162,8 +163,9 @@ func (s *Service) acknowledgeDiscarded(
 	return wider, err
 }
 
-// unacknowledgedError returns a status error if a namespace has a possible loss or any of the given
-// unresolved losses. Acknowledging the former also resolves the latter, so it then names both.
+// unacknowledgedError returns a status error if the namespace has a possible loss (loss.go), or if
+// unresolved, the keys that rollbacks have discarded, is not empty. If both apply, the error names
+// both, because acknowledging the possible loss also acknowledges the discarded keys.
 func unacknowledgedError(ns *kvdv1.NamespaceInfo, unresolved []*kvdv1.Loss) error {
 	possible := kv.PossibleLossError(ns)
 	switch {
@@ -179,7 +181,9 @@ func unacknowledgedError(ns *kvdv1.NamespaceInfo, unresolved []*kvdv1.Loss) erro
 // addLosses adds to b what the sender of req must know about a namespace's losses. It returns a status
 // error if req is the flush of a fenced client. req may be nil.
 //
-// A rollback empties the queue as uploads do, so b must have been read before.
+// The caller must have read b from the queue before the call. In the opposite order, a rollback
+// between the two reads would yield no loss and an empty queue, which looks like a successful
+// flush.
 func (s *Service) addLosses(ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest, b *kvdv1.Backlog) error {
 	r := s.cfg.Replicas.Get(s.shardOf(ns))
 	if r == nil || r.ServedTerm() == 0 {
@@ -202,7 +206,7 @@ func (s *Service) addLosses(ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest, 
 	}
 	known := req.GetTimeline().GetLastRollback()
 	switch {
-	case !req.GetFlush(), req.GetTimeline() == nil: // a client that only reads has none
+	case !req.GetFlush(), req.GetTimeline() == nil: // a read-only client has no timeline
 		return nil
 	case known > losses.GetLastRollback():
 		return rpcerr.Fenced("its namespace was dropped or rolled back")

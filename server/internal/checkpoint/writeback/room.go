@@ -45,10 +45,10 @@ import (
 // would need less space, but would deadlock that process.
 //
 // The jobs of a namespace share its limits, but one that is slow or blocked must leave room for the
-// others. So a write passes the dirty limit if its directory is not blocked and has less than an even
-// share of that limit, and a blocked directory gets no room beyond half of the hard limit. Namespaces
-// in turn share the drives, where a holder keeps half of its room from blocked writers (see
-// holder.Service.Prepare).
+// others. Two rules ensure that. A write is admitted even at the dirty limit if its directory is
+// not blocked and uses less than an even share of that limit. And the writes of a blocked directory
+// wait once the namespace has reached half of its hard limit. Namespaces in turn share the drives,
+// where a holder keeps half of its room from blocked writers (see holder.Service.Prepare).
 
 const (
 	// dirtyRetryDelay is how long a client waits before it asks for room again.
@@ -110,7 +110,9 @@ func (r room) decide(c kv.Claim) (decision, int64) {
 	case c.Bytes > free:
 		return mustWait, 0
 	case r.blocked && c.Directory != "" && r.dirty+r.open >= r.hardLimit/2:
-		// A blocked writer of the whole namespace holds up all others, so it need leave them no room.
+		// A blocked directory leaves the other half of the hard limit to other jobs. The root
+		// directory is exempt, because it overlaps all others, so that their uploads are held up in
+		// any case.
 		return mustWait, 0
 	case atDirtyLimit && (r.blocked || (!c.Begun && !belowShare)):
 		// Too much data awaits upload, so new writes wait. A write whose client has already begun

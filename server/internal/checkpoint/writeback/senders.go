@@ -23,9 +23,11 @@ import (
 //
 // leader.SendPart finds a part's holders (holdersOf). senders.do picks the least busy one, which
 // uploads the part in Service.sendPart. If that node fails, or is much slower than an idle holder
-// (isStraggler), the part moves to another holder, and finally to the leader. Holders could send
-// whole objects and save two requests, but a file's first byte would then have to wait for all
-// earlier changes.
+// (isStraggler), the part moves to another holder, and finally to the leader.
+//
+// A holder could upload a value with a single put, which would save the requests that create and
+// complete a multipart upload. But a put is visible at once, so it could not even start until all
+// earlier changes had been uploaded.
 //
 // A node's window is the number of parts that it is given at a time. It doubles with each round of
 // parts, up to the capacity that the node has published, and shrinks while parts are slow. With a
@@ -33,7 +35,8 @@ import (
 // the origin throttles.
 
 const (
-	// minWindow is the window with which a node starts. It sends that many parts if its memory allows.
+	// minWindow is the initial and smallest window. A node with little memory may still send fewer
+	// parts at a time, and queue the rest.
 	minWindow = 16
 	// slowPart is the duration from which a part shrinks its node's window.
 	slowPart = maxYield + time.Second
@@ -56,7 +59,7 @@ var errStraggler = errors.New("the node is much slower than another holder")
 type partJob struct {
 	// change is the Raft log index of the change that the part belongs to.
 	change    uint64
-	directory string   // that its writer has declared
+	directory string   // the directory that the change's writer has declared
 	size      int64    // in bytes
 	holders   []uint64 // the nodes that can read the part from their own drives
 
@@ -184,7 +187,9 @@ func (s *senders) record(node uint64, part sentPart, err error) {
 	switch window := s.windowLocked(node); {
 	case err != nil || part.took >= slowPart:
 		s.windows[node] = window - 1
-	case 2*s.busy[node] >= window: // a window that is mostly unused has not been tested
+	// The window grows only while at least half of it is in use. A fast part on a nearly idle node
+	// does not show that the node could handle more.
+	case 2*s.busy[node] >= window:
 		s.windows[node] = min(window+1, capacity)
 	}
 }
@@ -308,7 +313,8 @@ func (s *senders) release(node uint64, job partJob) {
 		if i < 0 {
 			return
 		}
-		// If this fails, the node is no longer among the waiter's candidates.
+		// grantLocked recomputes the waiter's candidates. It fails only if node is no longer one of
+		// them, so the next iteration picks another waiter.
 		if s.grantLocked(s.waiting[i]) {
 			s.waiting = slices.Delete(s.waiting, i, i+1)
 		}

@@ -127,7 +127,8 @@ type Holder interface {
 	StopAccepting()
 }
 
-// Permits keeps two clusters from uploading at once, and clients from going on after a loss.
+// Permits coordinates this cluster with its predecessors and successors. It keeps two clusters from
+// uploading at once, and fences the clients whose writes an earlier cluster may have lost.
 // state.Service implements it.
 type Permits interface {
 	// AwaitUploadable returns nil once this node may send a request that changes a namespace's
@@ -162,14 +163,17 @@ type Config struct {
 	// RequestLifetime is how long after its sender has given up an origin may still apply a
 	// request.
 	RequestLifetime time.Duration
-	// EagerPruning removes each record as soon as it is due.
+	// EagerPruning makes the leader prune records as soon as possible, instead of in large batches.
+	// It is for tests.
 	EagerPruning bool
 	// MemoryBytes limits the data on its way to origins. One origin can use half of it.
 	MemoryBytes uint64
 
-	// FlushTimeout is how long Flush waits without progress, and for clients that do not write.
+	// FlushTimeout is how long a graceful shutdown waits for uploads or writes that make no
+	// progress, and for a connected writer to begin a save.
 	FlushTimeout time.Duration
-	// IsServer means that the node may be a voter, on which other nodes depend.
+	// IsServer is false for a cache node. A server votes in Raft groups, so its shutdown may have
+	// to wait for other nodes that need the quorum.
 	IsServer bool
 
 	Namespaces *meta.Namespaces
@@ -450,7 +454,9 @@ func (s *Service) makeRoom(ctx context.Context) {
 		most := uint64(s.cfg.Members.WriteLimits(ns).Dirty)
 		if local == nil {
 			most = min(most, s.cfg.Drives.Bytes())
-		} else if available > 0 { // a replica on a full disk may lag
+		} else if available > 0 {
+			// The replica's count is trusted only while the disk has room. On a full disk, the
+			// replica may have stopped applying entries.
 			most = min(most, uint64(local.Usage(ns.GetId()).CleanBytes))
 		}
 		if available >= most {

@@ -23,34 +23,37 @@ import (
 // # Eviction and pruning
 //
 // After its upload, a value stays in the cluster so that a restarted job can read it quickly. Its
-// key also keeps a record, because clients remember answers of the origin that may predate the
-// upload. Both must be bounded, and leader.reclaimSpace does that in two stages.
+// key also keeps a record, because clients have cached metadata that may predate the upload. Both
+// must be bounded, and leader.reclaimSpace does that in two stages.
 //
 // Eviction frees the data. It replaces a clean value by a stub, which is a manifest that points to
 // the origin's object and keeps the value's version, attributes and ETag. The oldest values go
-// first. Clean values may use what dirty values and reservations leave of the dirty limit (evict),
-// and no more of a node's disk than that node has free (Service.makeRoom, evictFromNode).
+// first. There are two limits. Clean values, dirty values and reservations together must fit in the
+// namespace's dirty limit (evict). And on each node, the clean values must not take more space than
+// is still free (Service.makeRoom, evictFromNode).
 //
 // Pruning removes old stubs, and tombstones, which are the records of deleted keys. Without its
-// record, a key reads as the origin has it, so no answer from before the upload may count any
-// longer (invariant 6):
+// record, a key reads as the origin has it, so clients must stop using metadata that was cached
+// before the upload (invariant 6):
 //
 //  1. The leader finds clean records.
-//  2. It adds an invalidation of their directories to the namespace's head.
+//  2. It adds an invalidation of their directories to the head of the namespace's catalog, which
+//     clients read with their lookups.
 //  3. It removes the records, unless they have changed.
-//  4. A client that finds no record reads the head afterwards. If an invalidation is new to it, it
-//     accepts no earlier answer about those directories, whether its own or a node's.
+//  4. A client that finds no record reads the head afterwards. If the head has an invalidation that
+//     the client has not seen, the client stops using older metadata for those directories, from
+//     its own cache or from a node's.
 //
-// For example, a reader has looked up the key a, and a job deletes it. Without step 2, removing the
-// tombstone would make a reappear for the rest of the reader's TTL.
+// For example, a reader has cached the metadata of a file, and a job deletes the file. Without step
+// 2, removing the tombstone would make the file reappear until the reader's metadata expired.
 
 const (
 	evictInterval = time.Second
 	pruneInterval = time.Minute
 	// maxSteps limits the number of keys that one log entry evicts or removes.
 	maxSteps = 256
-	// minPruned is how many records must be due before prune removes them, because removing even one
-	// costs clients their answers about its directory.
+	// minPruned is how many records must be due before prune removes them, because removing even
+	// one invalidates the clients' cached metadata for its directory.
 	minPruned = 1000
 	// keptStubs is the number of a namespace's newest stubs that prune keeps. Removing a stub is
 	// visible to clients, because the value then gets the version, ETag and time of the origin's object.
@@ -151,9 +154,10 @@ type cleanScan struct {
 	byHolder map[uint64][]cleanValue
 }
 
-// cleanValues returns a scan that began less than evictInterval ago. Nodes share it, because the
-// drives of a job's hosts fill at the same time. A value that it lacks is found at the node's next
-// request, and evicting one that is gone does nothing.
+// cleanValues returns a scan that began less than evictInterval ago. One scan serves the eviction
+// requests of many nodes, which arrive together because the drives of a job's hosts fill at the
+// same time. A slightly outdated scan is harmless: a node's next request finds the values that this
+// scan has missed, and evicting a value twice does nothing.
 func (l *leader) cleanValues() (*cleanScan, error) {
 	l.clean.Lock()
 	defer l.clean.Unlock()
@@ -191,8 +195,9 @@ func bytesByHolder(all []*kvdv1.Piece) map[uint64]int64 {
 	return bytes
 }
 
-// pruneIfChanged prunes unless the watermarks equal last, and returns those of the latest
-// successful pruning. Skipping the work lets idle shards stay quiesced.
+// pruneIfChanged calls prune if the queue's watermarks differ from last, which shows that changes
+// have left the queue. It returns the watermarks to pass to the next call. Skipping the work lets
+// the Raft group of an idle shard stay quiescent.
 func (l *leader) pruneIfChanged(ctx context.Context, last layout.Watermarks) (layout.Watermarks, error) {
 	watermarks, err := l.uploader.queue.Watermarks()
 	if err != nil || bytes.Equal(watermarks, last) {
@@ -248,7 +253,8 @@ func oldestOfNewest(versions []uint64, n int) uint64 {
 	return versions[len(versions)-n]
 }
 
-// invalidateMetadata ends the clients' use of what the origin has said about the directories of some records.
+// invalidateMetadata makes clients stop using their cached metadata for the directories of some
+// records.
 func (l *leader) invalidateMetadata(ctx context.Context, records []record) error {
 	if chaos.Broken(chaos.StaleMetadataOutlivesRecord) {
 		return nil

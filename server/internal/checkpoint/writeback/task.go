@@ -45,8 +45,9 @@ import (
 //  4. checkLateRequests makes the key's next change wait until that time. Pruning keeps the key's
 //     record for as long.
 //
-// A successor does not have its predecessor's Raft log, so unless that has stopped cleanly, all of
-// its deletes wait for that long after the takeover (see package state).
+// A successor does not have its predecessor's Raft log, and so does not know which requests are in
+// flight. Unless the predecessor has stopped cleanly, the successor delays all deletes until a
+// request's lifetime has passed since the takeover (see package state).
 //
 // A multipart upload needs no wait, because a late request cannot complete an upload that has been
 // completed or aborted.
@@ -545,8 +546,10 @@ func (t *task) publish(ctx context.Context) error {
 //
 // The delete that ends a rename is meant only for the version that was moved. If another program
 // has replaced that version, its object stays, and no operator is needed: the result is that of a
-// write just after the rename. The key is recorded as absent, as it would be then, so that its next
-// conditional change does not take the other program's object for one that its writer has seen.
+// write just after the rename. The cluster records the key as absent in the origin, as if the
+// delete had succeeded. If it recorded the other program's object instead, the key's next
+// conditional change could replace that object without a conflict, although its writer has never
+// seen it.
 func (t *task) delete(ctx context.Context) error {
 	err := t.attempt(ctx, func(w origin.Write) error { return t.origin.Delete(ctx, w) })
 	_, replaced := errors.AsType[*origin.ConflictError](err)
@@ -582,7 +585,9 @@ func (t *task) checkLateRequests(ctx context.Context) error {
 		return nil
 	}
 	t.unsettledUntil.Store(new(time.Now().Add(wait)))
-	// For those who wait for the upload, this is the last part of the outage in which that request was lost.
+	// The earlier request was probably lost in an outage of the origin. The wait is reported as
+	// part of that outage, so that clients which wait through outages do not give up just before
+	// the upload resumes.
 	detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, OriginOutage: true}
 	return rpcerr.Detailed(detail,
 		"an earlier request for %q may be in flight, and could undo the next one; waiting another %v for it to expire",

@@ -70,8 +70,10 @@ const (
 	maxCopyWeight       = 8
 	// maxParts limits the number of one value's parts that are in flight or waiting for a node.
 	maxParts = 256
-	// Each such part takes a goroutine on the leader, which may be a small node. All values therefore
-	// share maxSharedParts. Each also has reservedParts, so that later values cannot hold it up.
+	// Each part that is in flight or waiting takes a goroutine on the leader, which may be a small
+	// node, so maxSharedParts limits the parts of all values together. Each value may use
+	// reservedParts beyond that limit. Otherwise later values could take all of it, and starve an
+	// earlier value that they wait for.
 	maxSharedParts = 4096
 	reservedParts  = minWindow
 
@@ -151,7 +153,9 @@ type uploader struct {
 	dependents       dependentsCache
 	discards         discards
 	conditionWarning rate.Sometimes
-	// uploadTimes has, by version, when the latest uploaded records were last known to be dirty.
+	// uploadTimes maps the versions of recently uploaded values to the times just before they left
+	// the queue. A record that was dirty so recently can be confirmed without a lookup
+	// (confirm.go).
 	uploadTimes *gencache.Cache[uint64, time.Time]
 }
 
@@ -319,8 +323,10 @@ func (u *uploader) discard(ctx context.Context, key []byte) error {
 	return u.whilePaused(ctx, indexes, func() error { return u.discardStopped(ctx, key, indexes) })
 }
 
-// discardStopped does the work of discard while the changes with the given indexes are paused. Any
-// newer changes of the key wait for those, unless they have all been uploaded just before.
+// discardStopped does the work of discard while the changes with the given indexes are paused.
+// Newer changes of the key need no pause, because their tasks wait for the paused changes. If all
+// paused changes were uploaded just before the pause, a newer task may be running, so
+// discardStopped does nothing.
 func (u *uploader) discardStopped(ctx context.Context, key []byte, paused []uint64) error {
 	queued, err := u.queue.ChangesOf(key)
 	if err != nil || len(queued) == 0 || !slices.Contains(paused, queued[0].Index) {
@@ -351,7 +357,9 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte, paused []uint
 			Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index, Origin: current,
 		})
 	}
-	u.discards.add(changes[0]) // before a flush can find the queue empty
+	// The discard is noted before it is committed, so that no flush finds the queue empty without
+	// learning why.
+	u.discards.add(changes[0])
 	return u.cluster.Commit(ctx, steps...)
 }
 
