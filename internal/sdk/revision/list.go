@@ -32,9 +32,10 @@ type Progress struct {
 	Objects        int64 // listed so far
 }
 
-// List returns the revision of a prefix from a listing of the origin, which has every change under the prefix
-// that the cluster acknowledged before the call (uploads.go). If the prefix has no objects, the result may have
-// no ID and cover nothing. It reports to progress, or logs what takes long if that is nil.
+// List has a node list a prefix of the origin, and returns the resulting revision. The revision
+// includes every change under the prefix that the cluster acknowledged before the call
+// (uploads.go). If the prefix has no objects, the result may have no ID and cover nothing. List
+// calls progress while it waits. If progress is nil, it logs long waits instead.
 //
 // Unless the consistency is linearizable, List needs a quorum only if no stored revision equals the listing.
 func (s *Store) List(
@@ -59,8 +60,8 @@ func (s *Store) List(
 	return snapshot.Narrow(ctx, prefix)
 }
 
-// StartListing returns once a node has accepted the request for a listing of the whole origin, which then
-// outlives the client. It waits for neither uploads nor a quorum.
+// StartListing returns once a node has accepted the request for a listing of the whole origin. The
+// listing continues even if the client exits. StartListing waits for neither uploads nor a quorum.
 func (s *Store) StartListing(ctx context.Context) error {
 	job := &kvdv1.Job{Id: rand.Uint64() | 1, Kind: kvdv1.Job_KIND_LIST}
 	req := &kvdv1.RunJobRequest{NamespaceId: s.cluster.Namespace().ID, Job: job}
@@ -71,7 +72,7 @@ func (s *Store) StartListing(ctx context.Context) error {
 type lister struct {
 	store      *Store
 	prefix     string
-	stored     []string // from nameStored
+	stored     []string // the stored revisions that a message can suggest instead
 	progress   func(Progress)
 	nextNotice time.Time
 	// awaitsOperator means that a blocked upload delays the call, instead of failing it.
@@ -91,7 +92,8 @@ func (l *lister) list(ctx context.Context, consistency read.Consistency) (*Snaps
 			if found, err := l.matchStored(ctx); found != nil || err != nil {
 				return found, err
 			}
-			// Wait here rather than in the job, to be able to say why.
+			// The job would wait for the quorum too. Waiting for it here lets the warning and the
+			// error name the cause.
 			l.warn("waiting for a quorum to store a new revision" + l.remedy())
 			if _, err := s.Head(ctx, read.Linearizable); err != nil {
 				return nil, fmt.Errorf("store a new revision of %s, which needs a quorum: %w", l.url(), err)
@@ -129,7 +131,8 @@ func (l *lister) matchStored(ctx context.Context) (*Snapshot, error) {
 	return l.store.search(ctx, id, l.prefix, read.Newest)
 }
 
-// run completes and sends the request for a listing that begins after the call, and returns the ID of the revision.
+// run fills in req and sends it, to get a listing that begins after the call. It returns the ID of
+// the resulting revision.
 func (l *lister) run(ctx context.Context, req *kvdv1.RunJobRequest) (string, error) {
 	req.NamespaceId = l.store.cluster.Namespace().ID
 	req.Job = &kvdv1.Job{Kind: kvdv1.Job_KIND_LIST, Prefix: []byte(l.prefix)}
@@ -173,7 +176,8 @@ func (l *lister) warn(message string, args ...any) {
 	l.store.cluster.Config().Logger.Warn(message, args...)
 }
 
-// remedy returns the end of a message about an outage, which is empty if no revision is stored.
+// remedy returns the advice to append to a message about an outage, which is to open a stored
+// revision. It returns "" if there is none.
 func (l *lister) remedy() string {
 	if len(l.stored) == 0 {
 		return ""

@@ -17,9 +17,12 @@ import (
 	"github.com/kvd-io/kvd/storage/index"
 )
 
-// Open returns the revision with an ID or a tag. scope is the prefix that the caller wants to read. The
-// tags of the prefixes that contain it apply, and Open can find their revisions by ID even if the catalog
-// has no record of them.
+// Open returns the revision whose ID or tag is name. scope is the prefix that the caller wants to
+// read, and the revision may be of that prefix or of one that contains it. For example, with the
+// scope "data/train/", Open also finds a tag of "data/".
+//
+// An ID need not be in the catalog. Open also looks inside the stored revisions, and finally has a
+// node look for the revision in other namespaces and in a new listing of the origin.
 func (s *Store) Open(ctx context.Context, name, scope string, consistency read.Consistency) (*Snapshot, error) {
 	if index.IsRevisionID(name) {
 		return s.openID(ctx, name, scope, consistency)
@@ -41,7 +44,8 @@ func (s *Store) openID(ctx context.Context, id, scope string, consistency read.C
 	if consistency != read.Linearizable {
 		consistency = read.Newest
 	}
-	// What an ID names cannot change, so any replica can resolve it.
+	// The meaning of an ID never changes, so a stale catalog will do if it has the revision. Only a
+	// miss needs a more recent one.
 	for _, level := range []read.Consistency{read.Stale, consistency} {
 		if found, err := s.search(ctx, id, scope, level); found != nil || err != nil {
 			return found, err
@@ -91,7 +95,8 @@ func unconfirmed(name string) error {
 		"check the name, and see kvctl cluster health", name, kvd.ErrUnavailable)
 }
 
-// search returns the revision with an ID if it is one of the catalog's or lies inside one, or else nil.
+// search returns the revision with an ID if the catalog lists it, or lists a revision inside which
+// it lies. Otherwise it returns nil.
 func (s *Store) search(ctx context.Context, id, scope string, consistency read.Consistency) (*Snapshot, error) {
 	c, err := s.Catalog(ctx, consistency)
 	if err != nil {
@@ -150,15 +155,16 @@ func (s *Store) resolveTag(
 	return first.GetRevision(), nil
 }
 
-// Tags returns the tags of the URLs that contain scope: all of them, or those with a name. Unless the
-// read is linearizable, it needs no quorum, and reports whether one has confirmed the result.
+// Tags returns the tags of the URLs that contain scope. If name is not empty, it returns only the
+// tags with that name. Unless the read is linearizable, the tags may come from a mirror, in which
+// case confirmed is false.
 func (s *Store) Tags(
 	ctx context.Context, name, scope string, consistency read.Consistency,
 ) (tags []*kvdv1.TaggedRevision, confirmed bool, err error) {
 	req := &kvdv1.ListTagsRequest{
 		NamespaceId: s.cluster.Namespace().ID,
 		Prefix:      []byte(scope),
-		Name:        strings.ToValidUTF8(name, "?"), // gRPC cannot send anything else
+		Name:        strings.ToValidUTF8(name, "?"), // a protobuf string must be valid UTF-8
 	}
 	list := func(ctx context.Context, c kvdv1.RevisionsClient) error {
 		resp, err := c.ListTags(ctx, req)
@@ -179,8 +185,10 @@ func (s *Store) Tags(
 
 // OpenFile reads a revision file, and returns as much of its revision as lies under a prefix.
 //
-// The file is untrusted, and its author can choose its ID. So the cluster learns nothing of it, and the
-// Store does not remember it. Its index is in a temporary file, which is closed once it is unreachable.
+// The file is untrusted: its author could make its ID equal that of another revision. The revision
+// is therefore neither sent to the cluster nor cached in the Store, where Open could return it in
+// place of the real one. Its index is in a temporary file, which the garbage collector closes once
+// no Snapshot refers to it.
 func (s *Store) OpenFile(ctx context.Context, r io.Reader, prefix string) (*Snapshot, error) {
 	file, err := index.OpenRevisionFile(r)
 	if err != nil {
@@ -200,7 +208,7 @@ func (s *Store) OpenFile(ctx context.Context, r io.Reader, prefix string) (*Snap
 	}
 	built, err := index.Build(scratch, s.origin(), file.Entries(ctx, s.origin(), prefix))
 	if err != nil {
-		_ = scratch.Close() // its contents are not needed
+		_ = scratch.Close() // the incomplete index is discarded, so an error does not matter
 		return nil, err
 	}
 	view := index.NewView(index.NewReader(index.Section(built), s.blocks)).Prefix(prefix)
@@ -241,8 +249,9 @@ func (s *Store) Snapshot(r *kvdv1.Revision) *Snapshot {
 	return snapshot
 }
 
-// remember lets Open find a new snapshot by its ID. If it replaces one with the same record, it takes
-// over that one's lease.
+// remember caches a new snapshot, so that Open finds it by its ID. If the cache already has a
+// snapshot with that ID from the same stored revision, the two share a lease, so that opening a
+// revision again does not cause an extra renewal.
 func (s *Store) remember(snapshot *Snapshot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

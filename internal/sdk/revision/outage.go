@@ -17,16 +17,16 @@ import (
 )
 
 const (
-	// copiesPerRound is the number of nodes that are asked for their copies at a time. The nodes pass
-	// newer copies among themselves, so asking all would add only load.
-	copiesPerRound = 3
+	// mirrorsPerRound is the number of nodes that are asked for their mirrors at a time. The nodes
+	// update each other's mirrors, so asking all of them would only add load.
+	mirrorsPerRound = 3
 	// roundInterval is the pause between two rounds of an outage.
 	roundInterval = time.Second
 )
 
 // A catalogOutage is a time in which the catalog's shard does not answer. Reads then use the newest
-// state that the client has seen, without waiting. One goroutine keeps asking nodes for their copies,
-// and ends the outage when a quorum answers again.
+// state that the client has seen, without waiting. One goroutine keeps asking nodes for their
+// mirrors, and ends the outage when a quorum answers again.
 type catalogOutage struct {
 	// asked is notified after each round of requests to the nodes. failure is then the round's
 	// outcome, and nil before the first.
@@ -34,7 +34,8 @@ type catalogOutage struct {
 	failure atomic.Pointer[error]
 }
 
-// unanswered reports whether a brief read has failed for lack of a quorum or a replica.
+// unanswered reports whether a read has failed for lack of a quorum or a replica, while its caller
+// still has time to fall back on the mirrors.
 func unanswered(ctx context.Context, err error) bool {
 	return conn.Retryable(err) && ctx.Err() == nil
 }
@@ -68,7 +69,9 @@ func (s *Store) runOutage(o *catalogOutage) {
 	ctx := s.cluster.Context()
 	for failed := false; ; {
 		err := s.askMirrors(ctx, s.chooseNodes(failed))
-		failed = err != nil && !failed // every other round is for the connected nodes
+		// After a failed round, the next one picks among all nodes. If that fails too, the one
+		// after it prefers the connected nodes again.
+		failed = err != nil && !failed
 		o.failure.Store(&err)
 		o.asked.Notify()
 		if _, err := s.readCatalog(ctx, read.Newest); err == nil {
@@ -83,8 +86,9 @@ func (s *Store) runOutage(o *catalogOutage) {
 	}
 }
 
-// awaitCopy returns nil once the Store has a newest catalog and head, and the nodes have been asked.
-func (s *Store) awaitCopy(ctx context.Context, o *catalogOutage) error {
+// awaitMirrors waits until at least one round of the outage has finished, and the Store has a
+// catalog and a head to fall back on.
+func (s *Store) awaitMirrors(ctx context.Context, o *catalogOutage) error {
 	if settled, err := s.outcome(o); settled {
 		return err
 	}
@@ -106,8 +110,9 @@ func (s *Store) awaitCopy(ctx context.Context, o *catalogOutage) error {
 	}
 }
 
-// outcome reports whether the rounds so far decide a read, and with which error. A client that already
-// has a catalog needs no node's answer, but respects a refusal.
+// outcome reports whether a read during the outage can stop waiting, and with which error. After
+// the first round, a client that already has a catalog uses it even if no node has responded. A
+// permanent error, such as a rejected token, fails the read in any case.
 func (s *Store) outcome(o *catalogOutage) (settled bool, err error) {
 	failure := o.failure.Load()
 	switch {
@@ -121,7 +126,7 @@ func (s *Store) outcome(o *catalogOutage) (settled bool, err error) {
 	return false, *failure
 }
 
-// askMirrors asks some nodes for their copies of the catalog. It returns nil if any has one.
+// askMirrors asks some nodes for their mirrors of the catalog. It returns nil if any has one.
 func (s *Store) askMirrors(ctx context.Context, nodes []*session.Node) error {
 	ctx, cancel := s.cluster.WithFallbackTimeout(ctx)
 	defer cancel()
@@ -160,5 +165,5 @@ func (s *Store) chooseNodes(anyNode bool) []*session.Node {
 		nodes = slices.Clone(s.cluster.Members.All())
 	}
 	rand.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
-	return nodes[:min(len(nodes), copiesPerRound)]
+	return nodes[:min(len(nodes), mirrorsPerRound)]
 }

@@ -30,13 +30,15 @@ type Snapshot struct {
 	lease *lease                     // nil unless one of the catalog's revisions contains the entries
 }
 
-// A lease keeps one of the catalog's revisions. The snapshots inside that revision share it.
+// A lease keeps one of the catalog's revisions from being collected. The snapshots inside that
+// revision share it.
 type lease struct {
 	record string
-	due    atomic.Int64 // from Cluster.Nanos
+	due    atomic.Int64 // the time of the next renewal, on the scale of Cluster.Nanos
 }
 
-// View returns the revision's entries. Use it only to ask which keys it covers, and Read otherwise.
+// View returns the revision's entries. Use the result only to ask which keys the revision covers.
+// To read entries, call Read, which recovers from a damaged index.
 func (s *Snapshot) View() index.View { return *s.view.Load() }
 
 // Read calls f with the revision's entries. If f fails because the index is damaged or gone, Read
@@ -59,8 +61,8 @@ func (s *Snapshot) Read(ctx context.Context, f func(index.View) error) error {
 	return err
 }
 
-// reopen switches to the index that a catalog has for the snapshot. If the catalog has had to make room, it
-// has a node look for the revision again.
+// reopen switches to the index that a catalog has for the snapshot. If the revision has been
+// collected, reopen has a node search for it and store it again.
 func (s *Snapshot) reopen(ctx context.Context, c *kvdv1.Catalog) error {
 	if r := cmp.Or(Find(c, s.ID), Find(c, s.lease.record)); r != nil {
 		s.view.Store(new(s.store.viewOf(r).Prefix(s.Prefix)))
@@ -84,7 +86,8 @@ func (s *Snapshot) Describe(ctx context.Context, prefix string) (r index.Revisio
 	return r, err
 }
 
-// Narrow returns the snapshot of a prefix, or s itself if it does not cover that prefix.
+// Narrow returns the revision of a prefix that lies inside s. If s does not cover the prefix,
+// Narrow returns s.
 func (s *Snapshot) Narrow(ctx context.Context, prefix string) (*Snapshot, error) {
 	if !s.View().Covers(prefix) || (s.ID != "" && prefix == s.Prefix) {
 		return s, nil
@@ -101,8 +104,8 @@ func (s *Snapshot) Narrow(ctx context.Context, prefix string) (*Snapshot, error)
 	return narrowed, nil
 }
 
-// Find returns the revision with an ID if that is s, or lies inside s and contains scope. Otherwise it
-// returns nil.
+// Find looks for the revision with an ID among s and those revisions inside s whose prefixes
+// contain scope. It returns nil if none has the ID.
 func (s *Snapshot) Find(ctx context.Context, id, scope string) (*Snapshot, error) {
 	if s.ID == id {
 		return s, nil
@@ -198,7 +201,9 @@ func (s *Store) runJob(
 		if err == nil {
 			break
 		}
-		// The time that owner.Call allows for failures includes the time for which the job ran.
+		// owner.Call stops retrying a fixed time after it began, and a long job can use up that
+		// time before its node fails. If the job has sent heartbeats during this call, the loop
+		// therefore makes a new call, which can move to another node.
 		if ctx.Err() != nil || !conn.NodeFault(err) || latest.GetHeartbeats() == heartbeats {
 			return latest, err
 		}

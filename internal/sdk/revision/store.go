@@ -1,9 +1,3 @@
-// Package revision reads the catalog and the indexes of a cache namespace, and asks nodes to change
-// the catalog.
-//
-// The catalog and the copy of its head are replicated values. If their shard does not answer, any node
-// supplies them (outage.go). A [Snapshot] reads neither of them, unless its index has gone.
-// Indexes are immutable, and are read from the nodes' caches like data (index.go).
 package revision
 
 import (
@@ -36,7 +30,7 @@ const (
 type Store struct {
 	cluster *session.Cluster
 	records *read.Reader
-	chunks  *chunk.Reader // its own, so that indexes do not count as data in the client's statistics
+	chunks  *chunk.Reader // separate from the client's, so that its statistics do not count indexes
 	blocks  *index.Cache
 	headKey []byte
 
@@ -68,20 +62,23 @@ type Head struct {
 	Invalidations []*kvdv1.Invalidation // see kvdv1.Head
 	// Written and External are as in kvdv1.Head.
 	Written, External dirset.Set
-	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
+	// Unconfirmed means that the head comes from a node's mirror, because there is no quorum.
 	Unconfirmed bool
 
 	version       catalogVersion
-	recordVersion uint64 // of its record, if it comes from one
+	recordVersion uint64 // the version of the head's key, or zero if the head came from a catalog
 }
 
 // After reports whether h is newer than other.
 func (h *Head) After(other *Head) bool { return other.version.before(h.version) }
 
-// SameCluster reports whether the versions of two heads' invalidations can be compared.
+// SameCluster reports whether two heads come from the same cluster. Only then can the versions of
+// their invalidations be compared.
 func (h *Head) SameCluster(other *Head) bool { return h.version.epoch == other.version.epoch }
 
-// A catalogVersion orders the states of a catalog. Any state in a cluster's successor is the newer one.
+// A catalogVersion orders the states of a catalog. The numbers of different clusters are unrelated,
+// so the epoch is compared first: once the client has moved to the cluster that replaces its first
+// one, every catalog from there counts as newer.
 type catalogVersion struct {
 	epoch  uint32 // see session.Cluster.Epoch
 	number uint64 // see kvdv1.Head
@@ -108,12 +105,14 @@ func (s *Store) Head(ctx context.Context, consistency read.Consistency) (*Head, 
 		}
 		o = s.beginOutage(err)
 	}
-	if err := s.awaitCopy(ctx, o); err != nil {
+	if err := s.awaitMirrors(ctx, o); err != nil {
 		return nil, err
 	}
 	if s.cluster.Namespace().WritesBack {
-		// The quorum may be back, and this job may have written to a new directory since the last round. The
-		// nodes hear of that before the write.
+		// A writer must see its own writes and those of the other ranks. If the quorum has returned
+		// since the mirrors were last asked, one of them may have written to a directory that the
+		// known head does not list as written. A new head is sent to the mirrors before such a
+		// write is accepted, so asking them again finds the directory.
 		if err := s.askMirrors(ctx, s.chooseNodes(false)); err != nil {
 			return s.readHead(ctx, read.Linearizable)
 		}
@@ -156,7 +155,7 @@ func openHead(stored *kvdv1.Head, epoch uint32) *Head {
 	}
 }
 
-// noteHead makes a head the newest one, unless it is older than that.
+// noteHead makes a head the newest one, unless the Store already has a newer head.
 func (s *Store) noteHead(head *Head) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -176,7 +175,7 @@ func (s *Store) Catalog(ctx context.Context, consistency read.Consistency) (*kvd
 		}
 		o = s.beginOutage(err)
 	}
-	if err := s.awaitCopy(ctx, o); err != nil {
+	if err := s.awaitMirrors(ctx, o); err != nil {
 		return nil, err
 	}
 	return s.newestCatalog.Load().Catalog, nil
@@ -197,13 +196,14 @@ func (s *Store) readCatalog(ctx context.Context, consistency read.Consistency) (
 	return c, nil
 }
 
-// A knownCatalog is an immutable catalog and its place among the others.
+// A knownCatalog is an immutable catalog with its version.
 type knownCatalog struct {
 	*kvdv1.Catalog
 	version catalogVersion
 }
 
-// noteCatalog makes a catalog and its head the newest ones, unless they are older than those.
+// noteCatalog makes a catalog and its head the newest ones, unless the Store already has newer
+// ones.
 func (s *Store) noteCatalog(c *kvdv1.Catalog, epoch uint32) {
 	head := openHead(c.GetHead(), epoch)
 	s.noteHead(head)
@@ -217,7 +217,9 @@ func (s *Store) noteCatalog(c *kvdv1.Catalog, epoch uint32) {
 // get reads the head or the catalog, which are empty until the first job starts.
 func (s *Store) get(ctx context.Context, key []byte, consistency read.Consistency) (read.Record, error) {
 	opts := read.Options{Consistency: consistency, Brief: consistency != read.Linearizable}
-	opts.Unreported = consistency == read.Linearizable // each waiter under a URL reads this every second
+	// A client that waits for a key to change reads the head linearizably every second. Those reads
+	// are left out of the statistics that it reports to the node, since each report costs an RPC.
+	opts.Unreported = consistency == read.Linearizable
 	if consistency == read.Newest {
 		opts.Consistency = read.Linearizable
 	}

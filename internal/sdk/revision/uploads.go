@@ -16,18 +16,24 @@ import (
 
 // # Waiting for uploads
 //
-// A revision lists the origin, which gets a write only after the cluster has acknowledged it. A job that
-// opens what another has just written would thus train on a part of it. So before it lists, a client
+// A revision lists the origin, which gets a write only after the cluster has acknowledged it. A
+// program that opens a dataset right after another has written it could thus miss some of the
+// files. So before it lists, a client
 //
-//  1. asks the upload queue of its namespace for the log index of the last change under the prefix, and for
-//     the other namespaces that own objects there, whose queues it asks in turn (findUploads);
-//  2. waits until no queue has a change under the prefix up to its index (awaitUploads);
+//  1. asks the upload queue of its namespace for the log index of the last change under the prefix.
+//     The response also names any other namespaces that write under the prefix, and the client asks
+//     their queues the same (findUploads);
+//  2. waits until no queue has a change under the prefix up to that queue's log index
+//     (awaitUploads);
 //  3. asks for a listing that begins after that.
 //
-// All indexes are fixed before the wait, so a writer that keeps writing cannot delay the revision. Each
-// client waits by itself, because a shared wait would include the writes that precede its last member.
+// All log indexes are fixed before the wait, so a writer that keeps writing cannot delay the
+// revision. Clients share listings, but not this wait. A shared wait would have to cover the writes
+// before the last client's arrival, so the first client would wait for writes that it does not
+// need.
 //
-// A live client above a boundary takes the first two steps too, since it cannot read the records inside.
+// A live client takes the first two steps before it reads a directory that another namespace writes
+// (Store.AwaitExternal). It cannot read that namespace's changes until they are in the origin.
 
 // quorumTimeout outlasts an election. If the upload queues do not answer within it, the client checks whether
 // it may do without them.
@@ -37,7 +43,9 @@ const quorumTimeout = 5 * time.Second
 // is no quorum to say more. Only a stored revision can then be opened.
 func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error) {
 	if l.store.outage.Load() != nil && !l.isWritten(l.store.Known()) {
-		return false, nil // a dataset that nobody writes does not wait for the quorum a second time
+		// The read of the catalog has already timed out for lack of a quorum. No writes are known
+		// under the prefix, so it is not worth waiting for the upload queues to time out as well.
+		return false, nil
 	}
 	timeout := quorumTimeout
 	if deadline, ok := ctx.Deadline(); ok {
@@ -58,9 +66,10 @@ func (l *lister) tryAwaitUploads(ctx context.Context) (uploaded bool, err error)
 	return true, l.awaitUploads(ctx, queues)
 }
 
-// AwaitExternal waits until the origin has the changes under a prefix that other namespaces have acknowledged. It
-// treats a blocked upload like an outage of the origin, and so waits until the call's time is up. A program on a mount
-// would take an error for a missing file or an empty directory.
+// AwaitExternal waits until the origin has the changes under a prefix that other namespaces have
+// acknowledged. It treats a blocked upload like an outage of the origin, and so waits until the
+// call's time is up. Failing early would be worse, because many programs on a mount treat any error
+// as a missing file or an empty directory.
 func (s *Store) AwaitExternal(ctx context.Context, prefix string) error {
 	l := &lister{store: s, prefix: prefix, awaitsOperator: true}
 	queues, err := l.findUploads(ctx)
@@ -75,8 +84,10 @@ func (l *lister) isWritten(head *Head) bool {
 	return head.Written.Overlaps(l.prefix) || head.External.Overlaps(l.prefix)
 }
 
-// mayIgnoreQueues reports whether a stored revision will do although the upload queues have not answered. For a
-// written prefix, that takes a catalog without a quorum, since a queue alone may just be slow.
+// mayIgnoreQueues reports whether the caller may open a stored revision although the upload queues
+// have not responded. It may if the head shows no written directory that overlaps the prefix.
+// Otherwise it may only if the catalog has no quorum either. While the catalog has one, the queues
+// may just be slow, and ignoring them could omit acknowledged writes.
 func (l *lister) mayIgnoreQueues(ctx context.Context) bool {
 	head, err := l.store.Head(ctx, read.Newest)
 	if err != nil {
@@ -95,7 +106,7 @@ func (l *lister) mayIgnoreQueues(ctx context.Context) bool {
 type queue struct {
 	overlap uint32 // see kvdv1.BacklogRequest
 	through uint64
-	changes int64 // when it was found
+	changes int64 // the number of changes that findUploads saw
 }
 
 // findUploads returns the queues that have changes under the prefix. With an error, it returns those found so far.
@@ -130,14 +141,18 @@ func (l *lister) awaitUploads(ctx context.Context, queues []queue) error {
 	return nil
 }
 
-// awaitQueue fails if an upload needs an operator, unless l awaits one. Like any call, it waits through other
-// failures until the deadline or, if there is none, for CallTimeout without progress.
+// awaitQueue waits until the origin has the changes of q. If an upload has an error that needs an
+// operator, awaitQueue returns that error at once, unless l.awaitsOperator is set. It waits through
+// other errors until ctx's deadline. Without a deadline, it gives up once the uploads have been
+// failing without progress for CallTimeout.
 func (l *lister) awaitQueue(ctx context.Context, q queue, report func(changes int64)) error {
 	_, hasDeadline := ctx.Deadline()
 	began := time.Now()
 	progressed := began
 	var last *kvdv1.Backlog
-	var mostSent int64 // since a change last finished; an upload that starts again makes no progress
+	// mostSent is the highest SentBytes since a change last left the queue. An upload that fails
+	// and sends the same bytes again therefore does not count as progress.
+	var mostSent int64
 	for {
 		elapsed := time.Since(began)
 		b, err := l.getBacklog(ctx, &kvdv1.BacklogRequest{Overlap: q.overlap, Through: q.through, Wait: true})
@@ -176,7 +191,8 @@ func (l *lister) reportUploads(pending int64) {
 	}
 }
 
-// getBacklog completes a request, and sends it to the leader of its queue.
+// getBacklog fills in the namespace and prefix of a request, and sends it to the leader of its
+// queue.
 func (l *lister) getBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (b *kvdv1.Backlog, err error) {
 	cluster := l.store.cluster
 	req.NamespaceId = cluster.Namespace().ID
