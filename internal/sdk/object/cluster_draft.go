@@ -147,8 +147,10 @@ func (d *clusterDraft) send() (info Info, err error) {
 	return info, err
 }
 
-// commitUnshared writes the value m again in full, because the cluster lacks chunks that it shares with
-// the key's current value. Those bytes can still be read if the origin has them.
+// commitUnshared recovers from a refused append. The new value m refers to the chunks of the key's
+// current value for its first d.baseBytes, and the cluster has lost some of those chunks. If the
+// current value has been uploaded, its bytes can still be read from the origin. commitUnshared
+// reads them, and writes the whole new value again without sharing any chunks.
 func (d *clusterDraft) commitUnshared(m layout.Manifest) (Info, error) {
 	unshared := &clusterDraft{ns: d.ns, ctx: d.ctx, put: d.put}
 	full := &Writer{draft: unshared}

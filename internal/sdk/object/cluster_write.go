@@ -19,8 +19,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// clusterDestination writes through a cluster. Every put ends in Namespace.commit, which sends the key's record
-// to the leader of its shard. A condition may need a lookup first, so each view has a destination of its own.
+// clusterDestination writes through a cluster. Every put ends in Namespace.commit, which sends the
+// key's record to the leader of its shard. A conditional write may look up its key first. That
+// lookup must obey the age limits of the view that writes, so each such view has its own
+// clusterDestination.
 type clusterDestination struct{ ns *Namespace }
 
 func (clusterDestination) requireCluster() error { return nil }
@@ -71,7 +73,8 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	return 0, fmt.Errorf("put: %w: it was replaced while the blob was being completed", kvd.ErrInvalidPart)
 }
 
-// send sends the request for a put, fenced by the client's locks and the put's reservation.
+// send sends the request for a put. The leader rejects the request if the client has meanwhile lost
+// its locks or the put's reservation.
 func (ns *Namespace) send(ctx context.Context, p *put, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 	send := func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
 		req.LockedAt = lockedAt
@@ -207,8 +210,9 @@ func (d clusterDestination) appendBackoff() *backoff.Backoff {
 	return d.ns.layers.Cluster.NewBackoff(0)
 }
 
-// openSource fetches nothing from an origin, which may make the copy by itself. If the copy only touches
-// the key, the Reader may be unable to read.
+// openSource opens the source of a copy. Unlike Namespace.Open, it does not prefetch an origin's
+// object, because a server-side copy may make the bytes unnecessary. For a touch, it does not fetch
+// a small value either, so the caller may use only the Reader's description of the value.
 func (clusterDestination) openSource(ctx context.Context, c *copyCall) (*Reader, error) {
 	if !c.ns.WritesBack() {
 		return c.ns.Open(ctx, c.src, read.Linearizable)
@@ -253,20 +257,27 @@ func (clusterDestination) copy(ctx context.Context, c *copyCall, r *Reader) (Inf
 // archives are the storage classes whose objects must be restored before they can be copied.
 var archives = []string{"GLACIER", "DEEP_ARCHIVE"}
 
-// describeSource also reports whether the cluster or its origin can make the copy by itself. If in doubt
-// it says no: reading the bytes then fails the call, instead of blocking the uploads afterwards.
+// describeSource returns the description of the copy's source. withoutBytes reports whether the
+// cluster or the origin can make the copy without the client reading and writing the bytes.
+//
+// In case of doubt, withoutBytes is false. If the source is unreadable, the client's own read then
+// fails this call. A server-side copy would instead be acknowledged, fail later, and block the
+// upload queue.
 func (c *copyCall) describeSource(ctx context.Context, r *Reader) (info Info, withoutBytes bool, err error) {
 	if c.touches() || !r.object.InOrigin() {
 		return r.info, c.touches(), nil
 	}
 	info = r.info
-	current := true // a copy that the origin has yet to make was checked when it was written
+	// If OriginKey is set, the source is itself a server-side copy that is still queued. The object
+	// behind it was checked when that copy was written, so the origin is not asked again.
+	current := true
 	if r.object.Manifest.OriginKey == "" {
 		info, current, err = r.askOrigin(ctx)
 	}
 	isMarker := bytes.HasSuffix(c.dst, []byte("/"))
 	archived := slices.Contains(archives, info.Headers[layout.StorageClass])
-	// A copy onto itself would replace the object that its readers need.
+	// Until a server-side copy is made, its readers read the source object. A copy onto the same
+	// key would overwrite that object under them, so it must carry its own bytes.
 	return info, current && !c.ontoItself() && !c.crossesDirectories() && !isMarker && !archived, err
 }
 

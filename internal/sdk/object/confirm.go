@@ -14,12 +14,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Once uploaded, a record is only a cached copy of the origin's object, so it needs an answer as
-// fresh as a key without a record does. The leader of the upload queue compares the two, and
-// corrects the record if they differ. confirm.go in package writeback has the protocol.
+// A clean record is only a cached copy of the origin's object, which another program may have
+// replaced. Before the client uses a record, it therefore needs evidence that is as recent as the
+// metadata of any other key would have to be. It asks the leader of the upload queue, which
+// compares the record with the origin and corrects the record if they differ. confirm.go in package
+// writeback has the protocol.
 
-// A confirmation says that a version of a key's record was dirty, or agreed with the origin, at some
-// time from sent on.
+// A confirmation says that a version of a key's record was dirty, or agreed with the origin, at a
+// time no earlier than the field sent.
 type confirmation struct {
 	version uint64
 	sent    instant
@@ -29,9 +31,11 @@ func (o *liveOrigin) addConfirmation(name string, c confirmation) {
 	o.confirmed.PutUnless(name, c, func(old confirmation) bool { return old.sent > c.sent })
 }
 
-// confirm takes lookups whose results hold records. It returns those whose keys have another record
-// by now, which needs no further confirmation, or none. The caller must read those again linearizably,
-// because a follower may not have the new record yet.
+// confirm checks the records that some lookups have found. It asks the leader about those that have
+// no recent confirmation, and returns the lookups whose records have been replaced or removed.
+//
+// The caller must read those keys again, and must do so linearizably, because a follower may still
+// have the old record. The leader has just confirmed the new records, so they need no second call.
 func (o *liveOrigin) confirm(
 	ctx context.Context, f freshness, records []lookup, p purpose,
 ) (outdated []lookup, err error) {
@@ -53,15 +57,15 @@ func (o *liveOrigin) confirm(
 	return outdated, nil
 }
 
-// askLeader returns for each key the version of its confirmed record. It waits through an outage of the origin
-// as it does through one of the leader.
+// askLeader returns for each key the version of its confirmed record. It retries while either the
+// leader or the origin is unavailable.
 func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string, p purpose) ([]uint64, error) {
 	namespace := o.cluster.Namespace()
 	_, shard := namespace.HashKey(layout.WatermarkKey(namespace.ID))
 	call := session.LeaderCall{Cluster: o.cluster, Shard: shard, Op: "compare with the bucket", Bulk: true}
 	var asked stamp
 	var resp *kvdv1.ConfirmResponse
-	var failure error // in the latest response
+	var failure error // the error that the latest response had for a key
 	err := call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) (err error) {
 		asked = o.horizon.now()
 		req := &kvdv1.ConfirmRequest{NamespaceId: namespace.ID}
@@ -79,7 +83,7 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 		if errors.Is(failure, kvd.ErrOriginUnavailable) {
 			return failure
 		}
-		return nil // another attempt would not do better
+		return nil // any other failure is permanent, and is returned below
 	})
 	switch {
 	case failure != nil && err == nil:
@@ -117,8 +121,10 @@ func (o *liveOrigin) checkConfirmed(addr string, resp *kvdv1.ConfirmResponse, ke
 	return nil
 }
 
-// trackChange takes the key of a change that is about to be sent, and returns a function for the
-// response. The new record is dirty at first, which confirms it.
+// trackChange must be called before a write or delete of key is sent, and the function that it
+// returns must be called with the response. If the change was applied, that function caches a
+// confirmation of the new record. A new record is dirty, and so is known to be current without
+// asking the leader.
 func (ns *Namespace) trackChange(key []byte) func(*kvdv1.WriteResponse) {
 	f, ok := ns.finder.(*liveFinder)
 	if !ok {

@@ -50,7 +50,8 @@ func (ns *Namespace) Rename(ctx context.Context, src, dst []byte, opts CopyOptio
 	}
 	_, err := ns.Delete(ctx, src, WriteOptions{IfVersion: c.sourceVersion})
 	if err != nil && !errors.Is(err, kvd.ErrConflict) {
-		// Do not wrap the cause, which may claim that the call had no effect.
+		// The cause is formatted with %v, not wrapped. It may match an error that tells callers
+		// that nothing was written, which is true of the delete but not of the rename.
 		remains := fmt.Errorf("rename: %w (%v); delete the source or rename it again", kvd.ErrSourceRemains, err)
 		return c.to, conn.WithContextError(remains, err)
 	}
@@ -77,7 +78,8 @@ func (c *copyCall) guarded() bool {
 	return c.ontoItself() && !c.opts.conditional() && !c.ns.immutable()
 }
 
-// touches reports whether the copy changes only a modification time, which an origin need not hear of.
+// touches reports whether the copy changes only the key's modification time. Such a change is not
+// uploaded to the origin.
 func (c *copyCall) touches() bool {
 	return c.ontoItself() && c.ns.WritesBack() && !c.opts.setsAttributes()
 }
@@ -95,7 +97,7 @@ func (c *copyCall) run(ctx context.Context) error {
 	if err := cmp.Or(c.opts.check(), c.ns.CheckPut(c.dst)); err != nil {
 		return err
 	}
-	var overtaken uint64 // the version whose guard failed last
+	var overtaken uint64 // the source version of the last attempt that lost to a concurrent write
 	for {
 		r, err := c.ns.destination.openSource(ctx, c)
 		if err != nil {

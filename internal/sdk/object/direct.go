@@ -43,14 +43,17 @@ type directFinder struct {
 	closed atomic.Bool
 }
 
-// An ownWrite holds what an origin does not store about a version that the client has written. A
-// zero field is as the origin says.
+// An ownWrite holds properties of a version that this client has written, which the origin does not
+// store. The client reports them in place of the origin's, so that a file keeps its ETag when it is
+// renamed, for example. If a field is zero, the origin's value applies.
 type ownWrite struct {
 	version uint64
-	etag    string // of the source of a copy
+	etag    string // for a copy, the ETag of its source
 	modTime int64  // Unix milliseconds
 	digest  [16]byte
-	suffix  *suffixDigest // replaces digest after an append for which the bucket has copied the old bytes
+	// suffix is set instead of digest after an append in which the bucket copied the old bytes. The
+	// client has then seen only the end of the value, and cannot compute a digest of all of it.
+	suffix *suffixDigest
 }
 
 // A suffixDigest is the layout.Digest of a value from an offset to its end. It is immutable.
@@ -91,7 +94,8 @@ func versionOf(obj origin.Object) uint64 {
 	return layout.ObjectVersion(obj.Version, obj.Size)
 }
 
-// annotate returns the version of an object, with its other properties as the client reports them.
+// annotate returns the version, ETag and time that the client reports for an object. They come from
+// the client's own write if that created this version, and otherwise from the origin.
 func (f *directFinder) annotate(obj origin.Object) ownWrite {
 	version := layout.ObjectVersion(obj.Version, obj.Size)
 	w, _ := f.own.Peek(obj.Key)
@@ -206,16 +210,20 @@ func (f *directFinder) writeTime(ctx context.Context, key []byte) (time.Time, er
 	return t, fromOrigin(err)
 }
 
-// retain has the local cache load a small object of a direct namespace, so that its Reader outlives
-// the version, and a log can be compared with what another host has made of it. The client's own
-// writes are compared by their digests instead. retain returns the object that it has loaded, which is
-// a later one if o has been replaced meanwhile.
+// retain loads an object of at most one chunk into the local cache when it is opened, so that its
+// Reader keeps working after the origin has replaced the version. Reader.HasPrefix needs the old
+// bytes to tell whether another host has only appended to a log. retain skips the client's own
+// writes, for which HasPrefix compares digests.
+//
+// It returns o, or the newer version that it has loaded if o was already replaced.
 func (ns *Namespace) retain(ctx context.Context, o *Object) (*Object, error) {
 	for o.Size() > 0 && o.Size() <= layout.ChunkSize && o.Manifest.Digest == [16]byte{} {
 		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: make([]byte, 1)}}
 		result := ns.chunks.Read(ctx, ranges)[0]
 		if !errors.Is(result.Err, kvd.ErrChanged) {
-			break // the caller may only be about to replace the object, so other errors are left to a read
+			// Other errors do not fail the open, because the caller may never read the object. If
+			// it does, the read reports them.
+			break
 		}
 		var err error
 		if o, err = ns.newerVersion(ctx, o, nil); err != nil {
@@ -242,9 +250,10 @@ func (r *cacheReader) Parallelism() int {
 // Buffers returns no pool, because the local cache is read through shared memory.
 func (*cacheReader) Buffers() *bufpool.Pool { return nil }
 
-// Read asks the origin itself if the cache cannot start, and for the ranges that the cache fails to get
-// from there. The cache takes an origin whose last object has been deleted for one that is misspelled
-// or not mounted.
+// Read reads ranges through the local cache. It falls back on reading the origin directly if the
+// cache cannot start, or reports an error of the origin. Such an error can be spurious: after the
+// last object under a URL has been deleted, the cache cannot tell the URL from one that is
+// misspelled or not mounted.
 func (r *cacheReader) Read(ctx context.Context, ranges []chunk.Range) []chunk.Result {
 	results := r.readCached(ctx, ranges)
 	var reads errgroup.Group

@@ -36,8 +36,10 @@ func (o *WriteOptions) approve(current uint64) error {
 	return nil
 }
 
-// atMostOnce reports whether a direct write must fail if it could otherwise apply twice. That holds for
-// appends, and for every condition but client.IfUnchanged(0), which only protects another's file.
+// atMostOnce reports whether a direct write whose outcome is unknown must fail if the key has
+// changed since, instead of being repeated at the risk of applying twice. That is so for appends
+// and conditional writes. The exception is core.IfUnchanged(0), whose only purpose is to avoid
+// overwriting a file that someone else has created.
 func (o *WriteOptions) atMostOnce() bool {
 	isLog := o.Log != nil && *o.Log
 	return o.IfVersion != 0 || (o.IfAbsent && (o.InOrigin || isLog))
@@ -221,7 +223,8 @@ func (d directDestination) touch(p *put, r *Reader) (Info, error) {
 	return d.remember(p, r.object.Manifest.OriginVersion, r.info, r.suffix.Load()), nil
 }
 
-// deletionVersion is the version of every deletion in a direct namespace. Those of objects are odd.
+// deletionVersion is the version of every deletion in a direct namespace. It cannot be mistaken for
+// the version of an object, which is always odd.
 const deletionVersion = 2
 
 func (d directDestination) delete(ctx context.Context, key []byte, opts WriteOptions) (uint64, error) {

@@ -22,15 +22,19 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// In a namespace that evicts, a put passes the chunks of a large value to their owners, and then commits a manifest
-// with their receipts. Reads need nothing special: a node reports a chunk as gone only after its record has been
-// removed, so the value looks as if it had been deleted during the read.
+// In a namespace that evicts, the chunks of a large value are cached instead of replicated. A put
+// sends each chunk to the node that owns it, and gets a receipt that identifies the stored chunk.
+// It then commits a manifest that lists the receipts.
+//
+// Reads need no special handling. A node reports a chunk as gone only after the value's record has
+// been removed, so an evicted value looks as if it had been deleted during the read.
 
 const (
 	// A batch is stored and committed in groups of about this size, which bounds its uncommitted chunks.
 	evictableGroupBytes   = 32 << 20
 	evictableGroupEntries = 1024
-	// maxDraftRuns limits the runs of chunks that a draft has in flight.
+	// maxDraftRuns limits the runs of chunks that a draft has in flight. A run is up to
+	// layout.RunChunks consecutive chunks, which are sent together.
 	maxDraftRuns = 8
 )
 
@@ -47,7 +51,9 @@ func (d evictableDestination) isLarge(size int64) bool {
 
 func (d evictableDestination) newValue(key []byte) *evictableValue {
 	v := &evictableValue{chunkSize: min(d.ns.inlineLimit(), layout.ChunkSize)}
-	v.Key = bytes.Clone(key)       // A renewal may outlast the call.
+	// The key is cloned because the Putter uses it in background requests that keep the chunks from
+	// expiring. One of those may still be running when the caller reuses its buffer.
+	v.Key = bytes.Clone(key)
 	_, _ = rand.Read(v.WriteID[:]) // never fails
 	return v
 }
@@ -182,7 +188,7 @@ type evictableDraft struct {
 
 	value      *evictableValue
 	digest     *xxh3.Hasher
-	run        *[]byte // the bytes after those of value; from protoalias.Buffers, or nil
+	run        *[]byte // the bytes that have not been sent yet; from protoalias.Buffers, or nil
 	written    int64
 	committing bool
 }
@@ -283,7 +289,9 @@ func (d *evictableDraft) finish(digest [16]byte) (*layout.Manifest, error) {
 
 func (d *evictableDraft) abort() {
 	if d.committing {
-		return // The commit may still take effect.
+		// A commit that has returned an error may still take effect, so its chunks must not be
+		// released.
+		return
 	}
 	d.fail(nil)
 	_ = d.sends.Wait()

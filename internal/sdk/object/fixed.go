@@ -50,7 +50,10 @@ func (f *revisionFinder) lookupMany(
 		switch covered := view.Covers(names[i]); {
 		case r.Err != nil:
 		case !covered && view.Covers(names[i]+"/"):
-			r.Err = kvd.ErrNotFound // programs try a directory's name as a file before they list it
+			// The key names the revision's own directory, without the slash. Programs check whether
+			// such a name is a file before they list it, and expect "not found" rather than another
+			// error.
+			r.Err = kvd.ErrNotFound
 		case !covered:
 			r.Err = f.notListed("get", key)
 		case err != nil:
@@ -77,15 +80,21 @@ func (f *revisionFinder) lost(o *Object) error {
 
 func (f *revisionFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
 	prefix := string(q.Prefix)
-	if !f.snapshot.View().Covers(prefix) { // the part that it lists would pass for a whole dataset
+	// The revision may have some of the keys under a wider prefix. Listing only those would look
+	// like a complete dataset, so the call fails instead.
+	if !f.snapshot.View().Covers(prefix) {
 		return f.notListed("list all of", q.Prefix)
 	}
 	f.snapshot.Hold()
-	last := string(q.StartAfter) // a repeated attempt continues after it
+	// Snapshot.Read may call the function a second time, which then continues after the key in
+	// last.
+	last := string(q.StartAfter)
 	var page []Item
 	stopped := false
 	err := f.snapshot.Read(ctx, func(view index.View) error {
-		if len(q.Delimiter) > 0 { // as in a live listing, those who browse see empty directories
+		// As in a live listing, a query with a delimiter includes directory markers, so that empty
+		// directories are visible.
+		if len(q.Delimiter) > 0 {
 			view = view.WithMarkers()
 		}
 		for e, err := range view.WithSkipped().After(last).Directory(ctx, prefix, string(q.Delimiter)) {

@@ -15,40 +15,50 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Freshness
+// # Freshness
 //
 // A client that reads no revision is live. It sees its namespace's acknowledged changes at once, and
 // otherwise what the origin had at some time after the client opened, and within its MaxAge.
 //
-// An answer is what the origin said about a key or a prefix. It is dated by when its request was
-// sent. Each lookup and listing has a cutoff, and uses only answers from that time or later, whether
-// the client remembers them or a node does. This file chooses the cutoffs. Nothing else decides how
-// fresh a result is. A cutoff is the latest of:
+// Metadata is dated by when its request was sent to the origin, since the origin may have read it
+// at any time after that. Each lookup and listing has a cutoff, and uses only metadata from that
+// time or later, whether from the client's cache or from a node's. This file chooses the cutoffs,
+// and nothing else decides how fresh a result is. A cutoff is the latest of:
 //
 //   - The time at which the client opened.
 //   - The start of the call, minus the age that its purpose allows (freshness.maxAge).
-//   - The time at which the client learned of the directory's latest invalidation. Records have been
-//     removed there, and an earlier answer may predate their uploads (see space.go in package writeback).
-//   - In a written directory, the time at which the client moved to the cluster's successor.
+//   - The time at which the client learned of the directory's latest invalidation. Records have
+//     been removed there, and older metadata may predate their uploads (see space.go in package
+//     writeback).
+//   - In a written directory, the time at which the client moved to a successor, which is a cluster
+//     that has replaced the previous one. The successor lacks the previous cluster's records, so
+//     the effect is that of removing them.
 //   - In an external directory, which another namespace writes, the end of the call's wait for the uploads there.
 //
-// An answer also ends when a direct writer on this host changes its key.
+// Whatever its age, cached metadata is not used once a process on this host has changed the key
+// through a direct namespace. Such processes announce their writes in a shared table (see package
+// invalidation).
 //
-// A call that has no such answer waits for one, however slow the origin is, or fails. An earlier answer would
-// keep a job running through an outage, but could also make it resume from an old checkpoint and overwrite a
-// newer one. Only a dirty record needs no answer, because the origin does not have that change yet.
+// A call that finds no acceptable metadata waits for the origin, however slow it is, or fails.
+// Falling back on older metadata would keep a job running through an outage, but could also make
+// the job resume from an old checkpoint and overwrite a newer one. Only a dirty record can be used
+// without the origin, because it is known to be the latest version.
 
 // An instant is a time on the scale of session.Env.Nanos. Those that a horizon returns are distinct,
 // so they order events even within one tick of the clock.
 type instant int64
 
-// A stamp dates an answer.
+// A stamp says when metadata was requested from the origin.
 type stamp struct {
-	sent     instant
-	sequence uint64 // of the host's invalidations, from no later than sent
+	sent instant
+	// sequence is the position of the host's table of direct writes when the client made its
+	// request. The metadata may miss any write with a higher number.
+	sequence uint64
 }
 
-// A horizon tracks the events that end a client's use of earlier answers. It is safe for concurrent use.
+// A horizon records the times of the events that make a client's older metadata unusable: opening
+// the client, moving to a successor, and learning of an invalidation. It is also the clock that
+// dates metadata. It is safe for concurrent use.
 type horizon struct {
 	cluster     *session.Cluster
 	localWrites *invalidation.Table // may be nil
@@ -123,7 +133,9 @@ func (h *horizon) writtenSince(name string, s stamp) bool {
 func (h *horizon) freshnessAt(head *revision.Head, start instant, ages maxAges) freshness {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if epoch := h.cluster.Epoch(); epoch != h.epoch { // a successor has no records
+	// The client has moved to a successor, which lacks the records that were hiding outdated
+	// metadata.
+	if epoch := h.cluster.Epoch(); epoch != h.epoch {
 		h.epoch = epoch
 		h.opened = h.nowLocked()
 		h.moved = h.opened.sent
@@ -141,14 +153,15 @@ func (h *horizon) freshnessAt(head *revision.Head, start instant, ages maxAges) 
 	}
 }
 
-// maxAges says how old the answers of a Namespace may be. The zero value accepts only new ones.
+// maxAges says how old the metadata that a Namespace uses may be. The zero value accepts only
+// metadata that was requested during the call.
 type maxAges struct {
 	ttl     time.Duration
 	listing time.Duration // see Namespace.CacheListings
 	absence time.Duration // see Namespace.ShareAbsences
 }
 
-// A purpose is what an answer is needed for.
+// A purpose is what a call needs metadata for.
 type purpose uint8
 
 const (
@@ -157,7 +170,7 @@ const (
 	forRead
 )
 
-// A freshness holds the rules for one call.
+// A freshness holds what is needed to compute the cutoffs of one call.
 type freshness struct {
 	horizon       *horizon
 	head          *revision.Head
@@ -170,11 +183,13 @@ type freshness struct {
 	invalidations []datedInvalidation
 }
 
-// maxAge returns how long before the call an answer may have been requested.
+// maxAge returns how long before the call its metadata may have been requested.
 //
-// MaxAge does not apply to listings and absences, because a program often looks for a file just
-// before another host writes it. Nor does it where checkpoints are read, which must not be a mix of
-// old and new files: in a writer.
+// The client's MaxAge applies only when a read-only client looks up a key that exists. It does not
+// apply to listings or absent keys, because a program often looks for a file just before another
+// host writes it. Nor does it apply to a client that is opened for writing, because such a client
+// reads checkpoints, which must not be a mix of old and new files. In these cases the age is zero,
+// unless CacheListings has raised it for a call that does not read the value.
 func (f freshness) maxAge(p purpose) time.Duration {
 	switch {
 	case f.writer && p == forRead:
@@ -185,12 +200,12 @@ func (f freshness) maxAge(p purpose) time.Duration {
 	return f.ages.ttl
 }
 
-// cutoff returns the time of the oldest answer about a key or prefix that the call may use.
+// cutoff returns the time of the oldest metadata of a key or prefix that the call may use.
 func (f freshness) cutoff(name string, p purpose) instant {
 	return max(f.opened.sent, f.start-instant(f.maxAge(p)), f.validFrom(name))
 }
 
-// absenceCutoff is like cutoff for the answer that a key does not exist.
+// absenceCutoff is like cutoff for metadata which says that a key does not exist.
 func (f freshness) absenceCutoff(name string) instant {
 	if f.ages.absence > 0 {
 		return max(f.start-instant(f.ages.absence), f.validFrom(name))
@@ -198,7 +213,7 @@ func (f freshness) absenceCutoff(name string) instant {
 	return f.cutoff(name, forList)
 }
 
-// cutoffOf returns the cutoff that applies to an answer with the given description.
+// cutoffOf returns the cutoff that applies to metadata with the given description.
 func (f freshness) cutoffOf(name string, d layout.Description, p purpose) instant {
 	if d.Exists() {
 		return f.cutoff(name, p)
@@ -206,8 +221,9 @@ func (f freshness) cutoffOf(name string, d layout.Description, p purpose) instan
 	return f.absenceCutoff(name)
 }
 
-// validFrom returns the time before which an answer may contradict a record that the client cannot read, because
-// it has been removed or is in another namespace.
+// validFrom returns the time before which metadata may miss an acknowledged write. Normally the
+// key's record hides such metadata, but not if the record has been removed or is in another
+// namespace.
 func (f freshness) validFrom(name string) instant {
 	from := instant(math.MinInt64)
 	if f.moved != 0 && f.head.Written.Overlaps(name) {
@@ -224,13 +240,16 @@ func (f freshness) validFrom(name string) instant {
 	return from
 }
 
-// accepts reports whether an answer that the client remembers meets a cutoff, and undoes no direct write.
+// accepts reports whether cached metadata with the stamp s meets a cutoff, and no direct writer on
+// this host has changed the name since.
 func (f freshness) accepts(name string, s stamp, cutoff instant) bool {
 	return s.sent >= cutoff && !f.horizon.writtenSince(name, s)
 }
 
-// nodeAge converts a cutoff to the maximum age of a node's answer. The times of this host's direct
-// writes are unknown, so after one, only a new answer will do.
+// nodeAge converts a cutoff to the maximum age that the client sends to a node. If a direct writer
+// on this host has changed the name since the client opened, the age is zero. The table of direct
+// writes has no times, so the client cannot tell which of the node's metadata would include the
+// write.
 func (f freshness) nodeAge(name string, cutoff instant) time.Duration {
 	if f.horizon.writtenSince(name, f.opened) {
 		return 0
@@ -238,14 +257,16 @@ func (f freshness) nodeAge(name string, cutoff instant) time.Duration {
 	return f.horizon.since(cutoff)
 }
 
-// backdate returns the stamp of a node's answer to the request that s dates. The age makes the
-// answer seem older by the request's delay, but the node has made sure that it meets the cutoff.
+// backdate returns the stamp for metadata that a node has returned, where s is the stamp of the
+// client's request. The node measures age when the request arrives, but backdate subtracts it from
+// the time of sending, so the result errs on the old side. It is raised to cutoff if necessary,
+// because the node has checked that the metadata meets the cutoff.
 func (s stamp) backdate(age time.Duration, cutoff instant) stamp {
 	s.sent = max(s.sent-instant(age), cutoff)
 	return s
 }
 
-// withAges returns a Namespace that shares ns's answers, but has other limits on their age.
+// withAges returns a Namespace that shares ns's cached metadata, but has other limits on its age.
 func (ns *Namespace) withAges(change func(*maxAges)) *Namespace {
 	f, ok := ns.finder.(*liveFinder)
 	if !ok {
@@ -259,18 +280,21 @@ func (ns *Namespace) withAges(change func(*maxAges)) *Namespace {
 	return &view
 }
 
-// CacheListings returns a Namespace that reuses listings, and what they would tell about a key, for maxAge.
+// CacheListings returns a view that accepts listings of an age up to maxAge, or up to the client's
+// MaxAge if that is less. The same limit then applies to absent keys and to a writer's Stat.
 func (ns *Namespace) CacheListings(maxAge time.Duration) *Namespace {
 	return ns.withAges(func(a *maxAges) { a.listing = maxAge })
 }
 
-// ShareAbsences returns a Namespace that takes a key for absent if it was within maxAge, even before
-// the client opened. It is for a check that all ranks make as they open, and whose result no read uses.
+// ShareAbsences returns a view that reports a key as absent if the origin lacked it at some time
+// within maxAge, even before the client opened. All ranks of a job can thus share one request for a
+// check that each makes while it opens. The view must not be used to read data.
 func (ns *Namespace) ShareAbsences(maxAge time.Duration) *Namespace {
 	return ns.withAges(func(a *maxAges) { a.absence = maxAge })
 }
 
-// Reopen makes the client count as opened now.
+// Reopen makes the client disregard all metadata that has been cached so far, as a new client
+// would.
 func (ns *Namespace) Reopen() {
 	if f, ok := ns.finder.(*liveFinder); ok {
 		f.origin.horizon.reopen()

@@ -9,9 +9,10 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 )
 
-// An immutableOrigin cannot change, like a commit, so its one revision answers live reads too. Cached
-// files then stay readable while the origin is down, even after the nodes have restarted. It is safe for
-// concurrent use.
+// An immutableOrigin is an origin that cannot change, such as one commit of a Hugging Face
+// repository. It has only one revision, so live reads can use that revision instead of asking the
+// origin. Cached files then stay readable while the origin is down, even after the nodes have
+// restarted. It is safe for concurrent use.
 type immutableOrigin struct {
 	layers    Layers
 	revisions *revision.Store
@@ -47,8 +48,9 @@ func (o *immutableOrigin) listed(ctx context.Context) *revisionFinder {
 			return o.finder.Load()
 		}
 	}
-	// The client may be closed right after this read, so the request cannot be left to the background. If it
-	// fails, the read does not need it, and list repeats it.
+	// The listing is started synchronously, because a short-lived client might exit before a
+	// goroutine had sent the request. An error is ignored: this read can use the origin, and o.list
+	// sends the request again.
 	_ = o.revisions.StartListing(ctx)
 	if !o.requested.Swap(true) {
 		o.layers.Cluster.Go(o.list)

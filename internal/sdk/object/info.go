@@ -41,8 +41,8 @@ func (ns *Namespace) Stat(ctx context.Context, key []byte, consistency read.Cons
 	return ns.withOriginAttributes(ctx, &o, info)
 }
 
-// withOriginAttributes completes the description of o. Cached data stays readable while the origin fails,
-// so that is no error.
+// withOriginAttributes adds to info the attributes of o that only the origin has. If the origin
+// fails, it sets AttributesUnknown instead of returning an error, so that cached data stays usable.
 func (ns *Namespace) withOriginAttributes(ctx context.Context, o *Object, info Info) (Info, error) {
 	if !o.LacksAttributes() {
 		return info, nil

@@ -49,8 +49,9 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 	return mergePages(pages), nil
 }
 
-// A shardGroup is a set of shards that are routed to one node. Its request follows the leader of the first
-// shard, and asks every node on the way for all shards that are still unread.
+// A shardGroup is a set of shards that the client expects to find on one node. If the group's first
+// shard is not there, the request is retried on other nodes until it reaches that shard's leader.
+// Each attempt asks for all shards of the group that have not been read yet.
 type shardGroup struct {
 	call   session.LeaderCall
 	req    *kvdv1.ListRequest
@@ -80,7 +81,7 @@ func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint
 	return groups
 }
 
-// read asks one node for the unread shards, and returns the error of the first.
+// read asks one node for the unread shards, and returns the error of the group's first shard.
 func (g *shardGroup) read(ctx context.Context, _ *session.Node, r *conn.Remote) error {
 	req := proto.CloneOf(g.req)
 	req.Shards = g.unread

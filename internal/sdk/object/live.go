@@ -14,14 +14,16 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// liveFinder finds the current objects of a cache namespace. A key is its record if it has one
-// (confirm.go), and otherwise what the origin says (origin.go).
+// liveFinder finds the current objects of a cache namespace. It uses a key's record if there is one
+// (confirm.go), and otherwise the origin's metadata (origin.go).
 //
-// Only keys in the head's written directories can have records, so a lookup of any other needs neither an
-// additional request nor a quorum. Taking a directory for written is always safe.
+// Only keys in the head's written directories can have records, so a lookup of any other needs
+// neither an additional request nor a quorum. Treating a directory as written when it no longer is
+// only costs a read that finds no record.
 //
-// A record is removed only after the head has ended the use of earlier answers. A key without a
-// record is therefore looked up under a head that is read afterwards.
+// The order of the reads matters. The cluster adds an invalidation to the head before it removes a
+// record. After finding no record, the client therefore reads the head again, and so sees that
+// invalidation before it could use metadata that predates the write.
 type liveFinder struct {
 	cluster   *session.Cluster
 	records   *read.Reader
@@ -35,7 +37,9 @@ func (f *liveFinder) freshness(head *revision.Head, start instant) freshness {
 	return f.origin.horizon.freshnessAt(head, start, f.ages)
 }
 
-// forRecords returns the level at which to read written directories, of which no node has a mirror.
+// forRecords returns the consistency with which to read records. read.Newest means falling back on
+// a node's mirror if there is no quorum. Nodes mirror only catalogs, so for records it becomes
+// read.Linearizable.
 func forRecords(c read.Consistency) read.Consistency {
 	if c == read.Newest {
 		return read.Linearizable
@@ -98,7 +102,9 @@ func (f *liveFinder) lookupMany(
 			*l.result = records[i]
 		}
 	})
-	// Only confirmed values may take space, or be reported as too large for it.
+	// The values are copied to the caller's buffer only now. A record that turned out to be
+	// outdated would otherwise have used up space there, or have been reported as too large for the
+	// buffer.
 	for i := range results {
 		pack.Store(&results[i])
 	}
@@ -172,7 +178,9 @@ func (f *liveFinder) findValid(ctx context.Context, all []lookup, opts read.Opti
 
 // findInOrigin sets the results of lookups whose keys have no record in this namespace.
 func (f *liveFinder) findInOrigin(ctx context.Context, rules freshness, lookups []lookup, p purpose) error {
-	prefixes := map[string]string{} // what to wait for in each external directory: its only key, or all of it
+	// prefixes says whose uploads to wait for in each external directory. For a single lookup that
+	// is just its key, and for several it is the whole directory.
+	prefixes := map[string]string{}
 	for _, l := range lookups {
 		if !rules.head.External.Contains(l.name) {
 			continue
@@ -193,8 +201,9 @@ func (f *liveFinder) findInOrigin(ctx context.Context, rules freshness, lookups 
 	return nil
 }
 
-// awaitExternal waits until the origin has what other namespaces have written under a prefix, and makes the rules
-// refuse earlier answers there.
+// awaitExternal waits until the origin has what other namespaces have written under a prefix, and
+// updates rules so that metadata from before the end of the wait is not used in external
+// directories.
 func (f *liveFinder) awaitExternal(ctx context.Context, rules *freshness, prefix string) error {
 	if !rules.head.External.Overlaps(prefix) {
 		return nil
@@ -206,7 +215,7 @@ func (f *liveFinder) awaitExternal(ctx context.Context, rules *freshness, prefix
 	return nil
 }
 
-// invalidate gets a new answer about the key. If that fails, the next read tries again.
+// invalidate refreshes the key's cached metadata. If that fails, the next read tries again.
 func (f *liveFinder) invalidate(ctx context.Context, o *Object) {
 	if !o.Manifest.Cached() {
 		return
@@ -214,7 +223,7 @@ func (f *liveFinder) invalidate(ctx context.Context, o *Object) {
 	_, _ = f.uncached().describe(ctx, o.Key, read.Options{Consistency: read.Newest, OmitValue: true})
 }
 
-// uncached returns a finder that accepts only new answers.
+// uncached returns a finder that uses no metadata from before each call.
 func (f *liveFinder) uncached() *liveFinder {
 	view := *f
 	view.ages = maxAges{}

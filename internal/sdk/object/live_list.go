@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// An overlay is one page of write-back keys.
+// An overlay is one page of a namespace's records, which take precedence over the origin's listing.
 type overlay struct {
 	items []overlayItem
 	// last is the end of the range that the page covers, or nil if it covers all remaining keys.
@@ -32,7 +32,9 @@ func (f *liveFinder) readOverlay(ctx context.Context, q Query) (overlay, error) 
 	req := q.request(f.cluster.Namespace().ID)
 	req.Prefix = f.cluster.Namespace().StoredKey(q.Prefix)
 	req.StartAfter = f.cluster.Namespace().StoredKey(q.StartAfter)
-	req.Limit = listPageSize // each page restarts the origin's listing, so avoid pages of only tombstones
+	// The caller's limit is ignored. A small page might hold only tombstones and yield nothing, and
+	// each further page of records starts a new listing of the origin.
+	req.Limit = listPageSize
 	_, shard := f.cluster.Namespace().HashKey(req.Prefix)
 	req.Shards = []uint32{shard.ID}
 	page, err := readShards(ctx, f.cluster, req)
@@ -44,7 +46,9 @@ func (f *liveFinder) readOverlay(ctx context.Context, q Query) (overlay, error) 
 		item := overlayItem{Item: listedItem(it), deleted: it.GetDeleted()}
 		item.Key = layout.WriteBackName(item.Key)
 		if !it.GetForeign() {
-			item.WriteOrder = item.Version // write-back keys share a shard, and so a log
+			// All of the namespace's records are in one shard, so their versions are indexes of one
+			// Raft log, and give the order of the writes.
+			item.WriteOrder = item.Version
 		}
 		o.items = append(o.items, item)
 	}
@@ -54,13 +58,15 @@ func (f *liveFinder) readOverlay(ctx context.Context, q Query) (overlay, error) 
 	return o, nil
 }
 
-// list lays each page of write-back keys over a listing of the origin.
+// list merges the namespace's records, one page at a time, with a listing of the origin.
 func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
 	if listed := f.immutable.listed(ctx); listed != nil {
 		return listed.list(ctx, q, yield)
 	}
 	start := f.origin.horizon.now().sent
-	// Markers are for those who browse directories, or move or remove them. They are not part of a dataset.
+	// Directory markers are listed for callers that browse with a delimiter, and for writers, which
+	// must find them to move or remove a directory. A reader's recursive listing omits them, since
+	// they are not samples of a dataset.
 	q.markers = len(q.Delimiter) > 0 || f.cluster.Namespace().WritesBack
 	isWritten := func(written dirset.Set) bool { return written.Overlaps(string(q.Prefix)) }
 	head, err := f.unwrittenHead(ctx, q.consistency(), isWritten)
@@ -98,9 +104,10 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 
 // A merger combines the origin's listing with the records of written keys.
 //
-// The listing confirms the clean records that agree with it, but cannot contradict the others,
-// because it may predate their uploads. Those are confirmed one by one. If that corrects any, the
-// merger reads the records again, from the last key that it has yielded.
+// A clean record that agrees with the listing is thereby confirmed. A record that disagrees is not
+// necessarily wrong, because the listing may predate its upload, so the merger asks the leader to
+// confirm it. If the leader corrects any record, the merger reads the records again, starting after
+// the last key that it has yielded.
 type merger struct {
 	finder  *liveFinder
 	query   Query   // selects the keys that are left
@@ -112,7 +119,7 @@ type merger struct {
 	batchSize int
 }
 
-// A pair holds what the two sides have under one name. One of them may be nil.
+// A pair holds the record and the origin's item that have the same name. One of them may be nil.
 type pair struct {
 	record *overlayItem
 	listed *Item
@@ -121,9 +128,11 @@ type pair struct {
 // merge yields the items that m.pending covers, or stops early at an outdated record.
 func (m *merger) merge(ctx context.Context, f freshness) (err error) {
 	below := m.query
-	below.markers = true // their records need them
+	// Directory markers can have records too, which must be compared with the listing even if the
+	// caller does not want markers.
+	below.markers = true
 	if below.Limit > 0 {
-		below.Limit += len(m.pending.items) // each may hide an item
+		below.Limit += len(m.pending.items) // each record may be a tombstone that removes a listed item
 	}
 	more := true
 	listErr := m.finder.origin.list(ctx, f, below, func(page []Item) bool {
@@ -175,8 +184,9 @@ func (m *merger) pairUp(page []Item) (pairs []pair) {
 	return pairs
 }
 
-// hidesMarker reports whether an item of the origin is an implicit marker with a write-back key under it.
-// following holds the write-back keys that sort after the item.
+// hidesMarker reports whether an item of the origin is an implicit directory marker, which is how a
+// file system lists an empty directory, and a key in that directory has a record. following holds
+// the records that sort after the item.
 //
 // A file system cannot create or remove a directory and its only file in one step, so an upload leaves the
 // directory empty for a moment. Listing its marker would bring back a directory that a job has deleted.
@@ -239,8 +249,8 @@ func (m *merger) compare(pairs []pair) (differing []lookup) {
 	return differing
 }
 
-// resolve returns the item of a pair whose record is confirmed. If the two sides disagree about a
-// common prefix, its contents decide.
+// resolve returns the item of a pair whose record is confirmed. If the records and the origin
+// disagree on whether a subdirectory exists, resolve lists the subdirectory to find out.
 func (m *merger) resolve(ctx context.Context, p pair) (item Item, exists bool, err error) {
 	if p.record == nil {
 		return *p.listed, true, nil

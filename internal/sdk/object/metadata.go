@@ -18,7 +18,7 @@ const (
 	maxRememberedItems = 100_000
 )
 
-// A keyMetadata is an answer about one key.
+// A keyMetadata is the cached metadata of one key. It may say that the key does not exist.
 type keyMetadata struct {
 	stamp
 	layout.Description
@@ -30,7 +30,7 @@ type directory struct {
 	recursive bool // otherwise a slash is the delimiter
 }
 
-// A firstPage is an answer that holds the start of a directory's listing. It is immutable.
+// A firstPage is the cached start of a directory's listing. It is immutable.
 type firstPage struct {
 	stamp
 	items    []Item
@@ -59,8 +59,9 @@ func (p *firstPage) lacks(name string) bool {
 	return ok && item == nil
 }
 
-// A metadataCache holds the latest answers that a client has got. Each call decides whether they are recent
-// enough for it. It is safe for concurrent use.
+// A metadataCache holds the latest metadata that a client has received. Entries do not expire by
+// themselves: each caller checks whether an entry is recent enough for its purpose (freshness.go).
+// The cache is safe for concurrent use.
 type metadataCache struct {
 	keys  *gencache.Cache[string, keyMetadata]
 	pages *gencache.Cache[directory, *firstPage]
@@ -86,7 +87,8 @@ func (c metadataCache) addPage(dir directory, p *firstPage) {
 	}
 }
 
-// key returns the latest answer about a key, which may follow from a listing.
+// key returns the latest metadata of a key. It comes from the key's own entry or from the listing
+// of its directory, whichever is newer.
 func (c metadataCache) key(name string) (keyMetadata, bool) {
 	own, hasOwn := c.keys.Get(name)
 	page := c.page(directory{prefix: dirset.Dir(name)})
@@ -100,7 +102,8 @@ func (c metadataCache) key(name string) (keyMetadata, bool) {
 	return item.metadata(), true
 }
 
-// page returns the latest answer about a directory, or nil. It may follow from a listing above it.
+// page returns the latest listing of a directory, or nil. If a newer listing of an ancestor shows
+// that the directory does not exist, the result is an empty page with the time of that listing.
 func (c metadataCache) page(dir directory) *firstPage {
 	own, _ := c.pages.Get(dir)
 	above := c.pageWithout(dir.prefix)
@@ -110,7 +113,8 @@ func (c metadataCache) page(dir directory) *firstPage {
 	return &firstPage{stamp: above.stamp, complete: true}
 }
 
-// pageWithout returns the nearest listing above a directory if that shows it not to exist, or nil.
+// pageWithout finds the nearest ancestor of a directory that has a cached listing. It returns that
+// listing if it shows that the directory does not exist, and nil otherwise.
 func (c metadataCache) pageWithout(prefix string) *firstPage {
 	for child := prefix; child != ""; child = parentOf(child) {
 		page, ok := c.pages.Get(directory{prefix: parentOf(child)})

@@ -39,8 +39,9 @@ func (o *Object) Size() int64 {
 // InOrigin reports whether the value's bytes are read from an origin.
 func (o *Object) InOrigin() bool { return o.Manifest != nil && o.Manifest.Cached() }
 
-// LacksAttributes reports whether only the origin knows the value's attributes. The record of a written
-// value keeps them, with at least an ETag, when it loses its bytes.
+// LacksAttributes reports whether only the origin knows the value's attributes. That is not so for
+// a stub, which keeps the attributes of the written value. Those always include an ETag, so empty
+// attributes identify an object that was not written through the cluster.
 func (o *Object) LacksAttributes() bool { return o.InOrigin() && o.Attributes == "" }
 
 // SameBytes reports whether two objects have the same version, and have their bytes in the same place. That
@@ -56,7 +57,7 @@ func (o *Object) SameBytes(other *Object) bool {
 // read.Reader.GetMany.
 type finder interface {
 	list(ctx context.Context, q Query, yield func([]Item) bool) error
-	// describe is like lookup, for a caller that may not read the value.
+	// describe is like lookup, for a caller that might never read the value.
 	describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error)
 	lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error)
 	lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options)
@@ -128,10 +129,12 @@ func (ns *Namespace) Info() *session.Namespace {
 	return ns.layers.Cluster.Namespace()
 }
 
-// DefaultConsistency returns the level of reads that do not ask for one. Only the objects of an origin
-// can be known without a quorum. Written keys are linearizable at that level too.
+// DefaultConsistency returns the consistency of reads that do not specify one. For a cache
+// namespace it is normally read.Newest, so that the origin's objects stay readable without a
+// quorum. Records are still read linearizably at that level (see forRecords).
 func (ns *Namespace) DefaultConsistency() read.Consistency {
-	// A writable namespace that is opened by name is used as a store, and not for a dataset.
+	// A client that opens a writable namespace by its name, instead of by a URL, uses it as a
+	// key-value store, and gets the same default as in a replicated namespace.
 	if ns.revisions != nil && (!ns.WritesBack() || objecturl.Is(ns.layers.Cluster.Config().Namespace)) {
 		return read.Newest
 	}
@@ -139,7 +142,7 @@ func (ns *Namespace) DefaultConsistency() read.Consistency {
 }
 
 // Lookup returns the key's current object without reading any chunks, or kvd.ErrNotFound. The
-// object refers to key.
+// result shares the memory of key, which the caller must not modify.
 func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) (Object, error) {
 	record, err := ns.finder.describe(ctx, key, opts)
 	if err != nil {
@@ -187,7 +190,9 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 func (ns *Namespace) readInstead(ctx context.Context, o *Object, dst []byte, cause error) (*Object, error) {
 	switch {
 	case errors.Is(cause, kvd.ErrValueLost):
-		current, err := ns.newerVersion(ctx, o, dst) // such as the stub of a value that the origin has
+		// If the origin has the value, the cluster may have replaced its record by a stub, which is
+		// readable.
+		current, err := ns.newerVersion(ctx, o, dst)
 		if errors.Is(err, kvd.ErrCorrupt) {
 			return nil, fmt.Errorf("get %q: %w", o.Key, cause)
 		}

@@ -7,18 +7,20 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
 
-// Opening a value
+// # Opening a value
 //
-// An answer may name a version that the origin has replaced since, and that no node has cached. A get then
-// starts over, but a Reader cannot, because its caller has seen the size. A program that lists a directory and
-// later opens a file would fail, although it works with the origin alone.
+// Cached metadata may name a version that the origin has replaced since, and whose bytes no node
+// has. A get then starts over, but a Reader cannot, because its caller has seen the size. A program
+// that lists a directory and later opens a file would fail, although it works with the origin
+// alone.
 //
-// So the first time that a live client opens a version, it does not rely on an answer from before the call. It
-// reads a value of one chunk ahead, which asks the origin only for bytes that it would soon be asked for. If
-// that fails, or the value is empty or larger, it gets a new answer.
+// The first time that a live client opens a version, it therefore checks any metadata from before
+// the call. If the value fits in one chunk, the client prefetches it. That proves that the version
+// is readable, and costs nothing extra if the caller goes on to read it. If the prefetch fails, or
+// the value is empty or larger, the client fetches new metadata instead.
 //
-// Opening that version again within MaxAge is like keeping it open, and costs no request. Some programs open
-// a large file for each sample.
+// Later opens of the same version within MaxAge skip the check, because some programs open a large
+// file for each sample. They run the same risk as a program that keeps the file open.
 
 // Open returns a Reader of the key's current value, and keeps its chunks from being collected until the
 // Reader is closed or ctx is done.
@@ -43,8 +45,8 @@ func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Cons
 	return r, nil
 }
 
-// mayBeGone reports whether the client has neither opened an object before, nor had an answer about it from
-// start on.
+// mayBeGone reports whether Open must check that a version still exists. It must unless the client
+// has opened the version before, or has metadata or a confirmation that is no older than start.
 func (o *liveOrigin) mayBeGone(object *Object, start instant) bool {
 	name := string(object.Key)
 	opened, _ := o.opened.Get(name)

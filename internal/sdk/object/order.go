@@ -13,7 +13,8 @@ import (
 const parallelWriteTimes = 32
 
 // ListInWriteOrder returns the items that q selects and include accepts, from the oldest to the
-// newest. It numbers them in WriteOrder, alike if their order is unknown.
+// newest. It sets each item's WriteOrder to its rank. Items whose relative order is unknown get the
+// same rank.
 func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query, include func(key []byte) bool) ([]Item, error) {
 	var writes []writtenItem
 	for page, err := range ns.List(ctx, q) {
@@ -60,7 +61,7 @@ func compareWrites(a, b writtenItem) int {
 }
 
 // breakTies fetches the write times of the objects that have the same time in the origin. Listings
-// carry no metadata, so each costs a request.
+// do not include write times, so each object costs a request.
 func breakTies(
 	ctx context.Context, writes []writtenItem, writeTime func(context.Context, []byte) (time.Time, error),
 ) error {

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A liveOrigin gets the origin's answers through the nodes, and remembers them for all views of a
+// A liveOrigin gets the origin's metadata through the nodes, and caches it for all views of a
 // client. It is safe for concurrent use.
 type liveOrigin struct {
 	cluster  *session.Cluster
@@ -75,7 +75,7 @@ func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p 
 	}
 }
 
-// describe asks the keys' owners, and remembers the answers.
+// describe gets the metadata of some keys from the nodes that own them, and caches it.
 func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, p purpose) []read.Result {
 	asked := o.horizon.now()
 	queries := make([]chunk.Lookup, len(names))
@@ -158,9 +158,10 @@ func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func(
 	return o.browse(ctx, f, q, yield)
 }
 
-// renewFirstPage is like fetchFirstPage. But if the last listing of the parent directory lacked the name, it
-// renews that one instead. A program that looks for one missing name tends to look for more beside it, as it
-// does before each file that it creates.
+// renewFirstPage is like fetchFirstPage, but if the cached listing of the parent says that dir does
+// not exist, it lists the parent again first. A program that looks for one missing name tends to
+// look for more in the same parent, for example before each file that it creates. One new listing
+// of the parent serves all of those lookups.
 func (o *liveOrigin) renewFirstPage(ctx context.Context, f freshness, dir directory) (*firstPage, error) {
 	parent := directory{prefix: parentOf(dir.prefix)}
 	if dir.prefix == "" || f.ages.listing == 0 || !o.metadata.page(parent).lacks(dir.prefix) {
@@ -218,8 +219,8 @@ func (o *liveOrigin) browse(ctx context.Context, f freshness, q Query, yield fun
 }
 
 // browseWithMarkers asks the prefix's owner for the origin's listing, and returns the stamp of its
-// oldest page. If the node fails, another continues after the last key. The listing is also an answer
-// about each of its keys.
+// oldest page. If the node fails, another continues after the last key. The listing also refreshes
+// the cached metadata of each of its keys.
 func (o *liveOrigin) browseWithMarkers(
 	ctx context.Context, f freshness, q Query, yield func([]Item) bool,
 ) (stamp, error) {
@@ -269,7 +270,7 @@ func browsedItem(it *kvdv1.ListResponse_Item, listed stamp) Item {
 	return item
 }
 
-// answer returns what an item of the origin's listing says about its key.
+// metadata returns what an item of the origin's listing says about its key.
 func (it Item) metadata() keyMetadata {
 	return keyMetadata{it.listed, layout.Description{Size: it.Size, ModTime: it.ModTime, Version: it.originVersion}}
 }

@@ -33,7 +33,7 @@ type Reader struct {
 	stream *chunk.Stream // nil if the value is not stored as chunks
 	// contents, if set, takes the place of stream, and bypasses the cache of a direct namespace.
 	contents *origin.Contents
-	// moved continues for a Reader whose value's bytes have moved since it was opened; see follow.
+	// moved, if set, serves all further reads, because the value's bytes have moved (see follow).
 	moved atomic.Pointer[Reader]
 	// suffix, if set, lets HasPrefix recognize a large log of a direct namespace after it is replaced.
 	suffix atomic.Pointer[suffixDigest]
@@ -69,9 +69,12 @@ func (r *Reader) manifest() *layout.Manifest {
 	return r.object.Manifest
 }
 
-// follow reports whether a read that has failed with err can continue with r.moved. The object that a
-// copy borrows may be deleted as soon as the origin has made the copy, and a value that has lost its pieces
-// becomes a stub if the origin has it.
+// follow handles a read that has failed with err. If the same version of the value is now stored
+// elsewhere, follow sets r.moved to a Reader of the new place and returns true.
+//
+// Bytes move in two cases. A queued server-side copy is read from its source object, which may be
+// deleted as soon as the origin has made the copy. And an uploaded value whose nodes have failed is
+// replaced by a stub, and read from the origin.
 func (r *Reader) follow(ctx context.Context, err error) bool {
 	copied := errors.Is(err, kvd.ErrChanged) && r.object.Manifest.OriginKey != ""
 	if !copied && !errors.Is(err, kvd.ErrValueLost) {
@@ -102,8 +105,9 @@ func (r *Reader) Stat(ctx context.Context) (Info, error) {
 	return r.ns.withOriginAttributes(ctx, &r.object, r.info)
 }
 
-// StatForWrite is like Stat, for a caller that passes the attributes on. It prefers the
-// origin's word to the cache's, and fails instead of leaving them unknown.
+// StatForWrite is like Stat, for a caller that will write the attributes to a new value. Wrong
+// attributes would then become permanent, so it verifies cached ones with the origin, and returns
+// an error instead of setting AttributesUnknown.
 func (r *Reader) StatForWrite(ctx context.Context) (Info, error) {
 	if !r.object.LacksAttributes() {
 		return r.info, nil
@@ -112,7 +116,8 @@ func (r *Reader) StatForWrite(ctx context.Context) (Info, error) {
 	return info, err
 }
 
-// askOrigin describes a value that is read from the origin, and reports whether that still has it.
+// askOrigin describes a value that is read from the origin, and reports whether the origin still
+// has that version.
 func (r *Reader) askOrigin(ctx context.Context) (info Info, current bool, err error) {
 	encoded, current, err := r.ns.originAttributes(ctx, &r.object, true)
 	if err != nil {
@@ -161,9 +166,10 @@ func (r *Reader) join(ctx context.Context) (context.Context, context.CancelFunc)
 	}
 }
 
-// Borrow is like ReadAtContext for a caller that only passes the bytes on. It returns the n bytes at off,
-// or as many as the value has, in the client's own memory, which saves a copy. Unless it fails, the caller
-// must call release, and must neither modify the bytes nor use them after that. They outlive the Reader.
+// Borrow is like ReadAtContext for a caller that only passes the bytes on. It returns the n bytes
+// at off, or as many as the value has, in the client's own memory, which saves a copy. Unless it
+// fails, the caller must call release, and must neither modify the bytes nor use them after that.
+// The bytes stay valid until then even if the Reader is closed.
 func (r *Reader) Borrow(ctx context.Context, off int64, n int) (data []byte, release func(), err error) {
 	if moved := r.moved.Load(); moved != nil {
 		return moved.Borrow(ctx, off, n)
@@ -227,7 +233,9 @@ func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	if size > r.Size() {
 		return false, nil
 	}
-	if prefix.ns.direct != nil && prefix.info.Digest != [16]byte{} { // nothing may have kept its bytes
+	// If this client has written prefix directly, the old bytes may be in neither the origin nor
+	// the local cache any longer. Their digest is known, so that is compared instead.
+	if prefix.ns.direct != nil && prefix.info.Digest != [16]byte{} {
 		digest, err := r.digest(ctx, 0, size)
 		return digest == prefix.info.Digest, err
 	}
@@ -260,9 +268,14 @@ func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	return true, nil
 }
 
-// extendsSuffix reports whether r has the suffix of a value of the given size, at the same offset. The
-// client has never seen the bytes before that, and the bucket may no longer have them. If so, r gets a
-// suffix too, because another host may replace it before this one has appended.
+// extendsSuffix is HasPrefix for an earlier value of which only the size and the digest of a suffix
+// are known. It reports whether r has the same bytes from suffix.offset up to size. The bytes
+// before that offset cannot be compared, because the client has never seen them and the bucket may
+// no longer have the earlier value.
+//
+// On a match, extendsSuffix also stores the digest of r's own suffix. Another host may replace r's
+// version before this client has appended to it, and r then becomes the earlier value of the next
+// comparison.
 func (r *Reader) extendsSuffix(ctx context.Context, suffix *suffixDigest, size int64) (bool, error) {
 	digest, err := r.digest(ctx, suffix.offset, size)
 	if err != nil || digest != suffix.digest {

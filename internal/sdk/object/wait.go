@@ -26,7 +26,8 @@ func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version 
 	if err := ns.Info().CheckKey(key); err != nil {
 		return 0, err
 	}
-	// The waiters of a key share the origin's answers, so that their number does not affect its load.
+	// Accepting metadata of this age lets all waiters of a key share one lookup in each interval,
+	// so that the load on the origin does not grow with their number.
 	cached := ns.withAges(func(a *maxAges) { *a = maxAges{ttl: originPollInterval, listing: originPollInterval} })
 	opts := read.Options{Consistency: read.Linearizable, OmitValue: true, Unreported: true}
 	changed := func() (bool, error) {
@@ -50,7 +51,7 @@ func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version 
 
 // waitInCluster waits until changed, which reads a stored key, returns true.
 func (ns *Namespace) waitInCluster(ctx context.Context, key []byte, changed func() (bool, error)) error {
-	// A key that has changed already needs no poll.
+	// A key that has changed already needs no long poll of the shard's leader.
 	if done, err := changed(); done || (err != nil && !conn.Retryable(err)) {
 		return err
 	}
@@ -67,7 +68,8 @@ func (ns *Namespace) waitInCluster(ctx context.Context, key []byte, changed func
 			return false, err
 		}
 		defer p.Close()
-		// The poll does not report the writes that preceded it.
+		// The long poll reports only the writes that follow its start, so the key is read again in
+		// case it has changed since the previous check.
 		if !chaos.Broken(chaos.WaitUnchecked) {
 			if done, err := changed(); done || err != nil {
 				return done, err

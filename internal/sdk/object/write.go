@@ -22,7 +22,8 @@ import (
 // shard, and the cluster later repeats them in the origin, if there is one. A directDestination (direct_write.go)
 // changes the origin itself.
 type destination interface {
-	// create starts a value. The draft reads p again when it commits.
+	// create starts a value. The draft keeps p, so that a later change such as Writer.SetModTime
+	// applies to the commit.
 	create(ctx context.Context, p *put) (draft, error)
 	// put stores a value that is in memory. It and delete return the new version.
 	put(ctx context.Context, p put, value []byte) (uint64, error)
@@ -58,7 +59,7 @@ type draft interface {
 type WriteOptions struct {
 	IfAbsent  bool
 	IfVersion uint64 // zero means no condition
-	InOrigin  bool   // an origin must meet the condition exactly
+	InOrigin  bool   // the condition must also hold in the origin when the write gets there
 	Log       *bool  // nil selects the call's default
 	TTL       time.Duration
 	ModTime   time.Time
@@ -156,7 +157,7 @@ type put struct {
 	lockLosses *uint64 // see lock.Table.Guard
 
 	sourceKey []byte            // the key that a copy read
-	source    *kvdv1.CopySource // set if the cluster takes the value from there by itself
+	source    *kvdv1.CopySource // set if the cluster copies from sourceKey, so that no bytes are sent
 }
 
 // Put stores a value of any size and returns its version.
@@ -221,8 +222,10 @@ func (ns *Namespace) PutMany(ctx context.Context, entries []kvd.Entry, opts Writ
 	return ns.destination.writeMany(ctx, batch)
 }
 
-// batchesPuts reports whether puts can be sent together. Only a single put reports invalid options, and writes under
-// a lock or to a namespace with an origin.
+// batchesPuts reports whether several puts can share one request. They must be sent one by one if
+// the namespace has an origin, the client holds a lock, or the put has a reservation, because a
+// batch supports none of those. Puts with invalid options also take that path, which reports the
+// error.
 func (ns *Namespace) batchesPuts(opts *WriteOptions) bool {
 	return opts.check() == nil && ns.Info().Origin == "" && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil
 }

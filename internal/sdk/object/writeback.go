@@ -71,7 +71,9 @@ func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progr
 			return err
 		}
 		if b.GetChanges() == 0 && b.GetErrorAgeMs() >= time.Since(began).Milliseconds() {
-			b.Error = nil // of a change that was discarded before the call
+			// The error reports a change that was discarded before this flush began, and so does
+			// not concern it.
+			b.Error = nil
 		}
 		left = conn.BacklogOf(b)
 		overlaps = append(overlaps, b.GetOverlaps()...)
@@ -233,7 +235,8 @@ func (ns *Namespace) callQueueOf(
 	}
 	cluster := ns.layers.Cluster
 	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(namespace))
-	var originErr error // another node would not do better
+	// An error of the origin is kept from CallLeader, which would retry it on other nodes in vain.
+	var originErr error
 	err := cluster.CallLeader(ctx, op, shard, func(ctx context.Context, r *conn.Remote) error {
 		err := rpc(ctx, r.WriteBack)
 		if cause := conn.FromRPC(r.Addr, err); errors.Is(cause, kvd.ErrOrigin) {
@@ -245,8 +248,10 @@ func (ns *Namespace) callQueueOf(
 	return cmp.Or(err, originErr)
 }
 
-// withUnwrittenVersion returns the condition, which may be nil, of a write that depends on the key's
-// current value. A shard knows nothing of the keys that only the origin has.
+// withUnwrittenVersion returns the precondition, which may be nil, of a write that depends on the
+// key's current value. A shard checks preconditions against records, and so would take a key that
+// only the origin has for absent. In a cache namespace, the client therefore looks the key up and
+// includes the version that it has found, which the shard uses if the key has no record.
 func (ns *Namespace) withUnwrittenVersion(
 	ctx context.Context, key []byte, opts *WriteOptions,
 ) (*kvdv1.Precondition, error) {
