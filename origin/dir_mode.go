@@ -5,17 +5,13 @@ import (
 	"io/fs"
 	"os"
 	"path"
-	"syscall"
 
-	"golang.org/x/sys/unix"
+	"github.com/kvd-io/kvd/internal/base/fileperm"
 )
 
 // A write replaces a file with a new one, which would have the permissions of any new file. A private file
 // would then become public when it is rewritten or renamed, and a script could no longer be run. The new file
 // therefore takes the permissions of the one that it replaces, or else of the one that it is a copy of.
-
-// aclAttribute is the extended attribute in which Linux keeps an access control list.
-const aclAttribute = "system.posix_acl_access"
 
 const (
 	groupBits   fs.FileMode = 0o070
@@ -35,15 +31,8 @@ func (o *Origin) KeepPrivate() {
 // dirMode returns the mode with which the driver creates a directory.
 func (d *dirDriver) dirMode() fs.FileMode { return fs.ModePerm &^ d.umask }
 
-// permissions say who may use a file.
-type permissions struct {
-	mode     fs.FileMode // a file's lacks the set-user-ID and set-group-ID bits, which new contents must not get
-	uid, gid int
-	acl      []byte // nil if the file has none
-}
-
 // permissionsOf returns the permissions of the file at key, or nil if there is none.
-func (d *dirDriver) permissionsOf(root *os.Root, key string) (*permissions, error) {
+func (d *dirDriver) permissionsOf(root *os.Root, key string) (*fileperm.Permissions, error) {
 	if key == "" {
 		return nil, nil
 	}
@@ -55,32 +44,14 @@ func (d *dirDriver) permissionsOf(root *os.Root, key string) (*permissions, erro
 		return nil, err
 	}
 	defer f.Close()
-	return readPermissions(f)
-}
-
-func readPermissions(f *os.File) (*permissions, error) {
-	info, err := f.Stat()
-	if err != nil {
-		return nil, err
-	}
-	st := info.Sys().(*syscall.Stat_t)
-	p := &permissions{mode: info.Mode().Perm(), uid: int(st.Uid), gid: int(st.Gid)}
-	if info.IsDir() {
-		p.mode |= info.Mode() & (fs.ModeSetgid | fs.ModeSticky)
-	}
-	acl := make([]byte, 4096)
-	if n, err := unix.Fgetxattr(int(f.Fd()), aclAttribute, acl); err == nil {
-		p.acl = acl[:n]
-	}
-	return p, nil
+	return fileperm.Read(f)
 }
 
 // permissionsFor returns the permissions of the file that w makes, or nil for those of any new file.
-func (d *dirDriver) permissionsFor(root *os.Root, w Write) (*permissions, error) {
+func (d *dirDriver) permissionsFor(root *os.Root, w Write) (*fileperm.Permissions, error) {
 	if isTemp(w.Key) {
 		// It lies at the top of the origin, but may have the contents of a file in a private directory.
-		const unchanged = -1
-		return &permissions{mode: 0o600, uid: unchanged, gid: unchanged}, nil
+		return fileperm.Private(), nil
 	}
 	replaced, err := d.permissionsOf(root, w.Key)
 	if err != nil {
@@ -95,10 +66,10 @@ func (d *dirDriver) permissionsFor(root *os.Root, w Write) (*permissions, error)
 	}
 	// The source is usually a temporary file, whose mode its program could not set through kvd. It
 	// must not widen the mode. If it is private, though, its contents must stay so.
-	replaced.mode |= source.mode & executeBits
+	replaced.Mode |= source.Mode & executeBits
 	for _, class := range []fs.FileMode{groupBits, otherBits} {
-		if source.mode&class&readBits == 0 {
-			replaced.mode &^= class
+		if source.Mode&class&readBits == 0 {
+			replaced.Mode &^= class
 		}
 	}
 	return replaced, nil
@@ -119,15 +90,15 @@ func (d *dirDriver) makeDir(root *os.Root, dir, source string) error {
 		return err
 	}
 	defer original.Close()
-	p, err := readPermissions(original)
+	p, err := fileperm.Read(original)
 	if err != nil {
 		return err
 	}
-	p.mode |= 0o700 // the node has yet to fill it
+	p.Mode |= 0o700 // the node has yet to fill it
 	if err := d.makeDir(root, path.Dir(dir), path.Dir(source)); err != nil {
 		return err
 	}
-	err = root.Mkdir(dir, p.mode.Perm())
+	err = root.Mkdir(dir, p.Mode.Perm())
 	if errors.Is(err, fs.ErrExist) {
 		return nil // another write has made it
 	}
@@ -139,25 +110,5 @@ func (d *dirDriver) makeDir(root *os.Root, dir, source string) error {
 		return err
 	}
 	defer made.Close()
-	return p.apply(made)
-}
-
-// apply gives f the permissions, as far as the node's user may and the file system has them.
-func (p *permissions) apply(f *os.File) error {
-	mode := p.mode
-	if f.Chown(-1, p.gid) != nil {
-		// The file now belongs to another group, which must get no more than everyone does.
-		mode &^= groupBits &^ ((mode & otherBits) << 3)
-	}
-	if p.acl != nil {
-		_ = unix.Fsetxattr(int(f.Fd()), aclAttribute, p.acl, 0) // the same file system had one
-	} else {
-		_ = unix.Fremovexattr(int(f.Fd()), aclAttribute) // it may have inherited one from its directory
-	}
-	err := f.Chmod(mode)
-	_ = f.Chown(p.uid, -1) // only root may
-	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, fs.ErrPermission) {
-		return nil // the file system has one mode for all files, as most FUSE and SMB mounts do
-	}
-	return err
+	return p.Apply(made)
 }

@@ -237,7 +237,7 @@ func (d *dirDriver) createTemp(root *os.Root, uploadID string, w Write) (*os.Fil
 	}
 	mode := 0o666 &^ d.umask
 	if p != nil {
-		mode = p.mode | 0o600
+		mode = p.Mode | 0o600
 	}
 	if err := root.Mkdir(d.tempDir(uploadID), 0o700); err != nil {
 		return nil, err
@@ -279,7 +279,7 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	_ = unix.Fsetxattr(int(f.Fd()), writeIDAttribute, []byte(contents+w.ID), 0) // see writeIDAttribute
 	p, err := d.permissionsFor(root, w)
 	if err == nil && p != nil {
-		err = p.apply(f)
+		err = p.Apply(f)
 	}
 	if err != nil {
 		return "", err

@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/base/fileperm"
 	"github.com/kvd-io/kvd/internal/base/pki"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -227,23 +228,19 @@ func (c *certSettings) checkRootTokenCopies(token []byte) error {
 }
 
 // writeCredential replaces a file atomically, because a running node may reload it at any time.
-// Only certificates are readable by other users.
+// Only certificates can be readable by other users.
 func writeCredential(path string, data []byte) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), ".tmp-")
-	if err != nil {
-		return err
+	write := func(f *os.File) error {
+		_, err := f.Write(data)
+		return errors.Join(err, f.Sync())
 	}
-	defer func() { _ = os.Remove(f.Name()) }()
-	if _, err = f.Write(data); err == nil && filepath.Ext(path) == ".crt" {
-		err = f.Chmod(0o644)
+	if filepath.Ext(path) == ".crt" {
+		return writeFile(path, write)
 	}
-	if err := errors.Join(err, f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), path)
+	return writeFileWith(path, fileperm.Private(), write)
 }
 
 func (c *certSettings) report(cmd *cobra.Command, dir string, expires time.Time, node bool) error {

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/fileperm"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -28,8 +29,8 @@ func newDump(s *settings) *cobra.Command {
 		Use:   "dump (URL | PREFIX) DIR",
 		Short: "Write the values under a prefix to files",
 		Long: `Write each value to a file in DIR, in parallel. The file name is the key, minus the part of
-PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
-Files that already match are kept, so a second run resumes the first.
+PREFIX up to its last slash. A file is replaced atomically once its digest has been verified, and
+keeps its permissions. Files that already match are kept, so a second run resumes the first.
 
 Under a URL that no client writes to, all values come from one revision, even if the bucket changes.
 
@@ -150,11 +151,15 @@ func (d *dumper) dump(key []byte, name string) error {
 	if err := d.root.MkdirAll(path.Dir(name), 0o777); err != nil {
 		return err
 	}
+	perm, err := permissionsOf(name, d.root.Lstat, d.root.Open)
+	if err != nil {
+		return err
+	}
 	// The partial file's name includes the value's digest, so an interrupted download is resumed
 	// only if the value is unchanged.
 	partial := path.Join(path.Dir(name), fmt.Sprintf(".kvctl-%016x-%x.partial", xxh3.HashString(name), r.Info().Digest))
-	if err = d.download(partial, r, 0); errors.Is(err, errDigest) {
-		err = d.download(partial, r, os.O_TRUNC) // start over: a crash may have damaged the partial file
+	if err = d.download(partial, perm, r, 0); errors.Is(err, errDigest) {
+		err = d.download(partial, perm, r, os.O_TRUNC) // start over: a crash may have damaged the partial file
 	}
 	if err == nil {
 		err = d.root.Rename(partial, name)
@@ -181,12 +186,12 @@ func (d *dumper) matches(name string, want kvd.Info) bool {
 }
 
 // download copies the value from r to the named file, resuming after any bytes already in the file.
-// It verifies the digest of the complete file.
-func (d *dumper) download(name string, r *core.Reader, flag int) (err error) {
+// It verifies the digest of the complete file, and then gives it perm, unless that is nil.
+func (d *dumper) download(name string, perm *fileperm.Permissions, r *core.Reader, flag int) (err error) {
 	if !hasDigest(r.Info()) {
 		flag = os.O_TRUNC // start over: the partial file could hold another version of the value
 	}
-	f, err := d.root.OpenFile(name, os.O_RDWR|os.O_CREATE|flag, 0o666)
+	f, err := d.root.OpenFile(name, os.O_RDWR|os.O_CREATE|flag, creationMode(perm))
 	if err != nil {
 		return err
 	}
@@ -199,5 +204,8 @@ func (d *dumper) download(name string, r *core.Reader, flag int) (err error) {
 	if _, err := r.Seek(have, io.SeekStart); err != nil {
 		return err
 	}
-	return copyVerified(io.MultiWriter(f, d.progress), r, hash)
+	if err := copyVerified(io.MultiWriter(f, d.progress), r, hash); err != nil || perm == nil {
+		return err
+	}
+	return perm.Apply(f)
 }

@@ -7,10 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"maps"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -63,7 +61,8 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 			}))
 		},
 	}
-	cmd.Flags().StringVar(&file, "file", "", "write the value to this file, replacing it atomically")
+	cmd.Flags().StringVar(&file, "file", "",
+		"write the value to this file, replacing it atomically and keeping its permissions")
 	addConsistencyFlag(cmd, &consistency)
 	addRevisionFlag(cmd, &revision)
 	return cmd
@@ -109,7 +108,7 @@ func (s *settings) writeValue(cmd *cobra.Command, key string, r *core.Reader, fi
 	}
 	switch {
 	case file != "":
-		return writeFile(file, write)
+		return writeFile(file, func(f *os.File) error { return write(f) })
 	case s.output != "json":
 		return write(cmd.OutOrStdout())
 	case r.Size() > maxJSONValue:
@@ -184,48 +183,4 @@ func explainRead(w io.Writer, st kvd.Stats) {
 	for reason, n := range st.Fallbacks {
 		fmt.Fprintf(w, "%sfell back to gRPC %s: %s\n", subject, plural(uint64(n), "time"), reason)
 	}
-}
-
-// checkFile validates the output path, so that a mistake is reported before the value is fetched.
-func checkFile(path string) error {
-	dir := filepath.Dir(path)
-	switch info, err := os.Stat(dir); {
-	case errors.Is(err, fs.ErrNotExist):
-		return usagef("--file %s: directory %s does not exist", path, dir)
-	case err != nil:
-		return usagef("--file %s: %w", path, err)
-	case !info.IsDir():
-		return usagef("--file %s: %s is not a directory", path, dir)
-	}
-	switch info, err := os.Stat(path); {
-	case err != nil:
-	case info.IsDir():
-		return usagef("--file %s: is a directory", path)
-	case !info.Mode().IsRegular(): // writeFile would replace the device or pipe
-		return usagef("--file %s: not a regular file; redirect standard output instead", path)
-	}
-	return nil
-}
-
-// writeFile replaces the file at path atomically.
-func writeFile(path string, write func(io.Writer) error) (err error) {
-	tmp, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
-	if err != nil {
-		return fmt.Errorf("write output file: %w", err)
-	}
-	defer func() {
-		if err != nil {
-			_ = os.Remove(tmp.Name())
-		}
-	}()
-	if err = write(tmp); err != nil { // not wrapped, because it may come from reading the value
-		return errors.Join(err, tmp.Close())
-	}
-	if err = errors.Join(tmp.Chmod(0o644), tmp.Close()); err != nil {
-		return fmt.Errorf("write output file: %w", err)
-	}
-	if err = os.Rename(tmp.Name(), path); err != nil {
-		return fmt.Errorf("write output file: %w", err)
-	}
-	return nil
 }

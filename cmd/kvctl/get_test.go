@@ -2,8 +2,6 @@ package main
 
 import (
 	"io"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -11,11 +9,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 )
-
-func TestCheckFileRejectsDevice(t *testing.T) {
-	require.ErrorContains(t, checkFile(os.DevNull), "not a regular file")
-	require.NoError(t, checkFile(filepath.Join(t.TempDir(), "new")))
-}
 
 type stringFile struct{ *strings.Reader }
 

@@ -30,15 +30,11 @@ func withBuckets(t *testing.T, f func(*testing.T, runFunc)) {
 
 func runIn(t *testing.T, c *servertest.Cluster) runFunc {
 	return func(line string) (string, int) {
-		var stdout, stderr strings.Builder
-		root := newRootWith(&settings{dialer: servertest.Dial})
-		root.SetOut(&stdout)
-		root.SetErr(&stderr)
-		root.SetArgs(append(strings.Fields(line), "--transport=grpc", "--endpoints", c.Configs[0].Join[0]))
-		if err := execute(t.Context(), root); err != nil {
-			return stderr.String() + err.Error(), exitCode(err)
+		r := shell{t: t, endpoint: c.Configs[0].Join[0]}.try(line)
+		if r.err != nil {
+			return r.stderr + r.err.Error(), exitCode(r.err)
 		}
-		return stderr.String(), 0
+		return r.stderr, 0
 	}
 }
 
