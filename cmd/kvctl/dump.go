@@ -68,7 +68,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 				return j.forEachKey(prefix, func(it kvd.Item) error {
 					found = true
 					name := string(it.Key[strings.LastIndex(prefix, "/")+1:])
-					if it.Size == 0 && strings.HasSuffix(string(it.Key), "/") {
+					if isDirectoryMarker(it) {
 						return j.start(string(it.Key), 0, func() error { return d.makeDir(name) })
 					}
 					return j.start(string(it.Key), it.Size, func() error { return d.dump(it.Key, name) })
@@ -82,6 +82,10 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 	}
 	addRevisionFlag(cmd, &revision)
 	return cmd
+}
+
+func isDirectoryMarker(it kvd.Item) bool {
+	return it.Size == 0 && strings.HasSuffix(string(it.Key), "/")
 }
 
 // dumpSource returns the client from which to dump a prefix. That is a view of a revision that lists the

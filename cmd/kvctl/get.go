@@ -21,51 +21,112 @@ import (
 )
 
 func newGet(s *settings) *cobra.Command {
-	var file, consistency, revision string
+	g := getter{settings: s}
+	var consistency string
 	cmd := &cobra.Command{
-		Use:   "get URL | KEY",
-		Short: "Print a value",
+		Use:   "get URL | KEY | --prefix (URL | PREFIX)",
+		Short: "Print a value, or all values with a prefix",
 		Long: `Write the raw value to standard output or a file. With -o json, the value is base64-encoded.
+
+With --prefix, print each matching key on a line, followed by its value and a newline. With -o json,
+print one object for each. The values are read one at a time, and are not a snapshot.
 
 A linearizable read sees every acknowledged write. A stale read may return any committed value.`,
 		Example: `  kvctl get greeting
   kvctl get s3://bucket/runs/model.bin --file /tmp/model.bin
+  kvctl get --prefix config/
   kvctl get greeting --consistency stale --transport tcp
   kvctl get greeting -o json`,
 		Args: exactArgs("KEY"),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			l, err := parseConsistency(consistency)
-			if err == nil && file != "" {
-				err = checkFile(file)
-			}
-			if err != nil {
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if g.consistency, err = parseConsistency(consistency); err != nil {
 				return err
 			}
-			return s.withStreamingClient(cmd.Context(), s.atRevision(revision, args[0], l, func(
-				ctx context.Context, c *core.Client,
-			) error {
-				open := func() (*core.Reader, error) { return c.Open(ctx, []byte(args[0]), core.WithConsistency(l)) }
-				err := readCurrent(open, func(r *core.Reader) error { return s.writeValue(cmd, args[0], r, file) })
-				if errors.Is(err, kvd.ErrNotFound) && c.Origin() != "" && revision == "" {
-					err = fmt.Errorf("%w in %s", err, c.Origin()+c.Prefix())
-				} else if errors.Is(err, kvd.ErrChanged) && revision == "" {
-					err = fmt.Errorf("%w; run the command again to read the new version", err)
-				}
-				if err != nil {
-					return fmt.Errorf("get %q: %w", args[0], err)
-				}
-				if s.verbose {
-					explainRead(cmd.ErrOrStderr(), c.Stats())
-				}
-				return nil
-			}))
+			return g.run(cmd.Context(), args[0])
 		},
 	}
-	cmd.Flags().StringVar(&file, "file", "",
+	cmd.Flags().BoolVar(&g.prefix, "prefix", false, "treat the argument as a prefix, or as the URL of a directory")
+	cmd.Flags().StringVar(&g.file, "file", "",
 		"write the value to this file, replacing it atomically and keeping its permissions")
 	addConsistencyFlag(cmd, &consistency)
-	addRevisionFlag(cmd, &revision)
+	addRevisionFlag(cmd, &g.revision)
 	return cmd
+}
+
+// getter holds the flags of "kvctl get".
+type getter struct {
+	*settings
+	prefix         bool
+	file, revision string
+	consistency    kvd.Consistency
+}
+
+func (g getter) run(ctx context.Context, arg string) error {
+	if g.prefix && g.file != "" {
+		return usagef("--prefix cannot be combined with --file; to write files, run kvctl dump PREFIX DIR")
+	}
+	if g.file != "" {
+		if err := checkFile(g.file); err != nil {
+			return err
+		}
+	}
+	get := g.getKey
+	if g.prefix {
+		get = g.getPrefix
+	}
+	getAndExplain := func(ctx context.Context, c *core.Client) error {
+		err := get(ctx, c, arg)
+		if err == nil && g.verbose {
+			explainRead(g.command.ErrOrStderr(), c.Stats())
+		}
+		return err
+	}
+	return g.withStreamingClient(ctx, g.atRevision(g.revision, arg, g.consistency, getAndExplain))
+}
+
+func (g getter) getKey(ctx context.Context, c *core.Client, key string) error {
+	open := func() (*core.Reader, error) { return c.Open(ctx, []byte(key), core.WithConsistency(g.consistency)) }
+	err := readCurrent(open, func(r *core.Reader) error { return g.writeValue(key, r) })
+	if errors.Is(err, kvd.ErrNotFound) && c.Origin() != "" && g.revision == "" {
+		err = fmt.Errorf("%w in %s", err, c.Origin()+c.Prefix())
+	} else if errors.Is(err, kvd.ErrChanged) && g.revision == "" {
+		err = fmt.Errorf("%w; run the command again to read the new version", err)
+	}
+	if err != nil {
+		return fmt.Errorf("get %q: %w", key, err)
+	}
+	return nil
+}
+
+// getPrefix fails if a listed key is deleted before it has been read, because part of it may have
+// been printed.
+func (g getter) getPrefix(ctx context.Context, c *core.Client, prefix string) error {
+	var skipped kvd.Skipped
+	items := c.List(ctx, []byte(prefix), core.KeysOnly(), core.ListConsistency(g.consistency), core.CountSkipped(&skipped))
+	labels := g.command.OutOrStdout()
+	if g.output == "json" {
+		labels = io.Discard
+	}
+	found := false
+	for it, err := range items {
+		if err != nil {
+			return fmt.Errorf("get: list %q: %w", prefix, err)
+		}
+		if c.Origin() != "" && isDirectoryMarker(it) {
+			continue
+		}
+		found = true
+		fmt.Fprintln(labels, printableKey(it.Key))
+		if err := g.getKey(ctx, c, string(it.Key)); err != nil {
+			return err
+		}
+		fmt.Fprintln(labels)
+	}
+	warnSkipped(g.command, skipped.Count, skipped.Example)
+	if !found {
+		return fmt.Errorf("get: %w: no key starts with %q", kvd.ErrNotFound, c.Origin()+c.Prefix()+prefix)
+	}
+	return nil
 }
 
 // readCurrent opens a value and passes it to read. If that version is gone, for example because the object was
@@ -99,18 +160,25 @@ func hasDigest(info kvd.Info) bool { return info.Digest != [16]byte{} }
 // maxJSONValue limits the size of a value that is encoded in memory for -o json.
 const maxJSONValue = 64 << 20
 
-// writeValue streams r to the named file, or to standard output if the file name is empty.
-func (s *settings) writeValue(cmd *cobra.Command, key string, r *core.Reader, file string) error {
+// writeValue streams r to --file or to standard output.
+func (g getter) writeValue(key string, r *core.Reader) error {
+	cmd := g.command
 	p := newValueProgress(cmd.ErrOrStderr(), "get", r.Size())
 	write := func(w io.Writer) error {
 		defer p.finish()
 		return copyVerified(io.MultiWriter(w, p), r, xxh3.New())
 	}
 	switch {
-	case file != "":
-		return writeFile(file, func(f *os.File) error { return write(f) })
-	case s.output != "json":
-		return write(cmd.OutOrStdout())
+	case g.file != "":
+		return writeFile(g.file, func(f *os.File) error { return write(f) })
+	case g.output != "json":
+		var line lineTracker
+		err := write(io.MultiWriter(cmd.OutOrStdout(), &line))
+		// Whatever follows must start on a line of its own, and the value must stay exact.
+		if line.open && !g.prefix && (g.verbose || isTerminal(cmd.OutOrStdout())) {
+			fmt.Fprintln(cmd.ErrOrStderr())
+		}
+		return err
 	case r.Size() > maxJSONValue:
 		return usagef("value of %d bytes is too large for -o json; use --file or kvctl stat", r.Size())
 	}
@@ -120,6 +188,16 @@ func (s *settings) writeValue(cmd *cobra.Command, key string, r *core.Reader, fi
 	}
 	v := kvd.Value{Data: data.Bytes(), Version: r.Info().Version, Expires: r.Info().Expires}
 	return printJSON(cmd.OutOrStdout(), valueJSON(key, v))
+}
+
+// A lineTracker is a writer that notes whether its last line lacks a newline.
+type lineTracker struct{ open bool }
+
+func (l *lineTracker) Write(b []byte) (int, error) {
+	if len(b) > 0 {
+		l.open = b[len(b)-1] != '\n'
+	}
+	return len(b), nil
 }
 
 var errDigest = fmt.Errorf("%w: the value does not match its stored digest", kvd.ErrCorrupt)

@@ -69,3 +69,28 @@ lookup served via grpc .*
 lookup fell back to gRPC 1 time: no_table
 $`, large.String())
 }
+
+func TestGetPrefix(t *testing.T) {
+	withShell(t, func(t *testing.T, sh shell) {
+		for _, pair := range []string{"p/a 1", "p/b 2", "q 3"} {
+			sh.run("put " + pair)
+		}
+		require.Equal(t, "p/a\n1\np/b\n2\n", sh.run("get --prefix p/"))
+		require.Equal(t, "a\nsample\n", sh.run("get s3://b/data --prefix"))
+		require.Equal(t, sh.run("get p/a -o json")+sh.run("get p/b -o json"), sh.run("get --prefix p/ -o json"))
+		require.ErrorIs(t, sh.try("get --prefix none/").err, kvd.ErrNotFound)
+		require.ErrorContains(t, sh.try("get --prefix p/ --file f").err, "kvctl dump")
+	})
+}
+
+func TestGetExplainsOnALineOfItsOwn(t *testing.T) {
+	withShell(t, func(t *testing.T, sh shell) {
+		for _, value := range []string{"hello", "hello\n"} {
+			require.NoError(t, sh.pipe(value, "put k").err)
+			require.Empty(t, sh.try("get k").stderr)
+			r := sh.try("get k -v")
+			require.Equal(t, value, r.stdout)
+			require.Regexp(t, `^hello\nserved via`, r.stdout+r.stderr)
+		}
+	})
+}

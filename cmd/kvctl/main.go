@@ -237,7 +237,7 @@ Exit codes:
 		s.withDataset(newRevisions(s)), s.withDataset(newTag(s)), s.withDataset(newDiff(s)))
 	cliflags.GroupCommands(root, "Upload checkpoints", newFlush(s), s.withURLs(s.keyOrDataset, newResolve(s)))
 	cliflags.GroupCommands(root, "Read and write keys",
-		s.withURLs(s.oneKey, newGet(s)),
+		s.withURLs(s.keyOrPrefix, newGet(s)),
 		s.withURLs(s.oneKey, s.writing(newPut(s))),
 		s.withURLs(s.keyOrPrefixFlag, s.writing(newDel(s))),
 		s.withURLs(s.twoKeys, s.writing(newCp(s))),

@@ -1,8 +1,10 @@
 package main
 
 import (
+	"bufio"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -10,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -21,25 +24,29 @@ func newPut(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "put (URL | KEY) [VALUE | - | --file F]",
 		Short: "Store a value",
-		Long: `Store a value of any size from an argument, standard input (-) or a file, and print its version.
-The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.` + uploadHelp,
+		Long: `Store a value of any size from an argument, a file or standard input, and print its version.
+The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.
+
+A VALUE that names a local file is refused unless -- comes before it. Standard input may be empty or
+a terminal only if VALUE is -.` + uploadHelp,
 		Example: `  kvctl put greeting hello
-  gzip -c data | kvctl put data.gz -
+  gzip -c data | kvctl put data.gz
   kvctl put s3://bucket/runs/model.bin --file ./model.bin
   kvctl put cat.jpg --file cat.jpg --content-type image/jpeg --metadata label=cat
   kvctl put run-7/owner me --if-absent
   kvctl put config v2 --if-version 41
   kvctl put token secret --ttl 10m`,
-		Args: func(_ *cobra.Command, args []string) error {
+		Args: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case len(args) == 0:
 				return usagef("missing KEY")
-			case len(args) == 1 && file == "":
-				return usagef("missing value: specify VALUE, - for standard input, or --file")
 			case len(args) == 2 && file != "":
 				return usagef("VALUE and --file %s are mutually exclusive", file)
 			case len(args) > 2:
 				return usagef("got %d arguments, expected KEY and VALUE (quote a value that contains spaces)", len(args))
+			case len(args) == 2 && cmd.ArgsLenAtDash() < 0 && mayNameFile(args[1]):
+				return usagef("VALUE %s may name a file; to store its contents, pass --file %[1]s; "+
+					"to store that text, end the command with -- %[1]s", shellword.Quote(args[1]))
 			}
 			return nil
 		},
@@ -76,6 +83,19 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
 	return cmd
 }
 
+// mayNameFile reports whether a value could be meant as a path, as it would be for cp. Storing the
+// path would then succeed, and replace the key's data.
+func mayNameFile(value string) bool {
+	if strings.HasPrefix(value, "./") || strings.HasPrefix(value, "../") {
+		return true
+	}
+	info, err := os.Stat(value)
+	if err != nil || value == "-" {
+		return false
+	}
+	return !info.IsDir() || strings.Contains(value, "/")
+}
+
 // input is an open source of data.
 type input struct {
 	io.ReadCloser
@@ -101,6 +121,9 @@ func openInput(cmd *cobra.Command, name string) (input, error) {
 
 // openValue opens the source of the value for "kvctl put": an argument, standard input or a file.
 func openValue(cmd *cobra.Command, args []string, file string) (input, error) {
+	if file == "" && len(args) == 1 {
+		return openPipedValue(cmd)
+	}
 	if file == "" && args[1] != "-" {
 		return input{ReadCloser: io.NopCloser(strings.NewReader(args[1]))}, nil
 	}
@@ -110,6 +133,26 @@ func openValue(cmd *cobra.Command, args []string, file string) (input, error) {
 		return input{}, usagef("--file %s: is a directory; use kvctl load", file)
 	}
 	return in, err
+}
+
+var errMissingValue = usagef("missing value: specify VALUE or --file, or pipe it in; " +
+	"pass - to read a terminal or an empty input")
+
+// openPipedValue opens standard input for a put that names no source. The input must not be empty,
+// or a script with an unset variable for VALUE would erase the key's data.
+func openPipedValue(cmd *cobra.Command) (input, error) {
+	if isTerminal(cmd.InOrStdin()) {
+		return input{}, errMissingValue
+	}
+	r := bufio.NewReader(&contextReader{ctx: cmd.Context(), r: cmd.InOrStdin()})
+	_, err := r.Peek(1)
+	if errors.Is(err, io.EOF) {
+		return input{}, errMissingValue
+	}
+	if err != nil {
+		return input{}, fmt.Errorf("read standard input: %w", err)
+	}
+	return input{ReadCloser: io.NopCloser(r)}, nil
 }
 
 func (s *settings) printVersion(cmd *cobra.Command, key string, version uint64) error {

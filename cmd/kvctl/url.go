@@ -122,6 +122,14 @@ func (s *settings) oneKey(cmd *cobra.Command, args []string) ([]string, error) {
 	return append([]string{name}, args[1:]...), nil
 }
 
+// keyOrPrefix translates the argument of get, which with --prefix names a directory.
+func (s *settings) keyOrPrefix(cmd *cobra.Command, args []string) ([]string, error) {
+	if isPrefix, _ := cmd.Flags().GetBool("prefix"); isPrefix {
+		return s.anyPrefix(cmd, args)
+	}
+	return s.oneKey(cmd, args)
+}
+
 // keyOrPrefixFlag translates the arguments of del.
 func (s *settings) keyOrPrefixFlag(cmd *cobra.Command, args []string) ([]string, error) {
 	if len(args) == 0 {
