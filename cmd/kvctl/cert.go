@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/fileperm"
 	"github.com/kvd-io/kvd/internal/base/pki"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
@@ -36,8 +37,8 @@ func newCert(s *settings) *cobra.Command {
 		Short: "Create node and client certificates",
 		Long: `Create certificates without contacting a cluster. The first node certificate also creates a CA
 and a root token in --dir. Keep ca.key private: it is needed only to issue certificates.`,
-		Args: exactArgs(),
-		RunE: func(*cobra.Command, []string) error { return usagef("expected a command: node, client or ca") },
+		Args: cliflags.UnknownCommand,
+		RunE: cliflags.RequireCommand,
 	}
 	var name string
 	node := &cobra.Command{

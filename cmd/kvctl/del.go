@@ -19,8 +19,9 @@ func newDel(s *settings) *cobra.Command {
 		all       bool
 	)
 	cmd := &cobra.Command{
-		Use:   "del URL | KEY | --prefix (URL | PREFIX) | --all",
-		Short: "Delete a key or all keys with a prefix",
+		Use:        "del URL | KEY | --prefix (URL | PREFIX) | --all",
+		SuggestFor: []string{"delete", "rm"},
+		Short:      "Delete a key or all keys with a prefix",
 		Long: `Delete a key. The exit code is 3 if it does not exist. With a cluster, print the version of the deletion.
 
 With --prefix or --all, delete the matching keys in parallel and print their number. This is not

@@ -10,6 +10,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
@@ -22,13 +23,8 @@ func newCluster(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
 		Short: "Check the cluster's health and data, list its members, and move its shards",
-		Args: func(_ *cobra.Command, args []string) error {
-			if len(args) > 0 {
-				return usagef("unknown command %q; see kvctl cluster --help", args[0])
-			}
-			return nil
-		},
-		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+		Args:  cliflags.UnknownCommand,
+		RunE:  cliflags.RequireCommand,
 	}
 	cmd.AddCommand(newHealth(s), newVerify(s), newMembers(s), newShards(s), newRebalance(s), newTransfer(s))
 	return cmd

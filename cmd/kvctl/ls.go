@@ -23,8 +23,9 @@ func newLs(s *settings) *cobra.Command {
 		long                                    bool
 	)
 	cmd := &cobra.Command{
-		Use:   "ls [URL | PREFIX]",
-		Short: "List keys by prefix",
+		Use:        "ls [URL | PREFIX]",
+		SuggestFor: []string{"list"},
+		Short:      "List keys by prefix",
 		Long: `List the keys that start with PREFIX in byte order. With -o json, print one object per line.
 
 The listing includes every write that completed before it began, but it is not a snapshot:

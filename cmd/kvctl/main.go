@@ -191,9 +191,6 @@ Exit codes:
 
   kvctl cluster health
   source <(kvctl completion bash)`,
-		Version:       fmt.Sprintf("%s (commit %s)", version, commit),
-		SilenceUsage:  true,
-		SilenceErrors: true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			s.waits.out = cmd.ErrOrStderr()
 			s.waits.command = strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
@@ -204,10 +201,8 @@ Exit codes:
 			}
 			return s.loadCredentials(cmd)
 		},
-		Args: cliflags.RootArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.SetUsageFunc(cliflags.Usage)
+	cliflags.Configure(root, s.printBuild)
 	root.SetFlagErrorFunc(flagError)
 	fs := root.PersistentFlags()
 	fs.SortFlags = false
@@ -260,6 +255,13 @@ Exit codes:
 	return root
 }
 
+func (s *settings) printBuild(cmd *cobra.Command) error {
+	if s.output == "json" {
+		return printJSON(cmd.OutOrStdout(), map[string]string{"version": version, "commit": commit})
+	}
+	return cliflags.PrintVersion(cmd, version, commit)
+}
+
 // addRemedies makes cmd and its subcommands add remedies to their errors.
 func (s *settings) addRemedies(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
@@ -277,7 +279,7 @@ func (s *settings) addRemedies(cmd *cobra.Command) {
 // -1, which pflag reports as unknown shorthand flags.
 func flagError(cmd *cobra.Command, err error) error {
 	var none *pflag.NotExistError
-	if !errors.As(err, &none) || none.GetSpecifiedShortnames() == "" {
+	if cmd.HasSubCommands() || !errors.As(err, &none) || none.GetSpecifiedShortnames() == "" {
 		return cliflags.FlagError(cmd, err)
 	}
 	seen := "-" + none.GetSpecifiedShortnames()
@@ -310,14 +312,14 @@ func (s *settings) check(warn io.Writer) error {
 }
 
 // offlineCommands are the top-level commands that contact no node.
-var offlineCommands = []string{"cert", "completion", "help"}
+var offlineCommands = []string{"cert", "completion", "help", "version"}
 
 // loadCredentials reads the credentials if cmd needs them.
 func (s *settings) loadCredentials(cmd *cobra.Command) error {
 	for cmd.HasParent() && cmd.Parent().HasParent() {
 		cmd = cmd.Parent()
 	}
-	if slices.Contains(offlineCommands, cmd.Name()) {
+	if !cmd.HasParent() || slices.Contains(offlineCommands, cmd.Name()) {
 		return nil // the files may not exist yet
 	}
 	return s.credentials.Load(s.warnings)

@@ -24,10 +24,8 @@ func newNamespace(s *settings) *cobra.Command {
 		Short:   "Manage namespaces",
 		Long: `A namespace is the unit of access control and memory isolation. Values in an immutable
 namespace cannot be overwritten, so a get needs only one READ.`,
-		Args: exactArgs(),
-		RunE: func(*cobra.Command, []string) error {
-			return usagef("expected a command: create, set, drop, ls or rotate-keys")
-		},
+		Args: cliflags.UnknownCommand,
+		RunE: cliflags.RequireCommand,
 	}
 	cmd.AddCommand(newNamespaceCreate(s), newNamespaceSet(s), newNamespaceDrop(s), newNamespaceLs(s), newRotateKeys(s))
 	return cmd
@@ -179,8 +177,9 @@ func explainNoNamespace(ctx context.Context, a *admin.Client, rawURL string) err
 func newNamespaceDrop(s *settings) *cobra.Command {
 	var yes, force bool
 	cmd := &cobra.Command{
-		Use:   "drop NAME | URL",
-		Short: "Delete a namespace and all its keys",
+		Use:        "drop NAME | URL",
+		SuggestFor: []string{"del", "delete", "rm"},
+		Short:      "Delete a namespace and all its keys",
 		Long: `Permanently delete a namespace. Its memory and disk space are freed in the background. Objects
 in its origin are not affected. Grants stay, so they also apply to a new namespace with the same
 name or URL.
@@ -261,9 +260,10 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []admin.RotateResult) 
 
 func newNamespaceLs(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:     "ls",
-		Aliases: []string{"list"},
-		Short:   "List namespaces with their usage and hit ratios",
+		Use:        "ls",
+		SuggestFor: []string{"list"},
+		Aliases:    []string{"list"},
+		Short:      "List namespaces with their usage and hit ratios",
 		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
 replication. For a namespace with an origin, KEYS counts the origin's objects as of the last
 listing, and STORED is the size of the disk tier and what is left to upload. READ FROM breaks down

@@ -16,7 +16,7 @@ func TestProgramListsAllCommands(t *testing.T) {
 
 func TestCommandsOfKvdNameIt(t *testing.T) {
 	for _, command := range cliflags.KvdProgram.Commands {
-		if command == "status" { // both programs have it
+		if command == "status" || command == "version" { // both programs have them
 			continue
 		}
 		for _, form := range []string{"%s", "%s a --unknown b", "-n data %s", "-v %s", "help %s", "%s --help"} {
@@ -33,5 +33,39 @@ func TestArgumentsAreNotCommandsOfKvd(t *testing.T) {
 		"status", "help status", "get mount", "-v get start", "-n dev", "-n dev ls", "nonsense mount",
 	} {
 		require.NoError(t, cliflags.CheckProgram(newRoot(), cliflags.KvdProgram, strings.Fields(line)), line)
+	}
+}
+
+func TestSuggestions(t *testing.T) {
+	for line, want := range map[string]string{
+		"gte k":                         "did you mean kvctl get?",
+		"gte k --file f":                "did you mean kvctl get?",
+		"list -l":                       "kvctl ls",
+		"rm k":                          "did you mean kvctl del?",
+		"members":                       "did you mean kvctl cluster members?",
+		"cluster helth":                 "did you mean kvctl cluster health?",
+		"cluster status":                "did you mean kvctl status?",
+		"token craete t --grant a:read": "did you mean kvctl token create?",
+		"ns delete a":                   "did you mean kvctl namespace drop?",
+		"cert nodes":                    "did you mean kvctl cert node?",
+		"token nonsense":                "see kvctl token --help",
+		"ls --nonsense":                 "see kvctl ls --help",
+		"cert":                          "expected a command: ca, client, node",
+	} {
+		err := runArgs(t.Context(), strings.Fields(line))
+		require.ErrorContains(t, err, want, line)
+		require.Equal(t, exitUsage, exitCode(err), line)
+	}
+}
+
+func TestVersionNeedsNoCredentials(t *testing.T) {
+	t.Setenv("KVD_CA", "/nonexistent")
+	for _, arg := range []string{"version", "--version"} {
+		var out strings.Builder
+		root := newRoot()
+		root.SetOut(&out)
+		root.SetArgs([]string{arg})
+		require.NoError(t, root.Execute(), arg)
+		require.Contains(t, out.String(), "kvctl dev\ncommit unknown\n", arg)
 	}
 }

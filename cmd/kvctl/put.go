@@ -22,8 +22,9 @@ func newPut(s *settings) *cobra.Command {
 		write *writeFlags
 	)
 	cmd := &cobra.Command{
-		Use:   "put (URL | KEY) [VALUE | - | --file F]",
-		Short: "Store a value",
+		Use:        "put (URL | KEY) [VALUE | - | --file F]",
+		SuggestFor: []string{"set"},
+		Short:      "Store a value",
 		Long: `Store a value of any size from an argument, a file or standard input, and print its version.
 The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
@@ -24,10 +25,8 @@ func newToken(s *settings) *cobra.Command {
 		Short: "Create, list and revoke tokens",
 		Long: `A token grants permissions on namespaces. Nodes started with --auth tokens require one on every
 request. Only a hash is stored, so a lost token cannot be recovered.`,
-		Args: exactArgs(),
-		RunE: func(*cobra.Command, []string) error {
-			return usagef("expected a command: create, ls, revoke or generate")
-		},
+		Args: cliflags.UnknownCommand,
+		RunE: cliflags.RequireCommand,
 	}
 	cmd.AddCommand(newTokenCreate(s), newTokenLs(s), newTokenRevoke(s), newTokenGenerate())
 	return cmd
@@ -215,10 +214,11 @@ func tokenRow(t admin.Token) tokenJSON {
 
 func newTokenLs(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:     "ls",
-		Short:   "List tokens",
-		Example: `  kvctl token ls -o json`,
-		Args:    exactArgs(),
+		Use:        "ls",
+		SuggestFor: []string{"list"},
+		Short:      "List tokens",
+		Example:    `  kvctl token ls -o json`,
+		Args:       exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				all, err := a.Tokens(ctx)
@@ -249,8 +249,9 @@ func (s *settings) printTokens(out io.Writer, all []admin.Token) error {
 
 func newTokenRevoke(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:   "revoke ID",
-		Short: "Revoke a token and close its sessions",
+		Use:        "revoke ID",
+		SuggestFor: []string{"del", "delete", "rm"},
+		Short:      "Revoke a token and close its sessions",
 		Long: `Permanently revoke a token. Each node closes the token's sessions, connections and streams when
 it applies the change. A partitioned node does so after it reconnects.`,
 		Args: exactArgs("ID"),

@@ -4,9 +4,19 @@
 package main
 
 import (
+	"fmt"
 	"os"
 
 	"github.com/kvd-io/kvd/internal/frontend/agent"
 )
 
-func main() { os.Exit(agent.Main()) }
+// Set by the linker.
+var version = "dev"
+
+func main() {
+	if len(os.Args) == 2 && (os.Args[1] == "version" || os.Args[1] == "--version") {
+		fmt.Println("kvd-agent", version)
+		return
+	}
+	os.Exit(agent.Main())
+}

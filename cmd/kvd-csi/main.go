@@ -49,12 +49,9 @@ func newRoot() *cobra.Command {
 		Long: `Make a cluster's namespaces available as Kubernetes volumes. Each host runs a plugin and a mounter, as
 privileged pods in the host's PID namespace. Mounts survive as long as one of the two is running, and on
 SIGTERM each waits for the other.`,
-		Version:           version + " (" + commit + ")",
-		SilenceErrors:     true,
-		SilenceUsage:      true,
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 	}
-	root.SetUsageFunc(cliflags.Usage)
+	cliflags.Configure(root, func(cmd *cobra.Command) error { return cliflags.PrintVersion(cmd, version, commit) })
 	dir := new(ipc.Dir)
 	root.PersistentFlags().StringVar((*string)(dir), "dir", "/run/kvd-csi",
 		"host directory that the plugin and the mounter share, with bidirectional mount propagation")

@@ -35,14 +35,10 @@ func newRoot() *cobra.Command {
 The bucket NAMESPACE--at-REVISION is one revision of a cache namespace. Given a token, kvd-s3 accepts
 only the S3 credentials that derive from it.`,
 		Example:           "  kvd-s3 --endpoints node1:7400 --token-file job.token",
-		Version:           version + " (" + commit + ")",
-		Args:              cobra.NoArgs,
-		SilenceErrors:     true,
-		SilenceUsage:      true,
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 		RunE:              func(cmd *cobra.Command, _ []string) error { return s.serve(cmd.Context(), cmd.OutOrStdout()) },
 	}
-	root.SetUsageFunc(cliflags.Usage)
+	cliflags.Configure(root, func(cmd *cobra.Command) error { return cliflags.PrintVersion(cmd, version, commit) })
 	s.addFlags(root.Flags())
 	root.AddCommand(newCredentials())
 	return root

@@ -110,14 +110,9 @@ Exit codes:
   3  node rejected by the cluster
   4  data directory unusable
   5  node stopped, but an origin may lack some writes`,
-		SilenceUsage:  true,
-		SilenceErrors: true,
-		Args:          cliflags.RootArgs,
-		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.SetUsageFunc(cliflags.Usage)
-	root.SetFlagErrorFunc(cliflags.FlagError)
-	root.AddCommand(newStart(), newDev(), newStatus(), newRecover(), newVersion())
+	cliflags.Configure(root, printVersion)
+	root.AddCommand(newStart(), newDev(), newStatus(), newRecover())
 	root.AddCommand(localCommands()...)
 	return root
 }

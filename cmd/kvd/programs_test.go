@@ -16,7 +16,7 @@ func TestProgramListsAllCommands(t *testing.T) {
 
 func TestCommandsOfKvctlNameIt(t *testing.T) {
 	for _, command := range cliflags.KvctlProgram.Commands {
-		if command == "status" { // both programs have it
+		if command == "status" || command == "version" { // both programs have them
 			continue
 		}
 		for _, form := range []string{"%s", "%s a --unknown b", "-n data %s", "-v %s", "help %s", "%s --help"} {
@@ -33,5 +33,17 @@ func TestArgumentsAreNotCommandsOfKvctl(t *testing.T) {
 		"status", "help status", "mount ls get", "help mount", "nonsense warm", "__complete warm",
 	} {
 		require.NoError(t, cliflags.CheckProgram(newRoot(), cliflags.KvctlProgram, strings.Fields(line)), line)
+	}
+}
+
+func TestVersionNeedsNoCredentials(t *testing.T) {
+	t.Setenv("KVD_CA", "/nonexistent")
+	for _, arg := range []string{"version", "--version"} {
+		var out strings.Builder
+		root := newRoot()
+		root.SetOut(&out)
+		root.SetArgs([]string{arg})
+		require.NoError(t, root.Execute(), arg)
+		require.Contains(t, out.String(), "kvd dev\ncommit unknown\n", arg)
 	}
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"runtime"
 
 	"github.com/spf13/cobra"
 
@@ -11,17 +10,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func newVersion() *cobra.Command {
-	return &cobra.Command{
-		Use:   "version",
-		Short: "Print version and build information",
-		Args:  cliflags.ExactArgs(),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			_, err := fmt.Fprintf(cmd.OutOrStdout(), "kvd %s\ncommit %s\n%s %s/%s\nmemory layout %d\nverbs %s\n",
-				version, commit, runtime.Version(), runtime.GOOS, runtime.GOARCH, layout.Version, verbsBuild())
-			return err
-		},
+func printVersion(cmd *cobra.Command) error {
+	if err := cliflags.PrintVersion(cmd, version, commit); err != nil {
+		return err
 	}
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "memory layout %d\nverbs %s\n", layout.Version, verbsBuild())
+	return err
 }
 
 // verbsBuild describes the binary's RDMA support and the libraries found on this host.

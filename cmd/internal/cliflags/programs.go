@@ -29,7 +29,7 @@ var (
 			"add", "apply", "backup", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
 			"drain", "dump", "evict", "flush", "get", "grant", "jobs", "load", "lock", "ls",
 			"mv", "namespace", "ns", "put", "resolve", "restore", "revisions",
-			"stat", "status", "tag", "token", "wait", "warm",
+			"stat", "status", "tag", "token", "version", "wait", "warm",
 		},
 	}
 )
