@@ -73,9 +73,9 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{core.IfSou
 // A large value is not moved: both keys share its chunks, which count once against the storage
 // quota. Later writes to one key do not affect the other.
 //
-// The copy has the source's attributes unless opts set them. All options but
-// [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically and
-// keeps its expiry time: if another write intervenes, Copy starts over instead of undoing that write.
+// The copy has the source's attributes and expiry time unless opts set them. All options but
+// [IfSourceVersion] apply to dst. Copying a key onto itself changes its attributes atomically:
+// if another write intervenes, Copy starts over instead of undoing that write.
 //
 // A value that only the origin has is copied inside the origin.
 // If another program changes src there before that, the copy is lost: reading it gives [ErrChanged], and
@@ -88,7 +88,7 @@ func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption)
 	return described(c.core.Copy(ctx, src, dst, unwrap(opts)...))
 }
 
-// Rename is like [Client.Copy], but also keeps the modification and expiry times, and then deletes
+// Rename is like [Client.Copy], but also keeps the modification time, and then deletes
 // src unless it has been written to in the meantime, in the cluster or in its origin.
 //
 // It is atomic at dst but not across both keys: readers can find the value under both, and a client

@@ -25,7 +25,7 @@ func newCp(s *settings) *cobra.Command {
 		Use:   "cp SOURCE DESTINATION",
 		Short: "Copy a key or all keys with a prefix",
 		Long: `Copy a value within a namespace and print the copy's version. The copy has the source's content
-type and metadata unless flags replace them, so copying a key onto itself changes its attributes.
+type, metadata and expiry time unless flags replace them, so copying a key onto itself changes those.
 
 With --prefix, copy every key that starts with SOURCE, replacing that part with DESTINATION.
 Each key is copied atomically, but the set is not. Keys that already match are not written
@@ -61,9 +61,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 	prefix := flags.Bool("prefix", false, "treat SOURCE and DESTINATION as prefixes, or as the URLs of directories")
 	write := addWriteFlags(flags, "DESTINATION")
 	sourceVersion := flags.Uint64("if-source-version", 0, "write only if SOURCE has this version")
-	if rename {
-		flags.Lookup("ttl").Usage = "time to live (default: as for SOURCE)"
-	}
+	flags.Lookup("ttl").Usage = "time to live (default: until SOURCE expires)"
 	cmd.Args = exactArgs("SOURCE", "DESTINATION")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		src, dst := args[0], args[1]
@@ -283,14 +281,10 @@ func (c copier) copiedVersion(ctx context.Context, sdk *core.Client, src, dst []
 		return 0, err
 	}
 	same := to.ETag == from.ETag && to.ContentType == from.ContentType && maps.Equal(to.Metadata, from.Metadata) &&
-		maps.Equal(to.Headers, from.Headers)
+		maps.Equal(to.Headers, from.Headers) && to.Expires.Equal(from.Expires)
 	// A rename keeps the modification time, which tells its result from an equal value that somebody
-	// else wrote and that might expire sooner.
+	// else wrote.
 	if !same || (c.rename && !to.ModTime.Equal(from.ModTime)) {
-		return 0, nil
-	}
-	// A copy would start a new lifetime, so a destination that expires is not up to date.
-	if !c.rename && !to.Expires.IsZero() {
 		return 0, nil
 	}
 	return from.Version, nil

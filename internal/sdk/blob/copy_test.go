@@ -53,7 +53,7 @@ func TestCopySharesChunks(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "c/d", info.ContentType)
 		require.Equal(t, first.Metadata, info.Metadata)
-		require.Zero(t, info.Expires)
+		require.Equal(t, first.Expires, info.Expires)
 
 		c.Delete("8", "copy")
 		c.RequireNothingLeft()

@@ -16,7 +16,7 @@ func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption)
 	return c.objects.Copy(ctx, c.fullKey(src), c.fullKey(dst), copyOptions(opts))
 }
 
-// Rename is like [Client.Copy], but also keeps the modification and expiry times, and then deletes src unless it has
+// Rename is like [Client.Copy], but also keeps the modification time, and then deletes src unless it has
 // been written to in the meantime, in the cluster or in its origin.
 func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOption) (kvd.Info, error) {
 	if err := c.CheckBoundary(src); err != nil {

@@ -31,7 +31,7 @@ func (ns *Namespace) Copy(ctx context.Context, src, dst []byte, opts CopyOptions
 	return c.to, nil
 }
 
-// Rename is like Copy, but keeps the value's times, and then deletes src unless it has changed.
+// Rename is like Copy, but keeps the modification time, and then deletes src unless it has changed.
 func (ns *Namespace) Rename(ctx context.Context, src, dst []byte, opts CopyOptions) (Info, error) {
 	if bytes.Equal(src, dst) {
 		return Info{}, fmt.Errorf("rename: %w: the source and the destination are the same key", kvd.ErrInvalid)
@@ -127,9 +127,7 @@ func (c *copyCall) run(ctx context.Context) error {
 func (c *copyCall) newPut(from Info) put {
 	p := put{key: c.dst, WriteOptions: c.opts.WriteOptions, sourceKey: c.src}
 	p.inherit(attributesOf(&from))
-	if c.renames || c.ontoItself() {
-		p.keepExpiry(&from)
-	}
+	p.keepExpiry(&from)
 	if c.renames && p.ModTime.IsZero() {
 		p.ModTime = from.ModTime
 	}

@@ -422,8 +422,8 @@ class Client:
         """Store the value of `source` under `destination`, and return the copy's version.
 
         A large value is not transferred: both keys share its stored bytes. The copy has the
-        source's content type and metadata unless they are given. The options are those of `put`
-        and apply to `destination`, except that `if_source_version` is a condition on `source`.
+        source's content type, metadata and expiry time unless they are given. The options are
+        those of `put` and apply to `destination`, but `if_source_version` applies to `source`.
 
         Raises:
             NotFoundError: `source` does not exist. Other errors are as for `put`.
@@ -440,7 +440,7 @@ class Client:
         if_version: int | None = None,
         if_source_version: int | None = None,
     ) -> int:
-        """Like `copy`, but keep the modification and expiry times, and then delete `source`.
+        """Like `copy`, but keep the modification time, and then delete `source`.
 
         `destination` changes atomically, but readers can briefly find the value under both keys.
         `source` is kept if it has been written to in the meantime.
