@@ -23,7 +23,7 @@ func newNamespace(s *settings) *cobra.Command {
 		Aliases: []string{"ns"},
 		Short:   "Manage namespaces",
 		Long: `A namespace is the unit of access control and memory isolation. Values in an immutable
-namespace cannot be overwritten, so a get needs only one READ.`,
+namespace cannot be overwritten or deleted, so a get needs only one READ.`,
 		Args: cliflags.UnknownCommand,
 		RunE: cliflags.RequireCommand,
 	}
@@ -75,7 +75,7 @@ Without a URL, the namespace stores values in the cluster itself.` + boundaryHel
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
+	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting or deleting keys")
 	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false,
 		"disable READs of memory and serve all reads over gRPC")
 	cmd.Flags().StringVar(&spec.Origin, "origin", "", "the `URL` that the namespace caches")

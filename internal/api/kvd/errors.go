@@ -112,7 +112,7 @@ func (e *standardError) Unwrap() error { return e.standard }
 // ConflictError describes a write rejected because of the key's current state.
 type ConflictError struct {
 	Current uint64 // current version, or zero if the key does not exist
-	// Immutable is set if the write was unconditional but the namespace is immutable.
+	// Immutable is set if no condition of the write failed, but the namespace is immutable.
 	Immutable bool
 	// Source is set if the key is the source of a copy or rename.
 	Source bool
@@ -126,8 +126,8 @@ func (e *ConflictError) Error() string {
 	case e.Source:
 		return fmt.Sprintf("conflict: the source has version %d", e.Current)
 	case e.Immutable:
-		return fmt.Sprintf("conflict: the namespace is immutable and the key has a different value (version %d)",
-			e.Current)
+		return fmt.Sprintf("conflict: the namespace is immutable, so the key (version %d) cannot be changed or deleted; "+
+			"use another key, or drop the whole namespace", e.Current)
 	}
 	return fmt.Sprintf("conflict: the key has version %d", e.Current)
 }

@@ -85,7 +85,7 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 	})
 }
 
-// A conflict error says that the key is immutable only if the write had no precondition.
+// A conflict error says that the key is immutable only if no precondition failed.
 func TestImmutableConflict(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{Immutable: true}, netOptions{sync: true}, nil)

@@ -131,7 +131,8 @@ func (ns *Namespace) outcome(op string, resp *kvdv1.WriteResponse, o *WriteOptio
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED:
 		return resp.GetVersion(), nil
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
-		err = &kvd.ConflictError{Current: resp.GetVersion(), Immutable: ns.immutable() && !o.conditional()}
+		conditionHeld := !o.conditional() || o.IfVersion == resp.GetVersion()
+		err = &kvd.ConflictError{Current: resp.GetVersion(), Immutable: ns.immutable() && conditionHeld}
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
 		err = kvd.ErrNotFound
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_INTEGER:

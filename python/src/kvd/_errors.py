@@ -31,7 +31,7 @@ class AlreadyExistsError(Error):
 
 
 class ConflictError(Error):
-    """A condition failed, or an immutable key has a different value."""
+    """A condition failed, or an immutable key would be changed or deleted."""
 
     version: int = 0
     """The key's current version, or 0 if it does not exist."""
