@@ -355,7 +355,7 @@ func (want namespaceSetup) apply(ctx context.Context, a setupClient, existing []
 		have = existing[i]
 		if have.Origin != want.Origin || have.Writable != want.Writable {
 			return fmt.Errorf("%w: namespace %s has origin %q and writable %t, which cannot change; "+
-				"choose another name, or drop it with kvctl namespace drop",
+				"choose another name, or drop it with kvctl namespace drop %[2]s",
 				kvd.ErrConflict, have.Name, have.Origin, have.Writable)
 		}
 	} else {

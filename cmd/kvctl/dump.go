@@ -42,7 +42,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 			prefix, dir := args[0], args[1]
 			if core.IsURL(dir) {
 				return usagef("dump writes to a local directory, and %s is a URL. To write to a bucket, "+
-					"run kvctl load DIR --prefix URL --writable with the dumped files",
+					"run kvctl load DIR --prefix URL with the dumped files",
 					withoutQuery(dir))
 			}
 			if err := os.MkdirAll(dir, 0o777); err != nil {

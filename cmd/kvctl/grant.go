@@ -32,6 +32,10 @@ kvctl token revoke removes all grants of one.` + boundaryHelp,
 			if len(args) < 2 {
 				return usagef("wrong number of arguments (%d): expected ACCOUNT URL:PERMISSION,...", len(args))
 			}
+			if !strings.Contains(args[0], "/") {
+				return usagef("%q is not a service account such as team/default; a token's grants cannot change, "+
+					"so replace it with kvctl token create", args[0])
+			}
 			return nil
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {

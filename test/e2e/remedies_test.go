@@ -143,6 +143,17 @@ const (
 	acknowledgeCommand = `kvctl resolve \S+ --acknowledge`
 )
 
+func TestRemedyForADenial(t *testing.T) {
+	s := newSite(t, devcluster.Config{Nodes: 1})
+	team := s.newTeam("team", grantURL+"/runs")
+	for _, line := range []string{"kvctl put '" + grantURL + "/my data/a' 1", "kvctl ls"} {
+		create := s.find(team.fail(line), `kvctl token create [^;\n]+`)
+		team.secret = strings.TrimSpace(succeeded(t, s.operator().try(create)).stdout)
+		team.run(line)
+	}
+	team.save("with-the-first-grant")
+}
+
 func TestRemediesForLimits(t *testing.T) {
 	testutil.Slow(t)
 	s := newSite(t, devcluster.Config{Nodes: 1})

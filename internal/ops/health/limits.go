@@ -12,13 +12,13 @@ import (
 const nearLimitPercent = 80
 
 var limitTexts = map[kvdv1.FixedLimit_Kind]struct{ what, remedy string }{
-	kvdv1.FixedLimit_KIND_NAMESPACES:     {"namespaces", "drop some with kvctl namespace drop, or grant wider URLs"},
-	kvdv1.FixedLimit_KIND_TOKENS:         {"tokens", "revoke some with kvctl token revoke"},
+	kvdv1.FixedLimit_KIND_NAMESPACES:     {"namespaces", "drop some with kvctl namespace drop NAME, or grant wider URLs"},
+	kvdv1.FixedLimit_KIND_TOKENS:         {"tokens", "revoke some with kvctl token revoke ID"},
 	kvdv1.FixedLimit_KIND_NODES:          {"nodes", "put further hosts in another cluster"},
 	kvdv1.FixedLimit_KIND_SESSIONS:       {"sessions on a node", "share one client per process"},
 	kvdv1.FixedLimit_KIND_TOKEN_SESSIONS: {"sessions of one token on a node", "give each job its own token"},
-	kvdv1.FixedLimit_KIND_TAGS:           {"tags of ", "delete some with kvctl tag --delete"},
-	kvdv1.FixedLimit_KIND_TAG_BYTES:      {"bytes for the tags under ", "delete some with kvctl tag --delete"},
+	kvdv1.FixedLimit_KIND_TAGS:           {"tags of ", "delete some with kvctl tag URL --delete NAME"},
+	kvdv1.FixedLimit_KIND_TAG_BYTES:      {"bytes for the tags under ", "delete some with kvctl tag URL --delete NAME"},
 }
 
 // checkLimits reports the fixed limits that are nearly reached, each by its highest use on any node.

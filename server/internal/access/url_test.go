@@ -57,7 +57,7 @@ func TestURLCreatesOneNamespace(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
 		_, err := u.Open("out/a", true, "default")
 		require.ErrorIs(t, err, kvd.ErrDenied)
-		require.ErrorContains(t, err, "the grant "+u.URL("out/a")+":read,write")
+		require.ErrorContains(t, err, "--grant "+u.URL("out/a")+":read,write")
 
 		before, err := u.Admin.Namespaces(u.Ctx)
 		require.NoError(t, err)

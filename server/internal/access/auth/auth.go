@@ -176,7 +176,8 @@ func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
 	}
 	token, err := a.lookUp(meta.AccountTokenID(account), func() *meta.Token { return a.Tokens.FindAccount(account) })
 	if err == nil && token == nil {
-		return nil, denied("service account %s has no grants; see kvctl grant --help", account)
+		return nil, denied("service account %s has no grants; ask an operator to add it to the chart's grants, "+
+			"or if it has none, to run kvctl grant %[1]s URL:read", account)
 	}
 	return token, err
 }

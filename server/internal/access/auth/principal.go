@@ -105,7 +105,8 @@ func (p Principal) RequireWriteBack(ns *kvdv1.NamespaceInfo) error {
 	if p.MayWriteBack(ns) {
 		return nil
 	}
-	return denied("%v may not write to %s; ask an operator for the grant %[2]s:read,write", p, ns.GetOrigin())
+	remedy := p.Token.GrantRemedy(ns.GetOrigin(), meta.RightRead|meta.RightWrite)
+	return denied("%v may not write to %s; %s", p, ns.GetOrigin(), remedy)
 }
 
 // allowsOn is like Allows for a name or meta.AnyNamespace.
@@ -125,7 +126,14 @@ func (p Principal) RequireOperator() error {
 }
 
 func (p Principal) errLacks(want meta.Right, name string) error {
-	return denied("%v lacks %v permission on %s", p, want, objecturl.Describe(name))
+	problem := fmt.Sprintf("%v lacks %v permission on %s", p, want, objecturl.Describe(name))
+	if objecturl.Is(name) {
+		return denied("%s", problem) // the URL may contain others' grants, and could then not be granted
+	}
+	if want&meta.RightRead != 0 {
+		want = meta.RightRead // any one of the rights suffices
+	}
+	return denied("%s; %s", problem, p.Token.GrantRemedy(name, want))
 }
 
 // RequireAnywhere fails with REASON_DENIED unless p has the wanted access right in at least one

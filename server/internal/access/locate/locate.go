@@ -129,19 +129,19 @@ func (r request) mayUse(root Root) bool {
 
 // errNoGrant advises a grant that the cluster would accept, unless that would reveal another tenant's boundary.
 func (r request) errNoGrant(url string) error {
-	verb, rights := "read", "read"
+	verb, rights := "read", meta.RightRead
 	if r.writable {
-		verb, rights = "write to", "read,write"
+		verb, rights = "write to", meta.RightRead|meta.RightWrite
 	}
 	var remedy string
 	switch inside := r.caller.Token.GrantedInside(url); {
 	case len(inside) > 0:
 		remedy = "open one of its grants instead, such as " + inside[0]
 	case r.caller.Token.GrantsURL(meta.RightRead, url):
-		remedy = fmt.Sprintf("ask an operator for the grant %s:%s", cmp.Or(r.bounds.Containing(url), url), rights)
+		remedy = r.caller.Token.GrantRemedy(cmp.Or(r.bounds.Containing(url), url), rights)
 	default:
-		remedy = fmt.Sprintf("ask an operator for the grant %s:%s, or for a wider one if that URL names a file "+
-			"or lies inside another grant", url, rights)
+		remedy = r.caller.Token.GrantRemedy(url, rights) +
+			"; the grant must be wider if that URL names a file or lies inside another grant"
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v may not %s %s; %s", r.caller, verb, url, remedy)
 }

@@ -88,7 +88,7 @@ func TestRootDependsOnlyOnTheURL(t *testing.T) {
 func TestDenialAdvisesNoNestedGrant(t *testing.T) {
 	f := newFinder(&racedCluster{})
 	_, err := f.Find(asTenant(t.Context()), "s3://b/team/data/train", true)
-	require.ErrorContains(t, err, "the grant s3://b/team/data/:read,write")
+	require.ErrorContains(t, err, "--grant s3://b/team/data/:read,write")
 	_, err = f.Find(asTenant(t.Context()), "s3://b/team", false)
 	require.ErrorContains(t, err, "such as s3://b/team/data/")
 }

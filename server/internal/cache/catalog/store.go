@@ -200,8 +200,8 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 func (c Catalog) CheckSize() error {
 	if c.permanentBytes() > maxCatalogBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-			"too many revisions in this bucket are tagged; delete tags with kvctl tag --delete, "+
-				"or give the dataset room of its own with kvctl namespace create")
+			"too many revisions in this bucket are tagged; delete tags with kvctl tag URL --delete NAME, "+
+				"or give the dataset room of its own with kvctl namespace create URL")
 	}
 	return nil
 }

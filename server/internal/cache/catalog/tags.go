@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/index"
 )
@@ -55,7 +56,8 @@ func (c Catalog) AddTag(tag *kvdv1.Tag) error {
 	others := slices.DeleteFunc(slices.Clone(c.Tags), func(t *kvdv1.Tag) bool { return t.Url != tag.Url })
 	if len(others) >= maxTags {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-			"%s has reached its limit of %d tags; run kvctl tag --delete NAME", tag.Url, maxTags)
+			"%s has reached its limit of %d tags; run kvctl tag %s --delete NAME",
+			tag.Url, maxTags, shellword.Quote(tag.Url))
 	}
 	c.Tags = append(c.Tags, tag)
 	return nil

@@ -1,0 +1,30 @@
+package meta
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+func TestGrantRemedyKeepsWhatTheTokenHas(t *testing.T) {
+	info := &kvdv1.TokenInfo{
+		Id:            "864da229367240ba",
+		Name:          "job",
+		CreatedUnixMs: 1,
+		ExpiresUnixMs: 1 + time.Hour.Milliseconds(),
+		Grants:        []*kvdv1.Grant{{Namespace: "s3://b/my runs/", Admin: true}, {Namespace: "data", Read: true}},
+	}
+	token := &Token{Record: &kvdv1.TokenRecord{Info: info}}
+	require.Contains(t, token.GrantRemedy("data", RightWrite),
+		"kvctl token create job-864d --expires 1h0m0s --grant data:read,write --grant 's3://b/my runs/:admin'")
+
+	info.Grants = slices.Repeat(info.Grants, maxRepeatedGrants)
+	require.Contains(t, token.GrantRemedy("new", RightRead), "--grant new:read; add the 16 other grants")
+
+	info.Name = "team/job"
+	require.Contains(t, token.GrantRemedy("data", RightWrite), "kvctl grant team/job data:read,write")
+}
