@@ -28,7 +28,7 @@ request. Only a hash is stored, so a lost token cannot be recovered.`,
 		Args: cliflags.UnknownCommand,
 		RunE: cliflags.RequireCommand,
 	}
-	cmd.AddCommand(newTokenCreate(s), newTokenLs(s), newTokenRevoke(s), newTokenGenerate())
+	cmd.AddCommand(newTokenCreate(s), newTokenLs(s), newTokenRevoke(s), newTokenGenerate(s))
 	return cmd
 }
 
@@ -266,7 +266,7 @@ it applies the change. A partitioned node does so after it reconnects.`,
 	}
 }
 
-func newTokenGenerate() *cobra.Command {
+func newTokenGenerate(s *settings) *cobra.Command {
 	var file string
 	cmd := &cobra.Command{
 		Use:     "generate",
@@ -274,18 +274,23 @@ func newTokenGenerate() *cobra.Command {
 		Long:    `Generate a root token locally. Pass it to every node with --auth-root-token-file.`,
 		Example: `  kvctl token generate --file root.token`,
 		Args:    exactArgs(),
-		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			out := cmd.OutOrStdout()
-			if file != "" {
-				f, ferr := newSecretFile(file)
-				if ferr != nil {
-					return ferr
-				}
-				defer func() { err = errors.Join(err, f.Close()) }()
-				out = f
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			token := admin.NewRootToken()
+			if file == "" {
+				return s.printResult(cmd, map[string]string{"token": token}, "%s", token)
 			}
-			_, err = fmt.Fprintln(out, admin.NewRootToken())
-			return err
+			f, err := newSecretFile(file)
+			if err != nil {
+				return err
+			}
+			_, err = fmt.Fprintln(f, token)
+			if err := errors.Join(err, f.Close()); err != nil {
+				return errors.Join(err, os.Remove(file))
+			}
+			if s.output == "json" {
+				return printJSON(cmd.OutOrStdout(), map[string]string{"file": file})
+			}
+			return nil
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "write the token to this new file (mode 0600) instead of standard output")
