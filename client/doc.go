@@ -102,6 +102,6 @@
 //
 // # Other packages
 //
-// [github.com/kvd-io/kvd/internal/sdk/admin] administers a cluster, and
 // [github.com/kvd-io/kvd/client/clientprom] exports a Client's counters to Prometheus.
+// To administer a cluster from a program, run "kvctl -o json".
 package client

@@ -95,7 +95,7 @@ func start(dirs []string) (*Cluster, error) {
 // Client returns a client of the namespace "default". It is the same on each call, and is closed with the cluster.
 func (c *Cluster) Client() *client.Client { return c.client }
 
-// Config returns a configuration with which [client.Dial] and admin.Dial reach the cluster. Use it for another
+// Config returns a configuration with which [client.Dial] reaches the cluster. Use it for another
 // namespace, or for a client that stands for another process.
 func (c *Cluster) Config() client.Config {
 	return client.Config{Endpoints: []string{c.endpoint}, Transport: "grpc", CallTimeout: timeout}
