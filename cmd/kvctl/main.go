@@ -176,7 +176,7 @@ Exit codes:
   6   permission denied or wrong cluster
   7   outcome unknown: the write may have been applied
   8   out of memory, disk space or queue capacity
-  9   doctor found problems
+  9   doctor or bench found problems
   10  cluster is degraded`,
 		Example: `  # Cache a dataset, and name its current version.
   kvctl warm s3://bucket/imagenet
@@ -248,7 +248,7 @@ Exit codes:
 	cliflags.GroupCommands(root, "Set up namespaces and access",
 		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",
-		newCluster(s), newStatus(s), newDoctor(s))
+		newCluster(s), newStatus(s), newDoctor(s), newBench(s))
 	cliflags.GroupCommands(root, "Maintain nodes", newDrain(s), newDecommission(s))
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))
 	s.addRemedies(root)

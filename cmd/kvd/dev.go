@@ -297,7 +297,7 @@ func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir
 	if len(s.stores) > 0 {
 		fmt.Fprintf(out, "  %s warm %s\n", kvctl, s.exampleURL())
 	}
-	fmt.Fprintf(out, "  %[1]s put greeting hello\n  %[1]s get greeting\n", kvctl)
+	fmt.Fprintf(out, "  %[1]s put greeting hello\n  %[1]s get greeting\n  %[1]s bench\n", kvctl)
 	fmt.Fprintf(out, "\nStatus page: %s\n", c.Node(1).StatusPage())
 	if s.temporary {
 		fmt.Fprintf(out, "Press Ctrl-C to stop. That DELETES all data, which is in %s.\n", dir)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/ops/bench"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -59,14 +60,21 @@ func TestRDMADoctor(t *testing.T) {
 
 type doctorGID struct{ device, address string }
 
-// TestRDMALoadTest checks that kvctl doctor measures the default path and the rail over verbs.
-func TestRDMALoadTest(t *testing.T) {
-	t.Setenv("KVD_RDMA_DEVICES", guestEnv(t, "KVD_GUEST_RXE"))
-	out, report := rdmaNodes(t).loadTest(t, "--nodes", "1", "--timeout", "100s", "--connect-timeout", "30s")
-	require.Zero(t, out.code, out.text())
+// TestRDMABench checks that kvctl bench measures gets, the default path and the rail over verbs.
+func TestRDMABench(t *testing.T) {
+	c := rdmaNodes(t)
+	out := command{
+		bin:   kvctlBin,
+		args:  quickBench("--duration=200ms", "--nodes=1", "--require-rdma", "--timeout=150s", "--connect-timeout=30s"),
+		env:   append(c.env(), "KVD_RDMA_DEVICES="+guestEnv(t, "KVD_GUEST_RXE")),
+		limit: 6 * time.Minute,
+	}.run(t)
+	report := benchReport(t, out)
+	report.PrintBench(t.Output())
+	requireMeasured(t, report, "verbs", "tcp", "grpc")
+	require.NotContains(t, c.listKeys(t, "default"), bench.KeyPrefix)
 	require.Contains(t, out.stdout, "emulated in software")
 	require.Len(t, report.Network.Results, 2)
-	require.Positive(t, report.Reads.Count)
 	for _, r := range report.Network.Results {
 		require.Equal(t, "verbs", r.Transport)
 		require.NotEmpty(t, r.Rails)

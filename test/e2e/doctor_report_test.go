@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"encoding/json"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -53,12 +54,46 @@ func pathBy(t testing.TB, n doctor.Node, transport string) doctor.Path {
 	return n.Paths[i]
 }
 
-// loadTest runs kvctl doctor --load-test and returns its output and report. It checks that no key remains.
-func (c *cluster) loadTest(t *testing.T, args ...string) (result, doctor.Report) {
+// benchProgress matches the lines with which kvctl bench reports its steps.
+var benchProgress = regexp.MustCompile(`(?m)^bench: .*\n`)
+
+// quickBench returns the arguments of a short kvctl bench with JSON output.
+func quickBench(args ...string) []string {
+	return append([]string{"-o", "json", "bench", "--duration", "20ms"}, args...)
+}
+
+// benchReport is like doctorReport for kvctl bench.
+func benchReport(t testing.TB, r result) doctor.Report {
 	t.Helper()
-	common := []string{"-o", "json", "doctor", "--load-test", "--duration", "1s", "--reads", "10"}
-	out := c.kvctl(t, append(common, args...)...)
-	report := doctorReport(t, out)
-	require.NotContains(t, c.kvctl(t, "ls").stdout, ".kvctl")
-	return out, report
+	r.stderr = benchProgress.ReplaceAllString(r.stderr, "")
+	return doctorReport(t, r)
+}
+
+// requireMeasured checks that a report has all workloads, and that exactly the given transports have
+// served gets.
+func requireMeasured(t testing.TB, r doctor.Report, transports ...string) {
+	t.Helper()
+	const workloads = 4 // of puts, and of gets over each transport
+	require.True(t, r.Healthy, "%+v", r.Findings)
+	require.Len(t, r.Bench.Measurements, workloads*(1+len(transports)))
+	for _, m := range r.Bench.Measurements {
+		require.Positive(t, m.ValuesPerSecond, "%+v", m)
+		require.Positive(t, m.P50, "%+v", m)
+		require.GreaterOrEqual(t, m.P99, m.P50, "%+v", m)
+		require.NotNil(t, m.NodeCPU, r.Bench.CPUError)
+	}
+	var verified []string
+	for _, v := range r.Bench.Verifications {
+		require.Positive(t, v.Bytes[v.Requested], "%+v", v)
+		verified = append(verified, v.Requested)
+	}
+	require.Equal(t, transports, verified)
+}
+
+// listKeys returns what kvctl ls prints for a namespace.
+func (c *cluster) listKeys(t testing.TB, namespace string) string {
+	t.Helper()
+	out := c.kvctl(t, "-n", namespace, "ls")
+	require.Zero(t, out.code, out.text())
+	return out.stdout
 }

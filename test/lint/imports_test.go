@@ -100,7 +100,8 @@ var allowed = map[string][]string{
 	"internal/frontend/revisionfile":     {core, "internal/frontend/localcache"},
 	"cmd/kvd-s3/internal/s3gateway":      {core, admin, "internal/sdk/promstats"},
 
-	"internal/ops/doctor": {core, admin, "rdma/..."},
+	"internal/ops/bench":  {core, admin},
+	"internal/ops/doctor": {core, "internal/ops/bench", "rdma/..."},
 	"internal/ops/health": {"api/...", core, admin},
 	"server/web":          {"api/...", core, admin, "internal/ops/health"},
 

@@ -30,8 +30,8 @@ func diagnose(r *Report, req Requirements) []Finding {
 	if r.Network != nil {
 		out.network(r.Network)
 	}
-	if r.Reads != nil {
-		out.reads(r.Reads)
+	if r.Bench != nil {
+		out.bench(r.Bench)
 	}
 	slices.SortStableFunc(out, func(a, b Finding) int { return rank[a.Level] - rank[b.Level] })
 	return out
@@ -418,23 +418,11 @@ func remedy(p Path, h Host) string {
 	case p.Transport == "tcp":
 		return "check the node's --tcp-listen and --tcp-advertise addresses and the firewall"
 	case p.Transport == "verbs" && p.Reason == "unsupported":
-		return "check this host's RDMA devices, listed below"
+		return "check this host's RDMA devices, which kvctl doctor lists"
 	case p.Transport == "verbs":
 		return "check that both ports are active with the same VLAN, MTU and partition, and ping between the GID addresses"
 	}
 	return "see the node's log"
-}
-
-func (out *findings) reads(r *Reads) {
-	switch {
-	case r.Wrong > 0 || r.Stale > 0:
-		out.add(Problem, "reads", "this is a bug in kvd, so please report it", "%s", r)
-	case r.Unwritable:
-		out.add(Notice, "reads", "select a namespace without an origin that your token can write (--namespace), "+
-			"or use --hosts, which needs no cluster or token", "reads were not verified: %s", r.Error)
-	case r.Error != "":
-		out.add(Problem, "reads", "run kvctl cluster health", "failed to verify reads: %s", r.Error)
-	}
 }
 
 func loopback(address string) bool {

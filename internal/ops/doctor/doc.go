@@ -5,8 +5,8 @@
 //
 //  1. [Inspect] describes the host and its devices (host.go).
 //  2. [Report.AddCluster] probes each transport to each node (cluster.go).
-//  3. [Report.AddLoadTest] measures the bandwidth of each path (network.go), and verifies reads of
-//     values that are being overwritten (reads.go).
+//  3. [Report.AddBench], for "kvctl bench", runs package bench (bench.go), and measures the bandwidth
+//     of each path (network.go).
 //
 // A [Site] runs all three on several hosts, against a temporary cluster.
 //

@@ -7,8 +7,9 @@ import (
 )
 
 const (
-	transportShm = "shm"
-	transportTCP = "tcp"
+	transportShm   = "shm"
+	transportVerbs = "verbs"
+	transportTCP   = "tcp"
 )
 
 // expectedShare is the fraction of its link speed that a healthy RDMA path reaches. Packet headers
@@ -43,9 +44,9 @@ func (out *findings) network(r *Network) {
 	for _, c := range causes {
 		out.add(c.level, describePaths(paths[c]), c.remedy, "%s", c.message)
 	}
-	if r.CleanupError != "" {
-		out.add(Notice, "cleanup", "the keys under "+keyPrefix+" expire within an hour",
-			"failed to delete the test values: %s", r.CleanupError)
+	if r.SkippedNodes > 0 {
+		out.add(Notice, "network", "name the nodes to measure with kvctl bench --nodes",
+			"to save time, the paths to %d of the nodes were not measured", r.SkippedNodes)
 	}
 }
 
@@ -60,9 +61,6 @@ func (r *Network) explain(result *Measurement) []cause {
 	}
 	if result.DataBytes == 0 {
 		message := "bandwidth was not measured, because the namespace has no memory on the node"
-		if r.WriteError != "" {
-			message += " and writing test values failed: " + r.WriteError
-		}
 		return append(causes, notice(message, "use -n with a namespace that holds data on this node"))
 	}
 	if result.Counters.sum(linkErrorCounters) > 0 {
@@ -105,16 +103,16 @@ func (r *Network) explainTransport(result *Measurement) cause {
 	case result.Transport == transportShm:
 		return notice(
 			"the node is on this host, so clients read it through shared memory; the result is the speed of a memory copy",
-			"run kvctl doctor --load-test on another host to measure the network")
+			"run kvctl bench on another host to measure the network")
 	case len(r.Ports) > 0:
 		return problem("clients read over TCP although this host has an RDMA device",
-			"see under CLUSTER why RDMA is not used")
+			"kvctl doctor shows under CLUSTER why RDMA is not used")
 	case result.Counters.sum(retransmissionCounters) > 0:
 		return notice("measured over TCP, not RDMA, and TCP on this host saw lost or reordered segments",
 			"if the bandwidth is too low, check the switch for drops")
 	}
 	return notice("measured over TCP, not RDMA; one connection is limited by a CPU core at each end",
-		"several client processes together reach more; RDMA DEVICES shows whether this host can use RDMA")
+		"several client processes together reach more; kvctl doctor shows whether this host can use RDMA")
 }
 
 // explainShortfall returns the most likely reason why an RDMA path is slow. It prefers direct

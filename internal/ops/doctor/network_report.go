@@ -10,11 +10,8 @@ import (
 // Network holds the measurements of one-sided READs from this host.
 type Network struct {
 	Results []Measurement `json:"results"`
-	// Written is the number of bytes that the run wrote to give the nodes memory to read.
-	Written int `json:"written_bytes"`
-	// WriteError and CleanupError are set if writing or deleting those values failed.
-	WriteError   string `json:"write_error,omitempty"`
-	CleanupError string `json:"cleanup_error,omitempty"`
+	// SkippedNodes is the number of nodes for which no time was left.
+	SkippedNodes int `json:"skipped_nodes"`
 
 	Ports []Port `json:"ports"` // the local ports that clients use
 }

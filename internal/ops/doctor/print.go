@@ -47,12 +47,7 @@ func (r *Report) Print(w io.Writer) {
 	if r.Cluster != nil {
 		p.cluster(r.Cluster)
 	}
-	if r.Network != nil {
-		p.network(r.Network)
-	}
-	if r.Reads != nil && r.Reads.Count > 0 {
-		p.line("%s", r.Reads)
-	}
+	p.measurements(r)
 }
 
 // Summary returns a one-line count of problems and notices.
@@ -265,7 +260,7 @@ func (p printer) cluster(c *Cluster) {
 }
 
 func (p printer) network(n *Network) {
-	p.line("\nNETWORK")
+	p.line("NETWORK")
 	t := p.table("node", "path", "p50", "p99", "bandwidth", "of link", "retransmits", "congestion")
 	for _, result := range n.Results {
 		t.AppendRow(result.row())

@@ -9,8 +9,8 @@ import (
 )
 
 // Report holds the collected facts and findings. Its JSON encoding is the output of "kvctl -o json
-// doctor", so existing fields must keep their meaning. Users attach it to issues, so it must not
-// contain credentials, keys or values.
+// doctor" and "bench", so existing fields must keep their meaning. Users attach it to issues, so it must
+// not contain their credentials, keys or values.
 type Report struct {
 	Version string    `json:"version"` // version of the reporting binary
 	Time    time.Time `json:"time"`
@@ -21,9 +21,9 @@ type Report struct {
 	RDMA     verbs.Report `json:"rdma"`
 	// Cluster is nil unless AddCluster was called.
 	Cluster *Cluster `json:"cluster,omitempty"`
-	// Network and Reads are nil unless AddLoadTest was called.
+	// Bench and Network are nil unless AddBench was called.
+	Bench   *Bench   `json:"bench,omitempty"`
 	Network *Network `json:"network,omitempty"`
-	Reads   *Reads   `json:"reads,omitempty"`
 }
 
 // Level is the severity of a Finding.

@@ -25,7 +25,7 @@ type Site struct {
 	Launcher []string
 	// BinDir is searched for kvd and kvctl before each host's PATH, since hosts often share a file system.
 	BinDir string
-	// Flags are passed to "kvctl doctor" on each host.
+	// Flags are passed to "kvctl bench" on each host.
 	Flags []string
 	// Progress is told of each step as it begins.
 	Progress func(step string)
@@ -173,8 +173,7 @@ func (s Site) awaitCluster(ctx context.Context) error {
 
 func (s Site) examineHost(ctx context.Context, host string) (Report, error) {
 	s.Progress("testing " + host)
-	args := append([]string{"--endpoints", strings.Join(s.endpoints(), ","), "-o", "json", "doctor", "--load-test"},
-		s.Flags...)
+	args := append([]string{"--endpoints", strings.Join(s.endpoints(), ","), "-o", "json", "bench"}, s.Flags...)
 	out, err := s.run(ctx, host, "exec kvctl "+quote(args...)+"\n")
 
 	// kvctl also fails if it has found problems, which are then in its output. A login script may have
@@ -182,7 +181,7 @@ func (s Site) examineHost(ctx context.Context, host string) (Report, error) {
 	var r Report
 	start := max(bytes.IndexByte(out, '{'), 0)
 	if decodeErr := json.Unmarshal(out[start:], &r); decodeErr != nil {
-		return Report{}, fmt.Errorf("run kvctl doctor on %s: %w", host, errors.Join(err, decodeErr))
+		return Report{}, fmt.Errorf("run kvctl bench on %s: %w", host, errors.Join(err, decodeErr))
 	}
 	r.Host.Name = host
 	return r, nil

@@ -1,0 +1,135 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/internal/ops/doctor"
+	"github.com/kvd-io/kvd/rdma/verbs"
+)
+
+// benchProbeReads is enough to learn which transports work, and quick even if round trips are slow.
+const benchProbeReads = 10
+
+type benchFlags struct {
+	duration time.Duration
+	nodes    []uint
+	hosts    []string
+	launcher string
+	file     string
+}
+
+func newBench(s *settings) *cobra.Command {
+	var f benchFlags
+	cmd := &cobra.Command{
+		Use:   "bench",
+		Short: "Measure a cluster's puts and gets, and its network",
+		Long: `Measure the rate and latency of puts, gets, batches and large values from this host, and the CPU time
+that they cost the nodes. Gets are linearizable, and are measured over each usable transport, or only
+over --transport. Every value is checked, also while it is being overwritten. It takes under a minute,
+and competes with running jobs meanwhile.
+
+It then saturates the path to each node, and each RDMA port. It compares the bandwidth with the link
+speed, and names the likely cause of a shortfall.
+
+It needs to read and write --namespace, where it keeps 7 MiB under .kvctl-bench/. It deletes those
+keys. If it is killed, they expire within a minute, or later with a longer --duration or --timeout.
+It writes nothing to a namespace that has an origin, evicts, is immutable or is nearly full, and
+reports that as a problem.
+
+--hosts needs no cluster. It starts a temporary node on each host, measures from one host at a time,
+and removes the nodes. They hold only test data, and have no authentication. The hosts need kvd and
+kvctl in their PATH, or in the same directory as here.
+
+The JSON report includes that of kvctl doctor. It has no values or credentials, and none of your keys.
+The exit code is 9 if a call fails, a value is wrong or there is another problem.`,
+		Example: `  kvctl bench
+  kvctl bench -n scratch --token-file team.token
+  KVD_RDMA_DEVICES=mlx5_0 kvctl bench --transport verbs --nodes 1,2
+  kvctl bench --hosts gpu1,gpu2,gpu3 --require-rdma --file kvd-report.json
+  kvctl bench --hosts gpu1,gpu2 --launcher "srun --overlap -N1 -w"
+  kvctl -o json bench | jq '.bench.measurements[]'`,
+		Args: exactArgs(),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := f.check(); err != nil {
+				return err
+			}
+			progress := func(step string) { fmt.Fprintln(cmd.ErrOrStderr(), "bench:", step) }
+			if len(f.hosts) > 0 {
+				return s.benchHosts(cmd, f, progress)
+			}
+			return s.benchCluster(cmd, f, progress)
+		},
+	}
+	fs := cmd.Flags()
+	fs.SortFlags = false
+	fs.DurationVar(&f.duration, "duration", time.Second, "length of each measurement")
+	fs.UintSliceVar(&f.nodes, "nodes", nil,
+		"IDs of the nodes whose paths are measured, as ID,...; by default, as many as fit in 10s")
+	fs.StringSliceVar(&f.hosts, "hosts", nil, "hosts to measure with a temporary cluster, as HOST[:PORT],...")
+	fs.StringVar(&f.launcher, "launcher", "ssh -o BatchMode=yes", "command that runs a program on the host named after it")
+	fs.StringVar(&f.file, "file", "", reportFileUsage)
+	return cmd
+}
+
+func (f benchFlags) check() error {
+	switch {
+	case f.duration < time.Millisecond || f.duration > time.Hour:
+		return usagef("--duration %v: must be between 1ms and 1h", f.duration)
+	case strings.TrimSpace(f.launcher) == "":
+		return usagef("--launcher must name a program, such as ssh")
+	case len(f.nodes) > 0 && len(f.hosts) > 0:
+		return usagef("--nodes cannot be used with --hosts")
+	}
+	return nil
+}
+
+func (s *settings) benchCluster(cmd *cobra.Command, f benchFlags, progress func(string)) error {
+	devices, err := verbs.FromEnv()
+	if err != nil {
+		return usagef("%w", err)
+	}
+	cfg := doctor.BenchConfig{Client: s.reportConfig(), Devices: devices, Duration: f.duration, Progress: progress}
+	for _, id := range f.nodes {
+		cfg.Nodes = append(cfg.Nodes, uint64(id))
+	}
+	if err := cfg.Client.Validate(); err != nil {
+		return err
+	}
+	req := doctor.Requirements{RequireRDMA: s.rdma}
+	report := doctor.Inspect(version, devices, req)
+	s.probeCluster(cmd.Context(), &report, benchProbeReads, req)
+	if err := report.AddBench(cmd.Context(), cfg, req); err != nil {
+		return err
+	}
+	if err := s.printReport(cmd, &report, report.PrintBench, f.file); err != nil || report.Healthy {
+		return err
+	}
+	return fmt.Errorf("%w: %s", errProblems, report.Summary())
+}
+
+func (s *settings) benchHosts(cmd *cobra.Command, f benchFlags, progress func(string)) error {
+	self, _ := os.Executable() // without it, the hosts use their PATH
+	// Nodes that have just started may still be registering memory.
+	timeout := max(s.timeout, time.Minute)
+	site := doctor.Site{
+		Hosts:    f.hosts,
+		Launcher: strings.Fields(f.launcher),
+		BinDir:   filepath.Dir(self),
+		Flags: []string{
+			"--duration", f.duration.String(), "--timeout", timeout.String(), "--transport", s.transport,
+			fmt.Sprint("--require-rdma=", s.rdma),
+		},
+		Progress: progress,
+	}
+	report := site.Examine(cmd.Context())
+	if err := s.printReport(cmd, report, report.Print, f.file); err != nil || report.Healthy() {
+		return err
+	}
+	return errProblems
+}

@@ -1,0 +1,130 @@
+package doctor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/ops/bench"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/rdma/verbs"
+)
+
+// BenchConfig configures [Report.AddBench].
+type BenchConfig struct {
+	Client  core.Config
+	Devices verbs.Provider
+	// Nodes holds the IDs of the nodes whose paths are measured. If it is empty, those are as many as fit
+	// in about ten seconds.
+	Nodes []uint64
+	// Duration is the length of one measurement.
+	Duration time.Duration
+	// Progress is told of each step as it begins.
+	Progress func(step string)
+}
+
+// Bench holds the measurements of puts and gets.
+type Bench struct {
+	bench.Results
+	err error // why they are incomplete; a finding repeats it
+}
+
+// AddBench measures puts and gets, and then the paths to the nodes. Call it after AddCluster. It returns
+// an error only if cfg names an unknown node or ctx ends; other failures are findings.
+func (r *Report) AddBench(ctx context.Context, cfg BenchConfig, req Requirements) error {
+	if r.Cluster.Error != "" {
+		return ctx.Err()
+	}
+	nodes, err := selectNodes(r.Cluster.Nodes, cfg.Nodes)
+	if err != nil {
+		return err
+	}
+	// A lack of RDMA is a finding already, and the other transports show what RDMA saves.
+	cfg.Client.RequireRDMA = false
+	transports := []string{cfg.Client.Transport}
+	if cfg.Client.Transport == kvd.TransportAuto {
+		transports = usableTransports(r.Cluster.Nodes)
+	}
+	results, err := bench.Run(ctx, bench.Config{
+		Client:     cfg.Client,
+		Transports: transports,
+		Duration:   cfg.Duration,
+		Progress:   cfg.Progress,
+	})
+	r.Bench = &Bench{Results: results, err: err}
+
+	// The paths come last, because the puts have given even an empty namespace some memory to read.
+	if !slices.Equal(transports, []string{kvd.TransportGRPC}) {
+		r.Network = measureNetwork(ctx, cfg, r.RDMA, nodes)
+	}
+	r.evaluate(req)
+	return ctx.Err()
+}
+
+func selectNodes(all []Node, ids []uint64) ([]Node, error) {
+	if len(ids) == 0 {
+		return all, nil
+	}
+	var nodes []Node
+	for _, id := range ids {
+		i := slices.IndexFunc(all, func(n Node) bool { return n.ID == id })
+		if i < 0 {
+			return nil, fmt.Errorf("%w: node %d is not a member; see kvctl cluster members", kvd.ErrNotFound, id)
+		}
+		nodes = append(nodes, all[i])
+	}
+	return nodes, nil
+}
+
+// usableTransports returns the transports that reach some node, in a client's order of preference. Shared
+// memory counts only if all nodes are on this host, because a get reads a quorum of the replicas.
+func usableTransports(nodes []Node) []string {
+	usable := map[string]bool{kvd.TransportGRPC: true}
+	for _, n := range nodes {
+		for _, p := range n.Paths {
+			usable[p.Transport] = usable[p.Transport] || p.Usable
+		}
+	}
+	if slices.ContainsFunc(nodes, func(n Node) bool { return !n.SameHost }) {
+		usable[transportShm] = false
+	}
+	all := []string{transportShm, transportVerbs, transportTCP, kvd.TransportGRPC}
+	return slices.DeleteFunc(all, func(name string) bool { return !usable[name] })
+}
+
+func (out *findings) bench(b *Bench) {
+	if b.err != nil {
+		out.add(Problem, "bench", benchRemedy(b.err), "%v", b.err)
+	}
+	if b.CPUError != "" {
+		out.add(Notice, "bench", "measure again while all nodes are running",
+			"the nodes' CPU time is unknown: %s", b.CPUError)
+	}
+	carried := map[string]uint64{}
+	for _, m := range b.Measurements {
+		if m.Operation == bench.Get {
+			carried[m.Requested] += m.Bytes[m.Requested]
+		}
+	}
+	for _, transport := range slices.Sorted(maps.Keys(carried)) {
+		if carried[transport] == 0 {
+			out.add(Problem, "bench", "run kvctl doctor to see which nodes it reaches",
+				"transport %s served none of its gets", transport)
+		}
+	}
+}
+
+func benchRemedy(err error) string {
+	switch {
+	case errors.Is(err, bench.ErrWrongValue):
+		return "this is a bug in kvd or in a device, so please report it with the output of --file"
+	case errors.Is(err, bench.ErrUnsuitable), errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrQuotaExceeded):
+		return "pass -n with an ordinary namespace that your token can read and write; an operator provides one with " +
+			"kvctl namespace create bench && kvctl token create bench --grant bench:read,write"
+	}
+	return "run kvctl cluster health; if the network is slow, raise --timeout"
+}
