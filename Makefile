@@ -121,9 +121,9 @@ build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
 .PHONY: demo
-demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
+demo: ## measure puts and gets, cache a slow bucket, save a checkpoint and kill a node
 	@$(EXPLAIN_WAIT)
-	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ ./cmd/kvd ./demo
+	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./demo
 	bin/demo $(DEMO_ARGS)
 
 .PHONY: test test-cluster check check-full

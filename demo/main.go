@@ -1,8 +1,9 @@
-// Command demo shows what kvd does for a training job.
+// Command demo shows kvd as a key-value store, and what it does for a training job.
 //
-// It puts three local nodes in front of a simulated S3 bucket that holds real files. It reads the
-// files without kvd and through it, saves a checkpoint that reaches the bucket, and kills a node
-// before the next has. It fails if any byte differs. Run it with
+// It puts three local nodes in front of a simulated S3 bucket that holds real files. It first has
+// kvctl store a value, explain how it is read, and measure the cluster. It then reads the files
+// without kvd and through it, saves a checkpoint that reaches the bucket, and kills a node before
+// the next has. It fails if any byte differs. Run it with
 //
 //	make demo DEMO_ARGS='--tree /data/small --transport tcp --counters'
 //
@@ -58,7 +59,7 @@ type settings struct {
 
 func main() {
 	var s settings
-	pflag.StringVar(&s.kvd, "kvd-bin", "bin/kvd", "path of the kvd executable")
+	pflag.StringVar(&s.kvd, "kvd-bin", "bin/kvd", "path of the kvd executable, with kvctl beside it")
 	pflag.StringVar(&s.tree, "tree", "", "directory whose files are the dataset (default: Go's source tree)")
 	pflag.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
 	pflag.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one for each of the three nodes (default: loopback)")
@@ -136,12 +137,16 @@ func run(ctx context.Context, s settings) (err error) {
 	st := &story{
 		out:      os.Stdout,
 		counters: s.counters,
-		s3:       s3,
-		victim:   cluster.Node(1),
-		data:     data,
-		reader:   reader,
-		writer:   writer,
-		saved:    saved,
+		kvctl: kvctl{
+			path:  filepath.Join(filepath.Dir(s.kvd), "kvctl"),
+			flags: []string{"--endpoints", strings.Join(cluster.Endpoints(), ","), "--transport", s.transport},
+		},
+		s3:     s3,
+		victim: cluster.Node(1),
+		data:   data,
+		reader: reader,
+		writer: writer,
+		saved:  saved,
 	}
 	return st.tell(ctx)
 }

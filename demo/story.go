@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -24,6 +25,7 @@ type story struct {
 	out      io.Writer
 	counters bool
 
+	kvctl  kvctl
 	s3     *s3test.Server
 	victim *devcluster.Node // the node to kill
 
@@ -34,7 +36,26 @@ type story struct {
 }
 
 func (s *story) tell(ctx context.Context) error {
-	fmt.Fprintf(s.out, "\nThree kvd nodes run on this host, in front of an S3 bucket that holds\n"+
+	fmt.Fprintln(s.out, "\nThree kvd nodes run on this host.")
+	// kvctl bench also fails if this host's RDMA setup has a problem, which does not keep the cache from working.
+	storeErr := s.useStore(ctx)
+	return errors.Join(storeErr, s.useCache(ctx))
+}
+
+func (s *story) useStore(ctx context.Context) error {
+	fmt.Fprintln(s.out, "\n1. Put a value through Raft, and get it from a node's memory")
+	if err := s.kvctl.show(ctx, s.out, "put", "greeting", "hello"); err != nil {
+		return err
+	}
+	if err := s.kvctl.show(ctx, s.out, "get", "-v", "greeting"); err != nil {
+		return err
+	}
+	fmt.Fprintln(s.out, "\n2. Measure puts and gets, and the CPU time that each transport costs the nodes")
+	return s.kvctl.show(ctx, s.out, "bench", "--duration", "200ms")
+}
+
+func (s *story) useCache(ctx context.Context) error {
+	fmt.Fprintf(s.out, "\nThe same nodes are a cache in front of an S3 bucket that holds\n"+
 		"%s files (%s) from %s.\n"+
 		"The bucket is SIMULATED: each request waits %v and then moves %s/s.\n",
 		humanize.Comma(int64(len(s.data.items))), humanize.IBytes(s.data.bytes), s.data.tree,
@@ -54,7 +75,7 @@ func (s *story) tell(ctx context.Context) error {
 }
 
 func (s *story) readEpochs(ctx context.Context) error {
-	fmt.Fprintf(s.out, "\n1. Read every file in random order, %d at a time\n", batchFiles)
+	fmt.Fprintf(s.out, "\n3. Read every file in random order, %d at a time\n", batchFiles)
 	if err := s.epoch(ctx, "directly from the bucket", fromBucket(s.s3.URL+"/"+datasetName)); err != nil {
 		return err
 	}
@@ -65,7 +86,7 @@ func (s *story) readEpochs(ctx context.Context) error {
 }
 
 func (s *story) saveCheckpoint(ctx context.Context) error {
-	fmt.Fprintf(s.out, "\n2. Save a checkpoint of %s\n", humanize.IBytes(checkpointBytes))
+	fmt.Fprintf(s.out, "\n4. Save a checkpoint of %s\n", humanize.IBytes(checkpointBytes))
 	c, err := s.save(ctx, "step-100.pt")
 	if err != nil {
 		return err
@@ -75,7 +96,7 @@ func (s *story) saveCheckpoint(ctx context.Context) error {
 
 // surviveFailures kills a node while the cluster has the only copies of a checkpoint.
 func (s *story) surviveFailures(ctx context.Context) error {
-	fmt.Fprintln(s.out, "\n3. The bucket goes down. Save another checkpoint, then kill -9 a node")
+	fmt.Fprintln(s.out, "\n5. The bucket goes down. Save another checkpoint, then kill -9 a node")
 	s.s3.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	c, err := s.save(ctx, "step-200.pt")
 	if err != nil {
@@ -94,7 +115,7 @@ func (s *story) surviveFailures(ctx context.Context) error {
 	}
 	s.print("read it from the other two nodes", start, "nothing lost")
 
-	fmt.Fprintln(s.out, "\n4. The bucket is back. The node stays dead, and with it a third of the cache")
+	fmt.Fprintln(s.out, "\n6. The bucket is back. The node stays dead, and with it a third of the cache")
 	s.s3.SetFaults(likeS3)
 	if err := s.flush(ctx, "wait until the bucket has it too", c); err != nil {
 		return err
