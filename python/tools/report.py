@@ -46,14 +46,14 @@ class Comparison(NamedTuple):
     baseline: str
 
 
-HEADLINE = {  # what the README shows, by its label
-    "Get 1 KiB through shared memory": Comparison(
-        "store", "Get, shared memory, 1 caller", "memcached"
-    ),
-    "Get 1 KiB over TCP": Comparison("store", "Get, TCP, 16 processes", "memcached"),
-    "Put 1 KiB durably, many callers": Comparison("store", "Put, 256 callers", "etcd"),
+HEADLINE = {  # what the README shows, by its label; only the last needs all nodes on one host
     "Later epoch, slow bucket": Comparison("hosts", "Later epoch, slow bucket", "direct S3"),
     "First epoch, fast bucket": Comparison("hosts", "First epoch, fast bucket", "direct S3"),
+    "Put 1 KiB durably, many callers": Comparison("store", "Put, 256 callers", "etcd"),
+    "Get 1 KiB over TCP": Comparison("store", "Get, TCP, 16 processes", "memcached"),
+    "Get 1 KiB, shared memory on one host": Comparison(
+        "store", "Get, shared memory, 1 caller", "memcached"
+    ),
 }
 SUMMARY = [  # the bars of the chart in docs/performance.md
     *(
