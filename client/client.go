@@ -64,7 +64,7 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 // [ErrDenied] and [ErrNoRDMA].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	const remedy = "set Config.Endpoints, which FromEnv takes from KVD_ENDPOINTS"
-	full := core.Config{Config: cfg, Env: os.Getenv}
+	full := core.Config{Config: cfg.unwrap(), Env: os.Getenv}
 	switch {
 	case len(cfg.Endpoints) > 0:
 		core.WarnOfUnusableDevice(full)

@@ -22,7 +22,7 @@ func StartForTest(t testing.TB, transport string) *Client {
 		Dialer:    clienttest.Network.Dial,
 	}
 	fake := &clienttest.Net{Cluster: cluster, Transport: "fake", Sync: true}
-	c, err := newClient(core.Dial(context.Background(), core.Config{Config: cfg, Providers: []rdma.Provider{fake}}))
+	c, err := newClient(core.Dial(context.Background(), core.Config{Config: cfg.unwrap(), Providers: []rdma.Provider{fake}}))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.Close()) })
 	c.core.ConnectAll(t.Context())

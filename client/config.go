@@ -7,8 +7,6 @@ import (
 	"net"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -88,13 +86,39 @@ type Config struct {
 
 	// Dialer, if set, opens the network connections for gRPC.
 	Dialer func(ctx context.Context, addr string) (net.Conn, error)
-	// Connect, if set, replaces gRPC connections entirely. A returned connection that implements io.Closer is
-	// closed with the Client. It must add the header that docs/reference/compatibility.md describes.
-	Connect func(addr string) (grpc.ClientConnInterface, error)
 	// Logger gets the Client's records, each with the attribute sdk=kvd. If it is nil, they are discarded,
 	// except for one warning per process to [slog.Default] if the host has an RDMA device, but the program was
 	// built without cgo or cannot load libibverbs.
 	Logger *slog.Logger
+}
+
+// unwrap returns cfg in the form that package core takes.
+func (cfg Config) unwrap() kvd.Config {
+	return kvd.Config{
+		Endpoints:           cfg.Endpoints,
+		Namespace:           cfg.Namespace,
+		Writable:            cfg.Writable,
+		ClusterID:           cfg.ClusterID,
+		ClientName:          cfg.ClientName,
+		Consistency:         kvd.Consistency(cfg.Consistency),
+		MaxAge:              cfg.MaxAge,
+		DialTimeout:         cfg.DialTimeout,
+		ConnectTimeout:      cfg.ConnectTimeout,
+		CallTimeout:         cfg.CallTimeout,
+		Token:               cfg.Token,
+		TokenFile:           cfg.TokenFile,
+		AllowPlaintextToken: cfg.AllowPlaintextToken,
+		TLS:                 cfg.TLS,
+		CAFile:              cfg.CAFile,
+		RequireTLS:          cfg.RequireTLS,
+		AllowPlaintextReads: cfg.AllowPlaintextReads,
+		Transport:           cfg.Transport,
+		RequireRDMA:         cfg.RequireRDMA,
+		HostID:              cfg.HostID,
+		ReadAheadBytes:      cfg.ReadAheadBytes,
+		Dialer:              cfg.Dialer,
+		Logger:              cfg.Logger,
+	}
 }
 
 // FromEnv fills the unset fields of cfg from environment variables:
@@ -104,12 +128,17 @@ type Config struct {
 //   - KVD_CA, KVD_CERT, KVD_KEY and KVD_SERVER_NAME enable TLS; see [TLSFiles].
 //   - KVD_TLS=1 enables TLS with the system's root certificates.
 func FromEnv(cfg Config) (Config, error) {
-	full, err := core.FromEnv(core.Config{Config: cfg})
-	return full.Config, err
+	filled, err := core.FromEnv(core.Config{Config: cfg.unwrap()})
+	cfg.Endpoints = filled.Endpoints
+	cfg.Token = filled.Token
+	cfg.TokenFile = filled.TokenFile
+	cfg.TLS = filled.TLS
+	cfg.CAFile = filled.CAFile
+	return cfg, err
 }
 
 // Consistency is the guarantee that a read provides.
-type Consistency = kvd.Consistency
+type Consistency uint8
 
 // The levels of consistency.
 const (
@@ -117,14 +146,17 @@ const (
 	// with one exception: while a namespace with an origin has no quorum, those outside the directories that
 	// clients have written to go on, with the newest revisions and tags that the nodes know. That does not apply
 	// to a writable namespace that is opened by name.
-	DefaultConsistency Consistency = kvd.DefaultConsistency
+	DefaultConsistency Consistency = iota
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
-	Linearizable Consistency = kvd.Linearizable
+	Linearizable
 	// Stale reads return committed but possibly old state. Any replica can serve them. Config.MaxAge still limits
 	// how long they miss a change in an origin, and checking a key that was written through the cluster needs a quorum.
-	Stale Consistency = kvd.Stale
+	Stale
 )
+
+// String returns "default", "linearizable" or "stale".
+func (level Consistency) String() string { return kvd.Consistency(level).String() }
 
 // TLSFiles names the PEM files for a client's TLS configuration.
 type TLSFiles struct {

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
@@ -115,7 +116,7 @@ func TestErrorsMatchThoseOfContexts(t *testing.T) {
 	patient, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	require.NoError(t, errorOf(c.Put(patient, key, nil)))
-	operator, err := admin.Dial(cfg)
+	operator, err := admin.Dial(kvd.Config{Endpoints: cfg.Endpoints, Dialer: cfg.Dialer})
 	require.NoError(t, err)
 	defer operator.Close()
 	urlConfig := cfg

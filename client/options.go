@@ -21,7 +21,7 @@ func WithAttributes() ReadOption { return ReadOption{core: core.WithAttributes()
 
 // WithConsistency overrides Config.Consistency for one read or one [Client.List].
 func WithConsistency(level Consistency) ReadOption {
-	return ReadOption{core.WithConsistency(level), core.ListConsistency(level)}
+	return ReadOption{core.WithConsistency(kvd.Consistency(level)), core.ListConsistency(kvd.Consistency(level))}
 }
 
 // A WriteOption configures a write.

@@ -30,6 +30,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/test/framework/s3test"
@@ -153,7 +154,7 @@ func run(ctx context.Context, s settings) (err error) {
 
 // openNamespace creates a namespace and returns a client of it.
 func openNamespace(ctx context.Context, cfg client.Config, spec admin.NamespaceSpec) (*client.Client, error) {
-	a, err := admin.Dial(cfg)
+	a, err := admin.Dial(kvd.Config{Endpoints: cfg.Endpoints, CallTimeout: cfg.CallTimeout})
 	if err != nil {
 		return nil, err
 	}

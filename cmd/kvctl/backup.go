@@ -20,7 +20,6 @@ import (
 	"golang.org/x/time/rate"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/shellword"
@@ -136,7 +135,7 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 		return err
 	}
 	var b *backupRun
-	var backlogs map[string]client.Backlog
+	var backlogs map[string]kvd.Backlog
 	err = s.withSteps(cmd, func(ctx, first context.Context, a *admin.Client) (err error) {
 		b = &backupRun{admin: a, out: out, progress: newProgress(cmd.ErrOrStderr(), "backup")}
 		defer b.progress.finish()

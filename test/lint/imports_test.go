@@ -116,10 +116,10 @@ var allowed = map[string][]string{
 	"test/framework/tools/fakeverbs": {"test/framework/fakeverbs"},
 
 	"cmd": {"..."},
-	"bench": {"bench/...", core, admin, "internal/ops/devcluster",
+	"bench": {"bench/...", "client", core, admin, "internal/ops/devcluster",
 		"test/framework/daemon", "test/framework/netns", "test/framework/s3test", "storage/piece"},
-	"demo":       {"client/...", "internal/ops/devcluster", "test/framework/s3test"},
 	"jepsen/sim": {"..."},
+	"demo":       {"client", admin, values, "internal/ops/devcluster", "test/framework/s3test"},
 	"jepsen": {"api/...", core, admin, "jepsen/...", "internal/ops/health",
 		"test/framework/corrupt", "test/framework/faultfs", "test/framework/faults", "test/framework/netns",
 		"test/framework/s3test", "test/framework/testcreds", "storage/layout"},

@@ -18,7 +18,7 @@ import (
 )
 
 // sdk lists the packages that other projects may import.
-var sdk = []string{"client", "internal/sdk/admin", "client/clientprom", "client/kvdtest", "client/local"}
+var sdk = []string{"client", "client/clientprom", "client/kvdtest", "client/local"}
 
 // The compiler lets anybody import a package outside a directory named internal, so its comment has to
 // say whether they should. The comments of cmd and test speak for the packages below them.
@@ -54,8 +54,19 @@ func TestPackagesSayWhetherTheyArePublic(t *testing.T) {
 	}
 }
 
+func TestCompatibilityCoversThePublicPackages(t *testing.T) {
+	script, err := os.ReadFile("../framework/tools/breaking.sh")
+	require.NoError(t, err)
+	assert.Contains(t, string(script), "packages=("+strings.Join(sdk, " ")+")")
+	page, err := os.ReadFile("../../docs/reference/compatibility.md")
+	require.NoError(t, err)
+	for _, dir := range sdk {
+		assert.Contains(t, string(page), "`"+dir+"`")
+	}
+}
+
 // privateNames returns the types that the exported declarations of a file name, although other projects cannot.
-func privateNames(t *testing.T, src string, public []string) (names []string) {
+func privateNames(t *testing.T, src string) (names []string) {
 	f, err := parser.ParseFile(token.NewFileSet(), "", src, parser.SkipObjectResolution)
 	require.NoError(t, err)
 	private := map[string]bool{} // by the name of the import
@@ -65,7 +76,7 @@ func privateNames(t *testing.T, src string, public []string) (names []string) {
 		if spec.Name != nil {
 			name = spec.Name.Name
 		}
-		private[name] = ours && !slices.Contains(public, dir)
+		private[name] = ours && !slices.Contains(sdk, dir)
 	}
 	var check func(ast.Node) bool
 	check = func(node ast.Node) bool {
@@ -121,23 +132,16 @@ import "github.com/kvd-io/kvd/rdma"
 type A = rdma.A
 type B struct { hidden; Field []rdma.B; wrapped rdma.Unseen }
 func (*B) Method(arg func(rdma.C)) error`
-	require.Equal(t, []string{"rdma.A", "hidden", "rdma.B", "rdma.C"}, privateNames(t, bad, sdk))
+	require.Equal(t, []string{"rdma.A", "hidden", "rdma.B", "rdma.C"}, privateNames(t, bad))
 
 	for _, dir := range sdk {
-		public := sdk
-		if dir == admin { // it passes on the nodes' messages, which are as stable as the protocol
-			public = append(slices.Clip(sdk), "api/kvd/v1")
-		}
 		files, err := filepath.Glob(path.Join("../..", dir, "*.go"))
 		require.NoError(t, err)
 		for _, file := range files {
 			src, err := os.ReadFile(file)
 			require.NoError(t, err)
 			if !strings.HasSuffix(file, "_test.go") {
-				names := privateNames(t, string(src), public)
-				// This alias hides no fields, and lets client.Config be assigned to kvd.Config.
-				names = slices.DeleteFunc(names, func(name string) bool { return name == "kvd.Consistency" })
-				assert.Empty(t, names, file)
+				assert.Empty(t, privateNames(t, string(src)), file)
 			}
 		}
 	}

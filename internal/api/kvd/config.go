@@ -58,9 +58,8 @@ const (
 // Over tcp, a thread of the node serves each READ.
 func IsOneSided(transport string) bool { return transport == "verbs" || transport == "shm" }
 
-// Config has the fields of client.Config, which documents them. It names no new type, so that each is
-// assignable to the other, and the compiler keeps them the same.
-type Config = struct {
+// Config has the fields of client.Config, which documents them, and Connect.
+type Config struct {
 	Endpoints  []string
 	Namespace  string
 	Writable   bool
@@ -86,9 +85,12 @@ type Config = struct {
 	HostID         string
 	ReadAheadBytes int
 
-	Dialer  func(ctx context.Context, addr string) (net.Conn, error)
+	Dialer func(ctx context.Context, addr string) (net.Conn, error)
+	Logger *slog.Logger
+
+	// Connect, if set, replaces gRPC connections entirely. A returned connection that implements io.Closer is
+	// closed with the Client. It must add compat.Header to each request.
 	Connect func(addr string) (grpc.ClientConnInterface, error)
-	Logger  *slog.Logger
 }
 
 // TLSFiles is the internal form of client.TLSFiles.

@@ -1,7 +1,5 @@
 // Package admin is the Go client for administering a kvd cluster: status, namespaces, tokens,
-// membership, and backup and restore. It shares its configuration and errors with package client.
-//
-// This package is public: it is part of the Go SDK.
+// membership, and backup and restore. Programs outside kvd run "kvctl -o json" instead.
 package admin
 
 import (
@@ -10,7 +8,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -33,8 +31,8 @@ type Client struct {
 //
 // The Client is bound to cfg.ClusterID or, if that is empty, to the cluster that the endpoints
 // report on the first call. A call that reaches another cluster has no effect and fails with
-// [client.ErrWrongCluster].
-func Dial(cfg client.Config) (*Client, error) {
+// [kvd.ErrWrongCluster].
+func Dial(cfg kvd.Config) (*Client, error) {
 	full := core.Config{Config: cfg}
 	if err := full.Validate(); err != nil {
 		return nil, err

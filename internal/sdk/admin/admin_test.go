@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/test/framework/memnet"
@@ -195,7 +195,7 @@ func serve(t *testing.T, clusterID string, nodes ...*fakeNode) *fakeNode {
 	return nodes[0]
 }
 
-func dial(t *testing.T, cfg client.Config) *Client {
+func dial(t *testing.T, cfg kvd.Config) *Client {
 	cfg.Dialer = network.Dial
 	a, err := Dial(cfg)
 	require.NoError(t, err)
@@ -205,7 +205,7 @@ func dial(t *testing.T, cfg client.Config) *Client {
 
 // startNodes starts cluster "c" and returns a Client whose only endpoint is the first node.
 func startNodes(t *testing.T, timeout time.Duration, nodes ...*fakeNode) *Client {
-	return dial(t, client.Config{Endpoints: []string{serve(t, "c", nodes...).addr}, ConnectTimeout: timeout})
+	return dial(t, kvd.Config{Endpoints: []string{serve(t, "c", nodes...).addr}, ConnectTimeout: timeout})
 }
 
 func runVirtual(t *testing.T, name string, f func(t *testing.T)) {
@@ -213,46 +213,46 @@ func runVirtual(t *testing.T, name string, f func(t *testing.T)) {
 }
 
 func TestInvalidCredentials(t *testing.T) {
-	for _, cfg := range []client.Config{
+	for _, cfg := range []kvd.Config{
 		{Endpoints: []string{"10.1.2.3:7400"}, Token: "t"},
 		{Endpoints: []string{deadAddr}, Token: "t\nx"},
 		{Endpoints: []string{deadAddr}, TokenFile: filepath.Join(t.TempDir(), "missing")},
 	} {
 		_, err := Dial(cfg)
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 	}
 }
 
 func TestCreateNamespace(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		a := dial(t, client.Config{Endpoints: []string{deadAddr, serve(t, "c", &fakeNode{}, &fakeNode{}).addr}})
+		a := dial(t, kvd.Config{Endpoints: []string{deadAddr, serve(t, "c", &fakeNode{}, &fakeNode{}).addr}})
 		ns, err := a.CreateNamespace(t.Context(), NamespaceSpec{Name: "train", Immutable: true})
 		require.NoError(t, err)
 		want := Namespace{ID: 2, Name: "train", Immutable: true, OneSided: true}
 		require.Equal(t, want, ns)
 		_, err = a.CreateNamespace(t.Context(), NamespaceSpec{})
-		require.ErrorIs(t, err, client.ErrInvalid)
+		require.ErrorIs(t, err, kvd.ErrInvalid)
 	})
 }
 
 func TestRetriedCreationSucceedsOnlyIfItIsSaved(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		node := &fakeNode{unsaved: &kvdv1.NamespaceInfo{Id: 2, Name: "train", Origin: "s3://bucket/", OneSided: true}}
-		a := dial(t, client.Config{Endpoints: []string{serve(t, "c", node).addr}})
+		a := dial(t, kvd.Config{Endpoints: []string{serve(t, "c", node).addr}})
 		_, err := a.CreateNamespace(t.Context(), NamespaceSpec{Name: "train", Origin: "s3://bucket"})
-		require.ErrorIs(t, err, client.ErrNotSaved)
+		require.ErrorIs(t, err, kvd.ErrNotSaved)
 	})
 }
 
 func TestStatus(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		a := dial(t, client.Config{Endpoints: []string{deadAddr, serve(t, "c", &fakeNode{}, &fakeNode{}).addr}})
+		a := dial(t, kvd.Config{Endpoints: []string{deadAddr, serve(t, "c", &fakeNode{}, &fakeNode{}).addr}})
 		nodes, err := a.Status(t.Context())
 		require.NoError(t, err)
 		require.Len(t, nodes, 3)
 		require.EqualValues(t, 1, nodes[0].Status.GetNodeId())
 		require.EqualValues(t, 2, nodes[1].Status.GetNodeId())
-		require.ErrorIs(t, nodes[2].Err, client.ErrUnavailable)
+		require.ErrorIs(t, nodes[2].Err, kvd.ErrUnavailable)
 	})
 }
 
@@ -262,13 +262,13 @@ func TestStatusMemberAddressReused(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, id := range []string{"", "c"} {
 			n := serve(t, "c", &fakeNode{}, &fakeNode{status: &kvdv1.StatusResponse{ClusterId: "other", NodeId: 2}})
-			nodes, err := dial(t, client.Config{Endpoints: []string{n.addr}, ClusterID: id}).Status(t.Context())
+			nodes, err := dial(t, kvd.Config{Endpoints: []string{n.addr}, ClusterID: id}).Status(t.Context())
 			require.NoError(t, err)
 			require.Len(t, nodes, 2)
 			require.NoError(t, nodes[0].Err)
 			require.EqualValues(t, 2, nodes[1].NodeID)
 			require.Nil(t, nodes[1].Status)
-			require.ErrorIs(t, nodes[1].Err, client.ErrWrongCluster)
+			require.ErrorIs(t, nodes[1].Err, kvd.ErrWrongCluster)
 		}
 	})
 }
@@ -279,7 +279,7 @@ func TestStatusListsEachNodeWithoutID(t *testing.T) {
 			return &fakeNode{status: &kvdv1.StatusResponse{Address: advertised}}
 		}
 		n := serve(t, "c", &fakeNode{}, joining("a:1"), joining("b:1"), joining("b:1"))
-		nodes, err := dial(t, client.Config{Endpoints: []string{n.addr}}).Status(t.Context())
+		nodes, err := dial(t, kvd.Config{Endpoints: []string{n.addr}}).Status(t.Context())
 		require.NoError(t, err)
 		require.Len(t, nodes, 3)
 	})
@@ -287,17 +287,17 @@ func TestStatusListsEachNodeWithoutID(t *testing.T) {
 
 func TestUnavailable(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		a := dial(t, client.Config{Endpoints: []string{deadAddr}})
+		a := dial(t, kvd.Config{Endpoints: []string{deadAddr}})
 		_, err := a.Status(t.Context())
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 		_, err = a.Namespaces(t.Context())
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
 
 		// A node that has not joined any cluster does not cause a cluster ID mismatch error.
-		a = dial(t, client.Config{Endpoints: []string{serve(t, "", &fakeNode{}).addr}, ClusterID: "c"})
+		a = dial(t, kvd.Config{Endpoints: []string{serve(t, "", &fakeNode{}).addr}, ClusterID: "c"})
 		_, err = a.Status(t.Context())
-		require.ErrorIs(t, err, client.ErrUnavailable)
-		require.NotErrorIs(t, err, client.ErrWrongCluster)
+		require.ErrorIs(t, err, kvd.ErrUnavailable)
+		require.NotErrorIs(t, err, kvd.ErrWrongCluster)
 	})
 }
 
@@ -314,19 +314,19 @@ func TestClusterMismatch(t *testing.T) {
 			func(a *Client) error { return a.TransferLeader(ctx, 1, 2) },
 		} {
 			mine.calls.Store(0)
-			for _, cfg := range []client.Config{
+			for _, cfg := range []kvd.Config{
 				{Endpoints: []string{mine.addr, other.addr}},
 				{Endpoints: []string{other.addr, mine.addr}},
 				{Endpoints: []string{other.addr, mine.addr}, ClusterID: "c"},
 				{Endpoints: []string{other.addr}, ClusterID: "c"},
 			} {
 				err := call(dial(t, cfg))
-				require.ErrorIs(t, err, client.ErrWrongCluster)
+				require.ErrorIs(t, err, kvd.ErrWrongCluster)
 				require.ErrorContains(t, err, other.addr)
 			}
 			require.Zero(t, mine.calls.Load()+other.calls.Load())
 			for _, id := range []string{"", "c"} {
-				require.NoError(t, call(dial(t, client.Config{Endpoints: []string{deadAddr, mine.addr}, ClusterID: id})))
+				require.NoError(t, call(dial(t, kvd.Config{Endpoints: []string{deadAddr, mine.addr}, ClusterID: id})))
 			}
 		}
 	})
@@ -337,8 +337,8 @@ func TestClusterMismatch(t *testing.T) {
 func TestLateClusterMismatch(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		mine, other := serve(t, "c", &fakeNode{}), serve(t, "other", &fakeNode{statusDelay: time.Second})
-		a := dial(t, client.Config{Endpoints: []string{other.addr, mine.addr}})
-		require.ErrorIs(t, a.TransferLeader(t.Context(), 1, 2), client.ErrWrongCluster)
+		a := dial(t, kvd.Config{Endpoints: []string{other.addr, mine.addr}})
+		require.ErrorIs(t, a.TransferLeader(t.Context(), 1, 2), kvd.ErrWrongCluster)
 		require.Zero(t, other.calls.Load())
 	})
 }

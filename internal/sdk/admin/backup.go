@@ -7,7 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -15,8 +15,8 @@ import (
 )
 
 // ErrExportLost means that the node serving an export has discarded it or is unreachable. The
-// caller must open a new export and start over. It wraps [client.ErrUnavailable].
-var ErrExportLost = fmt.Errorf("export lost: %w", client.ErrUnavailable)
+// caller must open a new export and start over. It wraps [kvd.ErrUnavailable].
+var ErrExportLost = fmt.Errorf("export lost: %w", kvd.ErrUnavailable)
 
 const (
 	// pageTimeout bounds an RPC that carries a page of data. rpcTimeout bounds all other backup
@@ -105,9 +105,9 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
 		case conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED ||
-			(errors.Is(err, client.ErrUnavailable) && time.Since(began) > lost):
+			(errors.Is(err, kvd.ErrUnavailable) && time.Since(began) > lost):
 			return nil, fmt.Errorf("shard %d: %w (%v)", e.Shard.GetShard(), ErrExportLost, err)
-		case !errors.Is(err, client.ErrUnavailable):
+		case !errors.Is(err, kvd.ErrUnavailable):
 			return nil, fmt.Errorf("export shard %d: %w", e.Shard.GetShard(), err)
 		}
 		syncutil.Sleep(ctx, max(backoff.Next(), conn.RetryAfter(err)))

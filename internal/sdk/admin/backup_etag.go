@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -15,11 +15,11 @@ import (
 func withManifest(it *kvdv1.BackupItem, restored layout.Manifest) (*kvdv1.BackupItem, error) {
 	exported, err := layout.DecodeManifest(it.GetValue())
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", client.ErrIncompatible, err)
+		return nil, fmt.Errorf("%w: %w", kvd.ErrIncompatible, err)
 	}
 	attributes, err := layout.DecodeAttributes(it.GetAttributes())
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", client.ErrIncompatible, err)
+		return nil, fmt.Errorf("%w: %w", kvd.ErrIncompatible, err)
 	}
 	if attributes.ETag == "" && exported.ETag() != restored.ETag() {
 		attributes.ETag = exported.ETag()

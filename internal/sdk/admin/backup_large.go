@@ -11,7 +11,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -75,7 +75,7 @@ type Span struct {
 // Span returns one span of an exported item that has a manifest. c must describe the exporting
 // cluster. Span may be called concurrently with Next.
 //
-// It returns [ErrExportLost] if the chunk has been garbage-collected, and [client.ErrCorrupt] if
+// It returns [ErrExportLost] if the chunk has been garbage-collected, and [kvd.ErrCorrupt] if
 // the value is damaged, so that a new export would fail in the same way.
 func (e *Export) Span(
 	ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, span Span,
@@ -95,14 +95,14 @@ func (e *Export) Span(
 	if chunk.GetFound() {
 		if len(chunk.GetValue()) != span.ChunkLen {
 			return nil, fmt.Errorf("%s: %w: a chunk has %d bytes, want %d",
-				op, client.ErrCorrupt, len(chunk.GetValue()), span.ChunkLen)
+				op, kvd.ErrCorrupt, len(chunk.GetValue()), span.ChunkLen)
 		}
 		return chunk.GetValue()[span.Offset:][:span.Length], nil
 	}
 	// The cluster collects no chunk of a value that can still be held, even if its key has changed.
 	m, err := layout.DecodeManifest(it.GetValue())
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w: %w", op, client.ErrCorrupt, err)
+		return nil, fmt.Errorf("%s: %w: %w", op, kvd.ErrCorrupt, err)
 	}
 	var held *kvdv1.BlobResponse
 	err = e.a.callLeader(ctx, op, shardOf(c, it.GetKey()), rpcTimeout, func(
@@ -117,7 +117,7 @@ func (e *Export) Span(
 		return nil, err
 	}
 	if held.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		return nil, fmt.Errorf("%s: %w: one of its chunks was never stored or is lost", op, client.ErrCorrupt)
+		return nil, fmt.Errorf("%s: %w: one of its chunks was never stored or is lost", op, kvd.ErrCorrupt)
 	}
 	return nil, fmt.Errorf("%s: a chunk is missing: %w", op, ErrExportLost)
 }
@@ -140,7 +140,7 @@ func (m *Importer) ImportLarge(
 	}
 	u, err := blobs.Begin(ctx, it.GetKey(), &kvdv1.Precondition{IfAbsent: true})
 	switch {
-	case errors.Is(err, client.ErrConflict):
+	case errors.Is(err, kvd.ErrConflict):
 		// The key exists, so write no blob. The call to Import below checks whether the existing
 		// value has the length and digest in the item's manifest.
 		if it, err = withDigest(it, contents); err != nil {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
@@ -17,7 +17,7 @@ const evictTimeout = 90 * time.Second
 // EvictOptions configures [Client.Evict].
 type EvictOptions struct {
 	// Force allows emptying the cache of a namespace that is wider than the URL. Without it, Evict
-	// then does nothing, and returns [client.ErrInvalid].
+	// then does nothing, and returns [kvd.ErrInvalid].
 	Force bool
 }
 
@@ -26,7 +26,7 @@ type EvictOptions struct {
 // and returns their origins. Revisions, tags and writes that await upload stay. It does not need the bucket.
 //
 // It requires write permission, and leaves out the namespaces in which the caller has no right at all. If some
-// nodes may still have the data, the error names them and matches [client.ErrUnavailable].
+// nodes may still have the data, the error names them and matches [kvd.ErrUnavailable].
 func (a *Client) Evict(ctx context.Context, url string, opts EvictOptions) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*evictTimeout)
 	defer cancel()
@@ -43,7 +43,7 @@ func (a *Client) Evict(ctx context.Context, url string, opts EvictOptions) ([]st
 	})
 	if failures := resp.GetFailures(); len(failures) > 0 {
 		return nil, fmt.Errorf("evict: %w: these may still have the data; repair or remove them, and evict again:\n%s",
-			client.ErrUnavailable, strings.Join(failures, "\n"))
+			kvd.ErrUnavailable, strings.Join(failures, "\n"))
 	}
 	return resp.GetOrigins(), err
 }

@@ -5,7 +5,7 @@ import (
 	"errors"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
@@ -36,7 +36,7 @@ func (a *Client) Members(ctx context.Context) ([]*kvdv1.MemberStatus, error) {
 func asConflict(err error) error {
 	var e *conn.Error
 	if errors.As(err, &e) && e.Detail.GetReason() == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT {
-		return &conn.Error{Class: client.ErrConflict, Detail: e.Detail, Message: err.Error()}
+		return &conn.Error{Class: kvd.ErrConflict, Detail: e.Detail, Message: err.Error()}
 	}
 	return err
 }
@@ -50,7 +50,7 @@ type DrainOptions struct {
 }
 
 // Drain starts moving leaders and replicas off a node; poll Members for progress. It is idempotent.
-// It returns [client.ErrConflict] if the node's state does not allow draining or the other nodes
+// It returns [kvd.ErrConflict] if the node's state does not allow draining or the other nodes
 // could not hold its replicas.
 func (a *Client) Drain(ctx context.Context, node uint64, o DrainOptions) error {
 	return asConflict(a.callMeta(ctx, "drain", func(ctx context.Context, r *conn.Remote) error {

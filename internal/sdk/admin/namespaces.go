@@ -10,7 +10,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -27,7 +27,7 @@ type NamespaceSpec struct {
 	// Origin, if set, makes the namespace a read-through cache of this URL.
 	Origin string
 	// Writable lets every token with write permission on the namespace write to its Origin, without setting
-	// client.Config.Writable. Otherwise that takes a grant on a URL.
+	// kvd.Config.Writable. Otherwise that takes a grant on a URL.
 	Writable bool
 	// DirtyLimit is the size in bytes of the writes that the origin may lack before further ones wait.
 	// Values that the origin has stay replicated in the rest of that space. Zero means a quarter of the
@@ -75,19 +75,19 @@ type Namespace struct {
 const originCheckTime = 8 * time.Second
 
 // CreateNamespace creates a namespace. If a client has already opened the URL spec.Origin, it instead
-// names that URL's namespace, which keeps its cached data and tags. It returns [client.ErrAlreadyExists]
-// if the name is taken and [client.ErrOutcomeUnknown] if the result could not be determined.
+// names that URL's namespace, which keeps its cached data and tags. It returns [kvd.ErrAlreadyExists]
+// if the name is taken and [kvd.ErrOutcomeUnknown] if the result could not be determined.
 //
 // An origin follows the rule for the URL of a [Grant].
 func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
 	if (spec.Name == "" && spec.Origin == "") || spec.DefaultTTL < 0 {
 		return Namespace{}, fmt.Errorf("create namespace: %w: the name must be set and the TTL must not be negative",
-			client.ErrInvalid)
+			kvd.ErrInvalid)
 	}
 	if spec.Origin != "" {
 		url, err := objecturl.ParseDir(spec.Origin)
 		if err != nil {
-			return Namespace{}, fmt.Errorf("create namespace: %w origin: %w", client.ErrInvalid, err)
+			return Namespace{}, fmt.Errorf("create namespace: %w origin: %w", kvd.ErrInvalid, err)
 		}
 		spec.Origin = url
 	}
@@ -128,10 +128,10 @@ func (a *Client) createNamespace(ctx context.Context, spec NamespaceSpec) (Names
 	switch {
 	case err == nil:
 		return decodeNamespace(created), nil
-	case ambiguous && errors.Is(err, client.ErrAlreadyExists):
+	case ambiguous && errors.Is(err, kvd.ErrAlreadyExists):
 		return a.matchExistingNamespace(ctx, spec, err)
 	case ambiguous:
-		return Namespace{}, fmt.Errorf("create namespace: %w (%v)", client.ErrOutcomeUnknown, err)
+		return Namespace{}, fmt.Errorf("create namespace: %w (%v)", kvd.ErrOutcomeUnknown, err)
 	}
 	return Namespace{}, err
 }
@@ -174,13 +174,13 @@ func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
 	return list, err
 }
 
-// Namespace returns the namespace that has the given name, or [client.ErrUnknownNamespace]. Like all
+// Namespace returns the namespace that has the given name, or [kvd.ErrUnknownNamespace]. Like all
 // methods that take a name, it also accepts the URL of a namespace's origin.
 func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) {
 	if strings.Contains(name, "/") {
 		url, err := objecturl.ParseDir(name)
 		if err != nil {
-			return Namespace{}, fmt.Errorf("%w namespace: %w", client.ErrInvalid, err)
+			return Namespace{}, fmt.Errorf("%w namespace: %w", kvd.ErrInvalid, err)
 		}
 		name = url
 	}
@@ -196,7 +196,7 @@ func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) 
 		}
 	}
 	if found.ID == 0 {
-		return Namespace{}, fmt.Errorf("%w %q; see kvctl namespace ls", client.ErrUnknownNamespace, name)
+		return Namespace{}, fmt.Errorf("%w %q; see kvctl namespace ls", kvd.ErrUnknownNamespace, name)
 	}
 	return found, nil
 }
@@ -212,7 +212,7 @@ type NamespaceUpdate struct {
 
 // UpdateNamespace changes a namespace's settings and returns the result. An empty update only waits until the
 // saved cluster state, if there is one, has all earlier changes of namespaces and tokens, or returns
-// [client.ErrNotSaved].
+// [kvd.ErrNotSaved].
 func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUpdate) (Namespace, error) {
 	req := &kvdv1.UpdateNamespaceRequest{
 		MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota, DirtyLimitBytes: u.DirtyLimit,
@@ -222,7 +222,7 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 	}
 	if u.DefaultTTL != nil {
 		if *u.DefaultTTL < 0 {
-			return Namespace{}, fmt.Errorf("update namespace: %w: the TTL must not be negative", client.ErrInvalid)
+			return Namespace{}, fmt.Errorf("update namespace: %w: the TTL must not be negative", kvd.ErrInvalid)
 		}
 		req.DefaultTtlMs = new(uint64(u.DefaultTTL.Milliseconds()))
 	}
@@ -243,7 +243,7 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 
 // DropNamespace permanently deletes a namespace and its keys, but never the objects in its origin.
 // The name can be reused at once. Nodes close its sessions and free its memory and disk space in
-// the background. It returns [client.ErrConflict] if the origin lacks some of the namespace's writes.
+// the background. It returns [kvd.ErrConflict] if the origin lacks some of the namespace's writes.
 func (a *Client) DropNamespace(ctx context.Context, name string) error {
 	return a.dropNamespace(ctx, name, false)
 }

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
@@ -50,7 +50,7 @@ type NodeReport struct {
 	NoGossip bool
 	// Backlogs covers the writable namespaces whose upload queues this node leads.
 	Backlogs []*kvdv1.Backlog
-	// FencedClients names some of the node's clients that get [client.ErrFenced].
+	// FencedClients names some of the node's clients that get [kvd.ErrFenced].
 	FencedClients []string
 }
 
@@ -58,9 +58,9 @@ type NodeReport struct {
 // are queried concurrently, so any number of hung nodes cost one ConnectTimeout.
 //
 // Unreachable nodes are recorded in the report and are not an error, even if no node responds.
-// Report fails if the caller is not a cluster admin ([client.ErrDenied]), the nodes belong to
-// different clusters ([client.ErrWrongCluster]), no endpoint is a kvd node
-// ([client.ErrIncompatible]) or ctx is canceled.
+// Report fails if the caller is not a cluster admin ([kvd.ErrDenied]), the nodes belong to
+// different clusters ([kvd.ErrWrongCluster]), no endpoint is a kvd node
+// ([kvd.ErrIncompatible]) or ctx is canceled.
 func (a *Client) Report(ctx context.Context) (ClusterReport, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -78,7 +78,7 @@ func (a *Client) Report(ctx context.Context) (ClusterReport, error) {
 		for _, n := range nodes {
 			failures = append(failures, n.Err)
 		}
-		if err := retriesExhausted(ctx, failures); !errors.Is(err, client.ErrUnavailable) {
+		if err := retriesExhausted(ctx, failures); !errors.Is(err, kvd.ErrUnavailable) {
 			return ClusterReport{}, fmt.Errorf("collect cluster report: %w", err)
 		}
 	}
@@ -107,9 +107,9 @@ func (s *ClusterReport) check() error {
 		case id != "" && id != s.ClusterID:
 			return fmt.Errorf("node at %s: %w: belongs to cluster %s, but other nodes belong to cluster %s; "+
 				"specify endpoints of only one cluster",
-				n.Address, client.ErrWrongCluster, id, s.ClusterID)
+				n.Address, kvd.ErrWrongCluster, id, s.ClusterID)
 		}
-		if errors.Is(n.ReplicasErr, client.ErrDenied) {
+		if errors.Is(n.ReplicasErr, kvd.ErrDenied) {
 			denied = n.ReplicasErr
 		} else {
 			allowed = true
@@ -248,7 +248,7 @@ func (a *Client) fetchMembers(ctx context.Context, s *ClusterReport) {
 	}
 	slices.SortStableFunc(responded, func(x, y NodeReport) int { return cmp.Compare(leads(x), leads(y)) })
 	if len(responded) == 0 {
-		s.MembersErr = fmt.Errorf("list members: %w: no node responded", client.ErrUnavailable)
+		s.MembersErr = fmt.Errorf("list members: %w: no node responded", kvd.ErrUnavailable)
 		return
 	}
 	// Query the meta group leader and one more node, in case leadership has just changed.

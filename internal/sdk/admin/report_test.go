@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -62,13 +62,13 @@ func TestReportHungNodes(t *testing.T) {
 		for i, n := range s.Nodes {
 			require.Equal(t, uint64(i+1), n.NodeID, "a hung node's ID comes from the member list")
 			if nodes[i].hangStatus {
-				require.ErrorIs(t, n.Err, client.ErrUnavailable)
+				require.ErrorIs(t, n.Err, kvd.ErrUnavailable)
 				require.Nil(t, n.Status)
 			} else {
 				require.NoError(t, n.Err)
 			}
 		}
-		require.ErrorIs(t, s.Nodes[4].ReplicasErr, client.ErrUnavailable)
+		require.ErrorIs(t, s.Nodes[4].ReplicasErr, kvd.ErrUnavailable)
 		require.Equal(t, uint64(2), s.Nodes[0].Replicas[0].GetTerm(), "replicas must be refetched after the timeout")
 		require.NoError(t, s.MembersErr, "the second node must provide the member list")
 		require.Equal(t, uint64(5), s.Members[0].GetNode().GetNodeId())
@@ -83,18 +83,18 @@ func TestReportErrors(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		a := startNodes(t, time.Minute, &fakeNode{denied: true}, &fakeNode{denied: true})
 		_, err := a.Report(ctxFor(t, time.Minute))
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, err, kvd.ErrDenied)
 
 		a = startNodes(t, time.Minute, &fakeNode{}, &fakeNode{status: &kvdv1.StatusResponse{ClusterId: "other", NodeId: 2}})
 		_, err = a.Report(ctxFor(t, time.Minute))
-		require.ErrorIs(t, err, client.ErrWrongCluster)
+		require.ErrorIs(t, err, kvd.ErrWrongCluster)
 		require.ErrorContains(t, err, "cluster other")
 
-		a = dial(t, client.Config{Endpoints: []string{deadAddr}})
+		a = dial(t, kvd.Config{Endpoints: []string{deadAddr}})
 		s, err := a.Report(ctxFor(t, time.Minute))
 		require.NoError(t, err, "an unreachable cluster is a valid report")
-		require.ErrorIs(t, s.Nodes[0].Err, client.ErrUnavailable)
-		require.ErrorIs(t, s.MembersErr, client.ErrUnavailable)
+		require.ErrorIs(t, s.Nodes[0].Err, kvd.ErrUnavailable)
+		require.ErrorIs(t, s.MembersErr, kvd.ErrUnavailable)
 
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()

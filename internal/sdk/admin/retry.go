@@ -9,7 +9,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
@@ -59,7 +59,7 @@ func (a *Client) awaitUploads(ctx context.Context, op string, call func() error)
 			a.onWait(WaitInfo{Op: op, Elapsed: time.Since(began), Err: err, Uploads: true})
 		}
 		if !syncutil.Sleep(ctx, delay) {
-			return conn.WithContextError(fmt.Errorf("%w: %v", client.ErrUnavailable, err), ctx.Err())
+			return conn.WithContextError(fmt.Errorf("%w: %v", kvd.ErrUnavailable, err), ctx.Err())
 		}
 	}
 }
@@ -134,7 +134,7 @@ func (r *route) Redirect(ctx context.Context, node uint64) bool {
 func (r *route) Reroute(context.Context) { r.addr = "" }
 
 func (r *route) Wait(ctx context.Context, d time.Duration, cause error) {
-	if r.a.onWait != nil && (r.isStep || errors.Is(cause, client.ErrNoLeader)) {
+	if r.a.onWait != nil && (r.isStep || errors.Is(cause, kvd.ErrNoLeader)) {
 		end, _ := ctx.Deadline()
 		r.a.onWait(WaitInfo{
 			Op:        r.op,
@@ -149,12 +149,12 @@ func (r *route) Wait(ctx context.Context, d time.Duration, cause error) {
 
 func (r *route) Abandon(ctx context.Context, last error) error {
 	r.a.leaders.set(r.shard, "") // the node may hang for longer than the next call's deadline too
-	refused := errors.Is(last, client.ErrReadOnly) || errors.Is(last, client.ErrExhausted)
+	refused := errors.Is(last, kvd.ErrReadOnly) || errors.Is(last, kvd.ErrExhausted)
 	switch {
 	case errors.Is(ctx.Err(), context.Canceled):
 		return fmt.Errorf("%s: %w", r.op, context.Canceled)
 	case last == nil:
-		return fmt.Errorf("%s: %w: %w", r.op, client.ErrUnavailable, ctx.Err())
+		return fmt.Errorf("%s: %w: %w", r.op, kvd.ErrUnavailable, ctx.Err())
 	case refused: // report the cause rather than the timeout
 		return conn.WithContextError(fmt.Errorf("%s: %w", r.op, last), ctx.Err())
 	}
@@ -167,13 +167,13 @@ func (r *route) Abandon(ctx context.Context, last error) error {
 // that member is unavailable.
 func (r *route) Permanent(err error) bool {
 	switch {
-	case errors.Is(err, client.ErrWrongCluster):
+	case errors.Is(err, kvd.ErrWrongCluster):
 		return slices.Contains(r.a.cfg.Endpoints, r.addr)
-	case errors.Is(err, client.ErrIncompatible):
-		mayBeKVD := func(addr string) bool { return !errors.Is(r.failures[addr], client.ErrIncompatible) }
+	case errors.Is(err, kvd.ErrIncompatible):
+		mayBeKVD := func(addr string) bool { return !errors.Is(r.failures[addr], kvd.ErrIncompatible) }
 		return !slices.ContainsFunc(r.a.addresses(), mayBeKVD)
-	case errors.Is(err, client.ErrOrigin):
-		return !errors.Is(err, client.ErrUnavailable)
+	case errors.Is(err, kvd.ErrOrigin):
+		return !errors.Is(err, kvd.ErrUnavailable)
 	}
 	return conn.Permanent(err)
 }
@@ -185,7 +185,7 @@ func sortFailures(addrs []string, last map[string]error) []error {
 	for _, addr := range addrs {
 		switch err := last[addr]; {
 		case err == nil:
-		case errors.Is(err, client.ErrNoLeader):
+		case errors.Is(err, kvd.ErrNoLeader):
 			missing = append(missing, err)
 		default:
 			others = append(others, err)
@@ -293,7 +293,7 @@ func (a *Client) callAndDiagnose(ctx context.Context, addr string, shard uint32,
 		return err
 	})
 	var e *conn.Error
-	if !errors.As(err, &e) || !errors.Is(err, client.ErrUnavailable) {
+	if !errors.As(err, &e) || !errors.Is(err, kvd.ErrUnavailable) {
 		return err
 	}
 	text := ""
@@ -305,7 +305,7 @@ func (a *Client) callAndDiagnose(ctx context.Context, addr string, shard uint32,
 	default:
 		return err
 	}
-	return &conn.Error{Class: client.ErrNoLeader, Detail: e.Detail, Message: text, Ambiguous: e.Ambiguous}
+	return &conn.Error{Class: kvd.ErrNoLeader, Detail: e.Detail, Message: text, Ambiguous: e.Ambiguous}
 }
 
 // describeLeaderWait uses a node's status to explain why a request to the shard's leader timed out.

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/leader"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -48,8 +48,8 @@ func TestNoLeaderDiagnosis(t *testing.T) {
 			a := startNodes(t, 2*time.Second, n)
 			if x.want == "" {
 				_, err := a.Members(ctxFor(t, 4*time.Second))
-				require.ErrorIs(t, err, client.ErrUnavailable)
-				require.NotErrorIs(t, err, client.ErrNoLeader)
+				require.ErrorIs(t, err, kvd.ErrUnavailable)
+				require.NotErrorIs(t, err, kvd.ErrNoLeader)
 				return
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
@@ -61,8 +61,8 @@ func TestNoLeaderDiagnosis(t *testing.T) {
 			require.Equal(t, "list members", info.Op)
 			require.Positive(t, info.Elapsed)
 			require.Positive(t, info.Remaining)
-			require.ErrorIs(t, info.Err, client.ErrNoLeader)
-			require.ErrorIs(t, info.Err, client.ErrUnavailable)
+			require.ErrorIs(t, info.Err, kvd.ErrNoLeader)
+			require.ErrorIs(t, info.Err, kvd.ErrUnavailable)
 			require.ErrorContains(t, info.Err, x.want)
 		})
 	}
@@ -72,18 +72,18 @@ func TestNoLeaderDiagnosis(t *testing.T) {
 // earlier or the last attempt was cut short.
 func TestNoLeaderFinalError(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		missing := &conn.Error{Class: client.ErrNoLeader, Message: "no leader"}
-		silent := &conn.Error{Class: client.ErrUnavailable, Message: "timeout"}
+		missing := &conn.Error{Class: kvd.ErrNoLeader, Message: "no leader"}
+		silent := &conn.Error{Class: kvd.ErrUnavailable, Message: "timeout"}
 		err := retriesExhausted(context.Background(),
 			sortFailures([]string{"a", "b", "c"}, map[string]error{"a": silent, "b": missing}))
-		require.ErrorIs(t, err, client.ErrNoLeader)
+		require.ErrorIs(t, err, kvd.ErrNoLeader)
 		require.EqualError(t, err, "no leader; timeout")
 		err = retriesExhausted(context.Background(), sortFailures([]string{"a", "b"}, map[string]error{"a": silent}))
-		require.NotErrorIs(t, err, client.ErrNoLeader)
-		denied := &conn.Error{Class: client.ErrDenied, Message: "node at c: denied"}
+		require.NotErrorIs(t, err, kvd.ErrNoLeader)
+		denied := &conn.Error{Class: kvd.ErrDenied, Message: "node at c: denied"}
 		err = retriesExhausted(context.Background(), []error{missing, denied})
-		require.False(t, errors.Is(err, client.ErrNoLeader), "client.ErrDenied takes precedence")
-		require.ErrorIs(t, err, client.ErrDenied)
+		require.False(t, errors.Is(err, kvd.ErrNoLeader), "kvd.ErrDenied takes precedence")
+		require.ErrorIs(t, err, kvd.ErrDenied)
 
 		n := &fakeNode{
 			status:      &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1, Shards: []*kvdv1.ShardReplica{{Shard: 0}}},
@@ -91,7 +91,7 @@ func TestNoLeaderFinalError(t *testing.T) {
 		}
 		a := startNodes(t, 2*time.Second, n)
 		_, err = a.Members(ctxFor(t, 5*time.Second)) // expires during the third attempt
-		require.ErrorIs(t, err, client.ErrNoLeader)
+		require.ErrorIs(t, err, kvd.ErrNoLeader)
 		require.ErrorContains(t, err, a.cfg.Endpoints[0])
 	})
 }
@@ -112,7 +112,7 @@ func TestCallLeaderDiskFull(t *testing.T) {
 		var left time.Duration
 		a.OnWait(func(w WaitInfo) { left = w.Remaining })
 		err = a.callLeader(ctx, "restore", 1, time.Second, full)
-		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.ErrorIs(t, err, kvd.ErrReadOnly)
 		require.ErrorContains(t, err, "disk full")
 		require.NotZero(t, left)
 		require.LessOrEqual(t, left, leader.HandoverTimeout)
@@ -136,7 +136,7 @@ func TestUnknownOutcomeAtTheDeadline(t *testing.T) {
 			<-ctx.Done()
 			return conn.FromDetail(r.Addr, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN}, "")
 		})
-		require.ErrorIs(t, err, client.ErrOutcomeUnknown)
-		require.False(t, client.Retryable(err))
+		require.ErrorIs(t, err, kvd.ErrOutcomeUnknown)
+		require.False(t, conn.Retryable(err))
 	})
 }

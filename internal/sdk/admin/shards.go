@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
@@ -56,8 +56,8 @@ func (a *Client) Shards(ctx context.Context, shards ...uint32) ([]NodeShards, er
 }
 
 // TransferLeader transfers a shard's leadership to toNode, retrying until ctx is done. Shard 0 is
-// the meta group. It returns [client.ErrConflict] if the node is not a voter of the shard and
-// [client.ErrUnavailable] if the node did not take over in time.
+// the meta group. It returns [kvd.ErrConflict] if the node is not a voter of the shard and
+// [kvd.ErrUnavailable] if the node did not take over in time.
 func (a *Client) TransferLeader(ctx context.Context, shard uint32, toNode uint64) error {
 	var notReady error // the leader's latest reason for not transferring
 	err := a.callOnce(ctx, "transfer leader", shard, a.cfg.ConnectTimeout, func(
@@ -70,7 +70,7 @@ func (a *Client) TransferLeader(ctx context.Context, shard uint32, toNode uint64
 		}
 		return err
 	})
-	if errors.Is(err, client.ErrUnavailable) && notReady != nil {
+	if errors.Is(err, kvd.ErrUnavailable) && notReady != nil {
 		return fmt.Errorf("transfer leader: %w", notReady)
 	}
 	return asConflict(err)

@@ -9,7 +9,7 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
@@ -22,7 +22,7 @@ type NodeStatus struct {
 }
 
 // Status returns the status of every endpoint and member, sorted by node ID. Unreachable nodes have
-// Err set. The call itself fails only if no node responds, or with [client.ErrWrongCluster] if an
+// Err set. The call itself fails only if no node responds, or with [kvd.ErrWrongCluster] if an
 // endpoint belongs to another cluster.
 func (a *Client) Status(ctx context.Context) ([]NodeStatus, error) {
 	ctx, cancel := a.withDeadline(ctx)
@@ -53,7 +53,7 @@ func (a *Client) checkEndpoints(byAddr map[string]NodeReport) error {
 	var wrong []error
 	for _, addr := range a.cfg.Endpoints {
 		s := byAddr[addr]
-		if errors.Is(s.Err, client.ErrWrongCluster) {
+		if errors.Is(s.Err, kvd.ErrWrongCluster) {
 			wrong = append(wrong, s.Err)
 		}
 		if id := s.Status.GetClusterId(); id != "" {

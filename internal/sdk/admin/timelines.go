@@ -11,7 +11,7 @@ import (
 // timeline on which that opens its clients. It is valid in all namespaces, and needs no quorum.
 //
 // A later replacement of the cluster fences the clients that have it, but a rollback does not. Instead, their
-// changes fail with client.ErrPossibleLoss under the URL of any writer whose loss is still reported. The
+// changes fail with kvd.ErrPossibleLoss under the URL of any writer whose loss is still reported. The
 // timeline of such a client is also fenced by a drop of its namespace, so pass that on to the namespace's next client.
 func (a *Client) GatewayTimeline(ctx context.Context) (string, error) {
 	var timeline *kvdv1.Timeline

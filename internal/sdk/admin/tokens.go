@@ -11,7 +11,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
@@ -19,8 +19,8 @@ import (
 // Write. Admin on all namespaces also permits cluster administration.
 //
 // Namespace can also be a URL. The URLs of all grants and named namespaces must be equal or disjoint, and a call that
-// would nest them returns [client.ErrInvalid]. A call that adds a URL waits for the uploads under it until its context
-// ends. It returns [client.ErrConflict] if the URL has open writers or unacknowledged losses.
+// would nest them returns [kvd.ErrInvalid]. A call that adds a URL waits for the uploads under it until its context
+// ends. It returns [kvd.ErrConflict] if the URL has open writers or unacknowledged losses.
 type Grant struct {
 	Namespace          string
 	Read, Write, Admin bool
@@ -55,14 +55,14 @@ func tokenText(id string, secret [32]byte) string {
 }
 
 // CreateToken creates a token and returns its secret text, which cannot be retrieved later because
-// the cluster stores only a hash. It returns [client.ErrAlreadyExists] if the name is taken.
+// the cluster stores only a hash. It returns [kvd.ErrAlreadyExists] if the name is taken.
 //
-// With [client.ErrNotSaved] the token exists, so its text, ID, name and grants are returned too.
+// With [kvd.ErrNotSaved] the token exists, so its text, ID, name and grants are returned too.
 func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, created Token, err error) {
 	if spec.Name == "" || len(spec.Grants) == 0 || spec.TTL < 0 {
 		return "", Token{}, fmt.Errorf(
 			"create token: %w: a name and at least one grant are required, and the TTL must not be negative",
-			client.ErrInvalid)
+			kvd.ErrInvalid)
 	}
 	secret, id := newSecret(), [8]byte{}
 	_, _ = rand.Read(id[:]) // never fails
@@ -81,7 +81,7 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 		created = decodeToken(resp.GetToken())
 		return nil
 	})
-	if errors.Is(err, client.ErrNotSaved) {
+	if errors.Is(err, kvd.ErrNotSaved) {
 		created = Token{ID: req.GetId(), Name: spec.Name, Grants: spec.Grants}
 	} else if err != nil {
 		return "", Token{}, err
@@ -142,7 +142,7 @@ func (a *Client) Tokens(ctx context.Context) ([]Token, error) {
 }
 
 // RevokeToken revokes a token. Each node closes the token's sessions when it applies the
-// revocation. It returns [client.ErrNotFound] if there is no such token.
+// revocation. It returns [kvd.ErrNotFound] if there is no such token.
 func (a *Client) RevokeToken(ctx context.Context, id string) error {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -158,7 +158,7 @@ func (a *Client) RevokeToken(ctx context.Context, id string) error {
 		_, err := r.Cluster.RevokeToken(ctx, &kvdv1.RevokeTokenRequest{Id: id})
 		err = conn.FromRPC(r.Addr, err)
 		switch {
-		case errors.Is(err, client.ErrNotFound):
+		case errors.Is(err, kvd.ErrNotFound):
 			if !existed { // if the token existed, an earlier attempt probably revoked it
 				notFound = err
 			}

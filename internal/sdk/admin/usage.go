@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
@@ -21,7 +21,7 @@ type Usage struct {
 	// Bytes read by clients since each node started, by where they were found.
 	ReadFromMemory, ReadFromDisk, ReadFromPeer, ReadFromOrigin uint64
 	// Backlog is set for a writable namespace with an origin, if the node that leads its queue responded.
-	Backlog *client.Backlog
+	Backlog *kvd.Backlog
 }
 
 // Usage returns the usage of each namespace by ID. Nodes that did not respond are left out of the
@@ -63,7 +63,7 @@ func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []s
 			u.ReadFromPeer += share.GetPeerReadBytes()
 			u.ReadFromOrigin += share.GetOriginReadBytes()
 			if b := share.GetBacklog(); b != nil {
-				u.Backlog = new(client.Backlog(conn.BacklogOf(b)))
+				u.Backlog = new(conn.BacklogOf(b))
 			}
 			usage[share.GetNamespaceId()] = u
 		}
@@ -73,14 +73,14 @@ func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []s
 
 // Backlogs returns the dirty writes and deletes of each writable namespace that has an origin, by name.
 // It fails if one of them has no quorum.
-func (a *Client) Backlogs(ctx context.Context) (map[string]client.Backlog, error) {
+func (a *Client) Backlogs(ctx context.Context) (map[string]kvd.Backlog, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	namespaces, err := a.Namespaces(ctx)
 	if err != nil {
 		return nil, err
 	}
-	backlogs := map[string]client.Backlog{}
+	backlogs := map[string]kvd.Backlog{}
 	for _, ns := range namespaces {
 		if !ns.Written {
 			continue
@@ -89,7 +89,7 @@ func (a *Client) Backlogs(ctx context.Context) (map[string]client.Backlog, error
 		if err != nil {
 			return nil, err
 		}
-		backlogs[ns.Name] = client.Backlog(conn.BacklogOf(b))
+		backlogs[ns.Name] = conn.BacklogOf(b)
 	}
 	return backlogs, nil
 }

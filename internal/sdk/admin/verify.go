@@ -8,7 +8,7 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
@@ -55,7 +55,7 @@ func (a *Client) Verify(ctx context.Context) (Verification, error) {
 		v.addNode(n)
 	}
 	if len(v.nodes)+len(v.findings) == 0 {
-		return Verification{}, fmt.Errorf("verify: %w: no node responded", client.ErrUnavailable)
+		return Verification{}, fmt.Errorf("verify: %w: no node responded", kvd.ErrUnavailable)
 	}
 	result := Verification{Nodes: len(v.nodes), Shards: int(shards)}
 	v.scrub(ctx)

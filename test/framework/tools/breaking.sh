@@ -10,9 +10,10 @@ status=0
 
 "$buf" breaking api --against "$BASELINE/api" || status=1
 
-# A lint test makes each package's comment say whether it is public.
-packages=$(env -C "$BASELINE" grep -rl --include='*.go' 'This package is public' api client | xargs dirname)
-for package in $packages; do
+# test/lint/public_test.go checks that these are all public packages.
+packages=(client client/clientprom client/kvdtest client/local)
+for package in "${packages[@]}"; do
+	[ -d "$BASELINE/$package" ] || continue # it is newer than the baseline
 	env -C "$BASELINE" "${apidiff[@]}" -w exported "./$package"
 	changes=$("${apidiff[@]}" -incompatible "$BASELINE/exported" "./$package")
 	if [ -n "$changes" ]; then
