@@ -39,8 +39,8 @@ func TestReadOptionsDoNotAllocate(t *testing.T) {
 // The limits are spelled out, so that the documentation shows them.
 func TestLimits(t *testing.T) {
 	require.Equal(t,
-		[]int64{kvd.MaxKeySize, kvd.MaxContentTypeSize, kvd.MaxMetadataSize, kvd.MaxParts, kvd.MaxPartSize},
-		[]int64{MaxKeySize, MaxContentTypeSize, MaxMetadataSize, MaxParts, MaxPartSize})
+		[]int64{kvd.MaxKeySize, kvd.MaxContentTypeSize, kvd.MaxMetadataSize},
+		[]int64{MaxKeySize, MaxContentTypeSize, MaxMetadataSize})
 }
 
 func TestURLWithoutClusterNamesTheImport(t *testing.T) {

@@ -42,7 +42,6 @@
 //
 // [Client.Open] and [Client.Create] stream a value of any size, and [Client.GetRanges] reads parts of
 // many. [Client.Copy], [Client.Rename] and [Client.Append] do not transfer the existing bytes.
-// [Client.CreateMultipart] lets several processes write one value.
 //
 // # Reading a dataset
 //

@@ -36,8 +36,6 @@ var (
 	ErrLockLost = kvd.ErrLockLost
 	// ErrSourceRemains means that a rename wrote its destination but may not have deleted its source.
 	ErrSourceRemains = kvd.ErrSourceRemains
-	// ErrNoSuchMultipart means that a Multipart has ended or never existed.
-	ErrNoSuchMultipart = kvd.ErrNoSuchMultipart
 	// ErrAlreadyExists means that the name of a tag, namespace or token is taken. It matches fs.ErrExist.
 	ErrAlreadyExists = kvd.ErrAlreadyExists
 	// ErrUnknownNamespace means that the namespace does not exist.

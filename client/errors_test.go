@@ -91,10 +91,7 @@ func timedCalls(key []byte) map[string]call {
 			return c.DeleteMany(ctx, [][]byte{key, key})[1].Err
 		},
 		"DeletePrefix": func(ctx context.Context, c *client.Client) error { return errorOf(c.DeletePrefix(ctx, key)) },
-		"CreateMultipart": func(ctx context.Context, c *client.Client) error {
-			return errorOf(c.CreateMultipart(ctx, key))
-		},
-		"FS": func(ctx context.Context, c *client.Client) error { return errorOf(fs.ReadDir(c.FS(ctx), ".")) },
+		"FS":           func(ctx context.Context, c *client.Client) error { return errorOf(fs.ReadDir(c.FS(ctx), ".")) },
 	}
 }
 

@@ -30,30 +30,3 @@ func ExampleClient_Rename() {
 	}
 	// Output: published 3145728 bytes
 }
-
-// Write one value in parts. Any process that knows the key and the ID can write a part.
-func ExampleClient_CreateMultipart() {
-	cluster := kvdtest.NewCluster()
-	defer cluster.Close()
-	ctx, c := context.Background(), cluster.Client()
-
-	key := []byte("ckpt/100")
-	m, err := c.CreateMultipart(ctx, key)
-	if err != nil {
-		log.Fatal(err)
-	}
-	var parts []client.Part
-	for rank, state := range []string{"state of rank 0", "state of rank 1"} {
-		part, err := c.Multipart(key, m.ID()).PutPart(ctx, rank+1, []byte(state))
-		if err != nil {
-			log.Fatal(err)
-		}
-		parts = append(parts, part)
-	}
-	info, err := m.Complete(ctx, parts)
-	if err != nil {
-		log.Fatal(err)
-	}
-	fmt.Println(info.Size, "bytes")
-	// Output: 30 bytes
-}

@@ -11,8 +11,6 @@ const (
 	MaxKeySize         = 4096 // a key has at least one byte
 	MaxContentTypeSize = 255
 	MaxMetadataSize    = 2 << 10 // of all names and values together
-	MaxParts           = 10000   // of a Multipart
-	MaxPartSize        = 5 << 30
 )
 
 // An Item is a key with one version of its value. Gets and listings return items, and batches take them.

@@ -156,77 +156,11 @@ func (w *Writer) ReadFrom(r io.Reader) (int64, error) { return w.core.ReadFrom(r
 // Writer was already committed or Abort was called.
 func (w *Writer) Close() error { return w.core.Close() }
 
-// Info returns the size, version, ETag and digest of the value after a successful Close. A part has
-// no version.
+// Info returns the size, version, ETag and digest of the value after a successful Close.
 func (w *Writer) Info() Info { return infoOf(w.core.Info()) }
 
 // Abort discards the data and leaves the key unchanged. It does nothing after Close.
 func (w *Writer) Abort() { w.core.Abort() }
-
-// A Multipart is a value that is written in parts, in any order and by any number of clients that may
-// write to the namespace. The key is unchanged until [Multipart.Complete].
-//
-// The cluster has all of its state, so a Multipart is only a name and is safe for concurrent use. Its
-// methods return [ErrNoSuchMultipart] once it has been completed or aborted.
-// One that gets no new part for seven days is aborted. Until then its parts count against the
-// storage quota.
-type Multipart struct{ core *core.Multipart }
-
-// CreateMultipart starts a Multipart for key. It accepts the options [ContentType] and
-// [Metadata]; pass any others to [Multipart.Complete].
-func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteOption) (*Multipart, error) {
-	return wrap[Multipart](c.core.CreateMultipart(ctx, key, unwrap(opts)...))
-}
-
-// Multipart returns the Multipart for key that has the given [Multipart.ID]. It sends no request.
-func (c *Client) Multipart(key []byte, id string) *Multipart {
-	return &Multipart{c.core.Multipart(key, id)}
-}
-
-// A Part describes one part of a [Multipart].
-type Part struct {
-	Number  int       // from 1 to MaxParts
-	Size    int64     // in bytes
-	ETag    string    // as in Info
-	ModTime time.Time // set only by Multipart.Parts
-}
-
-// ID returns the string by which other clients can name the Multipart. See [Client.Multipart].
-func (m *Multipart) ID() string { return m.core.ID() }
-
-// CreatePart returns a Writer for the part with the given number. Close commits the part and
-// replaces any other with that number. [Writer.CopyRange] fills a part from an existing value. The
-// Writer fails with [ErrInvalid] beyond [MaxPartSize].
-func (m *Multipart) CreatePart(ctx context.Context, number int) (*Writer, error) {
-	return wrap[Writer](m.core.CreatePart(ctx, number))
-}
-
-// PutPart is like [Multipart.CreatePart] for data that is in memory.
-func (m *Multipart) PutPart(ctx context.Context, number int, data []byte) (Part, error) {
-	part, err := m.core.PutPart(ctx, number, data)
-	return Part(part), err
-}
-
-// Parts returns the committed parts in order of their numbers.
-func (m *Multipart) Parts(ctx context.Context) ([]Part, error) {
-	parts, err := m.core.Parts(ctx)
-	return convert(parts, func(p *kvd.Part) Part { return Part(*p) }), err
-}
-
-// Complete atomically stores the concatenation of the given parts, in the given order, and discards
-// all other parts. It moves no bytes. It describes the value as [Writer.Info] does, and can be
-// repeated for as long as the key has that value.
-//
-// Each part needs a Number; its ETag and Size are checked unless they are zero. A part that is
-// missing, listed twice or different gives [ErrInvalid]. After that error or [ErrConflict], the
-// Multipart is still open and has all its parts.
-func (m *Multipart) Complete(ctx context.Context, parts []Part, opts ...WriteOption) (Info, error) {
-	unwrapped := convert(parts, func(p *Part) kvd.Part { return kvd.Part(*p) })
-	return described(m.core.Complete(ctx, unwrapped, unwrap(opts)...))
-}
-
-// Abort discards the parts. It does not undo a Complete that runs at the same time.
-func (m *Multipart) Abort(ctx context.Context) error { return m.core.Abort(ctx) }
 
 // A Backlog describes writes and deletes that the origin does not have yet.
 type Backlog struct {

@@ -9,8 +9,7 @@
 // because it links the libraries of the cloud providers. URLs begin with s3://, gs://, az://, hf:// or file://, and
 // the process finds its credentials as the provider's library does.
 //
-// Writes go straight to the origin, and return once that has them. Counters, locks and multipart values need a
-// cluster.
+// Writes go straight to the origin, and return once that has them. Counters and locks need a cluster.
 //
 // Reads and revisions use the local cache, a process that all of a user's programs on a host share. The first to
 // need it starts it, by running kvd from the directory of its own executable or from PATH. To install that:

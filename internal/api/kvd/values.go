@@ -116,12 +116,12 @@ const (
 	MaxPartSize = layout.MaxPartSize // in bytes
 )
 
-// Part is the internal form of client.Part.
+// A Part describes one part of a multipart blob.
 type Part struct {
-	Number  int
-	Size    int64
-	ETag    string
-	ModTime time.Time
+	Number  int       // from 1 to MaxParts
+	Size    int64     // in bytes
+	ETag    string    // as in Info
+	ModTime time.Time // set only by Multipart.Parts
 }
 
 // MultipartInfo describes an open multipart blob.
