@@ -54,7 +54,7 @@
 // With Config.Writable, a write or delete under a URL returns once it is on the disks of two nodes. It is dirty
 // until the cluster has repeated it in the origin. [Client.Flush] waits for that, and [Client.Backlog] says what
 // is left. Keys must be relative paths. At the namespace's dirty limit, writes wait for the origin and then fail
-// with [ErrDirtyLimit]. The Client logs a warning once a minute while its writes wait or uploads are blocked.
+// with [ErrExhausted]. The Client logs a warning once a minute while its writes wait or uploads are blocked.
 //
 // A change takes effect in the origin only after all that were acknowledged before it began, except for appends.
 // That holds between writers if the URL of one contains that of the other, so open one that has all of a job's

@@ -11,17 +11,16 @@ import (
 var (
 	// ErrNotFound means that the key does not exist. It matches fs.ErrNotExist.
 	ErrNotFound = kvd.ErrNotFound
-	// ErrConflict means that a precondition failed, or that an immutable key has a different value. The error
-	// also matches fs.ErrExist if the key to be written exists. See ConflictVersion.
+	// ErrConflict means that a precondition failed, that an immutable key has a different value, or that a tag
+	// names another revision. The request had no effect. The error also matches fs.ErrExist if the key or tag to
+	// be written exists. See ConflictVersion.
 	ErrConflict = kvd.ErrConflict
 	// ErrInvalid means that an argument or the configuration is invalid, or that the Client cannot write. It
 	// matches fs.ErrInvalid.
 	ErrInvalid = kvd.ErrInvalid
-	// ErrDenied means that authentication failed or the caller lacks permission. It matches fs.ErrPermission.
+	// ErrDenied means that the token or certificate is missing, unknown, revoked or expired, or lacks
+	// permission. It matches fs.ErrPermission.
 	ErrDenied = kvd.ErrDenied
-	// ErrUnauthenticated means that the token or certificate is missing, unknown, revoked or expired. It
-	// matches ErrDenied.
-	ErrUnauthenticated = kvd.ErrUnauthenticated
 	// ErrClosed means that the Client has been closed. It matches fs.ErrClosed.
 	ErrClosed = kvd.ErrClosed
 	// ErrTooSmall means that a value does not fit in the destination of a batch.
@@ -36,8 +35,6 @@ var (
 	ErrLockLost = kvd.ErrLockLost
 	// ErrSourceRemains means that a rename wrote its destination but may not have deleted its source.
 	ErrSourceRemains = kvd.ErrSourceRemains
-	// ErrAlreadyExists means that the name of a tag, namespace or token is taken. It matches fs.ErrExist.
-	ErrAlreadyExists = kvd.ErrAlreadyExists
 	// ErrUnknownNamespace means that the namespace does not exist.
 	ErrUnknownNamespace = kvd.ErrUnknownNamespace
 	// ErrUnknownRevision means that no revision has the given ID or tag. It may have been collected.
@@ -49,24 +46,20 @@ var (
 
 // Errors about the cluster.
 var (
-	// ErrUnavailable means that the request had no effect and may succeed later.
+	// ErrUnavailable means that the request had no effect and may succeed later. For example, no node has
+	// responded, a shard has no leader, or the cluster rejects writes because its disks are full or failing.
 	ErrUnavailable = kvd.ErrUnavailable
 	// ErrOutcomeUnknown means that a write may or may not have been applied.
 	ErrOutcomeUnknown = kvd.ErrOutcomeUnknown
-	// ErrExhausted means that memory, disk or a queue is full. The request had no effect.
+	// ErrExhausted means that memory, disk or a queue is full, or that a write timed out waiting for earlier
+	// ones to reach the origin. The request had no effect, and may succeed later.
 	ErrExhausted = kvd.ErrExhausted
 	// ErrQuotaExceeded means that a write was rejected because of the namespace's storage quota,
-	// or because the unfinished writes to a namespace with an origin have reached their limit.
+	// or because the unfinished writes to a namespace with an origin have reached their limit. Unlike
+	// ErrExhausted, it is not Retryable.
 	ErrQuotaExceeded = kvd.ErrQuotaExceeded
-	// ErrReadOnly means that the cluster rejects writes, because a disk is full or failing, or because a
-	// successor has replaced it. A write first waits up to ten seconds for another replica to take over. It
-	// matches ErrUnavailable.
-	ErrReadOnly = kvd.ErrReadOnly
-	// ErrNoLeader means that a request of package admin reached a node, but found no responsive
-	// leader. It matches ErrUnavailable.
-	ErrNoLeader = kvd.ErrNoLeader
 	// ErrNoRDMA means that Config.RequireRDMA is set but a node cannot be read through an RDMA
-	// device. It matches ErrUnavailable.
+	// device. It matches ErrUnavailable, but is not Retryable.
 	ErrNoRDMA = kvd.ErrNoRDMA
 	// ErrWrongCluster means that a node belongs to a different cluster than the client is bound to.
 	ErrWrongCluster = kvd.ErrWrongCluster
@@ -74,7 +67,7 @@ var (
 	ErrIncompatible = kvd.ErrIncompatible
 	// ErrCorrupt means that a node detected data corruption.
 	ErrCorrupt = kvd.ErrCorrupt
-	// ErrNotSaved means that a change of a tag, namespace or token is in effect, but is not in the state
+	// ErrNotSaved means that a change of a tag is in effect, but is not in the state
 	// that the cluster keeps with "kvd start --state". The cluster keeps trying to save it.
 	ErrNotSaved = kvd.ErrNotSaved
 )
@@ -96,9 +89,6 @@ var (
 	ErrOriginArchived = kvd.ErrOriginArchived
 	// ErrOriginFull means that the origin has no space for a write.
 	ErrOriginFull = kvd.ErrOriginFull
-	// ErrDirtyLimit means that a write timed out waiting for earlier ones to reach the origin. It had no
-	// effect. It matches ErrExhausted.
-	ErrDirtyLimit = kvd.ErrDirtyLimit
 	// ErrValueLost means that a written value has not reached the origin, and that no node which answers has
 	// all of it. Reads of that value fail with it, as do the writes and flushes that would wait for its upload,
 	// until a node with a copy returns or a writer runs "kvctl resolve --rollback". It matches ErrCorrupt.
@@ -118,7 +108,8 @@ var (
 func Retryable(err error) bool { return core.Retryable(err) }
 
 // ConflictVersion returns the version that a write found when it failed with [ErrConflict], which is zero for an
-// absent key. If [IfSourceVersion] failed, it is that of the source. ok is false for any other error.
+// absent key. If [IfSourceVersion] failed, it is that of the source. ok is false for any other error,
+// and for the conflict of a tag.
 func ConflictVersion(err error) (version uint64, ok bool) {
 	conflict, ok := errors.AsType[*kvd.ConflictError](err)
 	if !ok {

@@ -42,11 +42,36 @@ func TestErrorsMatchThoseOfFS(t *testing.T) {
 	_, err = c.Get(ctx, key)
 	require.ErrorIs(t, err, fs.ErrClosed)
 
-	require.ErrorIs(t, client.ErrUnauthenticated, fs.ErrPermission)
+	require.ErrorIs(t, client.ErrDenied, fs.ErrPermission)
 	require.ErrorIs(t, client.ErrOriginDenied, fs.ErrPermission)
 	require.NotErrorIs(t, client.ErrOriginDenied, client.ErrDenied)
 	for _, err := range []error{client.ErrChanged, client.ErrNotListed, client.ErrUnknownRevision} {
 		require.NotErrorIs(t, err, fs.ErrNotExist, "a loader that skips missing files must not skip these")
+	}
+}
+
+// The layers tell more errors apart than users need to.
+func TestInternalErrorsMatchPublicOnes(t *testing.T) {
+	for internal, public := range map[error]error{
+		kvd.ErrAlreadyExists:   client.ErrConflict,
+		kvd.ErrUnauthenticated: client.ErrDenied,
+		kvd.ErrDirtyLimit:      client.ErrExhausted,
+		kvd.ErrNoLeader:        client.ErrUnavailable,
+		kvd.ErrReadOnly:        client.ErrUnavailable,
+	} {
+		assert.ErrorIs(t, internal, public)
+	}
+}
+
+func TestRetryable(t *testing.T) {
+	for _, err := range []error{client.ErrUnavailable, client.ErrExhausted, client.ErrOriginUnavailable} {
+		assert.True(t, client.Retryable(err), err)
+	}
+	for _, err := range []error{client.ErrOutcomeUnknown, client.ErrSourceRemains, client.ErrNotSaved} {
+		assert.False(t, client.Retryable(err), "the write may have happened: %v", err)
+	}
+	for _, err := range []error{client.ErrConflict, client.ErrQuotaExceeded, client.ErrNoRDMA} {
+		assert.False(t, client.Retryable(err), "someone has to act: %v", err)
 	}
 }
 

@@ -158,7 +158,7 @@ func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionI
 }
 
 // Tag gives a name to a revision, which is named as for [Client.At], and returns its ID. A tagged
-// revision is never collected. A tag does not move: Tag returns [ErrAlreadyExists] if the name
+// revision is never collected. A tag does not move: Tag returns [ErrConflict] if the name
 // belongs to another revision, and [ErrInvalid] if it is not valid. It requires write permission.
 //
 // The tag belongs to the Client's URL. Everyone in the cluster who may read that URL, or a part of it,

@@ -103,8 +103,7 @@ func exitCode(err error) int {
 	case errors.Is(err, kvd.ErrNotFound), errors.Is(err, kvd.ErrNotListed),
 		errors.Is(err, kvd.ErrUnknownNamespace), errors.Is(err, kvd.ErrUnknownRevision):
 		return exitNotFound
-	case errors.Is(err, kvd.ErrConflict), errors.Is(err, kvd.ErrAlreadyExists),
-		errors.Is(err, kvd.ErrLocked), errors.Is(err, kvd.ErrLockLost),
+	case errors.Is(err, kvd.ErrConflict), errors.Is(err, kvd.ErrLocked), errors.Is(err, kvd.ErrLockLost),
 		errors.Is(err, kvd.ErrOriginConflict):
 		return exitConflict
 	case errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrOriginDenied),

@@ -18,6 +18,7 @@ import kvd
 from cluster import BIN, eventually, running, unused_host
 from kvd._compat import AGENT_PROTOCOL
 from kvd._connection import Connection, Op, Scope
+from kvd._errors import AgentError
 
 FORK = multiprocessing.get_context("fork")
 
@@ -181,8 +182,8 @@ def test_interrupted_write_is_not_resent(client, key, during_next_call):
 @pytest.mark.parametrize(
     ("error", "call"),
     [
-        (kvd.AgentError, lambda c, key: c.get(key)),
-        (kvd.AgentError, lambda c, key: c.put(key, bytes(8 << 20))),  # never sent completely
+        (AgentError, lambda c, key: c.get(key)),
+        (AgentError, lambda c, key: c.put(key, bytes(8 << 20))),  # never sent completely
         (kvd.OutcomeUnknownError, lambda c, key: c.put(key, b"value")),
     ],
 )
@@ -206,7 +207,7 @@ def test_running_agent_may_exceed_the_timeout():
             Connection(10**9).call(
                 Op.HELLO, args={"protocol": AGENT_PROTOCOL, "settings": settings}
             )
-    assert not isinstance(error.value, kvd.AgentError)
+    assert not isinstance(error.value, AgentError)
 
 
 def test_files_never_mix_data_across_agents(client, key):
@@ -218,7 +219,7 @@ def test_files_never_mix_data_across_agents(client, key):
         with pytest.raises(kvd.ChangedError):
             reader.read()
     for call in lambda: writer.write(bytes(2 << 20)), writer.close:
-        with pytest.raises(kvd.AgentError):
+        with pytest.raises(AgentError):
             call()
     assert client.get(key) == b"new"
 

@@ -50,9 +50,9 @@ def test_tags(cache, key, versions, caplog):
     tag = f"run-{key}"
     assert cache.at(old).tag(tag) == cache.tag(tag, old) == cache.at(tag).revision == old
     assert "no versioning" in caplog.text
-    with pytest.raises(kvd.AlreadyExistsError):
+    with pytest.raises(kvd.ConflictError):
         cache.tag(tag, new)
-    with pytest.raises(kvd.InvalidTagError):
+    with pytest.raises(kvd.InvalidError):
         cache.tag("not a tag", new)
 
     current, previous, *_ = cache.revisions()
@@ -76,9 +76,9 @@ def test_a_saved_revision_is_never_replaced(request, origin, key, write, mode, s
     with kvd.Client(url) as client, ThreadPoolExecutor() as ranks:
         (saved,) = set(ranks.map(client.save_revision, [file] * 3))
         write({"data/b": b"b"})
-        with pytest.raises(kvd.AlreadyExistsError, match=f"has revision {saved}"):
+        with pytest.raises(kvd.ConflictError, match=f"has revision {saved}"):
             client.save_revision(file)
-        with pytest.raises(kvd.AlreadyExistsError, match="not a revision"):
+        with pytest.raises(kvd.ConflictError, match="not a revision"):
             client.save_revision(file.replace("data.rev", "notes"))
         command = BIN / "kvctl", "revisions", url, "--save", file
         result = subprocess.run(command, capture_output=True, text=True)

@@ -8,6 +8,7 @@ import trustme
 
 import kvd
 from cluster import BIN, eventually, running, unused_host
+from kvd._errors import AgentError
 
 
 @pytest.fixture(scope="module")
@@ -127,5 +128,5 @@ def test_accessible_socket_directory_is_rejected(tmp_path, monkeypatch):
     directory = tmp_path / f"kvd-agent-{os.geteuid()}"
     directory.mkdir()
     directory.chmod(0o777)
-    with pytest.raises(kvd.AgentError):
+    with pytest.raises(AgentError):
         kvd.Client()

@@ -12,11 +12,9 @@ import (
 // The errors that package client exports and documents.
 var (
 	ErrNotFound         = newError("not found", fs.ErrNotExist)
-	ErrAlreadyExists    = newError("already exists", fs.ErrExist)
 	ErrDenied           = newError("denied", fs.ErrPermission)
 	ErrInvalid          = newError("invalid", fs.ErrInvalid)
 	ErrClosed           = newError("client closed", fs.ErrClosed)
-	ErrUnauthenticated  = fmt.Errorf("%w", ErrDenied)
 	ErrConflict         = errors.New("conflict")
 	ErrTooSmall         = errors.New("buffer too small")
 	ErrChanged          = errors.New("value changed during the read")
@@ -24,8 +22,6 @@ var (
 	ErrUnknownRevision  = errors.New("unknown revision")
 	ErrNotListed        = errors.New("not listed")
 	ErrSourceRemains    = errors.New("the destination was written, but the source may still exist")
-	ErrNoSuchMultipart  = errors.New(
-		"no such multipart blob: it was completed or aborted, has expired, or belongs to another key")
 
 	ErrLocked   = errors.New("the lock is held")
 	ErrLockLost = errors.New("lock lost: this client was unreachable for longer than the cluster's --lock-ttl, " +
@@ -35,8 +31,6 @@ var (
 	ErrOutcomeUnknown = errors.New("outcome unknown: the write may have been applied")
 	ErrExhausted      = errors.New("exhausted")
 	ErrQuotaExceeded  = errors.New("quota exceeded")
-	ErrReadOnly       = fmt.Errorf("read only: %w", ErrUnavailable)
-	ErrNoLeader       = fmt.Errorf("no leader: %w", ErrUnavailable)
 	ErrNoRDMA         = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
 	ErrWrongCluster   = errors.New("wrong cluster")
 	ErrIncompatible   = compat.ErrIncompatible
@@ -49,7 +43,6 @@ var (
 	ErrOriginConflict    = fmt.Errorf("%w: changed by someone else", ErrOrigin)
 	ErrOriginArchived    = fmt.Errorf("%w: object archived", ErrOrigin)
 	ErrOriginFull        = fmt.Errorf("%w: full", ErrOrigin)
-	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
 	ErrPossibleLoss      = errors.New("writes may have been lost")
 	ErrFenced            = errors.New("client fenced")
 	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
@@ -57,6 +50,25 @@ var (
 
 // The finer distinctions that only kvd's own programs make.
 var (
+	// ErrAlreadyExists means that the name of a tag, namespace, token or revision file is taken. It wraps
+	// ErrConflict.
+	ErrAlreadyExists = newError("already exists", ErrConflict, fs.ErrExist)
+	// ErrUnauthenticated means that the token or certificate is missing, unknown, revoked or expired. It wraps
+	// ErrDenied.
+	ErrUnauthenticated = fmt.Errorf("%w", ErrDenied)
+	// ErrReadOnly means that the cluster rejects writes, because a disk is full or failing, or because a
+	// successor has replaced it. A write first waits up to ten seconds for another replica to take over. It
+	// wraps ErrUnavailable.
+	ErrReadOnly = fmt.Errorf("read only: %w", ErrUnavailable)
+	// ErrNoLeader means that a request of package admin reached a node, but found no responsive leader. It wraps
+	// ErrUnavailable.
+	ErrNoLeader = fmt.Errorf("no leader: %w", ErrUnavailable)
+	// ErrDirtyLimit means that a write timed out waiting for earlier ones to reach the origin. It wraps
+	// ErrExhausted.
+	ErrDirtyLimit = fmt.Errorf("%w: dirty limit", ErrExhausted)
+	// ErrNoSuchMultipart means that a multipart blob has ended or never existed.
+	ErrNoSuchMultipart = errors.New(
+		"no such multipart blob: it was completed or aborted, has expired, or belongs to another key")
 	// ErrNoCluster means that an operation needs a cluster, but the client has no endpoints. It wraps ErrInvalid.
 	ErrNoCluster = fmt.Errorf("%w: no cluster is configured", ErrInvalid)
 	// ErrNoRevision means that a revision's file does not exist, or that there are no objects to make a revision
@@ -98,16 +110,16 @@ var (
 	ErrDamagedIndex = fmt.Errorf("%w listing", ErrCorrupt)
 )
 
-// newError returns an error with its own text that also matches an error of the standard library.
-func newError(text string, standard error) error { return &standardError{text, standard} }
+// newError returns an error with its own text that also matches more general errors.
+func newError(text string, general ...error) error { return &specificError{text, general} }
 
-type standardError struct {
-	text     string
-	standard error
+type specificError struct {
+	text    string
+	general []error
 }
 
-func (e *standardError) Error() string { return e.text }
-func (e *standardError) Unwrap() error { return e.standard }
+func (e *specificError) Error() string   { return e.text }
+func (e *specificError) Unwrap() []error { return e.general }
 
 // ConflictError describes a write rejected because of the key's current state.
 type ConflictError struct {

@@ -207,7 +207,7 @@ var exceptions = []struct {
 }{
 	{kvd.ErrOutcomeUnknown, "OutcomeUnknownError"},
 	{kvd.ErrSourceRemains, "OutcomeUnknownError"},
-	{kvd.ErrDirtyLimit, "DirtyLimitError"},
+	{kvd.ErrDirtyLimit, "ExhaustedError"}, // whatever keeps the origin from making room
 	{kvd.ErrFenced, "FencedError"},
 	{kvd.ErrPossibleLoss, "PossibleLossError"},
 	{kvd.ErrValueLost, "ValueLostError"},
@@ -220,9 +220,6 @@ var exceptions = []struct {
 	{kvd.ErrTooSmall, "TooSmallError"},
 	{kvd.ErrUnknownRevision, "UnknownRevisionError"},
 	{kvd.ErrNotListed, "NotListedError"},
-	{kvd.ErrInvalidTag, "InvalidTagError"},
-	{kvd.ErrDamagedIndex, "DamagedIndexError"},
-	{kvd.ErrAlreadyExists, "AlreadyExistsError"},
 	{kvd.ErrNotFound, "NotFoundError"},
 	{kvd.ErrConflict, "ConflictError"},
 	{kvd.ErrLocked, "LockedError"},

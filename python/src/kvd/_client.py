@@ -668,8 +668,8 @@ class Client:
 
         Raises:
             UnknownRevisionError: There is no such revision.
-            InvalidTagError: Two URLs that contain the dataset have the tag.
-            InvalidError: The file is damaged, or belongs to another URL.
+            InvalidError: The file is damaged or belongs to another URL, or two URLs that contain
+                the dataset have the tag.
         """
         name = _name_for_agent(revision)
         view = self._view(revision=self._call(Op.RESOLVE, name, prefix).encode())
@@ -684,7 +684,7 @@ class Client:
         that the revision has. A live client lists the bucket first.
 
         Raises:
-            AlreadyExistsError: The file exists, and does not have this revision. It is never
+            ConflictError: The file exists, and does not have this revision. It is never
                 replaced, because a job may need it to resume.
         """
         return str(self._call(Op.SAVE_REVISION, _file_name(file), prefix))
@@ -703,8 +703,8 @@ class Client:
         that is not so, or the cluster cannot tell, the logger "kvd" gets a warning.
 
         Raises:
-            AlreadyExistsError: The tag names another revision. Tags do not move.
-            InvalidTagError: `name` is not a valid tag.
+            ConflictError: The tag names another revision. Tags do not move.
+            InvalidError: `name` is not a valid tag.
             NotListedError: The revision is empty, or lists only a part of this client's URL.
         """
         result = self._call(Op.TAG, name, _name_for_agent(revision or self.revision or ""))

@@ -26,15 +26,11 @@ class RevisionMismatchError(Error):
     """The ranks of a job created their datasets from different revisions."""
 
 
-class AlreadyExistsError(Error):
-    """The tag or revision file already has another revision."""
-
-
 class ConflictError(Error):
-    """A condition failed, or an immutable key would be changed or deleted."""
+    """A condition failed, an immutable key would change, or a tag or revision file is taken."""
 
     version: int = 0
-    """The key's current version, or 0 if it does not exist."""
+    """The key's current version, or 0 if it does not exist or the conflict is not about a key."""
 
 
 class LockedError(Error):
@@ -61,7 +57,10 @@ class TimedOutError(UnavailableError, TimeoutError):
 
 
 class AgentError(UnavailableError):
-    """The agent could not be started, or it exited or stopped responding during a call."""
+    """The agent could not be started, or it exited or stopped responding during a call.
+
+    Only this package tells it from other causes of `UnavailableError`.
+    """
 
 
 class OutcomeUnknownError(Error):
@@ -69,11 +68,7 @@ class OutcomeUnknownError(Error):
 
 
 class ExhaustedError(Error):
-    """Memory, disk space or a quota is exhausted. The request had no effect."""
-
-
-class DirtyLimitError(ExhaustedError):
-    """A write timed out waiting for earlier ones to reach the origin. It had no effect."""
+    """Memory, disk space, a quota or the dirty limit is exhausted. The request had no effect."""
 
 
 class PossibleLossError(Error):
@@ -95,10 +90,6 @@ class InvalidError(Error, ValueError):
     """An argument or setting is invalid, or the client is closed."""
 
 
-class InvalidTagError(InvalidError):
-    """The name cannot be used as a tag."""
-
-
 class UnknownNamespaceError(Error):
     """The namespace does not exist."""
 
@@ -117,10 +108,6 @@ class CorruptError(Error):
 
 class ValueLostError(CorruptError):
     """A written value was lost before its upload. See `kvctl resolve --rollback`."""
-
-
-class DamagedIndexError(CorruptError):
-    """A revision's listing cannot be read. Listing the dataset again replaces it."""
 
 
 class OriginError(Error):
@@ -152,11 +139,10 @@ class FormatError(Error):
 
 
 class BadSampleError(Error):
-    """One sample cannot be decoded or transformed. See the loader's `max_bad_samples`."""
+    """One sample cannot be decoded or transformed. See the loader's `max_bad_samples`.
 
-
-class TransformError(BadSampleError):
-    """A dataset's transform raised an exception, which is the `__cause__` of this one."""
+    If a dataset's transform raised an exception, that is the `__cause__` of this one.
+    """
 
 
 def from_failure(failure: dict[str, Any], key: bytes | None = None) -> Error:

@@ -34,7 +34,6 @@ from ._errors import (
     FormatError,
     InvalidError,
     NotFoundError,
-    TransformError,
 )
 from ._formats import JSON_LINES, PARQUET, TAR, Format, parse_json
 from ._images import Images
@@ -114,7 +113,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         url: A URL such as "s3://bucket/prefix", or a client for one or for a namespace.
         keys: A prefix to list, or an iterable of keys or results of `Client.list`.
         transform: Makes a sample from a key and its value. By default, the value is the sample. If
-            it raises an exception, the dataset raises a `TransformError` that names the key.
+            it raises an exception, the dataset raises a `BadSampleError` that names the key.
             Errors of kvd, a system call, a GPU or a bucket's client are raised as they are.
         revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
             client's, or else what the bucket has now, which lacks writes that await their upload.
@@ -210,7 +209,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
 
         Pass the file as `revision` to get the same samples on any host or cluster, even after the
         dataset has grown. If the file exists with another revision, it is kept, and the call raises
-        `AlreadyExistsError`.
+        `ConflictError`.
         """
         if not self.revision:
             raise InvalidError("cannot save the revision: the dataset's keys belong to none")
@@ -336,7 +335,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         except Exception as error:
             if not is_sample_error(error):
                 raise
-            raise TransformError(f"failed to transform key {key!r}: {error!r}") from error
+            raise BadSampleError(f"failed to transform key {key!r}: {error!r}") from error
 
     def _make_sample(self, key: str, data: Any) -> T:
         return cast(T, data) if self._transform is None else self._transform(key, data)
@@ -596,7 +595,7 @@ class _FileDataset(Dataset[T], abc.ABC):
             if not is_sample_error(error):
                 raise
             name = self._source.describe(where)
-            raise TransformError(f"failed to transform {name}: {error!r}") from error
+            raise BadSampleError(f"failed to transform {name}: {error!r}") from error
 
 
 class _IndexedDataset(_FileDataset[T]):

@@ -337,7 +337,7 @@ def test_refusals(files, write, client, key, index_url):
         TarDataset(files, "c", index=index_url)
     with pytest.raises(kvd.NotFoundError, match=r"ends in \.jsonl"):
         JsonLinesDataset(files, "b", index=index_url)
-    with pytest.raises(kvd.TransformError, match=r"byte 6 of 'a\.bin'"):
+    with pytest.raises(kvd.BadSampleError, match=r"byte 6 of 'a\.bin'"):
         TokenDataset(files, "", json.loads, **options)[3]
     with pytest.raises(kvd.InvalidError, match="window cannot be used"):
         DataLoader(Subset(TokenDataset(files, **options), [0]), shuffle=True, window=1)

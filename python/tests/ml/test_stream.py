@@ -14,6 +14,7 @@ import torch
 
 import kvd
 from cluster import eventually
+from kvd._errors import AgentError
 from kvd._segment import Arena
 from kvd.torch import load_safetensors, stream_safetensors
 from ranks import SEED
@@ -181,7 +182,7 @@ def test_child_keeps_its_tensor_and_cannot_continue(cache, key, model):
     finished, finish = os.pipe()
     if (child := os.fork()) == 0:
         try:
-            with pytest.raises(kvd.AgentError):
+            with pytest.raises(AgentError):
                 list(stream)
             os.read(finished, 1)
             assert_same({name: tensor}, {name: model[name]})

@@ -99,7 +99,7 @@ def test_worker_errors_keep_their_type(client):
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize("transform", [lambda *_: next(iter(())), lambda *_: [][0]])
 def test_transform_errors_name_the_key(client, key, data, transform, workers):
-    with pytest.raises(kvd.TransformError, match=min(data)):
+    with pytest.raises(kvd.BadSampleError, match=min(data)):
         list(DataLoader(kvd.torch.Dataset(client, key, transform), 8, num_workers=workers))
 
 
@@ -182,6 +182,6 @@ def test_image_folder_errors(client, key):
         kvd.torch.ImageFolder(client, key)
     dataset = kvd.torch.ImageFolder(client, f"{key}/", allow_empty=True)
     assert dataset.classes == ["a", "b"]
-    with pytest.raises(kvd.TransformError, match=r"a/broken\.png") as error:
+    with pytest.raises(kvd.BadSampleError, match=r"a/broken\.png") as error:
         dataset[0]
     assert isinstance(error.value.__cause__, UnidentifiedImageError)

@@ -163,7 +163,7 @@ def test_compressed_json_lines(url, index, unpack, write):
         kvd.index.main([url, index])
     unpack({})
     assert read_all(JsonLinesDataset(url, index=index)) == [{"id": 0}, text] * 2
-    with pytest.raises(kvd.TransformError, match=r"b\.jsonl\.zst"):
+    with pytest.raises(kvd.BadSampleError, match=r"b\.jsonl\.zst"):
         JsonLinesDataset(url, transform=id_of, index=index)[3]
 
     unpack({"a.jsonl": data})

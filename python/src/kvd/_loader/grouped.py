@@ -11,7 +11,7 @@ import numpy as np
 import torch.utils.data
 from numpy.typing import ArrayLike
 
-from .._errors import InvalidError, TransformError
+from .._errors import BadSampleError, InvalidError
 from .._locality import Indices
 from .failures import is_sample_error
 from .mixture import get_items
@@ -102,7 +102,7 @@ class GroupedDataset(torch.utils.data.Dataset[T]):
         except Exception as error:
             if not is_sample_error(error):
                 raise
-            raise TransformError(f"failed to transform group {group}: {error!r}") from error
+            raise BadSampleError(f"failed to transform group {group}: {error!r}") from error
 
 
 def _flatten(groups: Iterable[ArrayLike]) -> tuple[Indices, Indices]:
