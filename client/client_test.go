@@ -30,10 +30,10 @@ func StartForTest(t testing.TB, transport string) *Client {
 }
 
 func TestReadOptionsDoNotAllocate(t *testing.T) {
-	opts := []ReadOption{WithConsistency(Stale), WithAttributes()}
+	opts := []ReadOption{WithConsistency(Stale)}
 	var last core.ReadOption
-	require.Zero(t, testing.AllocsPerRun(100, func() { last = readOptions(opts)[1] }))
-	require.Equal(t, core.WithAttributes(), last)
+	require.Zero(t, testing.AllocsPerRun(100, func() { last = readOptions(opts)[0] }))
+	require.Equal(t, core.WithConsistency(kvd.Stale), last)
 }
 
 // The limits are spelled out, so that the documentation shows them.

@@ -7,22 +7,37 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// A ReadOption configures a read.
-type ReadOption struct {
-	core core.ReadOption
-	list core.ListOption
-}
+// A ReadOption configures any read. It is also a [StatOption], a [ListOption] and an [AtOption].
+type ReadOption struct{ consistency kvd.Consistency }
 
-func (o ReadOption) listOption() core.ListOption { return o.list }
+func (o ReadOption) readOption() core.ReadOption { return core.WithConsistency(o.consistency) }
+func (o ReadOption) statOption() core.ReadOption { return o.readOption() }
+func (o ReadOption) atOption() core.ReadOption   { return o.readOption() }
+func (o ReadOption) listOption() core.ListOption { return core.ListConsistency(o.consistency) }
+
+// WithConsistency overrides Config.Consistency for one call.
+func WithConsistency(level Consistency) ReadOption { return ReadOption{kvd.Consistency(level)} }
+
+// A StatOption configures [Client.Stat].
+type StatOption interface{ statOption() core.ReadOption }
+
+type withAttributes struct{}
+
+func (withAttributes) statOption() core.ReadOption { return core.WithAttributes() }
 
 // WithAttributes makes [Client.Stat] return the attributes of an origin object too. Listings do not have
 // them, so unless the cluster has recently read the object, the first call takes a request to the origin.
-func WithAttributes() ReadOption { return ReadOption{core: core.WithAttributes()} }
+func WithAttributes() StatOption { return withAttributes{} }
 
-// WithConsistency overrides Config.Consistency for one read or one [Client.List].
-func WithConsistency(level Consistency) ReadOption {
-	return ReadOption{core.WithConsistency(kvd.Consistency(level)), core.ListConsistency(kvd.Consistency(level))}
-}
+// An AtOption configures [Client.At].
+type AtOption interface{ atOption() core.ReadOption }
+
+type atOption struct{ core core.ReadOption }
+
+func (o atOption) atOption() core.ReadOption { return o.core }
+
+// ForPrefix tells [Client.At] that the dataset is a prefix under the Client's URL, and not all of it.
+func ForPrefix(prefix []byte) AtOption { return atOption{core.ForPrefix(prefix)} }
 
 // A WriteOption configures a write.
 type WriteOption struct{ core core.WriteOption }
@@ -45,7 +60,7 @@ func IfVersion(version uint64) WriteOption { return WriteOption{core.IfVersion(v
 // cannot expire.
 func TTL(d time.Duration) WriteOption { return WriteOption{core.TTL(d)} }
 
-// A ListOption configures [Client.List]. The result of [WithConsistency] is one too.
+// A ListOption configures [Client.List].
 type ListOption interface{ listOption() core.ListOption }
 
 type listOption struct{ core core.ListOption }
@@ -91,19 +106,15 @@ func Metadata(m map[string]string) WriteOption { return WriteOption{core.Metadat
 func ModTime(t time.Time) WriteOption { return WriteOption{core.ModTime(t)} }
 
 // unwrap returns options in the form that package core takes.
-func unwrap[Public ~struct{ core Core }, Core any](opts []Public) []Core {
-	unwrapped := make([]Core, len(opts))
-	for i, o := range opts {
-		unwrapped[i] = struct{ core Core }(o).core
-	}
-	return unwrapped
+func unwrap(opts []WriteOption) []core.WriteOption {
+	return convert(opts, func(o *WriteOption) core.WriteOption { return o.core })
 }
 
 // readOptions is like unwrap, but its result stays on the caller's stack, so that a get need not allocate.
 func readOptions(opts []ReadOption) []core.ReadOption {
-	unwrapped := make([]core.ReadOption, 0, 3)
+	unwrapped := make([]core.ReadOption, 0, 1)
 	for _, o := range opts {
-		unwrapped = append(unwrapped, o.core)
+		unwrapped = append(unwrapped, o.readOption())
 	}
 	return unwrapped
 }

@@ -223,6 +223,7 @@ func (r *Reader) Close() error { return r.core.Close() }
 
 // Stat describes a key's value. It transfers no value larger than 32 KiB and loads none from disk. It
 // returns the same errors as [Client.Get].
-func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
-	return described(c.core.Stat(ctx, key, readOptions(opts)...))
+func (c *Client) Stat(ctx context.Context, key []byte, opts ...StatOption) (Info, error) {
+	unwrapped := convert(opts, func(o *StatOption) core.ReadOption { return (*o).statOption() })
+	return described(c.core.Stat(ctx, key, unwrapped...))
 }

@@ -10,9 +10,6 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// ForPrefix tells [Client.At] that the dataset is a prefix under the Client's URL, and not all of it.
-func ForPrefix(prefix []byte) ReadOption { return ReadOption{core: core.ForPrefix(prefix)} }
-
 // At returns a view that reads exactly one revision: the keys and versions that a dataset had when it
 // was listed. The dataset is the Client's URL, or the prefix given to [ForPrefix]. The name is one of:
 //
@@ -35,8 +32,9 @@ func ForPrefix(prefix []byte) ReadOption { return ReadOption{core: core.ForPrefi
 // The view shares c's connections and caches. It is valid until c is closed, and its own Close does
 // nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only to
 // store a new revision, or if the consistency is Linearizable and the name is not an ID.
-func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
-	return newClient(c.core.At(ctx, name, readOptions(opts)...))
+func (c *Client) At(ctx context.Context, name string, opts ...AtOption) (*Client, error) {
+	unwrapped := convert(opts, func(o *AtOption) core.ReadOption { return (*o).atOption() })
+	return newClient(c.core.At(ctx, name, unwrapped...))
 }
 
 // AtFile is like [Client.At] for the revision in a file that [Listing.Save] has written, on any host or
