@@ -33,7 +33,7 @@ func (c *Client) Close() error {
 // Config.CallTimeout applies only while no node responds.
 func (c *Client) Origin() string { return c.core.Origin() }
 
-// Writable reports whether the Client can write; see Config.Writable. Its token may still forbid them.
+// Writable reports whether the Client can write; see Config.Writable. Its token may still forbid that.
 func (c *Client) Writable() bool { return c.core.Writable() }
 
 // Dial returns a Client once one node has accepted a session. It connects to each other node when
@@ -61,7 +61,7 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 // warning, or returns [ErrInvalid] for a writable Client. KVD_USE_CLUSTER_STORE=1 accepts the cluster's service.
 //
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
-// [ErrDenied] and [ErrNoRDMA].
+// [ErrDenied], [ErrNoRDMA] and, for a URL, [ErrOrigin].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	const remedy = "set Config.Endpoints, which FromEnv takes from KVD_ENDPOINTS"
 	full := core.Config{Config: cfg.unwrap(), Env: os.Getenv}
@@ -95,8 +95,7 @@ func (c *Client) Namespace() string { return c.core.Namespace() }
 // Prefix returns what the Client puts before each key. It is empty unless Config.Namespace is a URL inside
 // the namespace's origin, and then ends in a slash.
 //
-// Errors, and descriptions of the whole namespace such as a [Job], a [Backlog] or a [RevisionInfo], have keys
-// with the prefix.
+// Errors, and descriptions of the whole namespace such as a [Job] or a [Backlog], have keys with the prefix.
 func (c *Client) Prefix() string { return c.core.Prefix() }
 
 // wrap returns the public form of a result of package core.

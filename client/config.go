@@ -29,18 +29,19 @@ type Config struct {
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See Dial for successors.
 	ClusterID string
-	// ClientName identifies the client in server logs. The default is program@host:pid.
+	// ClientName identifies the client in server logs, in at most 256 bytes. The default is program@host:pid.
 	ClientName string
 
 	// Consistency applies to reads that do not specify one. See DefaultConsistency.
 	Consistency Consistency
-	// MaxAge is how long reads may miss a change that another program has made in the origin. The default is
-	// one minute. They never miss one from before Dial, nor a write through the namespace. A writable Client,
-	// and any in a directory that another namespace writes, asks the origin each time that it reads a key,
-	// unless the key is dirty.
+	// MaxAge is how long reads may miss that another program has replaced or deleted an object in the origin.
+	// The default is one minute. They never miss a change from before Dial, nor a write through the namespace.
 	//
-	// MaxAge also holds while the origin is down. A read whose cached metadata has expired waits
-	// for the origin or fails, and never falls back on that metadata. Dirty keys stay readable.
+	// Some calls ask the origin every time: List, reads of absent keys, and reads by a writable Client or in a
+	// directory that another namespace writes. Reads of a dirty key, which the origin lacks, never ask it.
+	//
+	// While the origin is down, a call that has to ask it waits until its context is done, and then fails with
+	// ErrOriginUnavailable. It never falls back on older data.
 	MaxAge time.Duration
 
 	// DialTimeout bounds Dial. It defaults to 30 s because all processes of a job may connect at once.
@@ -125,7 +126,7 @@ func (cfg Config) unwrap() kvd.Config {
 //
 //   - KVD_ENDPOINTS is a comma-separated list of endpoints, as "kvd dev" prints it. There is no default.
 //   - KVD_TOKEN or KVD_TOKEN_FILE provides the token.
-//   - KVD_CA, KVD_CERT, KVD_KEY and KVD_SERVER_NAME enable TLS; see [TLSFiles].
+//   - KVD_CA, KVD_CERT, KVD_KEY and KVD_SERVER_NAME enable TLS; see [TLSFiles]. KVD_CA also sets CAFile.
 //   - KVD_TLS=1 enables TLS with the system's root certificates.
 func FromEnv(cfg Config) (Config, error) {
 	filled, err := core.FromEnv(core.Config{Config: cfg.unwrap()})

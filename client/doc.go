@@ -9,8 +9,8 @@
 //
 // A [Client] accesses the keys of one namespace. A namespace either stores its values in the cluster, as
 // "default" does, or caches a bucket or directory, which is its origin. To use one of the second kind, set
-// Config.Namespace to a URL such as s3://bucket/prefix. [Dial] reads no environment variables for a cluster;
-// [FromEnv] does.
+// Config.Namespace to a URL such as s3://bucket/prefix. To take a cluster's endpoints and credentials from
+// environment variables, call [FromEnv] before [Dial].
 //
 // The cluster hashes keys into shards, each of which is a Raft group with a leader. Clients read values straight
 // from the nodes' memory where they can, and write over gRPC.
@@ -51,10 +51,12 @@
 //
 // # Saving to a bucket
 //
-// With Config.Writable, a write or delete under a URL returns once it is on the disks of two nodes. It is dirty
-// until the cluster has repeated it in the origin. [Client.Flush] waits for that, and [Client.Backlog] says what
-// is left. Keys must be relative paths. At the namespace's dirty limit, writes wait for the origin and then fail
-// with [ErrExhausted]. The Client logs a warning once a minute while its writes wait or uploads are blocked.
+// With Config.Writable, a write or delete under a URL returns once it is on the disks of two nodes, if the
+// cluster has two. It is dirty until the cluster has repeated it in the origin. [Client.Flush] waits for that, and
+// [Client.Backlog] says what is left. Keys must be relative paths.
+//
+// At the namespace's dirty limit, writes wait for the origin and then fail with [ErrExhausted]. The Client logs
+// a warning once a minute while its writes wait or uploads are blocked.
 //
 // A change takes effect in the origin only after all that were acknowledged before it began, except for appends.
 // That holds between writers if the URL of one contains that of the other, so open one that has all of a job's
@@ -88,7 +90,8 @@
 // A call is bounded by its context's deadline or, if there is none, by Config.CallTimeout. For
 // large values, which [Client.Create] and [Client.Open] stream, timeouts apply to each chunk. On a
 // congested link, a large transfer may outlast CallTimeout while its node shows signs of life.
-// Only the context limits how long [Client.Wait], [Client.Lock] and [Client.Flush] wait.
+// Only the context limits how long [Client.Wait], [Client.Lock] and [Client.Flush] wait, and how long a read
+// waits for an origin.
 //
 // # Errors
 //

@@ -19,8 +19,8 @@ import (
 //   - An ID. That is a hash of a URL and its objects, and so is the same on every host and cluster. If
 //     the cache does not know it, At lists the origin, and succeeds if nothing has changed there.
 //
-// At returns [ErrUnknownRevision] if there is no such revision. If the revision is of a wider URL, the
-// view has the ID of the part under the Client's.
+// At returns [ErrUnknownRevision] if there is no such revision, or no objects to make one of. If the revision is
+// of a wider URL, the view has the ID of the part under the Client's.
 //
 // Gets, listings and readers of the view see the revision's keys and versions, whatever happens to
 // the origin. An object that was replaced or deleted, and is not cached, is [ErrChanged], unless the

@@ -19,7 +19,8 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 }
 
 // Delete removes a key and returns the version of the deletion. It returns [ErrNotFound] if the key
-// does not exist, and otherwise the same errors as [Client.Put].
+// does not exist, and otherwise the same errors as [Client.Put]. Any option but [IfVersion] with a nonzero
+// version is [ErrInvalid].
 func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (version uint64, err error) {
 	return c.core.Delete(ctx, key, unwrap(opts)...)
 }
@@ -66,7 +67,7 @@ func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64
 }
 
 // IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [ErrConflict] unless the source
-// has the given version when it is read. Zero matches any version.
+// has the given version when it is read. Zero matches any version. Other calls return [ErrInvalid].
 func IfSourceVersion(version uint64) WriteOption { return WriteOption{core.IfSourceVersion(version)} }
 
 // Copy stores the current value of src under dst, and describes the result as [Writer.Info] does.
@@ -94,8 +95,8 @@ func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption)
 // It is atomic at dst but not across both keys: readers can find the value under both, and a client
 // that dies between the steps leaves it under both. It is never under neither.
 //
-// Rename returns [ErrInvalid] if the keys are equal. If it wrote dst but failed to delete src, it
-// describes dst and returns [ErrSourceRemains].
+// Rename returns [ErrInvalid] if the keys are equal or the namespace is immutable. If it wrote dst but failed to
+// delete src, it describes dst and returns [ErrSourceRemains].
 func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
 	return described(c.core.Rename(ctx, src, dst, unwrap(opts)...))
 }
@@ -192,7 +193,8 @@ func (c *Client) Backlog(ctx context.Context) (Backlog, error) {
 //
 // Flush waits through an outage of the origin until ctx is done. It fails as soon as a change meets an
 // obstacle that needs an operator: [ErrOriginConflict], [ErrOriginDenied], [ErrOriginFull], another
-// [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case.
+// [ErrOrigin] or [ErrValueLost]. The changes stay queued. Flush also returns ErrOriginConflict if an operator
+// discards a change that it waits for.
 //
 // If writes under prefix were lost since the Client was opened, Flush returns [ErrFenced] at once. For an
 // earlier loss that has not been acknowledged, it waits for the other changes and then returns

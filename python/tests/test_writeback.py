@@ -265,7 +265,7 @@ def test_failing_origin_loses_nothing(remote, writable_s3, faults, error):
 def test_dirty_limit(cluster, remote, writable_s3, caplog):
     cluster.kvctl("namespace", "set", remote.namespace, "--dirty-limit=1MiB")
     writable_s3.set_faults(Full=True)
-    with pytest.raises(kvd.ExhaustedError, match="dirty"):
+    with pytest.raises(kvd.ExhaustedError, match="limit"):
         for i in range(100):
             remote.put(str(i), bytes(300_000))
     assert "waiting for room" in caplog.text

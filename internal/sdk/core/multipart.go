@@ -8,7 +8,11 @@ import (
 )
 
 // Multipart is a value that is written in parts, in any order and by any number of clients that may write to the
-// namespace.
+// namespace. The key is unchanged until [Multipart.Complete].
+//
+// The cluster has all of its state, so a Multipart is only a name. Its methods return [kvd.ErrNoSuchMultipart] once
+// it has been completed or aborted. One that gets no new part for seven days is aborted. Until then its parts count
+// against the storage quota.
 type Multipart struct{ *object.Multipart }
 
 // CreateMultipart starts a multipart blob for key.
@@ -52,6 +56,9 @@ func (m *Multipart) PutPart(ctx context.Context, number int, data []byte) (kvd.P
 }
 
 // Complete atomically stores the concatenation of the given parts, in the given order, and discards all other parts.
+//
+// Each part needs a Number; its ETag and Size are checked unless they are zero. After [kvd.ErrInvalidPart] or
+// [kvd.ErrConflict], the Multipart is still open and has all its parts.
 func (m *Multipart) Complete(ctx context.Context, parts []kvd.Part, opts ...WriteOption) (kvd.Info, error) {
 	o, err := writeOptions("complete multipart blob", opts)
 	if err != nil {
