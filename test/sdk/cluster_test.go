@@ -8,9 +8,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -24,9 +24,9 @@ const inStore = "file://"
 
 // A cluster is three nodes that require tokens and have a directory as their store.
 type cluster struct {
-	config core.Config // has the root token
-	admin  *admin.Client
-	store  string
+	endpoints []string
+	admin     *admin.Client
+	store     string
 }
 
 func startCluster(t *testing.T) *cluster {
@@ -45,29 +45,26 @@ func startCluster(t *testing.T) *cluster {
 		cfg.Providers = []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
 		cfg.Stores = []origin.Store{origin.DirStore(c.store)}
 	})
-	c.config = core.Config{Config: kvd.Config{
-		Endpoints:   nodes.Configs[0].Join,
-		Token:       servertest.RootToken,
-		CallTimeout: time.Minute,
-		Logger:      slog.New(slog.DiscardHandler),
-	}}
+	c.endpoints = nodes.Configs[0].Join
 	var err error
-	c.admin, err = admin.Dial(c.config.Config)
+	c.admin, err = admin.Dial(kvd.Config{Endpoints: c.endpoints, Token: servertest.RootToken, CallTimeout: time.Minute})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.admin.Close() })
 	return c
 }
 
 // dial returns a client whose token has only the given grant.
-func (c *cluster) dial(t *testing.T, namespace string, grant admin.Grant, transport string) *core.Client {
+func (c *cluster) dial(t *testing.T, namespace string, grant admin.Grant, transport string) *client.Client {
 	token, _, err := c.admin.CreateToken(t.Context(), admin.TokenSpec{Name: rand.Text(), Grants: []admin.Grant{grant}})
 	require.NoError(t, err)
-	cfg := c.config
-	cfg.Token = token
-	cfg.Namespace = namespace
-	cfg.Transport = transport
-	cfg.Logger = slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn}))
-	sdk, err := core.Dial(t.Context(), cfg)
+	sdk, err := client.Dial(t.Context(), client.Config{
+		Endpoints:   c.endpoints,
+		Namespace:   namespace,
+		Token:       token,
+		Transport:   transport,
+		CallTimeout: time.Minute,
+		Logger:      slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn})),
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = sdk.Close() })
 	return sdk

@@ -7,6 +7,6 @@
 // To cover another call, write a method of world that makes it and checks its result, and add that
 // to operations in sdk_test.go. To cover another kind of namespace, add it to kinds.
 //
-// The test uses only the SDK's public API. Concurrency and faults are left to the simulator and to
-// Jepsen.
+// The calls go through package client, except those that only package core has (core_test.go).
+// Concurrency and faults are left to the simulator and to Jepsen.
 package sdk

@@ -10,7 +10,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
@@ -60,15 +60,11 @@ type observation struct {
 	attributes *attributes
 }
 
-func observeValue(v kvd.Value) observation {
-	return observation{size: int64(len(v.Data)), data: v.Data, version: v.Version}
-}
-
-func observeItem(it kvd.Item) observation {
+func observeItem(it client.Item) observation {
 	return observation{size: it.Size, data: it.Value, version: it.Version, etag: it.ETag}
 }
 
-func observeInfo(info kvd.Info) observation {
+func observeInfo(info client.Info) observation {
 	return observation{
 		size:       info.Size,
 		version:    info.Version,

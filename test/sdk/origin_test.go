@@ -12,9 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // fillOrigin gives most keys a value before the cluster looks at any.
@@ -80,7 +79,7 @@ func (w *world) flush() {
 func (w *world) reopen() {
 	w.logf("all: Reopen")
 	for _, c := range slices.Concat(w.writers, []caller{w.reader}) {
-		c.Client.Reopen()
+		c.core().Reopen()
 	}
 	for _, key := range keys {
 		w.model.catchUp(key)
@@ -97,10 +96,10 @@ func (w *world) warm() {
 	v := w.currentView()
 	prefix := pick(w, prefixes)
 	w.logf("%s: Warm %q", v.name, prefix)
-	_, err := v.Warm(w.ctx, []byte(prefix), kvd.WarmOptions{})
+	_, err := v.Warm(w.ctx, []byte(prefix), client.WarmOptions{})
 	// An upload can replace an object after it was listed.
 	if w.model.spec.Writable {
-		w.requireError(err, nil, kvd.ErrChanged)
+		w.requireError(err, nil, client.ErrChanged)
 		return
 	}
 	require.NoError(w.t, err)
@@ -114,7 +113,7 @@ func (w *world) openRevision() {
 	}
 	w.flush()
 	v := w.currentView()
-	at, err := v.At(w.ctx, "", core.ForPrefix([]byte(prefix)))
+	at, err := v.At(w.ctx, "", client.ForPrefix([]byte(prefix)))
 	require.NoError(w.t, err)
 	v.caller = caller{at, v.name + "@" + at.Revision()}
 	v.prefix = prefix
@@ -127,7 +126,7 @@ func (w *world) openRevision() {
 
 	if key := pick(w, keys); !strings.HasPrefix(key+"/", prefix) {
 		_, err := at.Get(w.ctx, []byte(key))
-		w.requireError(err, kvd.ErrNotListed)
+		w.requireError(err, client.ErrNotListed)
 	}
 }
 

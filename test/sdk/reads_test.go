@@ -11,8 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/client"
 )
 
 // A view is a client and what it must see: the namespace's current state, or one revision.
@@ -45,8 +44,8 @@ func (w *world) pickView() view {
 func (w *world) check(want expectation, got observation, err error) expectation {
 	w.t.Helper()
 	switch {
-	case errors.Is(err, kvd.ErrNotFound) && want.mayBeAbsent():
-	case errors.Is(err, kvd.ErrChanged) && w.model.mayBeGone(want):
+	case errors.Is(err, client.ErrNotFound) && want.mayBeAbsent():
+	case errors.Is(err, client.ErrChanged) && w.model.mayBeGone(want):
 	case err != nil:
 		w.t.Fatalf("%s: got error %v, want %v", want.key, err, want.values)
 	default:
@@ -66,16 +65,16 @@ func (w *world) get() {
 	dst := make([]byte, 0, len(w.pickData()))
 	w.logf("%s: GetInto %s, %d bytes", v.name, key, cap(dst))
 	got, err := v.GetInto(w.ctx, []byte(key), dst)
-	w.check(v.expect(key), observeValue(got), err)
-	if size := len(got.Data); size > 0 && size <= cap(dst) && len(v.expect(key).values) == 1 {
-		require.True(w.t, &got.Data[0] == &dst[:1][0], "the value fits, but is not in the destination")
+	w.check(v.expect(key), observeItem(got), err)
+	if size := len(got.Value); size > 0 && size <= cap(dst) && len(v.expect(key).values) == 1 {
+		require.True(w.t, &got.Value[0] == &dst[:1][0], "the value fits, but is not in the destination")
 	}
 }
 
 func (w *world) getKey(v view, key string) {
 	w.logf("%s: Get %s", v.name, key)
 	got, err := v.Get(w.ctx, []byte(key))
-	w.check(v.expect(key), observeValue(got), err)
+	w.check(v.expect(key), observeItem(got), err)
 }
 
 func (w *world) stat() {
@@ -86,20 +85,20 @@ func (w *world) stat() {
 func (w *world) statKey(v view, key string) {
 	w.logf("%s: Stat %s", v.name, key)
 	info, err := v.Stat(w.ctx, []byte(key))
-	require.NotErrorIs(w.t, err, kvd.ErrChanged)
+	require.NotErrorIs(w.t, err, client.ErrChanged)
 	w.check(v.expect(key), observeInfo(info), err)
 }
 
 // A request is one item of a batch.
 type request struct {
-	item kvd.Item
+	item client.Item
 	want expectation
 }
 
 func (v view) requests(keys []string) []request {
 	var batch []request
 	for _, key := range keys {
-		batch = append(batch, request{kvd.Item{Key: []byte(key)}, v.expect(key)})
+		batch = append(batch, request{client.Item{Key: []byte(key)}, v.expect(key)})
 	}
 	return batch
 }
@@ -111,7 +110,7 @@ func (w *world) getMany() {
 
 // readBatch reads into new memory, into a destination that is just large enough, or into a smaller one.
 func (w *world) readBatch(v view, batch []request) {
-	var items []kvd.Item
+	var items []client.Item
 	var names []string
 	enough := 0
 	for _, r := range batch {
@@ -129,18 +128,21 @@ func (w *world) readBatch(v view, batch []request) {
 
 	free := len(dst)
 	for _, r := range results {
-		free -= len(r.Value.Data)
+		free -= len(r.Value)
 	}
+	offset := 0
 	for i, r := range results {
-		if tooSmall, ok := errors.AsType[*kvd.TooSmallError](r.Err); ok && dst != nil && len(dst) < enough {
-			require.Greater(w.t, tooSmall.Size, free, "%s would have fit", batch[i].want.key)
-			w.check(batch[i].want, observation{size: int64(tooSmall.Size)}, nil)
+		require.Equal(w.t, batch[i].want.key, string(r.Key))
+		if errors.Is(r.Err, client.ErrTooSmall) && dst != nil && len(dst) < enough {
+			require.Greater(w.t, int(r.Size), free, "%s would have fit", batch[i].want.key)
+			w.check(batch[i].want, observation{size: r.Size}, nil)
 			continue
 		}
-		w.check(batch[i].want, observeValue(r.Value), r.Err)
-		if dst != nil && len(r.Value.Data) > 0 {
-			require.True(w.t, &r.Value.Data[0] == &dst[r.Offset], "%s is not at its offset", batch[i].want.key)
+		w.check(batch[i].want, observeItem(r.Item), r.Err)
+		if dst != nil && len(r.Value) > 0 {
+			require.True(w.t, &r.Value[0] == &dst[offset], "%s is not at its offset", batch[i].want.key)
 		}
+		offset += len(r.Value)
 	}
 }
 
@@ -187,10 +189,10 @@ type rangeRead struct {
 
 func (w *world) pickRangeRead(size int) rangeRead {
 	offset, length := w.pickRange(size + 1)
-	return rangeRead{pick(w, []string{"ReadAt", "Read", "WriteRange", "WriteTo"}), int64(offset), int64(length)}
+	return rangeRead{pick(w, []string{"ReadAt", "Read", "WriteTo"}), int64(offset), int64(length)}
 }
 
-func (w *world) readRange(name string, r *core.Reader, want expectation, read rangeRead) {
+func (w *world) readRange(name string, r *client.Reader, want expectation, read rangeRead) {
 	w.logf("%s: %s %d bytes at %d", name, read.method, read.length, read.offset)
 	offset := min(read.offset, r.Size())
 	length := min(read.length, r.Size()-offset)
@@ -203,14 +205,12 @@ func (w *world) readRange(name string, r *core.Reader, want expectation, read ra
 		var n int
 		n, err = r.ReadAt(p, read.offset)
 		got.Write(p[:n])
-		if length < read.length && !errors.Is(err, kvd.ErrChanged) {
+		if length < read.length && !errors.Is(err, client.ErrChanged) {
 			w.requireError(err, io.EOF)
 			err = nil
 		}
 	case "Read":
 		_, err = got.ReadFrom(io.LimitReader(r, read.length))
-	case "WriteRange":
-		_, err = r.WriteRange(&got, read.offset, read.length)
 	case "WriteTo":
 		length = r.Size() - offset
 		_, err = r.WriteTo(&got)
@@ -248,16 +248,16 @@ func (w *world) pickQuery(v view) query {
 	return q
 }
 
-func (q query) options() []core.ListOption {
-	opts := []core.ListOption{core.Limit(q.limit)}
+func (q query) options() []client.ListOption {
+	opts := []client.ListOption{client.Limit(q.limit)}
 	if q.startAfter != "" {
-		opts = append(opts, core.StartAfter([]byte(q.startAfter)))
+		opts = append(opts, client.StartAfter([]byte(q.startAfter)))
 	}
 	if q.delimiter != "" {
-		opts = append(opts, core.Delimiter([]byte(q.delimiter)))
+		opts = append(opts, client.Delimiter([]byte(q.delimiter)))
 	}
 	if q.keysOnly {
-		opts = append(opts, core.KeysOnly())
+		opts = append(opts, client.KeysOnly())
 	}
 	return opts
 }
@@ -275,7 +275,7 @@ func (w *world) list() {
 	v := w.pickView()
 	q := w.pickQuery(v)
 	w.logf("%s: List %+v", v.name, q)
-	var items []kvd.Item
+	var items []client.Item
 	var listErr error
 	for item, err := range v.List(w.ctx, []byte(q.prefix), q.options()...) {
 		require.NoError(w.t, listErr, "the listing went on after an error")
@@ -299,7 +299,7 @@ func (w *world) list() {
 }
 
 // checkListing checks the items of a listing that ended with err, and returns those that are keys.
-func (w *world) checkListing(v view, q query, items []kvd.Item, err error) map[string]request {
+func (w *world) checkListing(v view, q query, items []client.Item, err error) map[string]request {
 	wants := map[string]expectation{}
 	possible := map[string]bool{}
 	var required []string
@@ -317,7 +317,7 @@ func (w *world) checkListing(v view, q query, items []kvd.Item, err error) map[s
 			required = append(required, name)
 		}
 	}
-	if !mayFail || !errors.Is(err, kvd.ErrChanged) {
+	if !mayFail || !errors.Is(err, client.ErrChanged) {
 		require.NoError(w.t, err)
 	}
 

@@ -16,9 +16,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -73,6 +72,7 @@ var operations = []operation{
 	{weight: 8, applies: always, run: (*world).getMany},
 	{weight: 3, applies: always, run: (*world).stat},
 	{weight: 5, applies: always, run: (*world).open},
+	{weight: 1, applies: always, run: (*world).writeRange},
 	{weight: 8, applies: always, run: (*world).list},
 	{weight: 6, applies: always, run: (*world).resume},
 	{weight: 1, applies: always, run: (*world).refusedWrite},
@@ -80,6 +80,7 @@ var operations = []operation{
 	{weight: 5, applies: writable, run: (*world).put},
 	{weight: 2, applies: writable, run: (*world).putMany},
 	{weight: 4, applies: writable, run: (*world).compose},
+	{weight: 3, applies: writable, run: (*world).rewrite},
 	{weight: 2, applies: writable, run: (*world).multipart},
 	{weight: 3, applies: writable, run: (*world).copy},
 	{weight: 2, applies: writable, run: (*world).rename},
@@ -149,7 +150,7 @@ type world struct {
 
 // A caller is a client with a name for the history.
 type caller struct {
-	*core.Client
+	*client.Client
 	name string
 }
 
@@ -175,9 +176,9 @@ func newWorld(t *testing.T, c *cluster, spec admin.NamespaceSpec, random *rand.R
 	require.NoError(t, err)
 
 	grant := admin.Grant{Namespace: spec.Name, Read: true}
-	w.reader = caller{c.dial(t, target, grant, kvd.TransportAuto), "reader"}
+	w.reader = caller{c.dial(t, target, grant, "auto"), "reader"}
 	grant.Write = true
-	for _, transport := range []string{"shm", "tcp", kvd.TransportGRPC} {
+	for _, transport := range []string{"shm", "tcp", "grpc"} {
 		w.writers = append(w.writers, caller{c.dial(t, target, grant, transport), transport})
 	}
 	t.Cleanup(func() {

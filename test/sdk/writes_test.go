@@ -2,25 +2,24 @@ package sdk
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"maps"
 	"slices"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // A condition is the precondition of a write. The zero condition is none.
 type condition struct {
-	name    string
-	options []core.WriteOption
+	set     bool
+	version version
 	fails   bool
 }
 
@@ -31,15 +30,22 @@ func (w *world) pickCondition(key string) condition {
 	}
 	current := w.currentVersion(key)
 	wanted := pick(w, []version{noVersion, current, current, w.retired[key]})
-	option := pick(w, []func(version) core.WriteOption{core.IfVersion, core.IfUnchanged})
-	return condition{
-		name:    fmt.Sprintf("if version %v", wanted),
-		options: []core.WriteOption{option(wanted)},
-		fails:   wanted != current,
-	}
+	return condition{set: true, version: wanted, fails: wanted != current}
 }
 
-func (c condition) String() string { return c.name }
+func (c condition) options() []client.WriteOption {
+	if !c.set {
+		return nil
+	}
+	return []client.WriteOption{client.IfVersion(c.version)}
+}
+
+func (c condition) String() string {
+	if !c.set {
+		return ""
+	}
+	return fmt.Sprintf("if version %v", c.version)
+}
 
 // currentVersion returns the version of a key that is certain.
 func (w *world) currentVersion(key string) version {
@@ -68,24 +74,21 @@ func (w *world) settle(keys ...string) bool {
 }
 
 // pickAttributes returns attributes and the options that set them.
-func (w *world) pickAttributes() (a attributes, opts []core.WriteOption) {
+func (w *world) pickAttributes() (a attributes, opts []client.WriteOption) {
 	if w.oneIn(3) {
 		a.contentType = pick(w, []string{"text/plain", "image/png"})
 		a.metadata = map[string]string{"step": fmt.Sprint(len(w.history))}
-		opts = append(opts, core.ContentType(a.contentType), core.Metadata(a.metadata))
-	}
-	if w.oneIn(3) && w.model.hasOrigin() {
-		opts = append(opts, core.AsLog(true)) // keeps the value dirty
+		opts = append(opts, client.ContentType(a.contentType), client.Metadata(a.metadata))
 	}
 	if w.oneIn(4) && !w.model.hasOrigin() && !w.model.spec.Immutable {
 		a.expires = true
-		opts = append(opts, core.TTL(time.Hour))
+		opts = append(opts, client.TTL(time.Hour))
 	}
 	return a, opts
 }
 
 // checkWrite checks the result of writing v, and updates the model. It reports whether the write took effect.
-func (w *world) checkWrite(key string, v *value, c condition, info kvd.Info, err error) bool {
+func (w *world) checkWrite(key string, v *value, c condition, info client.Info, err error) bool {
 	w.t.Helper()
 	old := w.model.current(key)
 	taken := w.model.spec.Immutable && old != nil
@@ -120,10 +123,10 @@ func (w *world) record(key string, v *value) {
 
 func (w *world) requireConflict(key string, err error) {
 	w.t.Helper()
-	conflict, ok := errors.AsType[*kvd.ConflictError](err)
+	found, ok := client.ConflictVersion(err)
 	require.True(w.t, ok, "%s: got error %v, want a conflict", key, err)
-	w.requireError(err, kvd.ErrConflict)
-	require.Equal(w.t, w.currentVersion(key), conflict.Current)
+	w.requireError(err, client.ErrConflict)
+	require.Equal(w.t, w.currentVersion(key), found)
 }
 
 func (w *world) put() {
@@ -136,8 +139,8 @@ func (w *world) put() {
 	}
 	c := w.pickCondition(key)
 	w.logf("%s: Put %s = %v %v", sdk.name, key, v, c)
-	written, err := sdk.Put(w.ctx, []byte(key), v.data, append(opts, c.options...)...)
-	w.checkWrite(key, v, c, kvd.Info{Size: int64(len(v.data)), Version: written}, err)
+	written, err := sdk.Put(w.ctx, []byte(key), v.data, append(opts, c.options()...)...)
+	w.checkWrite(key, v, c, client.Info{Size: int64(len(v.data)), Version: written}, err)
 }
 
 func (w *world) putMany() {
@@ -146,21 +149,21 @@ func (w *world) putMany() {
 	a, opts := w.pickAttributes()
 	ifAbsent := w.oneIn(3) && w.settle(batch...) && !w.model.spec.Evict
 	if ifAbsent {
-		opts = append(opts, core.IfAbsent())
+		opts = append(opts, client.IfAbsent())
 	}
 	var values []*value
-	var entries []kvd.Entry
+	var items []client.Item
 	for _, key := range batch {
 		v := w.newValue(w.pickData(), a)
 		values = append(values, v)
-		entries = append(entries, kvd.Entry{Key: []byte(key), Value: v.data})
+		items = append(items, client.Item{Key: []byte(key), Value: v.data})
 	}
 	w.logf("%s: PutMany %v = %v, IfAbsent %t", sdk.name, batch, values, ifAbsent)
-	results := sdk.PutMany(w.ctx, entries, opts...)
+	results := sdk.PutMany(w.ctx, items, opts...)
 	require.Len(w.t, results, len(batch))
 	for i, key := range batch {
 		c := condition{fails: ifAbsent && w.model.current(key) != nil}
-		info := kvd.Info{Size: int64(len(values[i].data)), Version: results[i].Version}
+		info := client.Info{Size: int64(len(values[i].data)), Version: results[i].Version}
 		w.checkWrite(key, values[i], c, info, results[i].Err)
 	}
 }
@@ -194,12 +197,21 @@ func (w *world) pickPieces(limit int) (pieces []piece, data []byte) {
 	return pieces, data
 }
 
+// A pieceWriter is a Writer of package client or core, and R is that package's Reader.
+type pieceWriter[R any] interface {
+	io.Writer
+	io.ReaderFrom
+	CopyRange(r R, offset, length int64) error
+}
+
 // writePieces ignores the Writer's errors, because Close must return them.
-func (w *world) writePieces(sdk caller, dst *core.Writer, pieces []piece) {
+func writePieces[R io.Closer, Option any](
+	w *world, open func(context.Context, []byte, ...Option) (R, error), dst pieceWriter[R], pieces []piece,
+) {
 	for _, p := range pieces {
 		switch {
 		case p.source != "":
-			r, err := sdk.Open(w.ctx, []byte(p.source))
+			r, err := open(w.ctx, []byte(p.source))
 			require.NoError(w.t, err)
 			_ = dst.CopyRange(r, int64(p.offset), int64(len(p.data)))
 			require.NoError(w.t, r.Close())
@@ -211,7 +223,7 @@ func (w *world) writePieces(sdk caller, dst *core.Writer, pieces []piece) {
 	}
 }
 
-// compose writes a value with a Writer, which it may rewind or abort.
+// compose writes a value with a Writer, which it may abort.
 func (w *world) compose() {
 	sdk := pick(w, w.writers)
 	key := pick(w, keys)
@@ -221,20 +233,11 @@ func (w *world) compose() {
 	v.composed = true
 	c := w.pickCondition(key)
 	w.logf("%s: Create %s = %v from %v %v", sdk.name, key, v, pieces, c)
-	dst, err := sdk.Create(w.ctx, []byte(key), append(opts, c.options...)...)
+	dst, err := sdk.Create(w.ctx, []byte(key), append(opts, c.options()...)...)
 	require.NoError(w.t, err)
 	defer dst.Abort()
-	w.writePieces(sdk, dst, pieces)
+	writePieces(w, sdk.Open, dst, pieces)
 
-	if w.oneIn(4) && !c.fails && !w.model.spec.Evict {
-		offset, length := w.pickRange(len(data))
-		v.data = data[offset:][:length]
-		w.logf("Rewind, and keep %d bytes at %d", length, offset)
-		r, err := dst.Rewind()
-		require.NoError(w.t, err)
-		_ = dst.CopyRange(r, int64(offset), int64(length)) // Close returns any error
-		require.NoError(w.t, r.Close())
-	}
 	if w.oneIn(4) {
 		w.getKey(w.currentView(), key)
 	}
@@ -249,104 +252,6 @@ func (w *world) compose() {
 	w.checkWrite(key, v, c, dst.Info(), err)
 }
 
-// A blob is the model of a multipart blob.
-type blob struct {
-	key, id    string
-	attributes attributes
-	parts      map[int][]byte
-}
-
-// multipart writes some parts, and later some more before it ends the blob.
-func (w *world) multipart() {
-	// Parts cannot be evicted, so several blobs could fill a small namespace for good.
-	if spec := w.model.spec; w.blobs > 0 && (spec.StorageQuota > 0 || spec.DirtyLimit > 0) {
-		return
-	}
-	w.blobs++
-	sdk := pick(w, w.writers)
-	u := &blob{key: pick(w, keys), parts: map[int][]byte{}}
-	u.attributes.contentType = pick(w, []string{"", "text/plain"})
-	m, err := sdk.CreateMultipart(w.ctx, []byte(u.key), core.ContentType(u.attributes.contentType))
-	if w.model.spec.Evict {
-		w.requireError(err, kvd.ErrInvalid)
-		return
-	}
-	require.NoError(w.t, err)
-	u.id = m.ID()
-	w.logf("%s: CreateMultipart %s: %s", sdk.name, u.key, u.id)
-	w.putPart(u)
-	w.putPart(u)
-	w.suspend(func() {
-		w.putPart(u)
-		w.endBlob(u)
-		w.blobs--
-	})
-}
-
-func (w *world) putPart(u *blob) {
-	sdk := pick(w, w.writers)
-	number := 1 + w.random.IntN(3)
-	pieces, data := w.pickPieces(maxSize / 3)
-	w.logf("%s: part %d of %s = %v", sdk.name, number, u.id, pieces)
-	u.parts[number] = data
-	m := sdk.Multipart([]byte(u.key), u.id)
-	if w.oneIn(2) {
-		_, err := m.PutPart(w.ctx, number, data)
-		require.NoError(w.t, err)
-		return
-	}
-	dst, err := m.CreatePart(w.ctx, number)
-	require.NoError(w.t, err)
-	w.writePieces(sdk, dst, pieces)
-	require.NoError(w.t, dst.Close())
-}
-
-func (w *world) endBlob(u *blob) {
-	sdk := pick(w, w.writers)
-	m := sdk.Multipart([]byte(u.key), u.id)
-	require.True(w.t, w.isOpen(sdk, u))
-	parts, err := m.Parts(w.ctx)
-	require.NoError(w.t, err)
-	require.Len(w.t, parts, len(u.parts))
-	for i, number := range slices.Sorted(maps.Keys(u.parts)) {
-		require.Equal(w.t, number, parts[i].Number)
-		require.EqualValues(w.t, len(u.parts[number]), parts[i].Size)
-	}
-	_, err = m.Complete(w.ctx, []kvd.Part{parts[0], {Number: 4}})
-	w.requireError(err, kvd.ErrInvalidPart)
-
-	if w.oneIn(5) || !w.complete(m, u, parts) {
-		w.logf("%s: Abort %s", sdk.name, u.id)
-		require.NoError(w.t, m.Abort(w.ctx))
-	}
-	_, err = m.Parts(w.ctx)
-	w.requireError(err, kvd.ErrNoSuchMultipart)
-	require.False(w.t, w.isOpen(sdk, u))
-}
-
-// complete stores some of the parts, in any order. It reports whether that has ended the blob.
-func (w *world) complete(m *core.Multipart, u *blob, parts []kvd.Part) bool {
-	w.random.Shuffle(len(parts), func(i, j int) { parts[i], parts[j] = parts[j], parts[i] })
-	parts = parts[:1+w.random.IntN(len(parts))]
-	v := w.newValue(nil, u.attributes)
-	v.composed = true
-	var numbers []int
-	for _, p := range parts {
-		numbers = append(numbers, p.Number)
-		v.data = append(v.data, u.parts[p.Number]...)
-	}
-	c := w.pickCondition(u.key)
-	w.logf("Complete %s with parts %v: %s = %v %v", u.id, numbers, u.key, v, c)
-	info, err := m.Complete(w.ctx, parts, c.options...)
-	return w.checkWrite(u.key, v, c, info, err)
-}
-
-func (w *world) isOpen(sdk caller, u *blob) bool {
-	open, err := sdk.ListMultiparts(w.ctx, []byte(u.key))
-	require.NoError(w.t, err)
-	return slices.ContainsFunc(open, func(m kvd.MultipartInfo) bool { return m.ID == u.id && string(m.Key) == u.key })
-}
-
 func (w *world) copy()   { w.transfer(false) }
 func (w *world) rename() { w.transfer(true) }
 
@@ -359,9 +264,9 @@ func (w *world) transfer(rename bool) {
 		return
 	}
 	c := w.pickCondition(dst)
-	opts := c.options
+	opts := c.options()
 	wanted := pick(w, []version{noVersion, noVersion, w.currentVersion(src), w.retired[src]})
-	opts = append(opts, core.IfSourceVersion(wanted))
+	opts = append(opts, client.IfSourceVersion(wanted))
 
 	name := "Copy"
 	call := sdk.Copy
@@ -374,11 +279,11 @@ func (w *world) transfer(rename bool) {
 	info, err := call(w.ctx, []byte(src), []byte(dst), opts...)
 	switch {
 	case rename && src == dst:
-		w.requireError(err, kvd.ErrInvalid)
+		w.requireError(err, client.ErrInvalid)
 	case rename && w.model.spec.Immutable:
-		w.requireError(err, kvd.ErrInvalid)
+		w.requireError(err, client.ErrInvalid)
 	case from == nil:
-		w.requireError(err, kvd.ErrNotFound)
+		w.requireError(err, client.ErrNotFound)
 	case wanted != noVersion && wanted != from.version:
 		w.requireConflict(src, err)
 	default:
@@ -409,9 +314,9 @@ func (w *world) append() {
 	v.data = slices.Concat(v.data, tail)
 	c := w.pickCondition(key)
 	w.logf("%s: Append %d bytes to %s: %v %v", sdk.name, len(tail), key, v, c)
-	info, err := sdk.Append(w.ctx, []byte(key), tail, c.options...)
+	info, err := sdk.Append(w.ctx, []byte(key), tail, c.options()...)
 	if w.model.spec.Evict || (w.model.spec.Immutable && old != nil && !c.fails) {
-		w.requireError(err, kvd.ErrInvalid)
+		w.requireError(err, client.ErrInvalid)
 		return
 	}
 	w.checkWrite(key, v, c, info, err)
@@ -420,13 +325,13 @@ func (w *world) append() {
 func (w *world) delete() {
 	sdk := pick(w, w.writers)
 	key := pick(w, keys)
-	var opts []core.WriteOption
+	var opts []client.WriteOption
 	wanted := noVersion
 	if w.settle(key) {
 		wanted = pick(w, []version{noVersion, w.currentVersion(key), w.retired[key]})
 	}
 	if wanted != noVersion {
-		opts = append(opts, core.IfVersion(wanted))
+		opts = append(opts, client.IfVersion(wanted))
 	}
 	w.logf("%s: Delete %s if version %v", sdk.name, key, wanted)
 	_, err := sdk.Delete(w.ctx, []byte(key), opts...)
@@ -457,12 +362,12 @@ func (w *world) checkDelete(key string, err error) {
 	w.t.Helper()
 	switch want := w.model.expect(key); {
 	case !want.mayExist():
-		w.requireError(err, kvd.ErrNotFound)
+		w.requireError(err, client.ErrNotFound)
 	case w.model.spec.Immutable:
 		w.requireConflict(key, err)
 		return
 	case want.mayBeAbsent():
-		w.requireError(err, nil, kvd.ErrNotFound)
+		w.requireError(err, nil, client.ErrNotFound)
 	default:
 		require.NoError(w.t, err)
 	}
@@ -477,11 +382,11 @@ func (w *world) expire() {
 		return
 	}
 	w.logf("%s: Put %s, and wait until it has expired", sdk.name, key)
-	_, err := sdk.Put(w.ctx, []byte(key), w.pickData(), core.TTL(time.Millisecond))
+	_, err := sdk.Put(w.ctx, []byte(key), w.pickData(), client.TTL(time.Millisecond))
 	require.NoError(w.t, err)
 	testutil.Eventually(w.t, "the value expires", func() bool {
 		_, err := sdk.Stat(w.ctx, []byte(key))
-		return errors.Is(err, kvd.ErrNotFound)
+		return errors.Is(err, client.ErrNotFound)
 	})
 	w.record(key, nil)
 }
@@ -489,13 +394,13 @@ func (w *world) expire() {
 // refusedWrite writes with a token or a view that forbids it. Later reads show that nothing changed.
 func (w *world) refusedWrite() {
 	sdk := w.reader
-	want := kvd.ErrDenied
+	want := client.ErrDenied
 	if w.model.readOnly() {
-		want = kvd.ErrInvalid
+		want = client.ErrInvalid
 	}
 	if v := w.pickView(); v.revision != nil {
 		sdk = v.caller
-		want = kvd.ErrInvalid
+		want = client.ErrInvalid
 	}
 	key := pick(w, keys)
 	w.logf("%s: Put, Delete and CreateMultipart %s", sdk.name, key)
@@ -503,6 +408,6 @@ func (w *world) refusedWrite() {
 	w.requireError(err, want)
 	_, err = sdk.Delete(w.ctx, []byte(key))
 	w.requireError(err, want)
-	_, err = sdk.CreateMultipart(w.ctx, []byte(key))
+	_, err = sdk.core().CreateMultipart(w.ctx, []byte(key))
 	w.requireError(err, want)
 }

@@ -14,9 +14,9 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 const (
@@ -80,17 +80,17 @@ func startKVD(ctx context.Context, r *harness.Run) (harness.Servers, error) {
 	return nodes, err
 }
 
-type kvdConn struct{ client *core.Client }
+type kvdConn struct{ client *client.Client }
 
 func dialKVD(ctx context.Context, w workload) (conn, error) {
-	cfg := core.Config{Config: kvd.Config{Endpoints: w.Addresses, Transport: "tcp"}}
+	cfg := client.Config{Endpoints: w.Addresses, Transport: "tcp"}
 	if w.SharedMemory {
 		cfg.Transport = "shm"
 	}
 	if w.Immutable {
 		cfg.Namespace = immutableNamespace
 	}
-	sdk, err := core.Dial(ctx, cfg)
+	sdk, err := client.Dial(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -108,7 +108,7 @@ func dialKVD(ctx context.Context, w workload) (conn, error) {
 
 func (c kvdConn) get(ctx context.Context, k key, buf []byte) ([]byte, error) {
 	v, err := c.client.GetInto(ctx, k.bytes, buf)
-	return v.Data, err
+	return v.Value, err
 }
 
 func (c kvdConn) put(ctx context.Context, k key, value []byte) error {
@@ -117,7 +117,7 @@ func (c kvdConn) put(ctx context.Context, k key, value []byte) error {
 }
 
 func (c kvdConn) getMany(ctx context.Context, keys []key, values [][]byte) error {
-	items := make([]kvd.Item, len(keys))
+	items := make([]client.Item, len(keys))
 	for i, k := range keys {
 		items[i].Key = k.bytes
 	}
@@ -125,7 +125,7 @@ func (c kvdConn) getMany(ctx context.Context, keys []key, values [][]byte) error
 		if result.Err != nil {
 			return result.Err
 		}
-		values[i] = result.Value.Data
+		values[i] = result.Value
 	}
 	return nil
 }
