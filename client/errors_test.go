@@ -187,4 +187,5 @@ func TestErrorsMatchThoseOfContexts(t *testing.T) {
 		assert.False(t, client.Retryable(err))
 	})
 	wg.Wait()
+	require.NotZero(t, c.Stats().UnknownOutcomes)
 }

@@ -31,10 +31,7 @@ func dialURL(t *testing.T, cluster *kvdtest.Cluster, dir string, writable bool) 
 	cfg := cluster.Config()
 	cfg.Namespace = "file://" + dir
 	cfg.Writable = writable
-	c, err := client.Dial(t.Context(), cfg)
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, c.Close()) })
-	return c
+	return dial(t, cfg)
 }
 
 // store puts each key as its own value.
@@ -51,8 +48,7 @@ func store(t *testing.T, c *client.Client, keys ...string) {
 }
 
 func listKeys(t *testing.T, c *client.Client, prefix string, opts ...client.ListOption) (keys []string) {
-	for item, err := range c.List(t.Context(), []byte(prefix), opts...) {
-		require.NoError(t, err)
+	for _, item := range list(t, c, prefix, opts...) {
 		keys = append(keys, string(item.Key))
 	}
 	return keys
