@@ -11,7 +11,7 @@ import (
 var (
 	// ErrNotFound means that the key does not exist. It matches fs.ErrNotExist.
 	ErrNotFound = kvd.ErrNotFound
-	// ErrConflict means that a precondition failed, that an immutable key has a different value, or that a tag
+	// ErrConflict means that a precondition failed, that an immutable key would change, or that a tag
 	// names another revision. The request had no effect. The error also matches fs.ErrExist if the key or tag to
 	// be written exists. See ConflictVersion.
 	ErrConflict = kvd.ErrConflict

@@ -289,7 +289,6 @@ func (w *world) transfer(rename bool) {
 	default:
 		v := w.newValue(from.data, from.attributes)
 		v.composed = true
-		v.expires = from.expires && (rename || src == dst)
 		if w.checkWrite(dst, v, c, info, err) && rename {
 			w.record(src, nil)
 		}
