@@ -176,7 +176,7 @@ func runScript(ctx context.Context, r *harness.Run, function string, args ...str
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
 	if err != nil {
-		return nil, fmt.Errorf("%s from Python, which needs make bench-env: %w", function, err)
+		return nil, fmt.Errorf("%s from Python, which needs make python-env-bench: %w", function, err)
 	}
 	err = json.Unmarshal(out, &seconds)
 	return seconds, err

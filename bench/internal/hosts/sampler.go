@@ -44,7 +44,7 @@ func (t *trial) planLocalEpochs(ctx context.Context) error {
 		})
 	}
 	if err := g.Wait(); err != nil {
-		return fmt.Errorf("run the sampler, which needs make bench-env: %w", err)
+		return fmt.Errorf("run the sampler, which needs make python-env-bench: %w", err)
 	}
 	for e := range localEpochs {
 		var indices plan
