@@ -41,7 +41,7 @@ func TestFormatMustBeInRange(t *testing.T) {
 
 // Raising a minimum would also retire its fixtures, so no other test would fail.
 func TestFirstReleaseStaysSupported(t *testing.T) {
-	require.EqualValues(t, 25, Protocol.Min)
+	require.EqualValues(t, 26, Protocol.Min)
 	require.EqualValues(t, 12, DataDir.Min)
 	require.EqualValues(t, 3, State.Min)
 	require.EqualValues(t, 6, Backup.Min)

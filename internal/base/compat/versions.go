@@ -1,7 +1,7 @@
 package compat
 
 // protocol is a string so that the upgrade test can link the builds of future releases with -X.
-var protocol = "25-25"
+var protocol = "26-26"
 
 // Protocol has the versions that this build speaks with other processes: as a client, a node, a
 // local cache or a part of the CSI driver.
