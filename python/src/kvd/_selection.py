@@ -371,7 +371,10 @@ def _check_no_configurations(client: Client, prefix: str, remedy: str) -> None:
     directory = url_of(client) + prefix
     if not directory.endswith("/"):
         directory += "/"
-    card = _nearest_card(client, directory, _CARD_LEVELS)
+    # A card further up costs requests, and would give each configuration a subdirectory.
+    entries = _browse(client, directory.removeprefix(url_of(client)))
+    subdirectories = sum(entry.is_prefix for entry in entries)
+    card = _nearest_card(client, directory, _CARD_LEVELS if subdirectories > 1 else 0)
     inside = [each for each in card if any(root.startswith(directory) for root in each.roots())]
     if len({subset.configuration for subset in inside}) < 2:
         return

@@ -39,6 +39,7 @@ _SPLIT_NAME = re.compile(
     rf"(?:split=)?(?:{'|'.join(_SPLIT_OF_KEYWORD)})[{_DELIMITERS}]*", re.IGNORECASE | re.ASCII
 )
 _SHARD = re.compile(r"/([\w.]+)-[0-9]{5}-of-[0-9]{5}[^/]*\.[^/]*$")
+_SHARD_NUMBER = re.compile(r"(^|[-_./])[0-9]+\.[^/]*$")
 # The words after a keyword, as in validation_matched. Those with digits tell shards apart.
 _QUALIFIERS = re.compile(r"([-_. ][A-Za-z]+(?![A-Za-z0-9]))*")
 _MAX_CHOICES = 12
@@ -89,10 +90,11 @@ def group_files(url: str, names: Sequence[str]) -> Groups:
 
 
 def _join_other_sources(groups: Groups) -> None:
-    """Move the files of no split to the training split, if their names begin in other ways.
+    """Move numbered files of no split to the training split, if their names begin in other ways.
 
     A corpus keeps the names that its sources chose, as in books-0 beside stack-train-0. But
-    stack-hard-0 would be another split of that source, and so may any file beside train-0.
+    stack-hard-0 would be another split of that source, and so may any file beside train-0. A file
+    without a number, such as all.jsonl, is not a shard of a corpus.
     """
     if "train" not in groups or NO_SPLIT.name not in groups:
         return
@@ -101,7 +103,8 @@ def _join_other_sources(groups: Groups) -> None:
     }
     for name in list(groups[NO_SPLIT.name]):
         words = _words(name)
-        if not any(words[:count] in sources for count in range(len(words) + 1)):
+        has_same_source = any(words[:count] in sources for count in range(len(words) + 1))
+        if _SHARD_NUMBER.search(name) and not has_same_source:
             groups["train"][name] = groups[NO_SPLIT.name].pop(name)
     if not groups[NO_SPLIT.name]:
         del groups[NO_SPLIT.name]
