@@ -59,6 +59,7 @@ _SHARD_NAME = re.compile(r"\d+-of-\d+[^/]*\.safetensors$")
 # PEFT's files. An adapter's weights may also be in another format.
 _ADAPTER_CONFIG = "adapter_config.json"
 _ADAPTER_WEIGHTS = "adapter_model.safetensors"
+_PICKLED_MODEL = "pytorch_model"  # how Transformers begins the names of weights in its older format
 _LENGTH_BYTES = 8
 _MAX_JSON_BYTES = 100_000_000  # the limit of the safetensors library
 _MAX_ELEMENTS = 1 << 60
@@ -163,7 +164,8 @@ class Model:
         if strays and not indexes:
             raise FormatError(f"{directory} has shards, but no *{_INDEX_SUFFIX} that lists them")
         has_adapter = _ADAPTER_WEIGHTS in names or self._prefix + _ADAPTER_CONFIG in keys
-        if has_adapter and names != [_ADAPTER_WEIGHTS]:
+        has_pickled_model = any(key.startswith(self._prefix + _PICKLED_MODEL) for key in keys)
+        if has_adapter and (has_pickled_model or names != [_ADAPTER_WEIGHTS]):
             raise InvalidError(
                 f"{directory} has an adapter beside a model, and kvd cannot combine them; mount "
                 "the directory, and load it with PEFT"

@@ -225,6 +225,9 @@ def test_other_weights_beside_a_model_are_refused(cache, key, write, shards, oth
 def test_adapter_alone(cache, key, write):
     write({"adapter_config.json": b"{}", "adapter_model.safetensors": GOOD})
     assert bytes(load_safetensors(cache, key)["t"]) == b"good"
+    write({"pytorch_model.bin": b"base"})
+    with pytest.raises(kvd.InvalidError, match="adapter beside a model"):
+        load_safetensors(cache, key)
 
 
 @pytest.mark.parametrize(
