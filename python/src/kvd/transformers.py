@@ -55,6 +55,8 @@ def last_complete_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
 
     Transformers' `get_last_checkpoint` also returns one whose save was interrupted.
     """
+    if "://" in os.fspath(output_dir):
+        raise InvalidError(f"cannot find checkpoints in {output_dir}: mount it, and pass the path")
     try:
         names = os.listdir(output_dir)
     except FileNotFoundError:

@@ -289,6 +289,8 @@ def test_trainer_resumes_after_a_kill_during_a_save(tmp_path):
     for step in 2, 4:
         os.remove(tmp_path / f"run/checkpoint-{step}/trainer_state.json")
     assert last_complete_checkpoint(tmp_path / "run") is None
+    with pytest.raises(kvd.InvalidError, match="mount it"):
+        last_complete_checkpoint(f"file://{tmp_path}/run")
 
 
 def test_options_keep_the_samples_of_pytorchs_loader(origin, key, write):
