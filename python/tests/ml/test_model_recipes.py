@@ -130,6 +130,18 @@ def test_shares_are_those_of_pytorch(s3, key, write, replicas, shards):
     run_ranks(replicas * shards, compare)
 
 
+@pytest.mark.parametrize("stored_rows", [3, 5])
+def test_shares_of_another_shape_are_refused(s3, key, write, stored_rows):
+    write(sharded({"weight": torch.zeros(stored_rows, 2)}, 1))
+
+    def load():
+        with pytest.raises(ValueError, match="another shape"):
+            load_rows(torch.nn.Linear(2, 4), f"s3://bucket/{key}", ["weight"])
+
+    load_rows = guide_example("shares")["load_rows"]
+    run_ranks(1, load)
+
+
 @pytest.fixture
 def policy(writable_s3, key):
     """A trainer's client and a reader's."""
