@@ -107,9 +107,9 @@ class EpochCheck:
                     self._store.delete_key(self._verified.popleft())
         if self._conflict:
             raise InvalidError(
-                f"the ranks are in the epochs {self._conflict}, so their samples overlap; on all "
-                "ranks, call torch.distributed.barrier, and then set_epoch with the same epoch. "
-                "Do that whenever only some ranks have taken more than one batch"
+                f"the ranks are in the epochs {self._conflict}, so their samples overlap; change "
+                "the script so that, after only some ranks have taken more than one batch, all "
+                "call torch.distributed.barrier, and then set_epoch with the same epoch"
             )
 
     def resolve(self) -> None:
