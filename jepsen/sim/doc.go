@@ -8,4 +8,6 @@
 //	go test ./jepsen/sim -run Sim -seed 17 -events trace.txt
 //
 // DESIGN.md explains what is simulated and how runs are kept deterministic.
+//
+// This package is not public.
 package sim

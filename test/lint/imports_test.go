@@ -134,7 +134,7 @@ func matches(pkg string, patterns ...string) bool {
 
 // pieceImporters may use the files in which pieces are stored. Package salvage reads those of stopped nodes.
 var pieceImporters = []string{
-	"server/internal/checkpoint/...", "server/internal/kvstore/salvage", "test/...", "bench/...",
+	"server/internal/checkpoint/...", "server/internal/kvstore/salvage", "test/...", "bench/...", "jepsen/sim",
 }
 
 // layerOf returns the entry of layers[dir] that contains a package, or "" if the package is not below dir.
