@@ -174,6 +174,9 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	if err := s.checkStores(start, cluster); err != nil {
 		fmt.Fprintf(errOut, "warning: %v\n", err)
 	}
+	if !ownuser.Supported {
+		fmt.Fprintln(errOut, "warning: every user of this host can read and write the cluster's values")
+	}
 	s.printHints(out, c, self, dir)
 	<-ctx.Done()
 	fmt.Fprintln(errOut, "stopping")
