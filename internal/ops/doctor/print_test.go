@@ -151,5 +151,5 @@ func TestLogBuildWithoutVerbs(t *testing.T) {
 	r.evaluate(Requirements{})
 	var out bytes.Buffer
 	r.Log(slog.New(slog.NewTextHandler(&out, nil)))
-	require.Regexp(t, "level=WARN.*mlx5_0.*make build", out.String())
+	require.Regexp(t, "level=WARN.*mlx5_0.*CGO_ENABLED=1", out.String())
 }
