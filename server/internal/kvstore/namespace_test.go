@@ -98,6 +98,9 @@ func TestStorageQuotaEvictsColdKeys(t *testing.T) {
 			require.NoError(t, putNumbered(c, i, twentieth+i%2*twentieth/2)) // every second value is split into chunks
 			_, err := c.Client.Get(ctx, numberedKey(0))
 			require.NoError(t, err, "a hot key was evicted")
+			if i == 0 {
+				time.Sleep(3 * quota.Interval) // The evictor learns of a read from the node's next report.
+			}
 		}
 		time.Sleep(3 * quota.Interval)
 		require.InDelta(t, 0.85*testQuota, usageOf(t, a, id).StoredBytes, 0.15*testQuota)
