@@ -121,7 +121,7 @@ func (a Access) newHTTPClient() httpClient {
 		t.TLSClientConfig = &tls.Config{RootCAs: a.certPool()}
 	}
 	c := newHTTPClient(t)
-	c.reporter = a.reporter
+	c.reporter = &a.reporter
 	return c
 }
 

@@ -34,9 +34,9 @@ const (
 	statusClientClosedRequest = 499
 )
 
-// httpClient has one origin's connections.
+// httpClient has one origin's connections. It must be comparable, because [origin.Connections] uses it as a key.
 type httpClient struct {
-	reporter
+	*reporter
 	transport *http.Transport
 	conns     *connPool // for reads of data
 }
@@ -52,7 +52,7 @@ func newHTTPClient(t *http.Transport) httpClient {
 	if t.TLSClientConfig != nil {
 		t.TLSClientConfig.NextProtos = nil
 	}
-	c := httpClient{transport: t, conns: &connPool{transport: t}}
+	c := httpClient{reporter: &reporter{}, transport: t, conns: &connPool{transport: t}}
 	t.DialContext = batchingDialer(countingDialer(dialerOf(t), c))
 	return c
 }
