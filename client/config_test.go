@@ -126,7 +126,7 @@ func TestReadAheadBytes(t *testing.T) {
 func TestTokens(t *testing.T) {
 	tokenFile := servertest.SecretFile(t, servertest.RootToken)
 	requireTokens := func(cfg *server.Config) {
-		cfg.Auth = server.AuthConfig{Mode: server.AuthTokens, RootTokenFile: tokenFile}
+		cfg.Auth = server.AuthConfig{Mode: server.AuthTokens, RootTokenFile: tokenFile, AllowPlaintext: true}
 	}
 	withFixture(t, 1, func(t *testing.T, f *fixture) {
 		require.ErrorIs(t, errorOf(client.Dial(t.Context(), f.reach(client.Config{}))), client.ErrDenied)
