@@ -11,17 +11,15 @@ import (
 
 	etcdraft "go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
-
-	"github.com/kvd-io/kvd/internal/base/logutil"
 )
 
 // Host runs all Raft groups on a node. It is safe for concurrent use.
 type Host struct {
-	cfg     Config
-	log     *slog.Logger
-	slowLog *slog.Logger // rate-limited
-	count   counters
-	ids     atomic.Uint64 // last ID assigned to a proposal or read
+	cfg   Config
+	log   *slog.Logger
+	slow  chan slowProposal // to be logged
+	count counters
+	ids   atomic.Uint64 // last ID assigned to a proposal or read
 
 	backlog backlog
 	writer  logWriter
@@ -62,7 +60,7 @@ func NewHost(cfg Config) (*Host, error) {
 		h.ids.Store(rand.Uint64())
 	}
 	h.boot = h.ids.Load()
-	h.slowLog = logutil.RateLimited(h.log)
+	h.slow = make(chan slowProposal, maxUnloggedProposals)
 	h.backlog.limit = int64(cfg.MaxBacklogBytes)
 	h.live.init()
 	h.writer.init(h)
@@ -93,6 +91,7 @@ func (h *Host) start() bool {
 	h.mu.started = true
 	h.wg.Go(h.writer.run)
 	h.wg.Go(h.tickLoop)
+	h.wg.Go(h.logSlowLoop)
 	h.wg.Go(h.truncateLoop)
 	h.wg.Go(func() { h.delayLoop(h.commits.wake, h.cfg.CommitDelay, h.flushCommits) })
 	for range h.cfg.Workers {

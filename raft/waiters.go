@@ -3,6 +3,7 @@ package raft
 import (
 	"encoding/binary"
 	"fmt"
+	"log/slog"
 	"maps"
 	"math/bits"
 	"slices"
@@ -130,12 +131,38 @@ func (w *Proposal) complete(o outcome) {
 	}
 	w.completed = true
 	if w.trace.Elapsed() >= logutil.SlowWrite {
-		w.g.h.slowLog.Warn("raft: slow proposal", "group", uint64(w.g.id), "applied", o.err == nil, w.trace.Attr())
+		select {
+		case w.g.h.slow <- slowProposal{group: w.g.id, applied: o.err == nil, trace: w.trace.Attr()}:
+		default:
+		}
 	}
 	if w.notify != nil {
 		w.notify(o.value, o.index, o.err)
 	} else {
 		w.done <- o
+	}
+}
+
+// maxUnloggedProposals limits the slow proposals that wait for the logger. Further ones are not logged.
+const maxUnloggedProposals = 64
+
+type slowProposal struct {
+	group   GroupID
+	applied bool
+	trace   slog.Attr
+}
+
+// logSlowLoop logs slow proposals outside their groups' locks, because the logger may write to the very
+// disk that has stalled.
+func (h *Host) logSlowLoop() {
+	log := logutil.RateLimited(h.log)
+	for {
+		select {
+		case p := <-h.slow:
+			log.Warn("raft: slow proposal", "group", uint64(p.group), "applied", p.applied, p.trace)
+		case <-h.done:
+			return
+		}
 	}
 }
 

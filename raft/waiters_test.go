@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -142,9 +143,10 @@ func TestSlowProposalsAreLogged(t *testing.T) {
 		m.elect(1, 0)
 		m.nodes[1].propose(0, "fast")
 		m.settle()
-		require.NotContains(t, log.String(), "slow proposal")
+		host := m.nodes[1].host
+		require.Empty(t, host.slow)
 
-		for range logutil.Burst + 1 {
+		for range maxUnloggedProposals + 1 {
 			m.nodes[1].propose(0, "slow")
 		}
 		for m.nodes[1].work() {
@@ -153,6 +155,11 @@ func TestSlowProposalsAreLogged(t *testing.T) {
 		m.settleUnapplied()
 		time.Sleep(time.Second)
 		m.settle()
+
+		// The proposals have completed without the logger.
+		host.wg.Go(host.logSlowLoop)
+		synctest.Wait()
+		require.NoError(t, host.Close())
 		const want = "applied=true duration=3s phases.queue=0s phases.replicate=2s phases.apply=1s"
 		require.Equal(t, logutil.Burst, strings.Count(log.String(), want), log.String())
 	})
