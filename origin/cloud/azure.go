@@ -341,27 +341,16 @@ func (c *azureContainer) head(ctx context.Context, key, id string) (origin.Objec
 		return origin.Object{}, "", err
 	}
 	var resp *http.Response
-	if _, err := client.GetProperties(policy.WithCaptureResponse(ctx, &resp), nil); err != nil {
-		return origin.Object{}, "", c.explainRefusal(ctx, key, id, convertAzureError(err))
+	_, err = client.GetProperties(policy.WithCaptureResponse(ctx, &resp), nil)
+	err = convertAzureError(err)
+	if isRefusal(err) {
+		err = explainRefusal(ctx, c, key, id, err)
+	}
+	if err != nil {
+		return origin.Object{}, "", err
 	}
 	obj, err := describeBlob(resp)
 	return obj, "", err
-}
-
-// explainRefusal returns the error of a HEAD request. A refusal has a code but no message, so this
-// repeats the request as a GET.
-func (c *azureContainer) explainRefusal(ctx context.Context, key, versionID string, headErr error) error {
-	if !isRefusal(headErr) {
-		return headErr
-	}
-	d, err := c.get(ctx, origin.Range{Key: key, VersionID: versionID, Length: 1})
-	if isRefusal(err) {
-		return err
-	}
-	if err == nil {
-		discard(d.body)
-	}
-	return headErr
 }
 
 func (c *azureContainer) get(ctx context.Context, r origin.Range) (download, error) {

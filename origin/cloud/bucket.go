@@ -114,6 +114,21 @@ func (b *bucket) explainBadSignature(ctx context.Context, request func() error) 
 	return request() // the secret may have been replaced in the meantime
 }
 
+// explainRefusal returns the outcome of a HEAD request that was refused. Its response has no body, which
+// would give the cause, so this repeats it as a GET.
+func explainRefusal(ctx context.Context, a api, key, versionID string, refusal error) error {
+	d, err := a.get(ctx, origin.Range{Key: key, VersionID: versionID, Length: 1})
+	if origin.IsFault(err) || errors.Is(err, origin.ErrNotFound) || errors.Is(err, origin.ErrInvalidKey) {
+		return err
+	}
+	if err == nil {
+		_ = d.body.Close()
+	}
+	// Both requests need the same permission, so the cause has passed.
+	return replaceCause(refusal, explain(origin.ErrUnavailable,
+		"the service refused to describe an object that it serves; check that no proxy blocks HEAD requests"))
+}
+
 func malformed(what string) error {
 	return fmt.Errorf("%w: %s; check that the endpoint is that of an object storage service",
 		origin.ErrUnavailable, what)

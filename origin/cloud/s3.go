@@ -3,7 +3,6 @@ package cloud
 import (
 	"cmp"
 	"context"
-	"errors"
 	"net/url"
 	"slices"
 	"strings"
@@ -93,7 +92,7 @@ func (b *s3Bucket) head(ctx context.Context, key, versionID string) (origin.Obje
 	in := &s3.HeadObjectInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)}
 	out, err := callS3(ctx, b, (*s3.Client).HeadObject, in)
 	if isRefusal(err) {
-		err = b.explainRefusal(ctx, key, versionID, err)
+		err = explainRefusal(ctx, b, key, versionID, err)
 	}
 	if err != nil {
 		return origin.Object{}, "", err
@@ -102,21 +101,6 @@ func (b *s3Bucket) head(ctx context.Context, key, versionID string) (origin.Obje
 		Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified),
 	}
 	return withS3Attributes(obj, responseHeader(out.ResultMetadata)), out.Metadata[writeIDKey], nil
-}
-
-// explainRefusal returns the outcome of a HEAD request that was refused. Its response has no body, which
-// would give the cause, so this repeats it as a GET.
-func (b *s3Bucket) explainRefusal(ctx context.Context, key, versionID string, refusal error) error {
-	d, err := b.get(ctx, origin.Range{Key: key, VersionID: versionID, Length: 1})
-	if origin.IsFault(err) || errors.Is(err, origin.ErrNotFound) || errors.Is(err, origin.ErrInvalidKey) {
-		return err
-	}
-	if err == nil {
-		_ = d.body.Close()
-	}
-	// Both requests need the same permission, so the cause has passed.
-	return replaceCause(refusal, explain(origin.ErrUnavailable,
-		"the service refused to describe an object that it serves; check that no proxy blocks HEAD requests"))
 }
 
 func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
