@@ -222,9 +222,11 @@ func TestRequireRDMACountsData(t *testing.T) {
 			c.ClientConfig.RequireRDMA = true
 			cl := c.Dial("default")
 			c.node.full.Store(true)
-			items := []kvd.Item{{Key: []byte("a")}, {Key: []byte("b")}}
-			for _, item := range items {
-				_, err := cl.Put(c.Ctx, item.Key, make([]byte, 64<<10))
+			// A shard's first keys are read one at a time, and only the others share a request.
+			items := make([]kvd.Item, 16*servertest.CacheShards)
+			for i := range items {
+				items[i].Key = fmt.Append(nil, i)
+				_, err := cl.Put(c.Ctx, items[i].Key, make([]byte, 16<<10))
 				require.NoError(t, err)
 			}
 			time.Sleep(time.Second)

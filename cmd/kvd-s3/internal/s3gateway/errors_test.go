@@ -101,7 +101,7 @@ func TestTenantGetsTheRequestIDButNotTheMessage(t *testing.T) {
 	seen["flush"] = sdk.Flush(t.Context(), nil, nil)
 	report, err := c.admin.Report(t.Context())
 	require.NoError(t, err)
-	seen["status"] = report.Nodes[0].Status
+	seen["health"] = []any{report.Nodes[0].Status, report.Nodes[0].Backlogs}
 
 	for call, result := range seen {
 		require.Contains(t, fmt.Sprint(result), "AccessDenied (request ID "+s3test.EchoRequestID, call)
