@@ -170,18 +170,6 @@ func NotSent(err error) error {
 	return &known
 }
 
-// distinctCause returns a string that is equal for errors of which one is enough to show.
-func distinctCause(err error) string {
-	e, ok := errors.AsType[*Error](err)
-	switch {
-	case !ok || e.reported == "":
-		return err.Error()
-	case errors.Is(e, kvd.ErrOrigin):
-		return e.Detail.GetReason().String() // Each node's message has a request ID of its own.
-	}
-	return e.reported
-}
-
 // Join combines the errors from several nodes. Unlike errors.Join, the result has a single-line
 // message and matches only the most informative class. If several nodes report the same
 // error, the message names only the first of them.
@@ -200,7 +188,11 @@ func Join(errs []error) *Error {
 	var messages []string
 	seen := map[string]bool{}
 	for _, err := range errs {
-		if cause := distinctCause(err); !seen[cause] {
+		cause := err.Error()
+		if e, ok := errors.AsType[*Error](err); ok && e.reported != "" {
+			cause = e.reported
+		}
+		if !seen[cause] {
 			seen[cause] = true
 			messages = append(messages, err.Error())
 		}

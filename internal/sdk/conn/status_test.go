@@ -225,10 +225,6 @@ func TestJoin(t *testing.T) {
 
 	err = Join([]error{FromDetail("x", nil, "a"), FromDetail("y", nil, "a"), FromDetail("z", nil, "b")})
 	require.EqualError(t, err, "node at x: a; node at z: b")
-
-	refused := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_ORIGIN_DENIED}
-	err = Join([]error{FromDetail("x", refused, "request ID 1"), FromDetail("y", refused, "request ID 2")})
-	require.EqualError(t, err, "node at x: request ID 1")
 }
 
 func TestErrorsNameTheLocalCache(t *testing.T) {
