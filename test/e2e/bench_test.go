@@ -121,17 +121,17 @@ func TestBenchAsTenant(t *testing.T) {
 
 func TestBenchRefusesToWrite(t *testing.T) {
 	testutil.Slow(t)
-	bucket := tempDir(t)
-	c := newCluster(t, devcluster.Config{Args: []string{"--store", "file://" + bucket}})
+	bucket := "file://" + tempDir(t)
+	c := newCluster(t, devcluster.Config{Args: []string{"--store", bucket}})
 	for _, test := range []struct {
 		namespace, rights, says string
 		flags                   []string
 	}{
-		{namespace: "read-only", rights: "read", says: "denied"},
+		{namespace: "read-only", rights: "read", says: "no write permission"},
 		{namespace: "immutable", rights: "read,write", says: "immutable", flags: []string{"--immutable"}},
 		{namespace: "full", rights: "read,write", says: "quota is free", flags: []string{"--storage-quota=8MiB"}},
 		{namespace: "evicting", rights: "read,write", says: "evict", flags: []string{"--evict", "--storage-quota=1GiB"}},
-		{namespace: "cache", rights: "read,write", says: "origin", flags: []string{"--writable", "--origin=file://" + bucket}},
+		{namespace: "cache", rights: "read,write", says: "origin", flags: []string{"--writable", "--origin", bucket}},
 	} {
 		t.Run(test.namespace, func(t *testing.T) {
 			created := c.kvctl(t, append([]string{"namespace", "create", test.namespace}, test.flags...)...)
@@ -183,7 +183,7 @@ func TestBenchOverVerbs(t *testing.T) {
 	fabric := fakeverbs.New(t)
 	c := newCluster(t, nodesOn(fabric.AddHost(fakeverbs.Rails(1)...), 3, "--require-rdma"))
 	host := fabric.AddHost(fakeverbs.Rails(1)...)
-	out := command{bin: kvctlBin, args: quickBench("--nodes=1"), env: append(c.env(), host.Env()...)}.run(t)
+	out := command{bin: kvctlBin, args: quickBench("--nodes=1", "--duration=50ms"), env: append(c.env(), host.Env()...)}.run(t)
 	report := benchReport(t, out)
 	require.Empty(t, findingsIn(report, "bench"))
 	var overVerbs uint64

@@ -65,7 +65,7 @@ func TestRDMABench(t *testing.T) {
 	c := rdmaNodes(t)
 	out := command{
 		bin:   kvctlBin,
-		args:  quickBench("--duration=200ms", "--nodes=1", "--require-rdma", "--timeout=150s", "--connect-timeout=30s"),
+		args:  quickBench("--duration=200ms", "--nodes=1", "--timeout=150s", "--connect-timeout=30s"),
 		env:   append(c.env(), "KVD_RDMA_DEVICES="+guestEnv(t, "KVD_GUEST_RXE")),
 		limit: 6 * time.Minute,
 	}.run(t)

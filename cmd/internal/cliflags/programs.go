@@ -26,7 +26,7 @@ var (
 	KvctlProgram = Program{
 		Name: "kvctl",
 		Commands: []string{
-			"add", "apply", "backup", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
+			"add", "apply", "backup", "bench", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
 			"drain", "dump", "evict", "flush", "get", "grant", "jobs", "load", "lock", "ls",
 			"mv", "namespace", "ns", "put", "resolve", "restore", "revisions",
 			"stat", "status", "tag", "token", "version", "wait", "warm",

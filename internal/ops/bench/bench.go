@@ -115,9 +115,12 @@ func checkQuota(ctx context.Context, cluster *admin.Client, name string) error {
 	if err != nil || namespace.StorageQuota == 0 {
 		return err
 	}
-	usage, _, err := cluster.Usage(ctx)
+	usage, missing, err := cluster.Usage(ctx)
 	if err != nil {
 		return err
+	}
+	if len(missing) > 0 {
+		return fmt.Errorf("check the storage quota: %w: the node at %s did not respond", kvd.ErrUnavailable, missing[0])
 	}
 	if usage[namespace.ID].StoredBytes+quotaBytes > namespace.StorageQuota {
 		return fmt.Errorf("%w: less than %s of its storage quota is free", ErrUnsuitable, humanize.IBytes(quotaBytes))
@@ -164,8 +167,8 @@ func (r *runner) run(ctx context.Context) (Results, error) {
 	defer limit.Stop()
 
 	err := r.runSteps(ctx)
-	if errors.Is(err, context.Canceled) {
-		err = context.Cause(ctx)
+	if err != nil && ctx.Err() != nil {
+		err = context.Cause(ctx) // the call was canceled, or its value has expired
 	}
 	if r.cpu.err != nil {
 		r.results.CPUError = r.cpu.err.Error()

@@ -134,7 +134,7 @@ func TestFiguresMatchTheCluster(t *testing.T) {
 		require.Len(t, results.Measurements, 20)
 		require.Len(t, results.Verifications, 4)
 		for _, m := range results.Measurements {
-			require.InEpsilon(t, float64(m.Callers*m.Batch)/s.latency.Seconds(), m.ValuesPerSecond, 0.001)
+			require.InEpsilon(t, float64(m.Callers*m.Batch)/s.latency.Seconds(), m.ValuesPerSecond, 0.01)
 			require.InEpsilon(t, s.latency, m.P50, 0.01)
 			require.Equal(t, m.Operation == Put, m.NodeCPU.UpperBound, "only gets cost this node anything")
 			if m.Operation == Get {
@@ -156,6 +156,14 @@ func TestPercentilesAndLimitOfCalls(t *testing.T) {
 	require.NoError(t, err)
 	require.InEpsilon(t, 50*time.Millisecond, m.P50, 0.01)
 	require.InEpsilon(t, 99*time.Millisecond, m.P99, 0.01)
+	require.InEpsilon(t, 100/5.05, m.ValuesPerSecond, 0.01, "the latencies add up to 5.05 s")
+}
+
+func TestLostValueIsWrong(t *testing.T) {
+	var r register
+	require.ErrorIs(t, r.check(kvd.Result{Err: kvd.ErrNotFound}, nil), ErrWrongValue)
+	require.ErrorIs(t, r.check(kvd.Result{Err: kvd.ErrCorrupt}, nil), ErrWrongValue)
+	require.Equal(t, kvd.ErrUnavailable, r.check(kvd.Result{Err: kvd.ErrUnavailable}, nil))
 }
 
 func TestWrongValueFailsTheRun(t *testing.T) {

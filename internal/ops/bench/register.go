@@ -58,6 +58,8 @@ func (r *register) nextValue() []byte {
 func (r *register) check(got kvd.Result, acknowledged []byte) error {
 	data := got.Value.Data
 	switch {
+	case errors.Is(got.Err, kvd.ErrNotFound), errors.Is(got.Err, kvd.ErrCorrupt):
+		return fmt.Errorf("%w: %w", ErrWrongValue, got.Err)
 	case got.Err != nil:
 		return got.Err
 	case bytes.Equal(data, acknowledged):

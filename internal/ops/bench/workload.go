@@ -63,9 +63,13 @@ func (w Workload) Call() string {
 	return fmt.Sprintf("%s %d x %s", w.Operation, w.Batch, size)
 }
 
-func (w Workload) describe() string {
+// Describe is like Call, and adds the number of callers.
+func (w Workload) Describe() string {
 	return w.Call() + " with " + english.Plural(w.Callers, "caller", "")
 }
+
+// MinCallsForP99 is the number of calls below which Measurement.P99 is their maximum.
+const MinCallsForP99 = 100
 
 // A Measurement is the speed of a workload.
 type Measurement struct {
@@ -73,7 +77,8 @@ type Measurement struct {
 	Traffic // empty for puts
 
 	Calls int64 `json:"calls"`
-	// ValuesPerSecond includes the time that the callers take to generate or check the values.
+	// ValuesPerSecond excludes the time that a single caller takes to generate or check values. With several
+	// callers that time overlaps the calls of others, and so it counts.
 	ValuesPerSecond float64 `json:"values_per_second"`
 	// P50 and P99 are percentiles of the latency of a call.
 	P50 time.Duration `json:"p50_ns"`
@@ -95,16 +100,16 @@ func (r *runner) measureAll(ctx context.Context, workloads []Workload, registers
 		return err
 	}
 	for _, w := range workloads {
-		r.cfg.Progress(w.describe())
+		r.cfg.Progress(w.Describe())
 		if w.Operation == Put {
 			if err := r.measurePuts(ctx, w, registers); err != nil {
-				return fmt.Errorf("%s: %w", w.describe(), err)
+				return fmt.Errorf("%s: %w", w.Describe(), err)
 			}
 			continue
 		}
 		for _, transport := range r.cfg.Transports {
 			if err := r.measureGets(ctx, w, registers, transport); err != nil {
-				return fmt.Errorf("%s over %s: %w", w.describe(), transport, err)
+				return fmt.Errorf("%s over %s: %w", w.Describe(), transport, err)
 			}
 		}
 	}
@@ -198,12 +203,19 @@ func (w Workload) run(
 	for _, h := range latencies {
 		all.Merge(h)
 	}
+	if len(callers) == 1 {
+		elapsed = time.Duration(all.Mean() * float64(all.TotalCount()))
+	}
+	p99 := all.ValueAtPercentile(99)
+	if all.TotalCount() < MinCallsForP99 {
+		p99 = all.Max()
+	}
 	return Measurement{
 		Workload:        w,
 		Calls:           all.TotalCount(),
 		ValuesPerSecond: float64(all.TotalCount()) * float64(w.Batch) / elapsed.Seconds(),
 		P50:             time.Duration(all.ValueAtPercentile(50)),
-		P99:             time.Duration(all.ValueAtPercentile(99)),
+		P99:             time.Duration(p99),
 	}, nil
 }
 

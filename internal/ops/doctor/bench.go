@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -96,7 +95,7 @@ func usableTransports(nodes []Node) []string {
 	return slices.DeleteFunc(all, func(name string) bool { return !usable[name] })
 }
 
-func (out *findings) bench(b *Bench) {
+func (out *findings) bench(b *Bench, req Requirements) {
 	if b.err != nil {
 		out.add(Problem, "bench", benchRemedy(b.err), "%v", b.err)
 	}
@@ -104,18 +103,29 @@ func (out *findings) bench(b *Bench) {
 		out.add(Notice, "bench", "measure again while all nodes are running",
 			"the nodes' CPU time is unknown: %s", b.CPUError)
 	}
-	carried := map[string]uint64{}
 	for _, m := range b.Measurements {
-		if m.Operation == bench.Get {
-			carried[m.Requested] += m.Bytes[m.Requested]
-		}
+		out.fallback(m.Describe(), m.Traffic, Notice, req)
 	}
-	for _, transport := range slices.Sorted(maps.Keys(carried)) {
-		if carried[transport] == 0 {
-			out.add(Problem, "bench", "run kvctl doctor to see which nodes it reaches",
-				"transport %s served none of its gets", transport)
+	for _, v := range b.Verifications {
+		level := Notice
+		if v.Bytes[v.Requested] == 0 {
+			level = Problem // the transport was not verified at all
 		}
+		out.fallback("get of changing values", v.Traffic, level, req)
 	}
+}
+
+// fallback adds a finding if gRPC has carried more than the requested transport. A smaller share is normal
+// while a leader changes or a node registers memory.
+func (out *findings) fallback(step string, t bench.Traffic, level Level, req Requirements) {
+	if t.Bytes[kvd.TransportGRPC] <= t.Bytes[t.Requested] {
+		return
+	}
+	if req.RequireRDMA && t.Requested == transportVerbs {
+		level = Problem
+	}
+	out.add(level, "bench", "run kvctl doctor to test the transport, and check that the namespace fits in memory",
+		"%s was served by %s", step, describeTraffic(t))
 }
 
 func benchRemedy(err error) string {
@@ -124,7 +134,7 @@ func benchRemedy(err error) string {
 		return "this is a bug in kvd or in a device, so please report it with the output of --file"
 	case errors.Is(err, bench.ErrUnsuitable), errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrQuotaExceeded):
 		return "pass -n with an ordinary namespace that your token can read and write; an operator provides one with " +
-			"kvctl namespace create bench && kvctl token create bench --grant bench:read,write"
+			"kvctl namespace create bench; then kvctl token create bench --grant bench:read,write"
 	}
 	return "run kvctl cluster health; if the network is slow, raise --timeout"
 }

@@ -49,7 +49,7 @@ func (p printer) workloads(measurements []bench.Measurement) {
 		mebibytes := m.ValuesPerSecond * float64(m.ValueBytes) / humanize.MiByte
 		t.AppendRow(table.Row{
 			m.Call(), m.Callers, servedBy(m), formatNumber(m.ValuesPerSecond), formatNumber(mebibytes),
-			formatLatency(m.P50), formatLatency(m.P99), formatCPUTime(m.NodeCPU),
+			formatLatency(m.P50), formatP99(m), formatCPUTime(m.NodeCPU),
 		})
 	}
 	t.Render()
@@ -87,6 +87,14 @@ func describeTraffic(t bench.Traffic) string {
 		}
 	}
 	return strings.Join(shares, ", ")
+}
+
+// formatP99 marks a percentile of so few calls that it is only their maximum.
+func formatP99(m bench.Measurement) string {
+	if m.Calls < bench.MinCallsForP99 {
+		return "max " + formatLatency(m.P99)
+	}
+	return formatLatency(m.P99)
 }
 
 func formatNumber(x float64) string {

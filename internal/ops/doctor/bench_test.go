@@ -47,7 +47,19 @@ func TestRowNamesWhatServedIt(t *testing.T) {
 		r.PrintBench(&out)
 		require.Contains(t, out.String(), want)
 		require.Contains(t, out.String(), "<50ns")
-		require.Equal(t, bytes["verbs"] > 0, r.Healthy)
+	}
+}
+
+func TestFallbackFailsRequiredRDMA(t *testing.T) {
+	mostlyGRPC := bench.Traffic{Requested: "verbs", Bytes: map[string]uint64{"verbs": 1, "grpc": 99}}
+	for _, results := range []bench.Results{
+		{Measurements: []bench.Measurement{{Traffic: mostlyGRPC}}},
+		{Verifications: []bench.Verification{{Traffic: mostlyGRPC}}},
+	} {
+		r := benchReport(Bench{Results: results})
+		require.Equal(t, "no problems, 1 notice", r.Summary())
+		r.evaluate(Requirements{RequireRDMA: true})
+		require.False(t, r.Healthy)
 	}
 }
 

@@ -31,7 +31,7 @@ func diagnose(r *Report, req Requirements) []Finding {
 		out.network(r.Network)
 	}
 	if r.Bench != nil {
-		out.bench(r.Bench)
+		out.bench(r.Bench, req)
 	}
 	slices.SortStableFunc(out, func(a, b Finding) int { return rank[a.Level] - rank[b.Level] })
 	return out
