@@ -40,7 +40,7 @@ speed, and names the likely cause of a shortfall.
 It needs to read and write --namespace, where it keeps 7 MiB under .kvctl-bench/. It deletes those
 keys. If it is killed, they expire within a minute, or later with a longer --duration or --timeout.
 It writes nothing to a namespace that has an origin, evicts, is immutable or is nearly full, and
-reports that as a problem.
+reports that as a problem. Overwritten values take up to 70 MiB more for about a minute.
 
 --hosts needs no cluster. It starts a temporary node on each host, measures from one host at a time,
 and removes the nodes. They hold only test data, and have no authentication. The hosts need kvd and

@@ -43,7 +43,10 @@ func TestGuideKvctl(t *testing.T) {
 	c := sharedNodes(t)
 	// Versions depend on the cluster's earlier writes.
 	version := regexp.MustCompile(`^\d+$|version \d+`)
+	// So do the numbers of READs. The guides show an ellipsis in place of logs.
+	omitted := regexp.MustCompile(`(?m)time=\S+ level=.*\n|^\.\.\.\n|, using \d+ object READ.*`)
 	normalize := func(output string) string {
+		output = omitted.ReplaceAllString(output, "")
 		return version.ReplaceAllString(strings.TrimSpace(output), "VERSION")
 	}
 	session := guideBlock(t, readme, "kvctl") + guideBlock(t, "using/store.md", "kvctl")
