@@ -183,7 +183,8 @@ func TestBenchOverVerbs(t *testing.T) {
 	fabric := fakeverbs.New(t)
 	c := newCluster(t, nodesOn(fabric.AddHost(fakeverbs.Rails(1)...), 3, "--require-rdma"))
 	host := fabric.AddHost(fakeverbs.Rails(1)...)
-	out := command{bin: kvctlBin, args: quickBench("--nodes=1", "--duration=50ms"), env: append(c.env(), host.Env()...)}.run(t)
+	args := quickBench("--nodes=1", "--duration=50ms")
+	out := command{bin: kvctlBin, args: args, env: append(c.env(), host.Env()...)}.run(t)
 	report := benchReport(t, out)
 	require.Empty(t, findingsIn(report, "bench"))
 	var overVerbs uint64
