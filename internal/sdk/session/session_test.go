@@ -17,6 +17,7 @@ func TestEndedSessionIgnored(t *testing.T) {
 		n := &Node{c: c.connector, ID: id + 1}
 		n.needed.Store(true)
 		s := &Session{c: c.connector, NodeID: n.ID, replicas: make([]Replica, 2), broken: make(chan struct{})}
+		s.reads = newReadLog()
 		s.published.Store(true)
 		n.sess.Store(s)
 		nodes = append(nodes, n)
@@ -41,6 +42,6 @@ func TestEndedSessionIgnored(t *testing.T) {
 	require.Nil(t, nodes[0].Live())
 	require.Len(t, c.Members.Sessions(), 2)
 	require.False(t, notifies(s.close), "the session had already ended")
-	unknown := &Session{c: c.connector, broken: make(chan struct{})}
+	unknown := &Session{c: c.connector, broken: make(chan struct{}), reads: newReadLog()}
 	require.False(t, notifies(unknown.close), "the session was never published")
 }
