@@ -135,6 +135,7 @@ function renderTiles(namespaces) {
     ["From memory", share("oneSided", "tcp", "rpc")],
     ["From memory, one-sided", share("oneSided")],
     ["From disk", share("disk")],
+    ["From other nodes", share("peer")],
     ["From the origin", share("origin")],
     ["Write throughput", rate(flowRate("written"))],
     ["Clients", count(sum(namespaces, (ns) => ns.clients))],
