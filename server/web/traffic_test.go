@@ -137,8 +137,9 @@ func startTraffic(t *testing.T, transport string) *trafficFixture {
 	})
 	c.ClientConfig.Transport = transport
 	c.ClientConfig.Providers = cards("client")
-	_, err = c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "evicting", Evict: true})
+	_, err = c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "evicting", Evict: true, StorageQuota: 64 << 20})
 	require.NoError(t, err)
+	c.RotateLeaders(servertest.CacheShards, 0) // A later change of leader would cause reads from disk.
 	for _, n := range c.Nodes {
 		n.RecordActivity()
 	}
