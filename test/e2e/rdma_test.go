@@ -3,13 +3,10 @@
 package e2e
 
 import (
-	"bufio"
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"os/exec"
@@ -292,24 +289,6 @@ func (c *cluster) readsServed(t testing.TB) map[string]float64 {
 	}
 	require.NotEmpty(t, counts)
 	return counts
-}
-
-func metrics(t testing.TB, url string, which *regexp.Regexp) map[string]float64 {
-	t.Helper()
-	resp, err := creds.HTTPClient().Get(url)
-	require.NoError(t, err)
-	defer func() { _ = resp.Body.Close() }()
-	all, err := io.ReadAll(resp.Body)
-	require.NoError(t, err)
-	got := map[string]float64{}
-	lines := bufio.NewScanner(bytes.NewReader(all))
-	for lines.Scan() {
-		if m := which.FindStringSubmatch(lines.Text()); m != nil {
-			got[m[1]], err = strconv.ParseFloat(m[2], 64)
-			require.NoError(t, err)
-		}
-	}
-	return got
 }
 
 // TestRDMAStoppedLeader pauses a leader with SIGSTOP, which leaves its memory readable through the
