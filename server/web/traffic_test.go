@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 const (
@@ -43,6 +44,9 @@ func TestFiguresMatchWorkload(t *testing.T) {
 	memoryFlows := map[string]string{"grpc": "rpc", "tcp": "tcp", "shm": "oneSided", "verbs": "oneSided"}
 	for transport, memoryFlow := range memoryFlows {
 		t.Run(transport, func(t *testing.T) {
+			if transport != "tcp" {
+				testutil.Slow(t)
+			}
 			servertest.Virtual(t, func(t *testing.T) { testFigures(t, transport, memoryFlow) })
 		})
 	}

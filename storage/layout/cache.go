@@ -64,7 +64,7 @@ func IndexKey(namespace uint32, id uint64) []byte {
 
 // IsIndexKey reports whether key has the prefix of some namespace's indexes.
 func IsIndexKey(key []byte) bool {
-	return IsCatalogKey(key) && bytes.HasPrefix(key[catalogHeaderSize:], []byte(indexInfix))
+	return hasCatalogHeader(key) && bytes.HasPrefix(key[catalogHeaderSize:], []byte(indexInfix))
 }
 
 // ParseIndexKey is the inverse of IndexKey.
@@ -80,14 +80,13 @@ func ParseIndexKey(namespace uint32, key []byte) (id uint64, ok bool) {
 // RenumberKey returns what the key of a catalog, head or index becomes if its namespace gets the given
 // ID. It returns any other key unchanged.
 func RenumberKey(key []byte, namespace uint32) []byte {
-	if !IsCatalogKey(key) {
+	if !hasCatalogHeader(key) {
 		return key
 	}
 	return append(CatalogKey(namespace), key[catalogHeaderSize:]...)
 }
 
-// IsCatalogKey reports whether key is that of some namespace's catalog, head or indexes.
-func IsCatalogKey(key []byte) bool {
+func hasCatalogHeader(key []byte) bool {
 	return len(key) >= catalogHeaderSize && string(key[:len(catalogPrefix)]) == catalogPrefix
 }
 

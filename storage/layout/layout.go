@@ -53,7 +53,7 @@ func HashKey(seed uint64, key []byte) KeyHash {
 	switch {
 	case IsWriteBackKey(key):
 		h.Lo = xxh3.HashSeed(key[:writtenHeaderSize], seed)
-	case IsCatalogKey(key):
+	case hasCatalogHeader(key):
 		namespace := binary.BigEndian.Uint32(key[len(catalogPrefix):])
 		h.Lo = xxh3.HashSeed(WatermarkKey(namespace), seed)
 	}

@@ -53,6 +53,11 @@ func NameHasPrefix[S string | []byte](name, prefix S) bool {
 // below it is still dirty. The key precedes all other write-back keys.
 func WatermarkKey(namespace uint32) []byte { return WriteBackKey(namespace, nil) }
 
+// IsMetadataKey reports whether key is that of some namespace's catalog, head, indexes or watermarks.
+func IsMetadataKey(key []byte) bool {
+	return hasCatalogHeader(key) || (IsWriteBackKey(key) && len(WriteBackName(key)) == 0)
+}
+
 // Watermarks is the value of a WatermarkKey. It is a sequence of watermarks in ascending order, each
 // with the directory that it applies to: a varint log index, a varint length, and the name. The last
 // one has the empty name, and so applies to all keys that the others do not.

@@ -58,7 +58,7 @@ func (r *readCall) overGRPC(why reason) error {
 func (r *readCall) acceptResponse(
 	sh *session.Shard, h layout.KeyHash, from *session.Node, resp *kvdv1.GetResponse,
 ) error {
-	if !r.Unreported && !layout.IsCatalogKey(r.key) {
+	if !r.Unreported && !layout.IsMetadataKey(r.key) {
 		from.NoteRPCBytes(len(resp.GetValue()))
 	}
 	r.count.fallbacks[r.why].Add(1)

@@ -73,7 +73,7 @@ func (o Options) tooLarge(size int) bool { return o.OmitValue && size > maxUnwan
 
 // valueBytes returns what the read of an object adds to the statistics, which leave out metadata.
 func (o Options) valueBytes(object *layout.Object) int {
-	if o.OmitValue || object.Flags&layout.FlagManifest != 0 || layout.IsCatalogKey(object.Key) {
+	if o.OmitValue || object.Flags&layout.FlagManifest != 0 || layout.IsMetadataKey(object.Key) {
 		return 0
 	}
 	return len(object.Value)

@@ -58,9 +58,10 @@ func (f *fallbackCounts) add(reason string) {
 	f.byReason[reason].Inc()
 }
 
-// isMetadata reports whether a key belongs to the catalog or the listings of a cache namespace.
+// isMetadata reports whether a key holds no part of a client's value. The replicated chunks of a
+// cache namespace are listings.
 func isMetadata(ns *kvdv1.NamespaceInfo, key []byte) bool {
-	return ns.GetOrigin() != "" && !layout.IsWriteBackKey(key)
+	return layout.IsMetadataKey(key) || (ns.GetOrigin() != "" && layout.IsChunkKey(key))
 }
 
 // tierOf returns the fastest tier that has a key. Call it before a read, which may load the key
