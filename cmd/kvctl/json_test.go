@@ -47,7 +47,7 @@ func TestEveryCommandPrintsJSON(t *testing.T) {
 		check(sh, "token ls", "token revoke "+token.ID)
 		check(sh, "warm s3://b/data", "jobs s3://b/data", "tag s3://b/data v1", "revisions s3://b/data")
 		check(sh, "put s3://b/data/b v", "flush s3://b/data", "diff s3://b/data v1")
-		check(sh, "resolve s3://b/data --rollback", "resolve s3://b/data --acknowledge", "evict s3://b/data")
+		check(sh, "resolve s3://b/data --rollback", "resolve s3://b/data --acknowledge", "evict s3://b")
 	})
 	servertest.Virtual(t, func(t *testing.T) {
 		const nodes = 4 // one more than a shard has replicas
