@@ -13,8 +13,9 @@ import (
 )
 
 var (
+	endOfCommand  = regexp.MustCompile(`\.| and | or | kvctl `)
 	commentOrJoin = regexp.MustCompile(`(?m)^\s*//.*|" ?\+\n\s*"`)
-	advice        = regexp.MustCompile(`\b(?:run|see|use|with|from|check) kvctl ([^";,:()\n` + "`" + `]+)`)
+	advice        = regexp.MustCompile(`\b(?:run|see|use|with|from|check) kvctl ([^";,:()\\\n` + "`" + `]+)`)
 )
 
 // TestAdviceNamesRealCommands checks the commands and flags that kvd's messages recommend.
@@ -29,8 +30,7 @@ func TestAdviceNamesRealCommands(t *testing.T) {
 			return err
 		}
 		for _, match := range advice.FindAllSubmatch(commentOrJoin.ReplaceAll(source, nil), -1) {
-			sentence, _, _ := strings.Cut(string(match[1]), ".")
-			command, _, _ := strings.Cut(sentence, " and ")
+			command := endOfCommand.Split(string(match[1]), 2)[0]
 			checkAdvice(t, path, strings.Fields(command))
 			checked++
 		}

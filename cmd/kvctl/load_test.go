@@ -11,8 +11,8 @@ func TestLoadAndDumpRefuseURLs(t *testing.T) {
 	t.Chdir(t.TempDir())
 	n := newFakeNode(t)
 	for remedy, args := range map[string][]string{
-		"--writable": {"dump", "p/", "s3://bucket/x"},
-		"warm":       {"load", "gs://bucket/x"},
+		"--prefix URL": {"dump", "p/", "s3://bucket/x"},
+		"warm":         {"load", "gs://bucket/x"},
 	} {
 		_, _, err := n.run(t, nil, args...)
 		require.Equal(t, exitUsage, exitCode(err))

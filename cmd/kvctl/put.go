@@ -28,8 +28,8 @@ func newPut(s *settings) *cobra.Command {
 		Long: `Store a value of any size from an argument, a file or standard input, and print its version.
 The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.
 
-A VALUE that names a local file is refused unless -- comes before it. Standard input may be empty or
-a terminal only if VALUE is -.` + uploadHelp,
+A VALUE that starts like a path or names a local file is refused unless -- comes before it.
+Standard input may be empty or a terminal only if VALUE is -.` + uploadHelp,
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz
   kvctl put s3://bucket/runs/model.bin --file ./model.bin
@@ -87,8 +87,10 @@ a terminal only if VALUE is -.` + uploadHelp,
 // mayNameFile reports whether a value could be meant as a path, as it would be for cp. Storing the
 // path would then succeed, and replace the key's data.
 func mayNameFile(value string) bool {
-	if strings.HasPrefix(value, "./") || strings.HasPrefix(value, "../") {
-		return true
+	for _, prefix := range []string{"/", "./", "../", "~/"} {
+		if strings.HasPrefix(value, prefix) {
+			return true
+		}
 	}
 	info, err := os.Stat(value)
 	if err != nil || value == "-" {

@@ -13,7 +13,7 @@ func TestPutRefusesAPathAsItsValue(t *testing.T) {
 	require.NoError(t, os.WriteFile("big", []byte("contents"), 0o600))
 	require.NoError(t, os.Mkdir("test", 0o700))
 	withShell(t, func(t *testing.T, sh shell) {
-		for _, value := range []string{"./big", "big", dir + "/big", "./mistyped", "test/", os.DevNull} {
+		for _, value := range []string{"./big", "big", dir + "/big", "./mistyped", "/mistyped", "test/", os.DevNull} {
 			require.ErrorContains(t, sh.try("put s3://b/k "+value).err, "--file "+value)
 			sh.run("put k -- " + value)
 			require.Equal(t, value, sh.run("get k"))
