@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"os"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -268,7 +269,7 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 			_, err := u.Open("data2", false, "default")
 			require.ErrorIs(t, err, kvd.ErrDenied)
 			_, text, _ := strings.Cut(err.Error(), "may not")
-			return text
+			return regexp.MustCompile(`job-\w+`).ReplaceAllString(text, "job") // each call has a new token
 		}
 		unused := denial()
 		require.NoError(t, u.Define("secret-data", "data2", false))

@@ -35,10 +35,12 @@ func (t *Token) GrantRemedy(scope string, want Right) string {
 			grant, t.Name())
 	}
 	// Names are unique, and the old token is in use until the new one has replaced it.
-	remedy := fmt.Sprintf("ask an operator for a new token: kvctl token create %.50s-%.4s", t.Name(), t.ID())
+	remedy := fmt.Sprintf("ask an operator to replace the token, and then to revoke it: kvctl token create %.50s-%.4s",
+		t.Name(), t.ID())
 	if expires := info.GetExpiresUnixMs(); expires != 0 {
-		lifetime := time.Duration(expires-info.GetCreatedUnixMs()) * time.Millisecond
-		remedy += fmt.Sprintf(" --expires %v", lifetime)
+		// Asking for one grant must not prolong the others.
+		left := max(time.Until(time.UnixMilli(expires)).Round(time.Minute), time.Minute)
+		remedy += fmt.Sprintf(" --expires %v", left)
 	}
 	remedy += " --grant " + grant
 	if len(others) > maxRepeatedGrants {

@@ -15,7 +15,7 @@ func TestGrantRemedyKeepsWhatTheTokenHas(t *testing.T) {
 		Id:            "864da229367240ba",
 		Name:          "job",
 		CreatedUnixMs: 1,
-		ExpiresUnixMs: 1 + time.Hour.Milliseconds(),
+		ExpiresUnixMs: time.Now().Add(time.Hour).UnixMilli(),
 		Grants:        []*kvdv1.Grant{{Namespace: "s3://b/my runs/", Admin: true}, {Namespace: "data", Read: true}},
 	}
 	token := &Token{Record: &kvdv1.TokenRecord{Info: info}}
