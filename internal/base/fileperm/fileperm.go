@@ -5,12 +5,15 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"runtime"
 	"syscall"
 
 	"golang.org/x/sys/unix"
 )
 
 // aclAttribute is the extended attribute in which Linux keeps an access control list.
+// The group bits of a file that has one only limit its entries. They would admit other users under
+// another list or none, so they are cleared if the list cannot be passed on.
 const aclAttribute = "system.posix_acl_access"
 
 const (
@@ -45,6 +48,8 @@ func Read(f *os.File) (*Permissions, error) {
 	acl := make([]byte, 4096)
 	if n, err := unix.Fgetxattr(int(f.Fd()), aclAttribute, acl); err == nil {
 		p.acl = acl[:n]
+	} else if !hasNoACL(err) {
+		p.Mode &^= groupBits
 	}
 	return p, nil
 }
@@ -56,10 +61,8 @@ func (p *Permissions) Apply(f *os.File) error {
 		// The file now belongs to another group, which must get no more than everyone does.
 		mode &^= groupBits &^ ((mode & otherBits) << 3)
 	}
-	if p.acl != nil {
-		_ = unix.Fsetxattr(int(f.Fd()), aclAttribute, p.acl, 0) // the same file system had one
-	} else {
-		_ = unix.Fremovexattr(int(f.Fd()), aclAttribute) // it may have inherited one from its directory
+	if p.applyACL(f) != nil {
+		mode &^= groupBits
 	}
 	err := f.Chmod(mode)
 	_ = f.Chown(p.uid, -1) // only root may
@@ -67,4 +70,20 @@ func (p *Permissions) Apply(f *os.File) error {
 		return nil // the file system has one mode for all files, as most FUSE and SMB mounts do
 	}
 	return err
+}
+
+func (p *Permissions) applyACL(f *os.File) error {
+	if p.acl != nil {
+		return unix.Fsetxattr(int(f.Fd()), aclAttribute, p.acl, 0)
+	}
+	// The file may have inherited one from its directory.
+	if _, err := unix.Fgetxattr(int(f.Fd()), aclAttribute, nil); hasNoACL(err) {
+		return nil
+	}
+	return unix.Fremovexattr(int(f.Fd()), aclAttribute)
+}
+
+// hasNoACL reports whether the result of reading aclAttribute shows that the file lacks it.
+func hasNoACL(err error) bool {
+	return runtime.GOOS != "linux" || errors.Is(err, unix.ENODATA) || errors.Is(err, errors.ErrUnsupported)
 }
