@@ -117,6 +117,11 @@ func TestBenchAsTenant(t *testing.T) {
 	report := benchReport(t, c.as(t, token, quickBench("-n", "team")...))
 	requireMeasured(t, report, "shm", "tcp", "grpc")
 	require.Equal(t, before, c.listKeys(t, "team"))
+
+	withoutNamespace := c.as(t, token, quickBench()...)
+	require.Equal(t, doctorFoundProblems, withoutNamespace.code)
+	require.Contains(t, withoutNamespace.stdout, "pass -n")
+	require.NotContains(t, withoutNamespace.stdout, "default:read")
 }
 
 func TestBenchRefusesToWrite(t *testing.T) {
@@ -220,7 +225,7 @@ func TestBenchWithoutRDMA(t *testing.T) {
 
 	out := c.kvctl(t, "bench", "--duration", "20ms", "--transport", "verbs")
 	require.Equal(t, doctorFoundProblems, out.code, out.text())
-	require.Contains(t, out.stdout, "0% verbs, 100% grpc")
+	require.Contains(t, out.stdout, "no node can be read over verbs")
 
 	c.kvctl(t, "bench", "--nodes", "7").failed(t, 3, "node 7")
 

@@ -13,6 +13,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
+var errNoPath = errors.New("no node can be read")
+
 // BenchConfig configures [Report.AddBench].
 type BenchConfig struct {
 	Client  core.Config
@@ -35,6 +37,14 @@ type Bench struct {
 // AddBench measures puts and gets, and then the paths to the nodes. Call it after AddCluster. It returns
 // an error only if cfg names an unknown node or ctx ends; other failures are findings.
 func (r *Report) AddBench(ctx context.Context, cfg BenchConfig, req Requirements) error {
+	defer r.evaluate(req)
+	if r.Cluster.lacksGrant {
+		// The node's error advises a grant to read, which would not be enough.
+		r.Cluster.Error = ""
+		namespace := cfg.Client.WithDefaults().Namespace
+		r.Bench = &Bench{err: fmt.Errorf("%w: the token has no grant for %s", kvd.ErrDenied, namespace)}
+		return ctx.Err()
+	}
 	if r.Cluster.Error != "" {
 		return ctx.Err()
 	}
@@ -47,6 +57,9 @@ func (r *Report) AddBench(ctx context.Context, cfg BenchConfig, req Requirements
 	transports := []string{cfg.Client.Transport}
 	if cfg.Client.Transport == kvd.TransportAuto {
 		transports = usableTransports(r.Cluster.Nodes)
+	} else if !reachesAny(cfg.Client.Transport, r.Cluster.Nodes) {
+		r.Bench = &Bench{err: fmt.Errorf("%w over %s", errNoPath, cfg.Client.Transport)}
+		return ctx.Err()
 	}
 	results, err := bench.Run(ctx, bench.Config{
 		Client:     cfg.Client,
@@ -60,7 +73,6 @@ func (r *Report) AddBench(ctx context.Context, cfg BenchConfig, req Requirements
 	if !slices.Equal(transports, []string{kvd.TransportGRPC}) {
 		r.Network = measureNetwork(ctx, cfg, r.RDMA, nodes)
 	}
-	r.evaluate(req)
 	return ctx.Err()
 }
 
@@ -82,17 +94,17 @@ func selectNodes(all []Node, ids []uint64) ([]Node, error) {
 // usableTransports returns the transports that reach some node, in a client's order of preference. Shared
 // memory counts only if all nodes are on this host, because a get reads a quorum of the replicas.
 func usableTransports(nodes []Node) []string {
-	usable := map[string]bool{kvd.TransportGRPC: true}
-	for _, n := range nodes {
-		for _, p := range n.Paths {
-			usable[p.Transport] = usable[p.Transport] || p.Usable
-		}
+	all := []string{transportVerbs, transportTCP, kvd.TransportGRPC}
+	if !slices.ContainsFunc(nodes, func(n Node) bool { return !n.SameHost }) {
+		all = slices.Insert(all, 0, transportShm)
 	}
-	if slices.ContainsFunc(nodes, func(n Node) bool { return !n.SameHost }) {
-		usable[transportShm] = false
-	}
-	all := []string{transportShm, transportVerbs, transportTCP, kvd.TransportGRPC}
-	return slices.DeleteFunc(all, func(name string) bool { return !usable[name] })
+	return slices.DeleteFunc(all, func(name string) bool { return !reachesAny(name, nodes) })
+}
+
+func reachesAny(transport string, nodes []Node) bool {
+	isUsable := func(p Path) bool { return p.Transport == transport && p.Usable }
+	reaches := func(n Node) bool { return slices.ContainsFunc(n.Paths, isUsable) }
+	return transport == kvd.TransportGRPC || slices.ContainsFunc(nodes, reaches)
 }
 
 func (out *findings) bench(b *Bench, req Requirements) {
@@ -132,6 +144,8 @@ func benchRemedy(err error) string {
 	switch {
 	case errors.Is(err, bench.ErrWrongValue):
 		return "this is a bug in kvd or in a device, so please report it with the output of --file"
+	case errors.Is(err, errNoPath):
+		return "omit --transport, or run kvctl doctor to see why"
 	case errors.Is(err, bench.ErrUnsuitable), errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrQuotaExceeded):
 		return "pass -n with an ordinary namespace that your token can read and write; an operator provides one with " +
 			"kvctl namespace create bench; then kvctl token create bench --grant bench:read,write"

@@ -43,6 +43,7 @@ func (r *Report) AddCluster(ctx context.Context, cfg core.Config, reads int, req
 	if err != nil {
 		c.Error = err.Error()
 		c.Denied = errors.Is(err, kvd.ErrDenied)
+		c.lacksGrant = c.Denied && !errors.Is(err, kvd.ErrUnauthenticated)
 		return
 	}
 	defer func() { _ = cl.Close() }()

@@ -102,7 +102,7 @@ func (r *Network) explainTransport(result *Measurement) cause {
 	switch {
 	case result.Transport == transportShm:
 		return notice(
-			"the node is on this host, so clients read it through shared memory; the result is the speed of a memory copy",
+			"the node is on this host, so clients read it through shared memory; no network was measured",
 			"run kvctl bench on another host to measure the network")
 	case len(r.Ports) > 0:
 		return problem("clients read over TCP although this host has an RDMA device",

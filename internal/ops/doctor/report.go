@@ -141,6 +141,8 @@ type Cluster struct {
 	Denied        bool     `json:"denied,omitempty"` // whether Error is an authentication or permission error
 	Nodes         []Node   `json:"nodes"`
 	ReadsMeasured int      `json:"reads_measured"` // READs requested per one-sided transport
+
+	lacksGrant bool // whether the token is valid, but not for the namespace
 }
 
 // Node holds the probe results for one node.
