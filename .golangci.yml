@@ -72,6 +72,8 @@ linters:
     rules:
       - source: ^\s*defer (\S+\.Close|os\.RemoveAll)\( # A writer also syncs or closes explicitly.
         linters: [errcheck]
+      - source: (^\s*(case )?|; )<- # A receive that only waits has no other form that staticcheck accepts.
+        linters: [errcheck]
       - path: _test\.go$|^(bench|cmd|demo|jepsen|test/(model|framework/tools)|internal/tools)/
         text: libraries return errors
       - path: _test\.go$|^(bench|cmd|jepsen|internal|test)/

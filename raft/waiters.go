@@ -159,7 +159,10 @@ func (h *Host) logSlowLoop() {
 	for {
 		select {
 		case p := <-h.slow:
-			log.Warn("raft: slow proposal", "group", uint64(p.group), "applied", p.applied, p.trace)
+			log.Warn("raft: slow proposal",
+				slog.Uint64("group", uint64(p.group)),
+				slog.Bool("applied", p.applied),
+				p.trace)
 		case <-h.done:
 			return
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/binary"
+	"log/slog"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -76,7 +77,10 @@ func (s *Service) putChunk(
 	trace := logutil.StartTrace("check")
 	defer func() {
 		if trace.Elapsed() >= logutil.SlowWrite {
-			s.cfg.Logger.Warn("slow write of chunks", "namespace", ns.GetName(), "bytes", len(data), trace.Attr())
+			s.cfg.Logger.Warn("slow write of chunks",
+				slog.String("namespace", ns.GetName()),
+				slog.Any("bytes", len(data)),
+				trace.Attr())
 		}
 	}()
 	id, err := s.valueID(ctx, ns, put.GetValue())

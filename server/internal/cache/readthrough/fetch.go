@@ -3,6 +3,7 @@ package readthrough
 import (
 	"errors"
 	"io"
+	"log/slog"
 	"sync"
 	"time"
 
@@ -191,8 +192,12 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 // logIfSlow logs the trace of a request for size bytes if it was slow.
 func (s *Server) logIfSlow(ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, size int, trace *logutil.Trace) {
 	if trace.Elapsed() >= logutil.SlowFetch {
-		s.cfg.Logger.Warn("slow fetch", "namespace", ns.GetName(), "chunks", len(req.GetChunks()), "bytes", size,
-			"read_ahead", req.GetReadAhead(), trace.Attr())
+		s.cfg.Logger.Warn("slow fetch",
+			slog.String("namespace", ns.GetName()),
+			slog.Int("chunks", len(req.GetChunks())),
+			slog.Any("bytes", size),
+			slog.Bool("read_ahead", req.GetReadAhead()),
+			trace.Attr())
 	}
 }
 

@@ -54,7 +54,10 @@ func (s *meteredOrigin) reserve(ctx context.Context, key string, n int) (release
 // "memory", for the origin's "response", for the "transfer" of the data, and for the "cache" to take it.
 func (s *meteredOrigin) logIfSlow(key string, trace *logutil.Trace) {
 	if trace.Elapsed() >= logutil.SlowFetch {
-		s.log.Warn("slow read from the origin", "origin", s.raw.URL(), "key", key, trace.Attr())
+		s.log.Warn("slow read from the origin",
+			slog.String("origin", s.raw.URL()),
+			slog.String("key", key),
+			trace.Attr())
 	}
 }
 

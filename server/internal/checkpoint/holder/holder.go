@@ -284,7 +284,9 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) 
 		trace := logutil.StartTrace("sync")
 		err = s.cfg.Store.Confirm(ctx, id, contentsOf(a.GetPiece()))
 		if trace.Elapsed() >= logutil.SlowWrite {
-			s.cfg.Logger.Warn("slow sync of chunks", "bytes", a.GetPiece().GetSize(), trace.Attr())
+			s.cfg.Logger.Warn("slow sync of chunks",
+				slog.Any("bytes", a.GetPiece().GetSize()),
+				trace.Attr())
 		}
 		switch {
 		case ctx.Err() != nil:

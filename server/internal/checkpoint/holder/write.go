@@ -2,6 +2,7 @@ package holder
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
 	"google.golang.org/grpc"
@@ -41,8 +42,11 @@ type incomingBatch struct {
 
 func (s *Service) logIfSlow(d *incomingBatch) {
 	if d.trace.Elapsed() >= logutil.SlowWrite {
-		s.cfg.Logger.Warn("slow write of chunks", "namespace", d.namespace.GetName(), "bytes", d.batch.GetSize(),
-			"last_holder", d.lastHolder(), d.trace.Attr())
+		s.cfg.Logger.Warn("slow write of chunks",
+			slog.String("namespace", d.namespace.GetName()),
+			slog.Any("bytes", d.batch.GetSize()),
+			slog.Any("last_holder", d.lastHolder()),
+			d.trace.Attr())
 	}
 }
 

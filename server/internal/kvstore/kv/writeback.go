@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"log/slog"
 	"slices"
 	"strings"
 	"time"
@@ -41,7 +42,10 @@ func (s *Service) change(
 	shard := s.ShardOf(key)
 	defer func() {
 		if trace.Elapsed() >= logutil.SlowWrite {
-			s.cfg.Logger.Warn("slow write", "namespace", ns.GetName(), "shard", shard, trace.Attr())
+			s.cfg.Logger.Warn("slow write",
+				slog.String("namespace", ns.GetName()),
+				slog.Any("shard", shard),
+				trace.Attr())
 		}
 	}()
 	if !layout.IsWriteBackKey(key) {
