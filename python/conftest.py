@@ -31,6 +31,12 @@ if "TESTENV_ISOLATED" not in os.environ:
     isolate_environment()
 
 
+def pytest_configure(config):
+    """Give each of xdist's workers its own agent, since tests kill that of their process group."""
+    if hasattr(config, "workerinput"):
+        os.setpgrp()
+
+
 def pytest_addoption(parser):
     parser.addoption("--shard", default="1of1", metavar="KofN", help="run one of N test shards")
 
