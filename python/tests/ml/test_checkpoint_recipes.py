@@ -100,10 +100,10 @@ def test_killed_async_save_has_no_completion_marker(directory):
     url = f"kvd://file://{directory}"
 
     def die_in_second_save():
-        def async_save(state, checkpoint_id, save=dcp.async_save, **options):
-            if checkpoint_id.endswith("step-200"):
+        def async_save(state, storage_writer, save=dcp.async_save, **options):
+            if storage_writer.checkpoint_id.endswith("step-200"):
                 die_after_next_write()
-            return save(state, checkpoint_id=checkpoint_id, **options)
+            return save(state, storage_writer=storage_writer, **options)
 
         dcp.async_save = async_save
         example("async_save")["train"](*new_job(), batches(200), url)
