@@ -49,9 +49,11 @@ def random_tensor(shape, dtype=torch.uint8):
 
 
 def bytes_of(tensor):
-    return (
-        tensor.detach().reshape(-1).view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
-    )
+    if not tensor.numel():
+        return b""
+    # A single element counts as contiguous with any stride, but then cannot be viewed as bytes.
+    flat = tensor.detach().reshape(-1).contiguous().as_strided([tensor.numel()], [1])
+    return flat.view(torch.uint8).numpy().tobytes()
 
 
 def assert_same(got, want):
