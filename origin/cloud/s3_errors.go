@@ -114,9 +114,9 @@ func (o s3Options) statusError(status int, code, message string) error {
 	case code == "AccessDenied" && o.anonymous:
 		return explain(errNotPermitted, "anonymous users may not do this; remove anonymous=true from the URL")
 	case code == "AccessDenied" && o.requesterPays:
-		return explain(errNotPermitted, "check the credentials' permissions and the bucket's policy")
+		return explain(errNotPermitted, "check the role's permissions and the bucket's policy")
 	case code == "AccessDenied":
-		return explain(errNotPermitted, "check the credentials' permissions and the bucket's policy; "+
+		return explain(errNotPermitted, "check the role's permissions and the bucket's policy; "+
 			"if the bucket charges its requesters, add requester_pays=true to the URL, or in a cluster to --store")
 	}
 	return statusError(status, code)
