@@ -86,6 +86,7 @@ type Stream struct {
 	maxSkip   int64       // see scanDetector.observe; from the latest read that went to the origin itself
 	extra     int         // prefetches allowed in addition to RangeReader.Parallelism while cold
 	idle      *time.Timer // drops the read-ahead
+	activeAt  time.Time   // when idle was last postponed
 }
 
 // NewStream returns a Stream for the value with the given key and manifest, which must not be
@@ -466,7 +467,7 @@ func (s *Stream) observeLocked(result Result, waited bool) {
 	}
 	s.source = result.source
 	if waited && s.idle != nil {
-		s.idle.Reset(releaseAfter)
+		s.markActiveLocked()
 	}
 	if result.source != fromOrigin {
 		return
@@ -490,7 +491,7 @@ func (s *Stream) extendLocked(w window, kind access) {
 	if s.idle == nil {
 		s.idle = s.newIdleTimer()
 	}
-	s.idle.Reset(releaseAfter)
+	s.markActiveLocked()
 
 	growth := int64(warmGrowth)
 	limit := s.reader.Parallelism()
@@ -603,20 +604,32 @@ func (s *Stream) releaseLocked() {
 }
 
 // yield implements member.yield.
-func (s *Stream) yield() bool {
+func (s *Stream) yield() bool { return s.yieldIfIdleFor(0) }
+
+// yieldIfIdleFor drops the read-ahead if the stream has been idle for d, and reports whether it has.
+func (s *Stream) yieldIfIdleFor(d time.Duration) bool {
 	if s.readers.Load() > 0 || !s.mu.TryLock() {
 		return false
 	}
 	defer s.mu.Unlock()
+	if time.Since(s.activeAt) < d {
+		return false
+	}
 	s.resetLocked()
 	return true
+}
+
+// markActiveLocked postpones the idle timer. That may have fired already, so its function checks activeAt.
+func (s *Stream) markActiveLocked() {
+	s.activeAt = time.Now()
+	s.idle.Reset(releaseAfter)
 }
 
 // newIdleTimer returns a timer that drops the read-ahead once the window has not moved for
 // releaseAfter, unless the stream is waiting for data.
 func (s *Stream) newIdleTimer() (t *time.Timer) {
 	return time.AfterFunc(releaseAfter, func() {
-		if !s.yield() {
+		if !s.yieldIfIdleFor(releaseAfter) {
 			t.Reset(releaseAfter)
 		}
 	})

@@ -438,6 +438,18 @@ func TestIdleStreamsReturnMemory(t *testing.T) {
 	})
 }
 
+func TestLateIdleTimerKeepsReadAhead(t *testing.T) {
+	withSource(t, 8*mib, func(t *testing.T, src *fakeReader) {
+		s := src.open()
+		s.take(0, src.manifest.Size, accessScan).release()
+		s.idle.Reset(0) // as if it had fired just before the read ended
+		time.Sleep(time.Millisecond)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		require.False(t, s.ahead.empty())
+	})
+}
+
 func TestWaitingStreamIsNotIdle(t *testing.T) {
 	withSource(t, 8*mib, func(t *testing.T, src *fakeReader) {
 		src.delay = 3 * releaseAfter
