@@ -100,7 +100,8 @@
 // ErrPermission, ErrInvalid and ErrClosed.
 //
 // A call that runs out of time also matches [context.DeadlineExceeded], and one that is canceled matches
-// [context.Canceled]. Such a write may have been applied if it matches ErrOutcomeUnknown too.
+// [context.Canceled]. Such a write may have been applied if it also matches ErrOutcomeUnknown or
+// [ErrSourceRemains].
 //
 // # Other packages
 //

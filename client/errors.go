@@ -12,8 +12,8 @@ var (
 	// ErrNotFound means that the key does not exist. It matches fs.ErrNotExist.
 	ErrNotFound = kvd.ErrNotFound
 	// ErrConflict means that a precondition failed, that an immutable key would change, or that a tag
-	// names another revision. The request had no effect. The error also matches fs.ErrExist if the key or tag to
-	// be written exists. See ConflictVersion.
+	// names another revision. The write that conflicted had no effect, but DeletePrefix may have removed other
+	// keys. The error also matches fs.ErrExist if the key or tag to be written exists. See ConflictVersion.
 	ErrConflict = kvd.ErrConflict
 	// ErrInvalid means that an argument or the configuration is invalid, or that the Client cannot write. It
 	// matches fs.ErrInvalid.
@@ -47,8 +47,11 @@ var (
 // Errors about the cluster.
 var (
 	// ErrUnavailable means that the request had no effect and may succeed later. For example, no node has
-	// responded, a shard has no leader, or the cluster rejects writes because its disks are full or failing.
+	// responded, or a shard has no leader.
 	ErrUnavailable = kvd.ErrUnavailable
+	// ErrReadOnly means that the cluster rejects writes, because its servers' disks are full or failing, or because
+	// a successor has replaced it. It matches ErrUnavailable, but is not Retryable in the second case.
+	ErrReadOnly = kvd.ErrReadOnly
 	// ErrOutcomeUnknown means that a write may or may not have been applied.
 	ErrOutcomeUnknown = kvd.ErrOutcomeUnknown
 	// ErrExhausted means that memory, disk or a queue is full, or that a write timed out waiting for earlier
@@ -105,7 +108,9 @@ var (
 
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed. It is
 // false for [ErrOutcomeUnknown], since repeating the write could apply it twice.
-func Retryable(err error) bool { return core.Retryable(err) }
+func Retryable(err error) bool {
+	return core.Retryable(err) && !errors.Is(err, kvd.ErrReplaced)
+}
 
 // ConflictVersion returns the version that a write found when it failed with [ErrConflict], which is zero for an
 // absent key. If [IfSourceVersion] failed, it is that of the source. ok is false for any other error,

@@ -57,20 +57,22 @@ func TestInternalErrorsMatchPublicOnes(t *testing.T) {
 		kvd.ErrUnauthenticated: client.ErrDenied,
 		kvd.ErrDirtyLimit:      client.ErrExhausted,
 		kvd.ErrNoLeader:        client.ErrUnavailable,
-		kvd.ErrReadOnly:        client.ErrUnavailable,
+		kvd.ErrReplaced:        client.ErrReadOnly,
 	} {
 		assert.ErrorIs(t, internal, public)
 	}
 }
 
 func TestRetryable(t *testing.T) {
-	for _, err := range []error{client.ErrUnavailable, client.ErrExhausted, client.ErrOriginUnavailable} {
+	for _, err := range []error{
+		client.ErrUnavailable, client.ErrReadOnly, client.ErrExhausted, client.ErrOriginUnavailable,
+	} {
 		assert.True(t, client.Retryable(err), err)
 	}
 	for _, err := range []error{client.ErrOutcomeUnknown, client.ErrSourceRemains, client.ErrNotSaved} {
 		assert.False(t, client.Retryable(err), "the write may have happened: %v", err)
 	}
-	for _, err := range []error{client.ErrConflict, client.ErrQuotaExceeded, client.ErrNoRDMA} {
+	for _, err := range []error{client.ErrConflict, client.ErrQuotaExceeded, client.ErrNoRDMA, kvd.ErrReplaced} {
 		assert.False(t, client.Retryable(err), "someone has to act: %v", err)
 	}
 }
