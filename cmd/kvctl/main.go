@@ -109,7 +109,7 @@ func exitCode(err error) int {
 	case errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrOriginDenied),
 		errors.Is(err, kvd.ErrWrongCluster), errors.Is(err, kvd.ErrReplaced):
 		return exitDenied
-	case errors.Is(err, kvd.ErrOutcomeUnknown):
+	case errors.Is(err, kvd.ErrOutcomeUnknown), errors.Is(err, kvd.ErrSourceRemains):
 		return exitUnknown
 	case errors.Is(err, compat.ErrVersion): // scripts retry after exitUnavailable
 		return exitFailed

@@ -482,3 +482,9 @@ func TestExitCodeOfRefusals(t *testing.T) {
 		require.Equal(t, want, exitCode(err), reason)
 	}
 }
+
+// A script repeats a command that timed out, which it must not do once the destination is written.
+func TestExitCodeOfUnfinishedRename(t *testing.T) {
+	timedOut := fmt.Errorf("%w: %w", kvd.ErrSourceRemains, context.DeadlineExceeded)
+	require.Equal(t, exitUnknown, exitCode(timedOut))
+}
