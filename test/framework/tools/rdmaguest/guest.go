@@ -133,7 +133,26 @@ func (j *job) setUp() (*os.File, error) {
 			return port, fmt.Errorf("set resource limit %d to %d: %w", resource, limit, err)
 		}
 	}
-	return port, j.network()
+	if err := j.network(); err != nil {
+		return port, err
+	}
+	return port, startOtherCPUs()
+}
+
+// startOtherCPUs starts the CPUs that the kernel's maxcpus=1 has left offline. The kernel patches its own code many
+// times while it boots and loads modules. Under the emulation of QEMU 7.2, that can freeze a guest whose other CPU is
+// running the same code.
+func startOtherCPUs() error {
+	files, err := filepath.Glob("/sys/devices/system/cpu/cpu[1-9]*/online")
+	if err != nil {
+		return err
+	}
+	for _, file := range files {
+		if err := os.WriteFile(file, []byte("1"), 0); err != nil {
+			return fmt.Errorf("start a CPU: %w", err)
+		}
+	}
+	return nil
 }
 
 func loadModule(file string) error {

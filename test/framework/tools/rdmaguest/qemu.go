@@ -244,7 +244,7 @@ func (c *guestConfig) qemuArgs(initrd, socket, console string) []string {
 		"-smp", cpus, "-m", strconv.Itoa(c.MemoryMiB),
 		"-nodefaults", "-display", "none", "-no-reboot",
 		"-kernel", c.Kernel.Image, "-initrd", initrd,
-		"-append", "console=ttyS0 quiet panic=-1 mitigations=off " + clockArgs(),
+		"-append", "console=ttyS0 quiet panic=-1 mitigations=off maxcpus=1 " + clockArgs(),
 		"-serial", "file:" + console,
 		"-device", "virtio-serial-pci",
 		"-chardev", "socket,id=port,path=" + socket,
