@@ -73,7 +73,9 @@ func (f *fakeReader) Read(ctx context.Context, ranges []Range) []Result {
 	}
 	for i, rg := range ranges {
 		results[i].deferred = rg.purpose == forPrefetch && f.defers != nil && f.defers(rg.Offset/layout.ChunkSize)
-		if !results[i].deferred {
+		if results[i].Err != nil {
+			clear(rg.Dst)
+		} else if !results[i].deferred {
 			copy(rg.Dst, streamValue()[rg.Offset:])
 		}
 	}
@@ -551,6 +553,45 @@ func TestStreamSurvivesFailures(t *testing.T) {
 
 		src.set(func() { src.delay = 0 })
 		src.scan(s, 2*mib, 3*mib, 4096)
+	})
+}
+
+func TestFailureBeforeAWindowFailsTheRead(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		const windowStart = 2 * mib
+		s := src.open()
+		src.scan(s, 0, windowStart, 256*kib)
+		time.Sleep(time.Millisecond) // The prefetches finish.
+		require.NotZero(t, prefetches(s))
+		broken := errors.New("broken")
+		src.set(func() { src.err = broken })
+
+		n, err := s.ReadAt(t.Context(), make([]byte, windowStart+kib), 0)
+		require.ErrorIs(t, err, broken)
+		require.Zero(t, n)
+	})
+}
+
+func TestFailedPrefetchIsNotBorrowed(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		const size = 4 * kib
+		s := src.open()
+		src.scan(s, 0, mib, size)
+		synctest.Wait()
+		broken := errors.New("broken")
+		src.set(func() { src.err = broken })
+
+		for pos := int64(mib); pos < src.manifest.Size; pos += size {
+			data, release, err := s.Borrow(t.Context(), pos, size)
+			if err != nil {
+				require.ErrorIs(t, err, broken)
+				return
+			}
+			isIntact := bytes.Equal(streamValue()[pos:][:size], data)
+			release()
+			require.True(t, isIntact, "wrong data at %d", pos)
+		}
+		t.Fatal("no read has failed")
 	})
 }
 
