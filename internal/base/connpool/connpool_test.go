@@ -124,6 +124,22 @@ func TestRefusalDelaysTheNextDial(t *testing.T) {
 	})
 }
 
+func TestRefusalsDoNotUseUpTheBudget(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		var budget Budget
+		refusing := newPeer(t, &budget)
+		refusing.refuses.Store(true)
+		for range maxPerBudget {
+			refusing.pool.Get(t.Context())
+			time.Sleep(redialDelay)
+		}
+		require.EqualValues(t, maxPerBudget, refusing.dials.Load())
+
+		_, ok := newPeer(t, &budget).pool.Get(t.Context())
+		require.True(t, ok)
+	})
+}
+
 func TestWaitEnds(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var budget Budget
