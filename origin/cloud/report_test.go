@@ -174,6 +174,19 @@ func TestMalformedResponseCountsAsAMessage(t *testing.T) {
 	})
 }
 
+// If a proxy refuses to connect, package http makes an error of the text of its status line.
+func TestRefusalOfAProxyCountsAsAMessage(t *testing.T) {
+	var log strings.Builder
+	r := reporter{messages: Messages{Log: slog.New(slog.NewTextHandler(&log, nil))}, secrets: []string{unsentSecret}}
+	req := httptest.NewRequestWithContext(t.Context(), http.MethodPut, "https://bucket.example/key", nil)
+
+	err := r.reportTransport(req, unsentError{errors.New(denialReason + " for " + unsentSecret)})
+	require.ErrorAs(t, err, new(unsentError), "the request is still safe to repeat")
+	require.NotContains(t, err.Error(), denialReason)
+	require.NotContains(t, err.Error(), unsentSecret)
+	require.Contains(t, log.String(), denialReason+" for "+redacted)
+}
+
 func TestHubRedirectCarriesNoSecret(t *testing.T) {
 	s := &echoingService{scheme: "hf"}
 	redirect := http.RedirectHandler("https://"+unsentSecret+".example/", http.StatusFound)
