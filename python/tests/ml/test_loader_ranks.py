@@ -271,6 +271,16 @@ def test_a_rank_that_leaves_its_loop_alone_is_an_error(steps):
     run_ranks(2, run)
 
 
+def test_epochs_of_one_batch_are_compared():
+    def run():
+        loader = shuffled(1)
+        loader.set_epoch(dist.get_rank())
+        with pytest.raises(kvd.InvalidError, match="epochs 0 and 1"):
+            train(loader)
+
+    run_ranks(2, run)
+
+
 def test_epochs_are_compared_in_a_loop_without_collectives():
     def run():
         turns = dist.new_group()

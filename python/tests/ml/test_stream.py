@@ -125,6 +125,24 @@ def test_no_tensor_of_another_version_is_yielded(client, key):
             store(2)
 
 
+@pytest.mark.parametrize("replaced", [1, 2])
+def test_each_file_of_a_batch_is_checked_before_a_tensor_is_yielded(
+    client, key, monkeypatch, replaced
+):
+    old, new = (sharded({name: torch.full((8,), value) for name in "ab"}, 2) for value in (1, 2))
+    client.put_many({f"{key}/{name}": data for name, data in old.items()})
+    shard = f"model-{replaced:05}-of-00002.safetensors"
+    fill_ranges = Arena.fill_ranges
+
+    def replace_and_fill(*arguments):
+        client.put(f"{key}/{shard}", new[shard])
+        fill_ranges(*arguments)
+
+    monkeypatch.setattr(Arena, "fill_ranges", replace_and_fill)
+    with pytest.raises(kvd.ChangedError, match=shard):
+        next(stream_safetensors(client, key))
+
+
 def test_abandoned_at_any_point(cache, key, model):
     for count in range(12):
         stream = stream_safetensors(cache, key)
