@@ -160,7 +160,11 @@ func TestValueThatCouldNeverFitIsRefused(t *testing.T) {
 		require.NoError(t, results[1].Err)
 		w, err := f.Client.Create(f.ctx, huge.Key)
 		require.NoError(t, err)
-		_, _ = w.Write(huge.Value)
+		_, err = w.Write(huge.Value[:size])
+		require.NoError(t, err)
+		// The abort releases the chunks that have arrived. Those that it overtakes stay for the grace period.
+		require.Equal(t, 2*layout.RunChunks, f.chunks())
+		_, _ = w.Write(huge.Value[size:])
 		require.ErrorIs(t, w.Close(), kvd.ErrQuotaExceeded)
 		require.Equal(t, layout.RunChunks, f.chunks())
 
