@@ -217,7 +217,7 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 		return newFinding(health.Degraded, "blocked", name+" is blocked on "+cause.name, blocked, cause.advice())
 	}
 	switch {
-	case slowest.Wait+slowest.Transform < slowest.LoopWait/2:
+	case slowest.Wait+slowest.Transform < max(slowest.LoopWait/2, waitingShare):
 		return newFinding(health.Degraded, "loader_bound", name+" is waiting for its data loader", loop, workers,
 			"That does not explain the wait. Look at the collate function, at wrappers around the dataset, at how "+
 				"long workers take to start, and for single batches that are slow.")

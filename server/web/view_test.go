@@ -175,6 +175,12 @@ func TestDiagnose(t *testing.T) {
 	}
 }
 
+func TestDiagnoseBlamesNoNegligibleCause(t *testing.T) {
+	rank := &rankView{LoopMeasured: true, LoopWait: 0.08, Wait: 0.02, Transform: 0.025}
+	found := diagnoseJob(&namespaceView{}, &jobView{ranks: []*rankView{rank}})
+	require.Equal(t, "loader_bound", found.Code)
+}
+
 func TestDiagnoseTellsSlowOriginFromBlockedOne(t *testing.T) {
 	waiting := &rankView{LoopMeasured: true, LoopWait: 0.8, Wait: 0.8}
 	ns := &namespaceView{
