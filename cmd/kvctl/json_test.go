@@ -45,7 +45,11 @@ func TestEveryCommandPrintsJSON(t *testing.T) {
 		var token tokenJSON
 		require.NoError(t, json.Unmarshal([]byte(check(sh, "token create t --grant a:read")), &token))
 		check(sh, "token ls", "token revoke "+token.ID)
-		check(sh, "warm s3://b/data", "jobs s3://b/data", "tag s3://b/data v1", "revisions s3://b/data")
+		check(sh, "warm s3://b/data", "tag s3://b/data v1")
+		for _, listing := range []string{"jobs s3://b/data", "revisions s3://b/data"} {
+			var rows []any
+			require.NoError(t, json.Unmarshal([]byte(check(sh, listing)), &rows), listing)
+		}
 		check(sh, "put s3://b/data/b v", "flush s3://b/data", "diff s3://b/data v1")
 		check(sh, "resolve s3://b/data --rollback", "resolve s3://b/data --acknowledge", "evict s3://b")
 	})

@@ -150,7 +150,7 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 func (s *settings) printRevisions(cmd *cobra.Command, revisions []kvd.RevisionInfo) error {
 	out := cmd.OutOrStdout()
 	if s.output == "json" {
-		return printJSON(out, map[string]any{"revisions": append([]kvd.RevisionInfo{}, revisions...)})
+		return printJSON(out, append([]kvd.RevisionInfo{}, revisions...))
 	}
 	t := newTable(out, "revision", "age", "objects", "size", "prefix", "tags")
 	for _, r := range revisions {

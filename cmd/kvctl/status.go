@@ -113,7 +113,7 @@ func warnOfWrites(cmd *cobra.Command, report admin.ClusterReport) {
 
 func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus, report admin.ClusterReport) error {
 	type row struct {
-		NodeID  uint64          `json:"node_id"`
+		NodeID  uint64          `json:"node"`
 		Address string          `json:"address"`
 		Error   string          `json:"error,omitempty"`
 		Status  json.RawMessage `json:"status,omitempty"`

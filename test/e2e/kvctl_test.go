@@ -84,7 +84,7 @@ func TestKvctlJSON(t *testing.T) {
 	require.Equal(t, put.Version, got.Version)
 	require.WithinDuration(t, time.Now().Add(time.Hour), got.Expires, time.Minute)
 	var nodes []struct {
-		NodeID uint64 `json:"node_id"`
+		NodeID uint64 `json:"node"`
 		Status struct {
 			ClusterID string `json:"cluster_id"`
 			Shards    []any

@@ -33,7 +33,7 @@ func portName(device string, number int) string { return fmt.Sprintf("%s:%d", de
 
 // Measurement describes the speed of one path to one node.
 type Measurement struct {
-	NodeID  uint64 `json:"node_id"`
+	NodeID  uint64 `json:"node"`
 	Address string `json:"address"`
 	// Port names the only local port that the path may use. It is empty for the path that a client
 	// with default settings takes.

@@ -91,7 +91,7 @@ func TestJSON(t *testing.T) {
 		} `json:"rdma"`
 		Cluster struct {
 			Nodes []struct {
-				ID    uint64 `json:"node_id"`
+				ID    uint64 `json:"node"`
 				Error string
 				Paths []struct {
 					Transport string

@@ -15,7 +15,7 @@ import (
 // NodeProbe holds the results of [Cluster.ProbeTransports] for one node. Its JSON encoding is part of the
 // report of kvctl doctor.
 type NodeProbe struct {
-	ID       uint64 `json:"node_id"`
+	ID       uint64 `json:"node"`
 	Address  string `json:"address"`
 	SameHost bool   `json:"same_host"` // whether the node could be read through shared memory
 	// Transport is the transport currently used for reads, and Reason explains the choice. If there
