@@ -28,6 +28,7 @@ var (
 		"so another may have taken over, or the cluster was replaced")
 
 	ErrUnavailable    = errors.New("unavailable")
+	ErrReadOnly       = fmt.Errorf("read only: %w", ErrUnavailable)
 	ErrOutcomeUnknown = errors.New("outcome unknown: the write may have been applied")
 	ErrExhausted      = errors.New("exhausted")
 	ErrQuotaExceeded  = errors.New("quota exceeded")
@@ -56,10 +57,6 @@ var (
 	// ErrUnauthenticated means that the token or certificate is missing, unknown, revoked or expired. It wraps
 	// ErrDenied.
 	ErrUnauthenticated = fmt.Errorf("%w", ErrDenied)
-	// ErrReadOnly means that the cluster rejects writes, because a disk is full or failing, or because a
-	// successor has replaced it. A write first waits up to ten seconds for another replica to take over. It
-	// wraps ErrUnavailable.
-	ErrReadOnly = fmt.Errorf("read only: %w", ErrUnavailable)
 	// ErrNoLeader means that a request of package admin reached a node, but found no responsive leader. It wraps
 	// ErrUnavailable.
 	ErrNoLeader = fmt.Errorf("no leader: %w", ErrUnavailable)
