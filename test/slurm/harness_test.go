@@ -72,7 +72,7 @@ func newUser(t *testing.T, uid uint32) *user {
 	u.origin = serve(t, "bucket", u.checkpoints)
 	u.env = []string{
 		"HOME=" + dir,
-		"CACHE_DIR=/var/tmp",
+		"CACHE_DIR=/run/local",
 		"CACHE_MEMORY=512MiB",
 		"CHECKPOINTS=" + u.origin.BucketURL("bucket"),
 		"KVD_SHARDS=8",

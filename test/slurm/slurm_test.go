@@ -47,15 +47,15 @@ func TestJob(t *testing.T) {
 
 func TestDrivesAndHostSuffix(t *testing.T) {
 	u := newUser(t, nobody)
-	u.env = append(u.env, "CACHE_DIR=/var/tmp,/var/tmp/second", "HOST_SUFFIX=-ib")
+	u.env = append(u.env, "CACHE_DIR=/run/local,/run/local/second", "HOST_SUFFIX=-ib")
 	j := u.submit("gpu[1-3]", "sh", "-ec", `
 		head -c 4M /dev/zero >"model.$SLURM_PROCID"
 		for i in 1 2 3 4; do kvctl -n checkpoints put "$SLURM_PROCID.$i" --file "model.$SLURM_PROCID"; done
-		find /var/tmp -name '*.piece' >"pieces.$SLURM_PROCID"
+		find /run/local -name '*.piece' >"pieces.$SLURM_PROCID"
 		kvctl cluster members >"members.$SLURM_PROCID"`)
 	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
-	require.Contains(t, j.read("pieces.0"), "/var/tmp/kvd-")
-	require.Contains(t, j.read("pieces.0"), "/var/tmp/second/kvd-")
+	require.Contains(t, j.read("pieces.0"), "/run/local/kvd-")
+	require.Contains(t, j.read("pieces.0"), "/run/local/second/kvd-")
 	require.Equal(t, 3, strings.Count(j.read("members.0"), "-ib:7400"))
 	require.Empty(t, j.leftovers())
 	require.NoDirExists(t, "/run/hosts/gpu1/second/kvd-"+j.id)

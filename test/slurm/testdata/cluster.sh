@@ -8,9 +8,10 @@ if ! hash munged slurmctld slurmd sbatch ip fusermount3; then
 	exit 1
 fi
 
-# The hosts share /run. It also gets what the job's user could not reach in a private checkout.
+# The hosts share /run. It also gets what the job's user could not reach in a private checkout. A
+# host's own drive is mounted inside it, because anywhere else it could hide the checkout.
 mount -t tmpfs -o mode=755 tmpfs /run
-mkdir /run/{bin,hosts,log,munge,slurmctld}
+mkdir /run/{bin,hosts,local,log,munge,slurmctld}
 cp ../../bin/{kvd,kvctl} ../../deploy/slurm/kvd.sbatch /run/bin
 cp testdata/{slurm.conf,job.sh,trainer.py} /run
 chmod -R a+rX /run
@@ -43,8 +44,8 @@ for i in 1 2 3 4 5; do
 	# shellcheck disable=SC2016 # expanded on the host
 	nsenter --net="/run/netns/$host" unshare --mount --uts sh -ec '
 		hostname "$0"
-		mount --bind "/run/hosts/$0" /var/tmp
-		mkdir /var/tmp/slurmd
+		mount --bind "/run/hosts/$0" /run/local
+		mkdir /run/local/slurmd
 		exec slurmd -D' "$host" &>"/run/log/$host" &
 done
 
