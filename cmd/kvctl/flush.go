@@ -94,6 +94,10 @@ func (s *settings) flushTargets(ctx context.Context, c *core.Client) error {
 		p := &flushProgress{bar: newProgress(s.command.ErrOrStderr(), "upload")}
 		err := c.FlushTarget(ctx, target, timeout, p.update)
 		p.bar.finish()
+		if exitCode(err) == exitUnavailable {
+			// Do not wrap the cause, which would claim that the command had no effect.
+			err = fmt.Errorf("%w (%v)", kvd.ErrOutcomeUnknown, err)
+		}
 		if err != nil {
 			return withBacklog(err, p.left)
 		}

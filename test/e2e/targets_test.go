@@ -57,7 +57,8 @@ func TestWritesToURLsWaitForTheBucket(t *testing.T) {
 	require.False(t, inBucket("a"))
 
 	s.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	team.try(line("put @d/late 1 --timeout 3s")).failed(t, 5, "no progress")
+	// The cluster has the change, so the exit code must not say that the command had no effect.
+	team.try(line("put @d/late 1 --timeout 3s")).failed(t, 7, "no progress", "the cluster keeps")
 	s.origin.SetFaults(s3test.Faults{})
 	team.run(line("flush @d"))
 	require.True(t, inBucket("d/late"))
