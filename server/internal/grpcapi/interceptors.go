@@ -78,13 +78,15 @@ func (s *Server) hasOutdatedCertificate(ctx context.Context) bool {
 
 // stateHint returns advice to append to a wrong-cluster error if this cluster found no saved state
 // in the bucket when it began, because a mistyped --state may be why it is not the successor of the
-// client's cluster. The advice does not name the state, because the caller is not authenticated.
+// client's cluster. A mistake of the client looks the same, and its remedy destroys nothing, so that
+// comes first. The advice does not name the state, because the caller is not authenticated.
 func (s *Server) stateHint() string {
 	spec := s.cfg.Members.Spec()
 	if spec.GetState() == "" || spec.GetGeneration() > 1 {
 		return ""
 	}
-	return "; the node's cluster began with an empty --state, so if it should be a successor, " +
+	return "; check the client's endpoints and cluster ID first; the node's cluster began with an empty --state, " +
+		"so if it should be a successor and has nothing to keep, " +
 		"correct that flag and start the servers again with empty data directories"
 }
 

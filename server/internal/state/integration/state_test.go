@@ -581,7 +581,7 @@ func TestMistypedState(t *testing.T) {
 		require.Regexp(t, "WARN.*no cluster has used this state.*states/typo", startEmpty("s3://states/typo"))
 		_, err = running.Get(c.ctx, []byte("train/unread"))
 		require.ErrorIs(t, err, kvd.ErrWrongCluster)
-		require.ErrorContains(t, err, "began with an empty --state")
+		require.Regexp(t, "check the client's endpoints.*began with an empty --state.*nothing to keep", err.Error())
 
 		require.NotContains(t, startEmpty("s3://states/main"), "no cluster has used this state")
 		c.requireEpoch(running, 20)
