@@ -152,6 +152,12 @@ func TestRemedyForADenial(t *testing.T) {
 		team.run(line)
 	}
 	team.save("with-the-first-grant")
+
+	outsider := s.newTeam("outsider", grantURL+"/runs")
+	grant := s.find(outsider.fail("kvctl put greeting x"), `default:read,write`)
+	created := s.operator().try("kvctl token create writer --grant " + grant)
+	outsider.secret = strings.TrimSpace(succeeded(t, created).stdout)
+	outsider.run("kvctl put greeting x")
 }
 
 func TestRemediesForLimits(t *testing.T) {

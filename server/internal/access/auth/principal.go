@@ -130,8 +130,10 @@ func (p Principal) errLacks(want meta.Right, name string) error {
 	if objecturl.Is(name) {
 		return denied("%s", problem) // the URL may contain others' grants, and could then not be granted
 	}
-	if want&meta.RightRead != 0 {
-		want = meta.RightRead // any one of the rights suffices
+	if want == meta.RightRead|meta.RightWrite {
+		// Either right opens a namespace, and the request does not say whether writes will follow.
+		return denied("%s; to write, it needs the grant %s:read,write; to read, %s",
+			problem, name, p.Token.GrantRemedy(name, meta.RightRead))
 	}
 	return denied("%s; %s", problem, p.Token.GrantRemedy(name, want))
 }
