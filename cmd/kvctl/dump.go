@@ -53,8 +53,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 				return usagef("%w", err)
 			}
 			defer func() { _ = root.Close() }()
-			found := false
-			err = s.runJob(cmd, "dumped", func(j *job) error {
+			return s.runJob(cmd, "dumped", func(j *job) error {
 				view, err := s.dumpSource(j.ctx, j.client, revision, prefix)
 				if err != nil {
 					return err
@@ -65,7 +64,8 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 					j.window = semaphore.NewWeighted(max(windowBytes(), nodes*minWindowBytes))
 				}
 				d := &dumper{job: j, root: root}
-				return j.forEachKey(prefix, func(it kvd.Item) error {
+				found := false
+				err = j.forEachKey(prefix, func(it kvd.Item) error {
 					found = true
 					name := string(it.Key[strings.LastIndex(prefix, "/")+1:])
 					if isDirectoryMarker(it) {
@@ -73,11 +73,11 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 					}
 					return j.start(string(it.Key), it.Size, func() error { return d.dump(it.Key, name) })
 				})
+				if err == nil && !found {
+					return errNoKeys(view, prefix)
+				}
+				return err
 			})
-			if err == nil && !found {
-				return fmt.Errorf("dump: %w: no key starts with %q", kvd.ErrNotFound, prefix)
-			}
-			return err
 		},
 	}
 	addRevisionFlag(cmd, &revision)
@@ -113,7 +113,7 @@ func (s *settings) dumpSource(ctx context.Context, c *core.Client, revision, pre
 		return nil, skippedError(skipped)
 	}
 	if listing.Len() == 0 {
-		return nil, fmt.Errorf("%w: no key starts with %q", kvd.ErrNotFound, prefix)
+		return nil, errNoKeys(c, prefix)
 	}
 	return c.At(ctx, listing.Revision(), core.ForPrefix([]byte(prefix)))
 }

@@ -124,9 +124,14 @@ func (g getter) getPrefix(ctx context.Context, c *core.Client, prefix string) er
 	}
 	warnSkipped(g.command, skipped.Count, skipped.Example)
 	if !found {
-		return fmt.Errorf("get: %w: no key starts with %q", kvd.ErrNotFound, c.Origin()+c.Prefix()+prefix)
+		return fmt.Errorf("get: %w", errNoKeys(c, prefix))
 	}
 	return nil
+}
+
+// errNoKeys reports that nothing is under a prefix, which it names by its URL if it has one.
+func errNoKeys(c *core.Client, prefix string) error {
+	return fmt.Errorf("%w: no key starts with %q", kvd.ErrNotFound, c.Origin()+c.Prefix()+prefix)
 }
 
 // readCurrent opens a value and passes it to read. If that version is gone, for example because the object was

@@ -23,3 +23,10 @@ func TestLoadAndDumpRefuseURLs(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, entries)
 }
+
+func TestDumpNamesAnEmptyURL(t *testing.T) {
+	t.Chdir(t.TempDir())
+	withShell(t, func(t *testing.T, sh shell) {
+		require.ErrorContains(t, sh.try("dump s3://b/typo out").err, `no key starts with "s3://b/typo/"`)
+	})
+}
