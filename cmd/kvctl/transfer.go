@@ -17,7 +17,8 @@ func newTransfer(s *settings) *cobra.Command {
 		Use:   "transfer SHARD NODE",
 		Short: "Transfer a shard's leadership",
 		Long: `Transfer the leadership of SHARD (0 for the meta group) to NODE. In-flight writes complete first,
-and clients retry automatically. Requires an operator token.
+and clients retry automatically. The cluster balances its leaders, and so may move this one again at
+once, unless its nodes run with --no-auto-balance. Requires an operator token.
 
 The exit code is 3 if the shard or node does not exist, and 4 if NODE is not a voter.`,
 		Example: `  kvctl cluster transfer 7 2
