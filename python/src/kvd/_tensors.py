@@ -126,7 +126,7 @@ def stream_safetensors(
 
     A tensor stays valid for as long as it or any view of it is alive, even after the stream ends.
     Its memory is then reused, so an address from `data_ptr` alone is not enough. Apart from the
-    tensors that the caller keeps, a stream takes at most twice its largest tensor plus 192 MiB.
+    tensors that are kept, a stream reads into at most twice its largest tensor plus 192 MiB.
 
     Closing or dropping the generator cancels its reads, and frees that memory. So does an error.
     A forked child keeps the tensors that it inherits, but cannot continue the iteration.
