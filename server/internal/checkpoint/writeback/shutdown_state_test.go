@@ -19,6 +19,7 @@ type shutdownStep struct {
 	dirty, open, cached int64 // pieces
 	others              int64 // nodes that still need a report
 	all                 bool  // whether the whole cluster shuts down
+	servers, holders    bool  // whether only most servers do, or only too many of the nodes that take copies
 	writers, receiving  bool
 	lateRequest         bool
 	pollAge             time.Duration
@@ -37,8 +38,8 @@ func (step shutdownStep) apply(s *shutdown) {
 		OpenPieces:       step.open,
 		CachedPieces:     step.cached,
 		OtherNodes:       step.others,
-		QuorumShutsDown:  step.all,
-		TooFewStay:       step.all,
+		QuorumShutsDown:  step.all || step.servers,
+		TooFewStay:       step.all || step.holders,
 		WritersConnected: step.writers,
 		Receiving:        step.receiving,
 	}
@@ -82,6 +83,29 @@ func TestShutdownTransitions(t *testing.T) {
 				{all: true, want: stateFinished},
 			},
 		},
+		"the servers stay, but too few holders": {
+			first: []shutdownStep{
+				{holders: true, writers: true, want: stateServing},
+				{holders: true, want: statePaused},
+				{after: timeout, holders: true, want: stateServed},
+			},
+			second: []shutdownStep{{holders: true, changes: 1, others: 1, want: stateFinished}},
+		},
+		"the holders stay, but too few servers": {
+			first: []shutdownStep{
+				{servers: true, writers: true, want: stateAnnouncing},
+				{after: signalSkew, servers: true, writers: true, want: stateServed},
+			},
+			second: []shutdownStep{
+				{servers: true, changes: 1, want: stateFlushing},
+				{servers: true, others: 1, want: stateLingering},
+				{servers: true, want: stateFinished},
+			},
+		},
+		"an unconfirmed report is no reason to linger": {second: []shutdownStep{
+			{after: pollLimit - tick, open: 1, noPoll: true, want: stateFlushing},
+			{after: tick, cached: 1, noPoll: true, want: stateFinished},
+		}},
 		"a writer never saves": {first: []shutdownStep{
 			{all: true, writers: true, want: stateServing},
 			{after: timeout, all: true, writers: true, want: stateServed},
