@@ -46,12 +46,17 @@ func TestHostileClients(t *testing.T) {
 	rawClient(t, path) // a client that connects but never sends anything
 
 	t.Run("noise", func(t *testing.T) {
+		// The server hangs up only after HandshakeTimeout, so all clients wait for that together.
+		var clients []*net.UnixConn
 		for _, noise := range []string{
 			"x", "GET / HTTP/1.0\r\n\r\n", string(hello{}.encode()[:20]), string(make([]byte, 200)),
 		} {
 			c := rawClient(t, path)
 			_, err := c.Write([]byte(noise))
 			require.NoError(t, err)
+			clients = append(clients, c)
+		}
+		for _, c := range clients {
 			require.Equal(t, refuseVersion, receiveRefusal(t, c).code)
 		}
 	})
