@@ -281,7 +281,9 @@ func lateCreateReturns(t *testing.T, lifetime time.Duration) (returned bool) {
 		require.NoError(t, next.flush(runs, servertest.StateLease), "saves do not wait")
 		_, err := runs.Delete(next.ctx, []byte("DONE"))
 		require.NoError(t, err)
-		time.Sleep(5 * time.Second)
+		// Even a short wait for deletes ends only with a renewal of the lease, the next permit and the next
+		// retry, which can take 8 s. The old cluster's request times out 14 s from now.
+		time.Sleep(10 * time.Second)
 		close(arrive)
 		require.NoError(t, next.flush(runs, 2*time.Minute))
 		time.Sleep(time.Second)
