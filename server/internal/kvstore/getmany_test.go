@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -98,6 +99,7 @@ func TestGetManyRequests(t *testing.T) {
 		require.Greater(t, read(40, 512<<10), 1, "15 MiB do not fit in three responses")
 
 		time.Sleep(time.Second) // lets the nodes finish sending
+		synctest.Wait()         // the client reports its reads at this very instant
 		for _, node := range c.Nodes {
 			require.Zero(t, node.Access.Limiter.InUse().Bytes)
 		}
