@@ -168,7 +168,7 @@ func (a *Access) Tick() {
 	if err := a.Trust.Renew(); err != nil {
 		a.cfg.Logger.Warn("failed to save when the tokens were last confirmed; will retry", "err", err)
 	}
-	if !a.Trust.Valid() {
+	if a.Trust.Check() != nil {
 		a.cfg.Cluster.Tokens.CancelAll()
 	}
 }

@@ -186,11 +186,13 @@ func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
 // returns (nil, nil) if it is certain that no valid token exists, and a retryable error if this
 // node cannot tell.
 func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token, error) {
-	if id != meta.RootTokenID && !a.Life.Ready() {
-		return nil, rpcerr.ErrStarting
-	}
-	if id != meta.RootTokenID && !a.Trust.Valid() {
-		return nil, errTokensOutdated
+	if id != meta.RootTokenID {
+		if !a.Life.Ready() {
+			return nil, rpcerr.ErrStarting
+		}
+		if err := a.Trust.Check(); err != nil {
+			return nil, err
+		}
 	}
 	token := find()
 	if token == nil && id != meta.RootTokenID {

@@ -18,7 +18,7 @@
 // for a quorum. The steps, in Authenticator.Client and Authenticator.lookUp, are:
 //
 //  1. Reject a token that arrived in plaintext from another host, unless the operator allows that.
-//  2. Check that the node may still rely on its tokens ([Trust.Valid]).
+//  2. Check that the node may still rely on its tokens ([Trust.Check]).
 //  3. Find the token, and compare the hash of its secret.
 //  4. If there is no such token, deny the request only if the node would know of the token
 //     ([Freshness]). Otherwise return an error that the client retries on another node.

@@ -22,9 +22,13 @@ const (
 	trustFile         = "trust.json"
 )
 
-var errTokensOutdated = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, time.Second,
-	"node cannot check tokens, because no revocation could reach it for %v; start the servers, "+
-		"or use their successor if they were replaced", trustPeriod)
+var (
+	errTokensOutdated = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, time.Second,
+		"node cannot check tokens, because no revocation could reach it for %v; start the servers, "+
+			"or use their successor if they were replaced", trustPeriod)
+	errTokensUnconfirmed = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+		"node cannot check tokens until it has caught up with the servers; retry later or on another node")
+)
 
 // Trust limits how long a node accepts tokens without knowing whether they have been revoked. That
 // time, the trust period, starts whenever the node confirms that its tokens are current. A restart
@@ -57,9 +61,18 @@ func (t *Trust) Load() error {
 
 func (t *Trust) now() int64 { return t.clock.Now().UnixMilli() }
 
-// Valid reports whether the node may accept access tokens. It may if it is able to learn of token
-// revocations now, or was able to less than trustPeriod ago.
-func (t *Trust) Valid() bool { return t.now() < t.deadline() || t.confirm() }
+// Check returns a status error unless the node may accept access tokens. It may if it is able to
+// learn of token revocations now, or was able to less than trustPeriod ago.
+func (t *Trust) Check() error {
+	confirmed := t.confirmed.Load()
+	switch {
+	case t.now() < t.deadline(), t.confirm():
+		return nil
+	case confirmed == 0:
+		return errTokensUnconfirmed
+	}
+	return errTokensOutdated
+}
 
 // Deadline returns when a node that cannot learn of token revocations stops accepting access
 // tokens, in Unix milliseconds. It returns zero if the node can learn of revocations now, or if it
