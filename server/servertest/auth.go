@@ -59,7 +59,8 @@ type AuthCluster struct {
 	Created int
 }
 
-// StartAuth is like [Start] for an AuthCluster. It also waits until all shards have leaders.
+// StartAuth is like [Start] for an AuthCluster. It also waits until all shards have leaders and all
+// nodes accept tokens, because its tests make RPCs that they do not retry.
 func StartAuth(t testing.TB, nodes int, shards uint32, change ...func(*server.Config)) *AuthCluster {
 	g := &AuthCluster{Root: TokenOf(meta.RootTokenID, "root")}
 	rootFile, peerFile := SecretFile(t, g.Root), SecretFile(t, PeerSecret)
@@ -77,6 +78,9 @@ func StartAuth(t testing.TB, nodes int, shards uint32, change ...func(*server.Co
 				return st != nil && st.Status().Leading && (shard == 0 || n.Replica(shard).ServedTerm() != 0)
 			})
 		})
+	}
+	for _, n := range g.Nodes {
+		testutil.Eventually(t, "the node accepts tokens", func() bool { return n.Access.Trust.Check() == nil })
 	}
 	return g
 }
