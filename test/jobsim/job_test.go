@@ -342,7 +342,7 @@ func (a *attempt) renameShards(ctx context.Context) error {
 		a.files = append(a.files, final)
 		w := a.sim.ledger.beginRename(temp, final)
 		_, err := a.ranks[0].Rename(ctx, []byte(temp), []byte(final))
-		a.sim.ledger.end(w, err == nil, a.sim.events.stateWasReachable())
+		a.sim.ledger.end(w, err == nil)
 		if err != nil {
 			return err
 		}
@@ -424,7 +424,7 @@ func (a *attempt) deleteOld(ctx context.Context) error {
 func (j *job) write(key string, data []byte, call func() error) error {
 	w := j.sim.ledger.begin(key, data)
 	err := call()
-	j.sim.ledger.end(w, err == nil, j.sim.events.stateWasReachable())
+	j.sim.ledger.end(w, err == nil)
 	if err == nil {
 		select {
 		case j.written <- w:

@@ -91,8 +91,7 @@ type write struct {
 	// to blame.
 	holdersLost int
 	// lostAt is when it was lost with its cluster, or discarded. Clients that were opened since
-	// need not be told so if mayGoUnreported is set: because the operator knows, or the state could
-	// not record the write.
+	// need not be told so if mayGoUnreported is set, because the operator knows.
 	lostAt          time.Time
 	mayGoUnreported bool
 }
@@ -185,14 +184,13 @@ func (l *ledger) beginLocked(key string, data []byte) *write {
 	return w
 }
 
-func (l *ledger) end(w *write, succeeded, stateWasReachable bool) {
+func (l *ledger) end(w *write, succeeded bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	w.owner.returned++
 	w.position = w.owner.returned
 	if succeeded {
 		w.acked = time.Now()
-		w.mayGoUnreported = w.mayGoUnreported || !stateWasReachable
 	}
 }
 
@@ -444,13 +442,6 @@ func (l *eventLog) anySince(t time.Time, match func(*occurrence) bool) bool {
 
 func (l *eventLog) isQuietSince(t time.Time) bool {
 	return !l.anySince(t, func(*occurrence) bool { return true })
-}
-
-func (l *eventLog) stateWasReachable() bool {
-	return !l.anySince(time.Now(), func(o *occurrence) bool {
-		fault, ok := o.action.(bucketFault)
-		return ok && slices.Contains(fault.dirs, stateDir)
-	})
 }
 
 // isAlone reports whether no other event has got in the way of one that stops nodes. A wrong clock

@@ -519,7 +519,6 @@ func (*StopResponse) Descriptor() ([]byte, []int) {
 
 type ProbeStateRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	ReadOnly      bool                   `protobuf:"varint,1,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"` // Only read the newest record.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -554,17 +553,9 @@ func (*ProbeStateRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_state_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *ProbeStateRequest) GetReadOnly() bool {
-	if x != nil {
-		return x.ReadOnly
-	}
-	return false
-}
-
 type ProbeStateResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	RecordsMissing bool                   `protobuf:"varint,1,opt,name=records_missing,json=recordsMissing,proto3" json:"records_missing,omitempty"` // The node does not see the records that the cluster has written.
-	Newest         *StateRecord           `protobuf:"bytes,2,opt,name=newest,proto3" json:"newest,omitempty"`                                        // Set for read_only, if the node could read it promptly.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -604,13 +595,6 @@ func (x *ProbeStateResponse) GetRecordsMissing() bool {
 		return x.RecordsMissing
 	}
 	return false
-}
-
-func (x *ProbeStateResponse) GetNewest() *StateRecord {
-	if x != nil {
-		return x.Newest
-	}
-	return nil
 }
 
 // StateRecord is an entry of the log in a state. Only the one with the highest number counts.
@@ -1095,12 +1079,10 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\x11SaveStateResponse\"&\n" +
 	"\vStopRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x0e\n" +
-	"\fStopResponse\"0\n" +
-	"\x11ProbeStateRequest\x12\x1b\n" +
-	"\tread_only\x18\x01 \x01(\bR\breadOnly\"j\n" +
+	"\fStopResponse\"\x19\n" +
+	"\x11ProbeStateRequestJ\x04\b\x01\x10\x02\"C\n" +
 	"\x12ProbeStateResponse\x12'\n" +
-	"\x0frecords_missing\x18\x01 \x01(\bR\x0erecordsMissing\x12+\n" +
-	"\x06newest\x18\x02 \x01(\v2\x13.kvd.v1.StateRecordR\x06newest\"\xd0\x05\n" +
+	"\x0frecords_missing\x18\x01 \x01(\bR\x0erecordsMissingJ\x04\b\x02\x10\x03\"\xd0\x05\n" +
 	"\vStateRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x1b\n" +
 	"\thash_seed\x18\x02 \x01(\x04R\bhashSeed\x12\x16\n" +
@@ -1201,28 +1183,27 @@ var file_kvd_v1_state_proto_goTypes = []any{
 	nil,                        // 17: kvd.v1.StateRecord.ObsoleteEntry
 }
 var file_kvd_v1_state_proto_depIdxs = []int32{
-	13, // 0: kvd.v1.ProbeStateResponse.newest:type_name -> kvd.v1.StateRecord
-	14, // 1: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateFile
-	17, // 2: kvd.v1.StateRecord.obsolete:type_name -> kvd.v1.StateRecord.ObsoleteEntry
-	0,  // 3: kvd.v1.StateLease.status:type_name -> kvd.v1.StateLease.Status
-	15, // 4: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease
-	1,  // 5: kvd.v1.State.Permit:input_type -> kvd.v1.PermitRequest
-	3,  // 6: kvd.v1.State.Recall:input_type -> kvd.v1.RecallRequest
-	5,  // 7: kvd.v1.State.MarkClean:input_type -> kvd.v1.MarkCleanRequest
-	7,  // 8: kvd.v1.State.Save:input_type -> kvd.v1.SaveStateRequest
-	9,  // 9: kvd.v1.State.Stop:input_type -> kvd.v1.StopRequest
-	11, // 10: kvd.v1.State.Probe:input_type -> kvd.v1.ProbeStateRequest
-	2,  // 11: kvd.v1.State.Permit:output_type -> kvd.v1.PermitResponse
-	4,  // 12: kvd.v1.State.Recall:output_type -> kvd.v1.RecallResponse
-	6,  // 13: kvd.v1.State.MarkClean:output_type -> kvd.v1.MarkCleanResponse
-	8,  // 14: kvd.v1.State.Save:output_type -> kvd.v1.SaveStateResponse
-	10, // 15: kvd.v1.State.Stop:output_type -> kvd.v1.StopResponse
-	12, // 16: kvd.v1.State.Probe:output_type -> kvd.v1.ProbeStateResponse
-	11, // [11:17] is the sub-list for method output_type
-	5,  // [5:11] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	14, // 0: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateFile
+	17, // 1: kvd.v1.StateRecord.obsolete:type_name -> kvd.v1.StateRecord.ObsoleteEntry
+	0,  // 2: kvd.v1.StateLease.status:type_name -> kvd.v1.StateLease.Status
+	15, // 3: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease
+	1,  // 4: kvd.v1.State.Permit:input_type -> kvd.v1.PermitRequest
+	3,  // 5: kvd.v1.State.Recall:input_type -> kvd.v1.RecallRequest
+	5,  // 6: kvd.v1.State.MarkClean:input_type -> kvd.v1.MarkCleanRequest
+	7,  // 7: kvd.v1.State.Save:input_type -> kvd.v1.SaveStateRequest
+	9,  // 8: kvd.v1.State.Stop:input_type -> kvd.v1.StopRequest
+	11, // 9: kvd.v1.State.Probe:input_type -> kvd.v1.ProbeStateRequest
+	2,  // 10: kvd.v1.State.Permit:output_type -> kvd.v1.PermitResponse
+	4,  // 11: kvd.v1.State.Recall:output_type -> kvd.v1.RecallResponse
+	6,  // 12: kvd.v1.State.MarkClean:output_type -> kvd.v1.MarkCleanResponse
+	8,  // 13: kvd.v1.State.Save:output_type -> kvd.v1.SaveStateResponse
+	10, // 14: kvd.v1.State.Stop:output_type -> kvd.v1.StopResponse
+	12, // 15: kvd.v1.State.Probe:output_type -> kvd.v1.ProbeStateResponse
+	10, // [10:16] is the sub-list for method output_type
+	4,  // [4:10] is the sub-list for method input_type
+	4,  // [4:4] is the sub-list for extension type_name
+	4,  // [4:4] is the sub-list for extension extendee
+	0,  // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_state_proto_init() }

@@ -57,6 +57,6 @@ func describeStateFault(state *kvdv1.StateStatus, cause string) string {
 	if state.GetFault() == "" {
 		return fmt.Sprintf("state %s lacks recent changes, which a successor would not have: %s", name, cause)
 	}
-	return fmt.Sprintf("the lease on state %s cannot be renewed, so uploads wait, and a successor would lack "+
-		"recent changes and might not report lost writes: %s", name, cause)
+	return fmt.Sprintf("the lease on state %s cannot be renewed, so writes to origins and uploads wait, "+
+		"and a successor would lack recent changes: %s", name, cause)
 }

@@ -9,7 +9,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
 // cleanAttempts is how often markClean starts over because a node has requested a permit in the
@@ -77,29 +76,6 @@ func (t *leaderTerm) checkClean(ctx context.Context, ids []uint32) []error {
 	}
 	wg.Wait()
 	return errs
-}
-
-// listUnreported makes the next record list the namespaces that have queued writes although the
-// newest one omits them. Such writes were acknowledged while the state was unreachable, and need no
-// permit for as long as their origin is. The lease must not be released over them.
-//
-// A queue that cannot be read may have such writes, and so it too prevents the release. Its namespace
-// is not listed, since a successor would then report a possible loss where nobody may have written.
-func (t *leaderTerm) listUnreported(ctx context.Context) {
-	listed := t.appended().GetDirty()
-	ids := slices.DeleteFunc(t.writableNamespaces(), func(id uint32) bool { return slices.Contains(listed, id) })
-	errs := t.checkClean(ctx, ids)
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.mu.queueUnreadable = false
-	for i, err := range errs {
-		switch {
-		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_DIRTY:
-			t.noteRequestLocked(ids[i], t.cfg.NodeID)
-		case err != nil:
-			t.mu.queueUnreadable = true
-		}
-	}
 }
 
 // removeCleanLocked takes a namespace whose upload queue was found empty off r's dirty list. It

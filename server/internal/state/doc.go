@@ -70,12 +70,9 @@
 // transit. A deadline also ends by the wall clock, because the monotonic one stops during a
 // suspend.
 //
-// If A cannot reach the state, it cannot renew, and its uploads stop when its lease ends, whether
-// or not B exists. While the bucket answers with errors or refuses connections, A keeps
-// acknowledging writes, because a job that cannot save loses more than a missing report costs. If A
-// is lost then, B may not report those writes, and health checks warn of that for as long as the
-// outage lasts. Writes wait if A's reads of the state all time out, which is no evidence of an
-// outage, or if the state is reachable but A has no leader.
+// If A cannot reach the state, it cannot renew. Its uploads and its writes stop when its lease ends,
+// whether or not B exists, and writes to a namespace that is not dirty stop at once. Clients wait,
+// as they do for an origin that is down.
 //
 // A lease cannot stop a request that has passed its permit check, such as one whose process is
 // paused just before it sends. Such a request is conditional on the version of the object that the
@@ -133,10 +130,9 @@
 //  3. A permit ends before the lease, and is granted only while the newest record lists its
 //     namespace as dirty. The lease thereby covers every node, although only the leader writes to
 //     the state.
-//  4. A write is acknowledged only if its node has a permit after the commit, or if that node or
-//     the leader has found an outage. A permit from before the commit would not do, because it
-//     could end, and the namespace could leave the dirty list, before the write is in the upload
-//     queue.
+//  4. A write is acknowledged only if its node has a permit after the commit. A permit from before
+//     the commit would not do, because it could end, and the namespace could leave the dirty list,
+//     before the write is in the upload queue.
 //  5. A namespace leaves the dirty list only if its upload queue was found empty after all its
 //     permits had ended or been given back, and none has been requested since. No acknowledged
 //     write is thus overlooked. Only a record with an empty list is released, so no permit is valid
@@ -156,6 +152,10 @@
 // and several object stores lack. An expiry time in the record would need synchronized clocks.
 // Recording each write in the state would put the bucket's latency on every write; with the dirty
 // list, only the first write after a flush or an idle period waits for it.
+//
+// Acknowledging writes while the state is unreachable would let a job save during an outage. But
+// the state would then look the same whether or not the lost cluster had such writes. A successor
+// would have to report a possible loss even after a flush, or miss a real one.
 //
 // Clusters that run at once cannot share a state. They share a listing through a revision file.
 package state

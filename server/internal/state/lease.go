@@ -153,8 +153,6 @@ type leaderTerm struct {
 		lastSerial uint64
 		// stopping counts the Stop requests in flight, by node ID.
 		stopping map[uint64]int
-		// queueUnreadable is set if the latest listUnreported has failed to read an upload queue.
-		queueUnreadable bool
 		// fault is the error of the latest attempt to renew the lease. Until faultEnd, a node whose
 		// request for a permit needs a renewal gets this error instead of waiting for the next
 		// attempt.
@@ -265,7 +263,7 @@ func (t *leaderTerm) extendLease(ctx context.Context) error {
 		return t.rewrite(ctx, err)
 	}
 	if wait := milliseconds(t.appended().GetPermitWaitMs()); err == nil && wait > 0 {
-		return fmt.Errorf("its records were deleted and have been written again; uploads resume in about %v",
+		return fmt.Errorf("its records were deleted and have been written again; writes and uploads resume in about %v",
 			wait.Round(time.Second))
 	}
 	return err
@@ -458,8 +456,7 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	// it.
 	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
 	mayRelease := len(next.Dirty) == 0 && next.PermitWaitMs == 0
-	stoppingCleanly := losingQuorum && !t.mu.queueUnreadable
-	next.Released = mayRelease && (stoppingCleanly || stillReleased)
+	next.Released = mayRelease && (losingQuorum || stillReleased)
 	return next
 }
 
@@ -605,8 +602,7 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) 
 		}
 		if cause := cmp.Or(renewErr, recentFault); cause != nil && !errors.Is(cause, errSuperseded) {
 			t.renewals.wake.Notify()
-			isOutage := errors.Is(cause, origin.ErrUnavailable) || errors.Is(cause, context.DeadlineExceeded)
-			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage(), OriginOutage: isOutage}, nil
+			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage(), OriginOutage: isOutage(cause)}, nil
 		}
 		if renewal == nil {
 			renewal = t.renewals.demand()
@@ -643,7 +639,6 @@ func (t *leaderTerm) grant(namespace uint32, node uint64) (duration time.Duratio
 // nodes will remain for a quorum and no writes are waiting for upload, the save also releases the
 // lease, so that another cluster can take over at once.
 func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
-	t.listUnreported(ctx)
 	t.mu.Lock()
 	t.mu.stopping[node]++
 	t.mu.Unlock()

@@ -144,19 +144,21 @@ func TestOnlyACleanStopReleasesTheLease(t *testing.T) {
 			require.NoError(c.t, c.write(c.second))
 			c.stop()
 		}},
-		"write queued of which the leader has not heard": {run: func(c *cluster) {
+		"write refused because the leader has not heard of it": {wantReleased: true, run: func(c *cluster) {
 			c.first.Unresponsive.Store(true)
-			require.NoError(c.t, c.write(c.second))
-			elapse(outageDuration) // the node stops asking for a permit
+			requireReason(c.t, reasonNotReady, c.write(c.second))
 			c.first.Unresponsive.Store(false)
 			c.stop()
 		}},
 		"queue unreadable": {run: func(c *cluster) {
+			require.NoError(c.t, c.write(c.second))
+			c.queues.dirty.Store(false)
 			c.queues.unreadable.Store(true)
 			c.stop()
-			require.Empty(c.t, c.newestRecord().GetDirty())
 		}},
 		"queue readable again": {wantReleased: true, run: func(c *cluster) {
+			require.NoError(c.t, c.write(c.second))
+			c.queues.dirty.Store(false)
 			c.queues.unreadable.Store(true)
 			c.third.Leave(c.t.Context())
 			c.queues.unreadable.Store(false)

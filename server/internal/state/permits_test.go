@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -39,25 +40,23 @@ func TestPermitCountsFromItsRequest(t *testing.T) {
 	})
 }
 
-// Without a permit, a node acknowledges writes only on evidence of an outage, and never uploads.
-func TestWritesWithoutAPermit(t *testing.T) {
+func TestWritesAndUploadsWaitForAPermit(t *testing.T) {
 	type test struct {
-		fault      fault
-		noLeader   bool
-		released   bool
-		wantReason kvdv1.ErrorDetail_Reason
+		fault    fault
+		noLeader bool
+		released bool
 	}
 	clustertest.RunCases(t, map[string]test{
 		"unavailable":               {fault: unavailable},
 		"denied":                    {fault: denied},
 		"bucket deleted":            {fault: noSuchBucket},
 		"read-only":                 {fault: only(s3test.OpPut, "", denied)},
+		"hung":                      {fault: hung},
 		"responses lost":            {fault: only(s3test.OpPut, "", responseLost)},
-		"hung":                      {fault: hung, wantReason: reasonNotReady},
-		"no leader":                 {fault: healthy, noLeader: true, wantReason: reasonNotReady},
-		"no leader and hung":        {fault: hung, noLeader: true, wantReason: reasonNotReady},
+		"no leader":                 {fault: healthy, noLeader: true},
+		"no leader and hung":        {fault: hung, noLeader: true},
 		"no leader and unavailable": {fault: unavailable, noLeader: true},
-		"denied after a clean stop": {fault: denied, released: true, wantReason: reasonNotReady},
+		"denied after a clean stop": {fault: denied, released: true},
 	}, func(t *testing.T, test test) {
 		c := startCluster(t)
 		if test.released {
@@ -68,7 +67,7 @@ func TestWritesWithoutAPermit(t *testing.T) {
 			c.Elect(clustertest.NoLeader)
 		}
 		c.inject(test.fault)
-		requireReason(t, test.wantReason, c.write(c.second))
+		requireReason(t, reasonNotReady, c.write(c.second))
 		require.ErrorIs(t, c.second.AwaitUploadable(t.Context(), runs), origin.ErrUnavailable)
 
 		c.inject(healthy)
@@ -80,16 +79,36 @@ func TestWritesWithoutAPermit(t *testing.T) {
 	})
 }
 
+func TestKnownOutageIsReportedAtOnce(t *testing.T) {
+	clustertest.RunCases(t, map[string]fault{"hung": hung, "unavailable": unavailable}, func(t *testing.T, f fault) {
+		c := startCluster(t)
+		c.inject(f)
+		requireReason(t, reasonNotReady, c.write(c.second))
+		for range 2 * leaseDuration / refusalInterval {
+			start := time.Now()
+			err := c.write(c.second)
+			require.True(t, rpcerr.DetailOf(err).GetOriginOutage(), err)
+			require.Zero(t, time.Since(start))
+			elapse(refusalInterval)
+		}
+	})
+}
+
 func TestReplacedClusterWithoutALeaderRefusesWrites(t *testing.T) {
-	clustertest.RunCases(t, map[string]fault{
-		"the node reads the state": healthy,
-		"a peer reads it instead":  hung,
-	}, func(t *testing.T, f fault) {
+	type test struct {
+		fault      fault
+		wantReason kvdv1.ErrorDetail_Reason
+	}
+	clustertest.RunCases(t, map[string]test{
+		"the node reads the state": {fault: healthy, wantReason: reasonReplaced},
+		"the state hangs":          {fault: hung, wantReason: reasonNotReady},
+		"the state is unavailable": {fault: unavailable, wantReason: reasonNotReady},
+	}, func(t *testing.T, test test) {
 		old := startCluster(t)
 		old.Elect(clustertest.NoLeader)
 		old.startSuccessor().awaitLease(held)
 		old.first.Kill()
-		old.second.client.inject(f)
-		requireReason(t, reasonReplaced, old.write(old.second))
+		old.second.client.inject(test.fault)
+		requireReason(t, test.wantReason, old.write(old.second))
 	})
 }

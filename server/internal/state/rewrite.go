@@ -116,8 +116,8 @@ func (t *leaderTerm) missingEverywhere(ctx context.Context) bool {
 }
 
 // transferIfFailing makes another voter the leader of the meta group if this node cannot access the
-// state but that voter can. Only the leader renews the lease, so uploads would otherwise stop on
-// every node.
+// state but that voter can. Only the leader renews the lease, so writes and uploads would otherwise
+// stop on every node.
 func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 	t.mu.Lock()
 	fault := t.mu.fault

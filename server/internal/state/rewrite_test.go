@@ -25,7 +25,7 @@ func TestUploadsWaitAfterTheLogIsWrittenAgain(t *testing.T) {
 		require.Equal(t, []uint32{runs}, rewritten.GetDirty())
 
 		start := time.Now()
-		require.NoError(t, c.write(c.second))
+		requireReason(t, reasonNotReady, c.write(c.second))
 		c.await("a permit", c.second.mayUpload)
 		require.GreaterOrEqual(t, time.Since(start), leaseDuration)
 		c.replace().requireListing(firstIndex)

@@ -278,8 +278,8 @@ func (s *Service) ReportClean(ctx context.Context, namespace uint32) {
 	limit := timeLimit(ctx, cleanTimeout)
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	// The leader would recall this node's permit too, but does not know of a request that has
-	// failed to reach it, after which this node acknowledges writes without a permit.
+	// The leader would recall this node's permit too, but does not know of a request for another that
+	// is still on its way, and would put the namespace back on the list.
 	err := s.giveBack(ctx, namespace)
 	if err == nil {
 		req := &kvdv1.MarkCleanRequest{NamespaceId: namespace}
@@ -378,11 +378,7 @@ func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.Stop
 
 // Probe implements kvdv1.StateServer. It checks that this node can use the bucket location in which
 // the cluster saves its metadata (--state).
-func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
-	if req.GetReadOnly() {
-		r, _ := s.readNewest(ctx)
-		return &kvdv1.ProbeStateResponse{Newest: r}, nil
-	}
+func (s *Service) Probe(ctx context.Context, _ *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
 	resp, err := probe(ctx, &s.cfg)
 	return resp, toStatus(err)
 }

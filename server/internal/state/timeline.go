@@ -19,10 +19,9 @@ import (
 //
 // A job that goes on after acknowledged writes were lost marks a checkpoint as complete that lacks
 // files, and then deletes the previous one. A client cannot judge by its own writes, because one
-// rank writes the completion marker for the files of others. Nor does the dirty list tell, because
-// it is incomplete if the state was unreachable. Every client that was open when writes under its
-// directory may have been lost is therefore fenced: its changes and flushes fail for good, and its
-// reads go on.
+// rank writes the completion marker for the files of others. Every client that was open when writes
+// under its directory may have been lost is therefore fenced: its changes and flushes fail for good,
+// and its reads go on.
 //
 // As in PostgreSQL, a history that has been cut short continues on a new timeline. A
 // kvdv1.Timeline names a cluster, that cluster's generation, and the number of the namespace's latest
@@ -51,10 +50,9 @@ import (
 //
 //  1. All clusters from a record's min_generation on, except its writer, have released the lease to
 //     the next (leaderTerm.takeOver).
-//  2. A cluster whose newest record may be released acknowledges no write without a permit
-//     (leaderTerm.setReleased). It could otherwise restart while the state is unreachable, accept
-//     writes and be lost, and its successor would see a clean stop. Nor does it answer a flush
-//     without reading the state (Service.CheckNoSuccessor).
+//  2. A cluster whose newest record may be released (leaderTerm.setReleased) answers no flush
+//     without reading the state (Service.CheckNoSuccessor), because a successor may have accepted
+//     writes from the same clients.
 //  3. A namespace is rolled back only while it is on the dirty list (Service.PrepareRollback), and
 //     leaves that only once a snapshot has its record of losses. A successor thus either restores
 //     the record and goes on numbering the rollbacks, or fences all clients and reports a possible

@@ -261,14 +261,25 @@ func TestReplacedClusterRefusesWritesBeforeItsLeaderKnows(t *testing.T) {
 	})
 }
 
-func TestReplacedClusterRefusesWritesWhileTheStateIsSilent(t *testing.T) {
-	withSite(t, func(t *testing.T, s *site) {
-		old := s.startFirst(1)
-		runs := old.dial("runs")
-		setHook(old.states, neverAnswer)
-		s.start(1).awaitReasons()
-		old.requireSaveTimesOut(runs, "refused")
-	})
+// stateFaults are the ways in which a whole state can be unreachable.
+var stateFaults = map[string]requestHook{
+	"hung":   neverAnswer,
+	"down":   failWith(origin.ErrUnavailable),
+	"denied": failWith(origin.ErrDenied),
+}
+
+func TestReplacedClusterRefusesWritesWithoutTheState(t *testing.T) {
+	for name, hook := range stateFaults {
+		t.Run(name, func(t *testing.T) {
+			withSite(t, func(t *testing.T, s *site) {
+				old := s.startFirst(1)
+				runs := old.dial("runs")
+				setHook(old.states, hook)
+				s.start(1).awaitReasons()
+				old.requireSaveTimesOut(runs, "refused")
+			})
+		})
+	}
 }
 
 func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
@@ -298,12 +309,7 @@ func TestFirstWriterOfADirectoryOutlastsAnOutageOfTheState(t *testing.T) {
 }
 
 func TestUnreachableState(t *testing.T) {
-	hooks := map[string]requestHook{
-		"hung":   neverAnswer,
-		"down":   failWith(origin.ErrUnavailable),
-		"denied": failWith(origin.ErrDenied),
-	}
-	for name, hook := range hooks {
+	for name, hook := range stateFaults {
 		t.Run(name, func(t *testing.T) {
 			withSite(t, func(t *testing.T, s *site) {
 				c := s.startFirst(1)
@@ -312,11 +318,7 @@ func TestUnreachableState(t *testing.T) {
 				require.NoError(t, err)
 				setHook(c.states, hook)
 				runs := c.dial("runs")
-				if name == "hung" {
-					c.requireSaveTimesOut(runs, "waits")
-				} else {
-					require.NoError(t, c.save(runs, "waits"))
-				}
+				c.requireSaveTimesOut(runs, "waits")
 				_, err = c.dial("data").Tag(c.ctx, "late", "")
 				require.ErrorIs(t, err, kvd.ErrNotSaved)
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), kvd.ErrNotSaved)
@@ -404,7 +406,11 @@ func TestLeaderThatCannotUseTheStateTransfersLeadership(t *testing.T) {
 				c.LeadMeta(0)
 				inject(t, &c.states[0])
 				runs := c.dial("runs")
-				require.NoError(t, c.save(runs, "step-1"))
+				// The write waits for the transfer, before which a renewal and a probe may time out.
+				ctx, cancel := context.WithTimeout(c.ctx, 25*time.Second)
+				defer cancel()
+				_, err := runs.Put(ctx, []byte("step-1"), []byte("checkpoint"))
+				require.NoError(t, err)
 				require.NoError(t, c.flush(runs, time.Minute))
 				require.NotSame(t, c.Nodes[0], c.MetaLeader())
 				c.awaitReasons()

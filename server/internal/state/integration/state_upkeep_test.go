@@ -233,12 +233,12 @@ func TestDeletedStateIsWrittenAgain(t *testing.T) {
 				}
 				time.Sleep(servertest.StateLease / 2)
 				runs := c.dial("runs")
-				require.NoError(t, c.save(runs, "step-1"))
 				if test.deleted[0] != "blobs" {
+					// Another cluster could have had the lease.
 					require.Contains(t, c.awaitReasons(health.StateFailing), "uploads resume")
-					require.False(t, s.has("runs/step-1"), "another cluster could have had the lease")
+					c.requireSaveTimesOut(runs, "refused")
 				}
-				require.NoError(t, c.flush(runs, time.Minute))
+				c.commit(runs, "step-1")
 				c.awaitReasons()
 				c.kill()
 

@@ -3,6 +3,7 @@ package integration
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
@@ -111,43 +113,74 @@ func TestCleanStopsFenceNobody(t *testing.T) {
 	})
 }
 
-// The state does not list a namespace as dirty if it was unreachable during the save.
-func TestUnreportedLossFencesEarlierClients(t *testing.T) {
-	testutil.Slow(t)
-	withSite(t, func(t *testing.T, s *site) {
-		c := s.startFirst(1)
-		runs := c.dial("runs")
-		c.commit(runs, "step-1")
-		time.Sleep(2 * servertest.StateLease)
-		setHook(c.states, failWith(origin.ErrDenied))
-		require.NoError(t, c.save(runs, "step-2"))
-		c.kill()
-		setHook(c.states, nil)
-		c.wipe()
-		servertest.RequireFenced(t, runs, "step-1")
-	})
+// Whenever the state begins to fail, a successor reports the loss of any write that was acknowledged.
+func TestLossDuringAnOutageOfTheStateIsReported(t *testing.T) {
+	cases := map[string]struct {
+		before       func(*stateCluster, *core.Client)
+		acknowledged bool
+	}{
+		"never written": {before: func(*stateCluster, *core.Client) {}},
+		"flushed": {before: func(c *stateCluster, runs *core.Client) {
+			time.Sleep(servertest.StateLease / 4) // earlier leaders could have granted permits
+			c.commit(runs, "step-1")
+		}},
+		"idle": {before: func(c *stateCluster, runs *core.Client) {
+			require.NoError(c.T, c.save(runs, "step-1"))
+			time.Sleep(2 * servertest.StateLease)
+		}},
+		"being written": {acknowledged: true, before: func(c *stateCluster, runs *core.Client) {
+			require.NoError(c.T, c.save(runs, "step-1"))
+		}},
+	}
+	for name, test := range cases {
+		t.Run(name, func(t *testing.T) {
+			withSite(t, func(t *testing.T, s *site) {
+				old := s.startFirst(1)
+				runs := old.dial("runs")
+				test.before(old, runs)
+				setHook(old.states, failWith(origin.ErrUnavailable))
+				setHook(old.files, failWith(origin.ErrUnavailable))
+				saveErr := old.save(runs, "step-2")
+				old.kill()
+
+				next := s.start(1)
+				servertest.Within(t, 3*servertest.StateLease, "the takeover", next.holds)
+				flushErr := next.flush(next.dial("runs"), time.Minute)
+				if saveErr == nil {
+					require.ErrorIs(t, flushErr, kvd.ErrPossibleLoss)
+				} else {
+					require.NoError(t, flushErr)
+				}
+				require.Equal(t, test.acknowledged, saveErr == nil)
+			})
+		})
+	}
 }
 
-func TestStopWithUnreportedWritesIsNotClean(t *testing.T) {
-	testutil.Slow(t)
+// A client that waits for its bucket, as those of Python and mounts do, waits for the state too.
+func TestWriterOutlastsAnOutageOfTheState(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		runs := c.dial("runs")
-		c.commit(runs, "step-1")
-		time.Sleep(2 * servertest.StateLease)
-		setHook(c.states, failWith(origin.ErrDenied))
-		setHook(c.files, failWith(origin.ErrDenied))
-		require.NoError(t, c.save(runs, "step-2"))
-		c.kill()
-		setHook(c.states, nil)
-		c.run()
-		time.Sleep(servertest.StateLease)
-		c.Stop()
+		require.NoError(t, c.save(runs, "first"))
+		const duration = 2 * time.Minute
+		end := time.Now().Add(duration)
+		setHook(c.states, failWith(origin.ErrUnavailable))
+		time.AfterFunc(duration, func() { setHook(c.states, nil) })
 
-		setHook(c.files, nil)
-		c.wipe()
-		c.awaitReasons(health.PossibleLoss)
-		servertest.RequireFenced(t, runs, "step-1")
+		patient := outage.WithTracker(c.ctx, &outage.Tracker{})
+		var keys []string
+		for time.Now().Before(end) {
+			key := fmt.Sprint("step-", len(keys))
+			_, err := runs.Put(patient, []byte(key), []byte("checkpoint"))
+			require.NoError(t, err)
+			keys = append(keys, key)
+			time.Sleep(time.Second)
+		}
+		require.NoError(t, c.flush(runs, time.Minute))
+		for _, key := range keys {
+			require.True(t, s.has("runs/"+key), key)
+		}
 	})
 }
 
@@ -164,9 +197,6 @@ func TestClusterThatReleasedItsLeaseNeedsTheState(t *testing.T) {
 
 		setHook(c.states, nil)
 		c.commit(runs, "step-1")
-		setHook(c.states, failWith(origin.ErrDenied))
-		time.Sleep(servertest.StateLease)
-		require.NoError(t, c.save(runs, "step-2"))
 	})
 }
 
