@@ -39,7 +39,7 @@ func (s *Service) BeginBlob(
 		Precondition: req.GetPrecondition(),
 		PartOf:       req.GetPartOf(),
 	}
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	ns, err := s.checkWritable(ctx, p, req)
 	if err != nil {
 		return nil, err
 	}

@@ -24,7 +24,7 @@ const (
 func (s *Service) CommitPart(
 	ctx context.Context, p auth.Principal, req *kvdv1.CommitPartRequest,
 ) (*kvdv1.BlobResponse, error) {
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	ns, err := s.checkWritable(ctx, p, req)
 	if err != nil {
 		return nil, err
 	}

@@ -202,7 +202,7 @@ func (s *Service) checkKey(
 		if err := cmp.Or(checkWriteBackKey(ns, req.GetKey()), p.RequireWriteBack(ns)); err != nil {
 			return nil, err
 		}
-		return ns, s.checkWritable(ctx, ns)
+		return ns, nil
 	}
 	_, isIndex := layout.ParseIndexKey(ns.GetId(), req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()

@@ -97,7 +97,7 @@ func (s *Shards) startWrite(
 func (s *Service) checkPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest,
 ) (*kvdv1.NamespaceInfo, *kvdv1.PutOp, error) {
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	ns, err := s.checkWritable(ctx, p, req)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -237,7 +237,7 @@ func (s *Service) StartDelete(
 func (s *Service) checkDelete(
 	ctx context.Context, p auth.Principal, req *kvdv1.DeleteRequest,
 ) (*kvdv1.NamespaceInfo, *kvdv1.Command, error) {
-	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	ns, err := s.checkWritable(ctx, p, req)
 	if err != nil {
 		return nil, nil, err
 	}

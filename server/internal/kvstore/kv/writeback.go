@@ -101,15 +101,20 @@ func (s *Service) acknowledge(
 	return resp, nil
 }
 
-// checkWritable is awaitWritable for a write that has not been proposed. It gives up before ctx's
-// deadline, so that the client learns that the write had no effect.
-func (s *Service) checkWritable(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+// checkWritable is checkKey for a write that has not been proposed. For a write-back key it also
+// calls awaitWritable, and gives up before ctx's deadline, so that the client learns that the write
+// had no effect. Requests that only keep a write alive must not wait like that, or it would expire.
+func (s *Service) checkWritable(ctx context.Context, p auth.Principal, req keyRequest) (*kvdv1.NamespaceInfo, error) {
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil || !layout.IsWriteBackKey(req.GetKey()) {
+		return ns, err
+	}
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
 		defer cancel()
 	}
-	return s.awaitWritable(ctx, ns)
+	return ns, s.awaitWritable(ctx, ns)
 }
 
 // awaitWritable returns a status error unless this cluster will upload a write to a namespace that

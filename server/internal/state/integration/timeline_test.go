@@ -163,13 +163,20 @@ func TestWriterOutlastsAnOutageOfTheState(t *testing.T) {
 		c := s.startFirst(1)
 		runs := c.dial("runs")
 		require.NoError(t, c.save(runs, "first"))
-		const duration = 2 * time.Minute
+		patient := outage.WithTracker(c.ctx, &outage.Tracker{})
+		large, err := runs.Create(patient, []byte("large"))
+		require.NoError(t, err)
+		_, err = large.Write(make([]byte, 3<<20))
+		require.NoError(t, err)
+
+		const duration = 5 * time.Minute // long enough for a blob to expire unless it is renewed
 		end := time.Now().Add(duration)
 		setHook(c.states, failWith(origin.ErrUnavailable))
 		time.AfterFunc(duration, func() { setHook(c.states, nil) })
 
-		patient := outage.WithTracker(c.ctx, &outage.Tracker{})
-		var keys []string
+		closed := make(chan error, 1)
+		time.AfterFunc(2*servertest.StateLease, func() { closed <- large.Close() })
+		keys := []string{"large"}
 		for time.Now().Before(end) {
 			key := fmt.Sprint("step-", len(keys))
 			_, err := runs.Put(patient, []byte(key), []byte("checkpoint"))
@@ -177,6 +184,7 @@ func TestWriterOutlastsAnOutageOfTheState(t *testing.T) {
 			keys = append(keys, key)
 			time.Sleep(time.Second)
 		}
+		require.NoError(t, <-closed)
 		require.NoError(t, c.flush(runs, time.Minute))
 		for _, key := range keys {
 			require.True(t, s.has("runs/"+key), key)
