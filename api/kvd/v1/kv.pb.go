@@ -2071,7 +2071,8 @@ type ErrorDetail struct {
 	// The origin has rejected the credentials as expired or unknown, or there are none. The reason says whether they
 	// have worked before.
 	OriginCredentials bool `protobuf:"varint,4,opt,name=origin_credentials,json=originCredentials,proto3" json:"origin_credentials,omitempty"`
-	// The cause is that an origin which has served this node is unavailable, so waiting is likely to help.
+	// The cause is that an origin which has served this node, or the cluster's state, is unavailable, so waiting is
+	// likely to help.
 	OriginOutage  bool `protobuf:"varint,5,opt,name=origin_outage,json=originOutage,proto3" json:"origin_outage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -128,8 +128,8 @@
 //     or that it has itself seen as the newest for all of L. The old permits have ended by then.
 //     After it has rewritten the log, it waits for L instead.
 //  3. A permit ends before the lease, and is granted only while the newest record lists its
-//     namespace as dirty. The lease thereby covers every node, although only the leader writes to
-//     the state.
+//     namespace as dirty, and names a snapshot that has it. The lease thereby covers every node,
+//     although only the leader writes to the state.
 //  4. A write is acknowledged only if its node has a permit after the commit. A permit from before
 //     the commit would not do, because it could end, and the namespace could leave the dirty list,
 //     before the write is in the upload queue.

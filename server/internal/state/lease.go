@@ -112,7 +112,7 @@ type leaderTerm struct {
 	saves    *rounds[saveResult]
 	// appending lets one goroutine at a time append a record. It also guards stoppingAt.
 	appending *semaphore.Weighted
-	// recorded is notified of each record that append has written.
+	// recorded is notified of each record that append has written, and when savedNamespaces is set.
 	recorded syncutil.Notifier
 	// stoppingAt is when the cluster was last known to be stopping.
 	stoppingAt time.Time
@@ -139,7 +139,9 @@ type leaderTerm struct {
 		// snapshotName is the name of its file.
 		snapshot     *kvdv1.StateSnapshot
 		snapshotName string
-		// lease is when the cluster's right to upload ends unless it is renewed.
+		// savedNamespaces has the IDs of the namespaces that the newest snapshot is known to have.
+		savedNamespaces map[uint32]bool
+		// lease is when the cluster's right to write and upload ends unless it is renewed.
 		lease deadline
 		// listed has the namespaces that the newest record is certain to list as dirty. Only these
 		// may get permits to write. A failed append may or may not have reached the bucket, so
@@ -591,6 +593,10 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) 
 		}
 		duration, recentFault := t.grant(namespace, node)
 		if duration > 0 {
+			// The permit counts from the node's request, so this wait does not extend it.
+			if err := t.awaitNamespaceSaved(ctx, namespace); err != nil {
+				return newRefusal(err), nil
+			}
 			resp := &kvdv1.PermitResponse{DurationMs: duration.Milliseconds()}
 			if r := t.appended(); slices.Contains(r.GetUnsettled(), namespace) {
 				resp.DeleteWaitMs = r.GetDeleteWaitMs()
@@ -602,7 +608,7 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) 
 		}
 		if cause := cmp.Or(renewErr, recentFault); cause != nil && !errors.Is(cause, errSuperseded) {
 			t.renewals.wake.Notify()
-			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage(), OriginOutage: isOutage(cause)}, nil
+			return newRefusal(cause), nil
 		}
 		if renewal == nil {
 			renewal = t.renewals.demand()
@@ -617,6 +623,10 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) 
 			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "state %s does not answer", t.cfg.name())
 		}
 	}
+}
+
+func newRefusal(cause error) *kvdv1.PermitResponse {
+	return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage(), OriginOutage: isOutage(cause)}
 }
 
 // grant records a request for a permit to write or upload, and returns the permit's duration, which

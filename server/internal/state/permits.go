@@ -202,10 +202,10 @@ func (s *Service) requestLocked(namespace uint32, p *permit) <-chan struct{} {
 	p.requested = time.Now()
 	p.pending = make(chan struct{})
 	s.cfg.Life.Go(func(ctx context.Context) {
-		a := s.requestPermit(ctx, namespace)
+		result := s.requestPermit(ctx, namespace)
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		p.permitResult = a
+		p.permitResult = result
 		close(p.pending)
 		p.pending = nil
 	})
@@ -241,8 +241,7 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		Reason:       kvdv1.ErrorDetail_REASON_NOT_READY,
 		OriginOutage: resp.GetOriginOutage() || isOutage(err),
 	}
-	refusal := rpcerr.Detailed(detail,
-		"record in state %s that there are writes to upload: %s; see kvctl cluster health", s.cfg.name(), cause)
+	refusal := rpcerr.Detailed(detail, "the cluster cannot update its state: %s; see kvctl cluster health", cause)
 	return permitResult{err: refusal, refused: deadline{sent.Add(refusalDuration)}}
 }
 

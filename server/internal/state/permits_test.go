@@ -79,6 +79,26 @@ func TestWritesAndUploadsWaitForAPermit(t *testing.T) {
 	})
 }
 
+// The dirty list has only IDs, so a successor can report a loss only in a namespace of the snapshot.
+func TestWritesWaitUntilTheirNamespaceIsSaved(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		c.inject(only(s3test.OpPut, fileDir, denied))
+		id := c.CreateNamespace(&kvdv1.NamespaceInfo{Name: "new", Origin: "s3://data/new/", Writable: true}).GetId()
+		write := func() error { return c.second.AwaitWritable(t.Context(), id) }
+		requireReason(t, reasonNotReady, write())
+
+		c.Elect(c.third.ID)
+		elapse(refusalDuration)
+		requireReason(t, reasonNotReady, write())
+		require.NoError(t, c.write(c.second), "a namespace that an earlier leader has saved")
+
+		c.inject(healthy)
+		c.await("a permit", func() bool { return write() == nil })
+		require.NotEmpty(t, c.replace().Meta.Namespaces.ByID(id).GetPossibleLoss())
+	})
+}
+
 func TestKnownOutageIsReportedAtOnce(t *testing.T) {
 	clustertest.RunCases(t, map[string]fault{"hung": hung, "unavailable": unavailable}, func(t *testing.T, f fault) {
 		c := startCluster(t)

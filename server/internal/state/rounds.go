@@ -70,8 +70,7 @@ func (r *rounds[R]) await(ctx context.Context) (result R, ok bool) {
 	}
 }
 
-// A deadline is the end of the cluster's lease, or of a node's permit to upload. The zero value has
-// passed.
+// A deadline is the end of the cluster's lease, or of a node's permit. The zero value has passed.
 type deadline struct{ at time.Time }
 
 // remaining returns the time left by the monotonic clock or the wall clock, whichever is less.

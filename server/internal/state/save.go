@@ -108,6 +108,44 @@ func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	}
 }
 
+// awaitNamespaceSaved returns nil once the newest snapshot has a namespace, or if that no longer
+// exists. The dirty list has only IDs, which mean nothing to a successor without the snapshot.
+// Unlike awaitSaved, it needs no new snapshot if that of an earlier leader will do.
+func (t *leaderTerm) awaitNamespaceSaved(ctx context.Context, namespace uint32) error {
+	for {
+		recorded := t.recorded.Changed()
+		t.mu.Lock()
+		isSaved := t.mu.savedNamespaces[namespace]
+		fault := t.mu.saveFault
+		t.mu.Unlock()
+		if isSaved || t.cfg.Meta.Namespaces.ByID(namespace) == nil {
+			return nil
+		}
+		t.saves.wake.Notify()
+		if fault != nil {
+			return fault
+		}
+		select {
+		case <-recorded:
+		case <-ctx.Done():
+			return explainTimeout(t.store, ctx.Err())
+		}
+	}
+}
+
+// setSaved notes that the newest record names snapshot.
+func (t *leaderTerm) setSaved(snapshot *kvdv1.StateSnapshot) {
+	t.saver.saved = snapshot
+	ids := map[uint32]bool{}
+	for _, ns := range snapshot.GetCluster().GetNamespaces() {
+		ids[ns.GetId()] = true
+	}
+	t.mu.Lock()
+	t.mu.savedNamespaces = ids
+	t.mu.Unlock()
+	t.recorded.Notify()
+}
+
 // save makes one attempt to save the state, and records its outcome for health checks. The argument
 // demanded says whether a caller is waiting for the result.
 func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
@@ -214,7 +252,7 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 		s.file = nil
 		return err
 	}
-	s.saved = snapshot
+	t.setSaved(snapshot)
 	s.file = file
 	if garbage != nil {
 		s.collected = time.Now()
@@ -259,7 +297,7 @@ func (t *leaderTerm) readSaved(ctx context.Context) error {
 	default:
 		s.file = r.GetSnapshot()
 	}
-	s.saved = saved
+	t.setSaved(saved)
 	s.incomplete = s.file == nil
 	s.uploads = map[uint64]*upload{}
 	for id, file := range saved.GetIndexes() {

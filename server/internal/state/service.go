@@ -278,8 +278,8 @@ func (s *Service) ReportClean(ctx context.Context, namespace uint32) {
 	limit := timeLimit(ctx, cleanTimeout)
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	// The leader would recall this node's permit too, but does not know of a request for another that
-	// is still on its way, and would put the namespace back on the list.
+	// The leader would recall this node's permit too, but it cannot wait for a request that has yet to
+	// reach it. Such a request would put the namespace back on the list.
 	err := s.giveBack(ctx, namespace)
 	if err == nil {
 		req := &kvdv1.MarkCleanRequest{NamespaceId: namespace}

@@ -90,8 +90,8 @@ func (s *Service) acquire(ctx context.Context, namespace uint32, dir string) err
 	}
 	ctx, cancel := context.WithTimeout(ctx, saveTimeout)
 	defer cancel()
-	// The error is ignored because saving the cluster state is retried in the background. The
-	// client may write meanwhile, since uploads have their own wait for the state's bucket.
+	// The error is ignored because saving the cluster state is retried in the background. Writes
+	// and uploads have their own wait for the state's bucket.
 	_ = s.cfg.State.AwaitSaved(ctx, 0)
 	return nil
 }
