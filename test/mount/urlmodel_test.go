@@ -134,9 +134,13 @@ type kvctlSession struct {
 
 // run runs a command on the URL of a key, or on that of the session if the key is empty.
 func (s kvctlSession) run(ctx context.Context, command, key string, args ...string) ([]byte, error) {
-	const exitNotFound = 3
 	url := strings.TrimSuffix(s.cfg.Namespace, "/") + "/" + key
-	args = append([]string{command, url, "--token-file", s.tokenFile}, args...)
+	return s.kvctl(ctx, command, append([]string{url}, args...)...)
+}
+
+func (s kvctlSession) kvctl(ctx context.Context, command string, args ...string) ([]byte, error) {
+	const exitNotFound = 3
+	args = append([]string{command, "--token-file", s.tokenFile}, args...)
 	out, err := exec.CommandContext(ctx, kvctlBin, args...).Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		reads := command == "get" || command == "ls"
@@ -192,6 +196,12 @@ func (s kvctlSession) List(ctx context.Context, tag string) (map[string]int, err
 }
 
 func (s kvctlSession) Put(ctx context.Context, key, value string) error {
+	// The model expects a session to be refused inside a boundary beneath it. A command on the key's
+	// own URL would open that boundary's namespace instead, and succeed.
+	if s.SDK().CheckBoundary([]byte(key)) != nil {
+		_, err := s.kvctl(ctx, "put", "-n", s.cfg.Namespace, key, value, "--writable")
+		return err
+	}
 	return s.do(ctx, "put", key, value, "--writable")
 }
 
