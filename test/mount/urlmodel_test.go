@@ -328,7 +328,10 @@ func newPythonSession(t *testing.T, sdk urlmodel.Session, cfg core.Config) pytho
 	responses, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, cmd.Start())
-	return pythonSession{Session: sdk, cmd: cmd, requests: requests, responses: json.NewDecoder(responses)}
+	s := pythonSession{Session: sdk, cmd: cmd, requests: requests, responses: json.NewDecoder(responses)}
+	// The program must have opened the URL before the next step, which may revoke its token.
+	require.NoError(t, s.call(nil, "ping"))
+	return s
 }
 
 // call stores the call's result in the value that result points to, unless that is nil.

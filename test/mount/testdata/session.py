@@ -17,6 +17,7 @@ def put(key, value):
 
 
 CALLS = {
+    "ping": lambda: None,
     "get": lambda tag, key: at(tag).get(key).decode(),
     "list": lambda tag: {info.key: info.size for info in at(tag).list()},
     "put": put,
