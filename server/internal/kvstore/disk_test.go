@@ -247,27 +247,40 @@ func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
 		require.NoError(t, err)
 		defer func() { require.NoError(t, sdk.Close()) }()
 		small := c.Nodes[2]
+		caughtUp := func() bool {
+			for _, r := range small.Store.Replicas.All() {
+				leader := c.Nodes[c.LeaderOf(r.Number)]
+				if r.AppliedIndex() < leader.Store.Replicas.Get(r.Number).AppliedIndex() {
+					return false
+				}
+			}
+			return true
+		}
 		testutil.Eventually(t, "the other nodes lead", func() bool { return c.LeaderOf(1) != 2 && c.LeaderOf(2) != 2 })
+		// This disk never has room for a snapshot that is larger than the replica. Chunks go to random
+		// shards, and those of one could fill it while the other replica has nothing to free.
+		keys := []string{c.KeyOf(1, 2), c.KeyOf(2, 2)}
+		for _, key := range keys {
+			_, err := sdk.Put(t.Context(), []byte(key), servertest.RandomValue(64<<10))
+			require.NoError(t, err)
+		}
+		testutil.Eventually(t, "both replicas have data", caughtUp)
 		for i := range 14 {
 			_, err := sdk.Put(t.Context(), fmt.Append(nil, i), servertest.RandomValue(2<<20))
 			require.NoError(t, err)
+			keys = append(keys, fmt.Sprint(i))
 		}
 		require.False(t, small.Cluster.Disk.HasTemporarySpace(2<<20))
 		require.True(t, small.Cluster.Disk.HasTemporarySpace(0), "the node must keep space to recover with")
 		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.DiskSpace)), c.Configs[2].DataDir)
 
-		for i := range 14 {
-			_, err := sdk.Delete(t.Context(), fmt.Append(nil, i))
+		for _, key := range keys {
+			_, err := sdk.Delete(t.Context(), []byte(key))
 			require.NoError(t, err)
 		}
 		servertest.Within(t, 2*time.Minute, "the node catches up and frees its disk", func() bool {
 			<-time.After(time.Second)
-			for _, r := range small.Store.Replicas.All() {
-				if r.AppliedIndex() < c.Nodes[0].Store.Replicas.Get(r.Number).AppliedIndex() {
-					return false
-				}
-			}
-			return small.Cluster.Disk.HasTemporarySpace(room / 2)
+			return caughtUp() && small.Cluster.Disk.HasTemporarySpace(room/2)
 		})
 	})
 }
