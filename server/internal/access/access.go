@@ -79,7 +79,7 @@ func New(cfg Config) *Access {
 			Tokens:      cfg.Cluster.Tokens,
 			Members:     members,
 			Issuer:      auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, cfg.Logger),
-			Freshness:   cfg.Cluster,
+			Refresher:   auth.NewRefresher(cfg.Cluster),
 			Trust:       trust,
 			Life:        cfg.Life,
 			Clock:       members.Clock(),

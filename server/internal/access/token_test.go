@@ -4,6 +4,10 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/framework/issuer"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 	"github.com/kvd-io/kvd/test/framework/writetest"
 )
@@ -51,6 +56,135 @@ func TestCutOffNodeDoesNotDenyUnknownToken(t *testing.T) {
 		answers(servertest.TokenOf("root", "forged"), kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
 		_, err := g.ClusterClient(0).Status(servertest.WithToken(servertest.Context(t), known), &kvdv1.StatusRequest{})
 		require.NoError(t, err)
+	})
+}
+
+// A slowConn delays what it sends by the number of nanoseconds in delay.
+type slowConn struct {
+	net.Conn
+	delay *atomic.Int64
+}
+
+func (c slowConn) Write(p []byte) (int, error) {
+	time.Sleep(time.Duration(c.delay.Load()))
+	return c.Conn.Write(p)
+}
+
+// delayTo delays what the other nodes send to a founder.
+func delayTo(founder int, delay *atomic.Int64) func(*server.Config) {
+	return func(c *server.Config) {
+		c.Auth.AllowPlaintext = true
+		slowAddr := c.Join[founder]
+		c.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := servertest.Dial(ctx, addr)
+			if err == nil && addr == slowAddr {
+				conn = slowConn{conn, delay}
+			}
+			return conn, err
+		}
+	}
+}
+
+// trySession opens and closes a session.
+func trySession(g *servertest.AuthCluster, node int, token, namespace string) error {
+	ctx, cancel := context.WithCancel(servertest.WithToken(g.T.Context(), token))
+	defer cancel()
+	req := &kvdv1.OpenSessionRequest{Namespace: namespace, LayoutVersion: layout.Version}
+	stream, err := kvdv1.NewAccessClient(g.Conns[node]).OpenSession(ctx, req)
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	return err
+}
+
+// A follower that has not received an entry yet sees no sign that it is behind, and neither does a
+// cache node that polls it.
+func TestLaggingNodeDoesNotDenyNewToken(t *testing.T) {
+	requests := map[string]func(g *servertest.AuthCluster, node int, token string) error{
+		"unary": func(g *servertest.AuthCluster, node int, token string) error {
+			ctx, cancel := context.WithTimeout(g.T.Context(), 3*time.Second)
+			defer cancel()
+			_, err := g.ClusterClient(node).Status(servertest.WithToken(ctx, token), &kvdv1.StatusRequest{})
+			return err
+		},
+		"stream": func(g *servertest.AuthCluster, node int, token string) error {
+			return trySession(g, node, token, "default")
+		},
+		"HTTP": func(g *servertest.AuthCluster, node int, token string) error {
+			r := httptest.NewRequest(http.MethodGet, "/", nil)
+			r.Header.Set("Authorization", "Bearer "+token)
+			_, _, err := g.Nodes[node].Authenticate(r)
+			return err
+		},
+	}
+	servertest.Virtual(t, func(t *testing.T) {
+		const servers, follower = 3, 2
+		var delay atomic.Int64
+		g := servertest.StartAuth(t, servers, 1, delayTo(follower, &delay))
+		nodes := append([]int{follower}, g.AddCacheNodes(servers)...) // each server is polled by one
+		g.LeadMeta(0)
+		delay.Store(int64(100 * time.Millisecond))
+
+		forged := servertest.TokenOf("00000000000000ff", "forged")
+		for name, request := range requests {
+			for _, node := range nodes {
+				time.Sleep(2 * time.Second) // the node applies all that it has received
+				token := g.CreateToken(0, "default:read")
+				err := request(g, node, token)
+				if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY {
+					err = request(g, node, token)
+				}
+				require.NoError(t, err, "%s request to node %d", name, node)
+				servertest.RequireReason(t, request(g, node, forged), kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
+			}
+		}
+	})
+}
+
+// Unlike a token, a service account can gain rights after a node has denied its requests.
+func TestLaggingNodeDoesNotDenyNewGrant(t *testing.T) {
+	testutil.Slow(t)
+	const servers, follower = 3, 2
+	var delay atomic.Int64
+	kubernetes := issuer.Start(t)
+	g := servertest.StartAuth(t, servers, 1, delayTo(follower, &delay), func(c *server.Config) {
+		c.Auth.Kubernetes.URL = kubernetes.URL
+		c.Auth.Kubernetes.CredentialsDir = kubernetes.Dir
+		c.Auth.Kubernetes.Audience = "kvd"
+	})
+	g.CreateNamespace("second")
+	third := g.CreateNamespace("third")
+	g.LeadMeta(0)
+	delay.Store(int64(50 * time.Millisecond))
+
+	token := kubernetes.Token("team/job", time.Now().Add(time.Hour))
+	requireGrantAllows := func(grant *kvdv1.Grant, request func() error) {
+		answer := func() (err error) {
+			testutil.Eventually(t, "a final answer", func() bool {
+				err = request()
+				return rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
+			})
+			return err
+		}
+		servertest.RequireReason(t, answer(), kvdv1.ErrorDetail_REASON_DENIED)
+		_, err := g.ClusterClient(0).GrantAccount(servertest.WithToken(t.Context(), g.Root),
+			&kvdv1.GrantAccountRequest{Account: "team/job", Grants: []*kvdv1.Grant{grant}})
+		require.NoError(t, err)
+		require.NoError(t, answer(), "after the grant %v", grant)
+	}
+	for _, namespace := range []string{"default", "second"} {
+		requireGrantAllows(&kvdv1.Grant{Namespace: namespace, Read: true}, func() error {
+			return trySession(g, follower, token, namespace)
+		})
+	}
+	requireGrantAllows(&kvdv1.Grant{Namespace: "third", Read: true}, func() error {
+		_, err := g.KVClient(follower).Get(servertest.WithToken(t.Context(), token),
+			&kvdv1.GetRequest{NamespaceId: third, Key: []byte("k"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+		return err
+	})
+	requireGrantAllows(&kvdv1.Grant{Namespace: "*", Admin: true}, func() error {
+		_, err := g.ClusterClient(follower).ListTokens(servertest.WithToken(t.Context(), token), &kvdv1.ListTokensRequest{})
+		return err
 	})
 }
 
@@ -122,9 +256,6 @@ func TestTokenInvalidation(t *testing.T) {
 				}
 				_, err = streams[i].Recv()
 				servertest.RequireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
-				testutil.Eventually(t, "the node has applied all changes", func() bool {
-					return g.Nodes[i].Cluster.WouldKnowToken("")
-				})
 				_, err = o.access.Connect(servertest.Context(t), &kvdv1.ConnectRequest{
 					SessionId: o.opened.GetSessionId(), Transport: "tcp",
 				})

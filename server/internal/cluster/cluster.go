@@ -29,6 +29,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -229,17 +230,16 @@ func (c *Cluster) TransferMetaLeader(ctx context.Context, to raft.NodeID) error 
 	return group.TransferLeader(ctx, to)
 }
 
-// WouldKnowToken reports whether this node's set of tokens is recent enough to contain the token
-// with the given ID, if that token exists. The caller uses it to tell an invalid token from one
-// that was created too recently to have arrived here. It does not block.
-func (c *Cluster) WouldKnowToken(id string) bool {
+// RefreshTokens waits until this node has every token that was created before the call. It fails at
+// once if the node knows no leader to ask, or if the tokens have yet to be restored from the state.
+func (c *Cluster) RefreshTokens(ctx context.Context) error {
 	if !c.StateLease.Restored(c.Members.Spec()) {
-		return false
+		return rpcerr.ErrStarting
 	}
-	if c.IsCacheNode() {
-		return c.Mirror.WouldKnowToken(id)
+	if c.MetaLeader() == 0 {
+		return rpcerr.NotLeader(0, c.Meta.Group)
 	}
-	return c.metaIsCurrent()
+	return c.Meta.CatchUp(ctx)
 }
 
 // ReceivesRevocations reports whether this node would learn that a token was revoked. It would not

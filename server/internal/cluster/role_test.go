@@ -58,7 +58,6 @@ func TestCacheNodeChecksTokens(t *testing.T) {
 			return err
 		}
 		unknown := servertest.TokenOf("00000000000000ff", "secret")
-		servertest.RequireReason(t, status(unknown), kvdv1.ErrorDetail_REASON_NOT_READY, "it may have just been created")
 		token := c.CreateToken(0, "default:read")
 		time.Sleep(3 * time.Second)
 		servertest.RequireReason(t, status(unknown), kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)

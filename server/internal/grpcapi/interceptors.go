@@ -121,8 +121,11 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 		// If checkHeaders returns an error, gRPC keeps the RPC's deadline timer in memory until the
 		// deadline passes. An attacker could exhaust memory with such timers. An RPC with a distant
 		// deadline is therefore only marked as rejected, and rejectingRegistrar or interceptStream
-		// fails it later.
-		if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) <= unauthenticatedTimeout {
+		// fails it later. So is an RPC with an unknown token, whose answer depends on the meta
+		// group's leader, because checkHeaders must not block.
+		deadline, hasDeadline := ctx.Deadline()
+		distant := hasDeadline && time.Until(deadline) > unauthenticatedTimeout
+		if !distant && !auth.IsUnknownToken(err) {
 			s.recordAuthFailure(ctx, info.FullMethodName, err)
 			return ctx, err
 		}
@@ -170,6 +173,19 @@ func (s *Server) withRequester(ctx context.Context) context.Context {
 // rejectedKey is the context key of the error with which checkHeaders rejected an RPC.
 type rejectedKey struct{}
 
+// rejection returns the error with which to fail an RPC that checkHeaders has rejected, or nil.
+func (s *Server) rejection(ctx context.Context) error {
+	rejected, _ := ctx.Value(rejectedKey{}).(error)
+	if auth.IsUnknownToken(rejected) {
+		// Even if the token proves valid, the client has to retry, because this RPC is subject to the
+		// limits for unauthenticated callers.
+		if _, err := s.cfg.Auth.Recheck(ctx); err != nil {
+			return err
+		}
+	}
+	return rejected
+}
+
 // rejectingRegistrar wraps the unary handlers so that an RPC rejected by checkHeaders fails without
 // waiting for its request body. The body may be larger than an unauthenticated connection is
 // allowed to send.
@@ -182,7 +198,7 @@ func (r rejectingRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		d.Methods[i].Handler = func(
 			srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor,
 		) (any, error) {
-			if err, ok := ctx.Value(rejectedKey{}).(error); ok {
+			if err := r.rejection(ctx); err != nil {
 				r.recordAuthFailure(ctx, "/"+d.ServiceName+"/"+m.MethodName, err)
 				return nil, err
 			}
@@ -227,7 +243,7 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 	case r.audience == joiners:
 		p, err = s.cfg.Auth.Joiner(ctx, req.(*kvdv1.JoinRequest).GetNode().GetAddress())
 	case r.audience == operators:
-		err = p.RequireOperator()
+		err = s.cfg.Auth.RecheckDenial(ctx, p, p.RequireOperator())
 	}
 	if err != nil {
 		return p, err
@@ -297,6 +313,7 @@ func (s *Server) interceptUnary(
 			resp, err = handler(auth.NewContext(ctx, p), req)
 			return err
 		})
+		err = s.cfg.Auth.RecheckDenial(ctx, p, err)
 		if !r.audited {
 			s.auditDenial(ctx, p, info.FullMethod, req, err)
 		} else if !isBootstrapPoll(resp) {
@@ -349,6 +366,9 @@ func (s *Server) interceptStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) (err error) {
 	defer func() { s.recordAuthFailure(ss.Context(), info.FullMethod, err) }()
+	if err := s.rejection(ss.Context()); err != nil {
+		return err
+	}
 	r := rules[info.FullMethod]
 	p, err := s.applyRule(ss.Context(), r, nil)
 	if err != nil {
@@ -378,6 +398,7 @@ func (s *Server) interceptStream(
 	defer stop()
 	stream := &serverStream{ServerStream: ss, ctx: ctx, rule: r}
 	err = s.recoverPanic(info.FullMethod, func() error { return handler(srv, stream) })
+	err = s.cfg.Auth.RecheckDenial(ctx, p, err)
 	if r.audited {
 		s.audit(ctx, p, info.FullMethod, stream.request, err)
 	} else {

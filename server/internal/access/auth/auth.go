@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	grpcpeer "google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
@@ -91,11 +92,10 @@ type Members interface {
 	Identity() *datadir.Identity
 }
 
-// Freshness reports whether this node has the latest tokens, as far as the node can tell without
-// waiting. cluster.Cluster implements it.
+// Freshness relates this node's tokens to the cluster's. cluster.Cluster implements it.
 type Freshness interface {
-	// WouldKnowToken reports whether this node would have the token with the given ID if it existed.
-	WouldKnowToken(id string) bool
+	// RefreshTokens waits until this node has every token that was created before the call.
+	RefreshTokens(context.Context) error
 	// ReceivesRevocations reports whether this node would know that a token was revoked.
 	ReceivesRevocations() bool
 }
@@ -108,14 +108,16 @@ type Authenticator struct {
 	Tokens      *meta.Tokens
 	Issuer      *Issuer
 	Members     Members
-	// Freshness and Trust are used only once Life reports that the node is ready to serve.
-	Freshness Freshness
+	// Refresher and Trust are used only once Life reports that the node is ready to serve.
+	Refresher *Refresher
 	Trust     *Trust
 	Life      *lifecycle.State
 	Clock     clock.Clock
 }
 
-// Client authenticates a client by its token.
+// Client authenticates a client by its token. It does not block, so it cannot tell an invalid token
+// from one that has not reached this node yet, and fails with a retryable error for both. See
+// [IsUnknownToken] and [Authenticator.Recheck].
 func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
 	conn := connectionOf(ctx)
 	if a.Config.Mode != ModeTokens {
@@ -131,6 +133,33 @@ func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
 	}
 	token, err := a.verifyToken(authorization)
 	return Principal{Token: token, Secure: conn.tls != nil, clientSecret: header(ctx, kvdv1.ClientSecretHeader)}, err
+}
+
+// Recheck is like Client, but first catches up with the meta group's leader, so that it can deny a
+// token that is still unknown. Call it only after Client has reported an unknown token.
+func (a *Authenticator) Recheck(ctx context.Context) (Principal, error) {
+	refreshErr := a.Refresher.Refresh(ctx)
+	p, err := a.Client(ctx)
+	var unknown unknownTokenError
+	if refreshErr == nil && errors.As(err, &unknown) {
+		return p, unknown.denial
+	}
+	return p, err
+}
+
+// RecheckDenial returns the error to send for a request of p that has ended with err. That is err,
+// unless it denies a service account whose grants prove to have changed, which should retry. The
+// grants of other tokens never change.
+func (a *Authenticator) RecheckDenial(ctx context.Context, p Principal, err error) error {
+	if err == nil || p.Token == nil || !p.Token.IsAccount() || rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_DENIED {
+		return err
+	}
+	// Without a leader, the node goes by the grants that it has, as it does when it allows a request.
+	_ = a.Refresher.Refresh(ctx)
+	if a.Tokens.Find(p.ID()) != p.Token {
+		return errGrantsChanged
+	}
+	return err
 }
 
 // ClientOrPeer is like Client, but also accepts a node. A caller counts as a node only if it claims
@@ -160,11 +189,23 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	if err != nil {
 		return nil, unauthenticated("malformed token: %v", err)
 	}
-	token, err := a.lookUp(id, func() *meta.Token { return a.findToken(id, secret) })
-	if err == nil && token == nil {
+	token := a.findToken(id, secret)
+	if id == meta.RootTokenID { // it is not replicated, and never expires
+		if token == nil {
+			return nil, errInvalidToken
+		}
+		return token, nil
+	}
+	if err := a.checkTrust(); err != nil {
+		return nil, err
+	}
+	if token == nil {
+		return nil, unknownTokenError{denial: errInvalidToken}
+	}
+	if !a.Tokens.Valid(token, a.now()) {
 		return nil, errInvalidToken
 	}
-	return token, err
+	return token, nil
 }
 
 // verifyAccount returns the access rights of the Kubernetes service account that a JSON Web Token
@@ -174,42 +215,24 @@ func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
 	if err != nil {
 		return nil, err
 	}
-	token, err := a.lookUp(meta.AccountTokenID(account), func() *meta.Token { return a.Tokens.FindAccount(account) })
-	if err == nil && token == nil {
-		return nil, denied("service account %s has no grants; ask an operator to add it to the chart's grants, "+
+	if err := a.checkTrust(); err != nil {
+		return nil, err
+	}
+	token := a.Tokens.FindAccount(account)
+	if token == nil {
+		denial := denied("service account %s has no grants; ask an operator to add it to the chart's grants, "+
 			"or if it has none, to run kvctl grant %[1]s URL:read", account)
-	}
-	return token, err
-}
-
-// lookUp calls find to get the token with the given ID, and checks that the token is valid. It
-// returns (nil, nil) if it is certain that no valid token exists, and a retryable error if this
-// node cannot tell.
-func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token, error) {
-	if id != meta.RootTokenID {
-		if !a.Life.Ready() {
-			return nil, rpcerr.ErrStarting
-		}
-		if err := a.Trust.Check(); err != nil {
-			return nil, err
-		}
-	}
-	token := find()
-	if token == nil && id != meta.RootTokenID {
-		// The token may be so new that it has not been replicated to this node. Unless the node can
-		// rule that out, return a retryable error, so that the client tries another node. Clients
-		// do not retry a denial, so denying a valid token would fail their request.
-		if !a.Freshness.WouldKnowToken(id) {
-			return nil, errTokenUnverified
-		}
-		// Look the token up again. It may have been replicated to this node after the first lookup
-		// but before WouldKnowToken was called, and would then be wrongly denied.
-		token = find()
-	}
-	if token == nil || !a.Tokens.Valid(token, a.now()) {
-		return nil, nil
+		return nil, unknownTokenError{denial: denial}
 	}
 	return token, nil
+}
+
+// checkTrust returns a retryable error unless this node may rely on its replicated tokens.
+func (a *Authenticator) checkTrust() error {
+	if !a.Life.Ready() {
+		return rpcerr.ErrStarting
+	}
+	return a.Trust.Check()
 }
 
 // findToken returns the token that has both the ID and the secret, or nil. Neither its result nor its
@@ -227,7 +250,21 @@ var (
 	errInvalidToken    = unauthenticated("token is invalid, revoked or expired")
 	errTokenUnverified = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 50*time.Millisecond,
 		"node does not know the token, but may lack recent changes to the cluster; retry later or on another node")
+	errGrantsChanged = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+		"the service account's grants have just changed; retry the request")
 )
+
+// An unknownTokenError reports a token that this node does not have. A client receives it as
+// errTokenUnverified.
+type unknownTokenError struct {
+	denial error // the answer if the token proves not to exist
+}
+
+func (unknownTokenError) Error() string              { return errTokenUnverified.Error() }
+func (unknownTokenError) GRPCStatus() *status.Status { return status.Convert(errTokenUnverified) }
+
+// IsUnknownToken reports whether err says that this node does not have a token, which may yet exist.
+func IsUnknownToken(err error) bool { return errors.As(err, new(unknownTokenError)) }
 
 // Peer authenticates a node of this cluster.
 func (a *Authenticator) Peer(ctx context.Context) (Principal, error) {

@@ -44,5 +44,10 @@ func (a *Authenticator) HTTPClient(r *http.Request) (Principal, error) {
 		p.AuthInfo = credentials.TLSInfo{State: *r.TLS}
 	}
 	ctx := metadata.NewIncomingContext(r.Context(), metadata.MD{AuthorizationKey: r.Header.Values("Authorization")})
-	return a.Client(grpcpeer.NewContext(ctx, p))
+	ctx = grpcpeer.NewContext(ctx, p)
+	principal, err := a.Client(ctx)
+	if IsUnknownToken(err) {
+		return a.Recheck(ctx)
+	}
+	return principal, err
 }

@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -8,13 +9,23 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
-type fakeFreshness struct{ current bool }
+type fakeFreshness struct {
+	current   bool
+	delay     time.Duration // of each refresh
+	refreshes int
+}
 
-func (f *fakeFreshness) WouldKnowToken(string) bool { return f.current }
-func (f *fakeFreshness) ReceivesRevocations() bool  { return f.current }
+func (f *fakeFreshness) RefreshTokens(ctx context.Context) error {
+	f.refreshes++
+	syncutil.Sleep(ctx, f.delay)
+	return ctx.Err()
+}
+
+func (f *fakeFreshness) ReceivesRevocations() bool { return f.current }
 
 func TestTrustTellsANewNodeFromAnIsolatedOne(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {

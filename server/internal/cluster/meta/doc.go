@@ -36,10 +36,8 @@
 //  4. If no server responds, the cluster may have deleted the node's record, so the node registers
 //     again (Registrar.Rejoin).
 //
-// For example, an operator creates a token, and a job presents it to a cache node whose mirror does
-// not have it yet. Rejecting the token as invalid would fail the job. Mirror.WouldKnowToken instead
-// reports false, so that the request can be retried, until a poll that began after the token was
-// first presented has succeeded. Only then is a token that is still unknown treated as invalid.
+// The server that a mirror polls may itself be behind the leader. A cache node that must not miss a
+// change therefore calls Client.CatchUp, as a follower does.
 //
 // We rejected making cache nodes learners. They come and go in large numbers, each arrival and
 // removal would be a configuration change, and the leader would retain its log for absent ones.

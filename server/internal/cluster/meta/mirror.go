@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	lru "github.com/hashicorp/golang-lru/v2"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -29,9 +28,6 @@ const (
 	// noLeaderDelay is the time to wait after every server has failed to respond or has reported
 	// that the meta group has no leader.
 	noLeaderDelay = 250 * time.Millisecond
-	// maxUnknownTokens limits how many unknown token IDs a Mirror remembers, so that clients with
-	// invalid tokens cannot exhaust the node's memory.
-	maxUnknownTokens = 4096
 
 	metadataFile = "metadata.json"
 )
@@ -79,9 +75,6 @@ type Mirror struct {
 		// confirmedAt is when the metadata was last known to be current: the start of the latest
 		// successful poll of a server that knew the meta group's leader.
 		confirmedAt time.Time
-		// unknownSince maps the ID of each token that a client has presented, but that the mirror
-		// lacked, to the time of the first such request.
-		unknownSince *lru.Cache[string, time.Time]
 	}
 }
 
@@ -90,7 +83,6 @@ func NewMirror(cfg MirrorConfig) *Mirror {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	m := &Mirror{cfg: cfg}
 	m.mu.changed = make(chan struct{})
-	m.mu.unknownSince, _ = lru.New[string, time.Time](maxUnknownTokens) // the size is positive
 	return m
 }
 
@@ -231,20 +223,6 @@ func (m *Mirror) IsCurrent() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.leader != 0 && time.Since(m.mu.confirmedAt) < 2*pollTimeout
-}
-
-// WouldKnowToken reports whether the mirror is recent enough to contain the token with the given
-// ID, if that token exists. The first call for an ID returns false, because the token may have just
-// been created. Later calls return true once a poll that was sent after the first call has
-// succeeded. It does not block.
-func (m *Mirror) WouldKnowToken(id string) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if since, ok := m.mu.unknownSince.Get(id); ok {
-		return m.mu.confirmedAt.After(since)
-	}
-	m.mu.unknownSince.Add(id, time.Now())
-	return false
 }
 
 // AppliedIndex implements Machine.
