@@ -40,7 +40,8 @@ func NewRefresher(freshness Freshness) *Refresher {
 // Refresh waits until the node has every token that was created before the call. It fails if that
 // takes more than a second.
 func (r *Refresher) Refresh(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	deadline := time.Now().Add(refreshTimeout)
+	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	// A refresh that is already running may have asked the leader before the token was created.
 	needed := r.started.Load() + 1
@@ -51,11 +52,14 @@ func (r *Refresher) Refresh(ctx context.Context) error {
 	if r.succeeded >= needed {
 		return nil
 	}
-	if err := r.limiter.Wait(ctx); err != nil {
+	// The refresh serves other callers too, so this caller's headers and cancellation must not affect it.
+	shared, cancelShared := context.WithDeadline(context.Background(), deadline)
+	defer cancelShared()
+	if err := r.limiter.Wait(shared); err != nil {
 		return err
 	}
 	number := r.started.Add(1)
-	if err := r.freshness.RefreshTokens(ctx); err != nil {
+	if err := r.freshness.RefreshTokens(shared); err != nil {
 		return err
 	}
 	r.succeeded = number

@@ -27,6 +27,16 @@ func TestRefreshIsSharedOnlyByEarlierCallers(t *testing.T) {
 	})
 }
 
+func TestRefreshOutlivesTheCallerThatRunsIt(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		freshness := &fakeFreshness{delay: 100 * time.Millisecond}
+		r := NewRefresher(freshness)
+		ctx, cancel := context.WithTimeout(t.Context(), freshness.delay/2)
+		defer cancel()
+		require.NoError(t, r.Refresh(ctx))
+	})
+}
+
 func TestRefreshLimits(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		freshness := &fakeFreshness{delay: time.Hour}
