@@ -152,7 +152,7 @@ func TestLaggingNodeDoesNotDenyNewGrant(t *testing.T) {
 		c.Auth.Kubernetes.CredentialsDir = kubernetes.Dir
 		c.Auth.Kubernetes.Audience = "kvd"
 	})
-	g.CreateNamespace("second")
+	second := g.CreateNamespace("second")
 	third := g.CreateNamespace("third")
 	g.LeadMeta(0)
 	delay.Store(int64(50 * time.Millisecond))
@@ -181,6 +181,30 @@ func TestLaggingNodeDoesNotDenyNewGrant(t *testing.T) {
 		_, err := g.KVClient(follower).Get(servertest.WithToken(t.Context(), token),
 			&kvdv1.GetRequest{NamespaceId: third, Key: []byte("k"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
 		return err
+	})
+	// The stream is older than the grants, and stays open.
+	writes, err := writetest.Open(g.KVClient(follower).Write(servertest.WithToken(t.Context(), token)))
+	require.NoError(t, err)
+	var writeID uint64
+	write := func(frame *kvdv1.WriteFrame) error {
+		writeID++
+		frame.Id = writeID
+		require.NoError(t, writes.Send(frame))
+		result, err := writes.Recv()
+		require.NoError(t, err)
+		reason := result.GetDetail().GetReason()
+		if result.GetCode() == 0 || reason == kvdv1.ErrorDetail_REASON_NOT_LEADER { // it was authorized
+			return nil
+		}
+		return rpcerr.New(reason, "%s", result.GetMessage())
+	}
+	requireGrantAllows(&kvdv1.Grant{Namespace: "second", Read: true, Write: true}, func() error {
+		put := &kvdv1.PutRequest{NamespaceId: second, Key: []byte("k")}
+		return write(&kvdv1.WriteFrame{Op: &kvdv1.WriteFrame_Put{Put: put}})
+	})
+	requireGrantAllows(&kvdv1.Grant{Namespace: "third", Read: true, Write: true}, func() error {
+		del := &kvdv1.DeleteRequest{NamespaceId: third, Key: []byte("k")}
+		return write(&kvdv1.WriteFrame{Op: &kvdv1.WriteFrame_Delete{Delete: del}})
 	})
 	requireGrantAllows(&kvdv1.Grant{Namespace: "*", Admin: true}, func() error {
 		_, err := g.ClusterClient(follower).ListTokens(servertest.WithToken(t.Context(), token), &kvdv1.ListTokensRequest{})

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
@@ -147,7 +148,7 @@ func (w *writeStream) startAll(frames []*kvdv1.WriteFrame) (err error) {
 	writes := make([]*streamedWrite, len(frames))
 	proposals := make([]*raft.Proposal, len(frames))
 	now := time.Now()
-	p := auth.FromContext(w.ctx)
+	p := w.srv.cfg.Auth.WithLatestGrants(auth.FromContext(w.ctx))
 	for i, frame := range frames {
 		sw := &streamedWrite{start: now}
 		writes[i] = sw
@@ -223,7 +224,7 @@ func (w *writeStream) start(
 		w.complete(sw, resp, err)
 		life.Requests.Leave()
 	}
-	if w.mayBlock(frame) {
+	if w.mayBlock(p, frame) {
 		life.Go(func(context.Context) {
 			var resp *kvdv1.WriteResponse
 			err := w.srv.recoverPanic(kvdv1.KV_Write_FullMethodName, func() (err error) {
@@ -249,12 +250,15 @@ func (w *writeStream) start(
 	return proposal
 }
 
-// mayBlock reports whether a write may have to wait for its namespace to become known, for a storage
-// quota or for uploads to the origin. It then needs its own goroutine, or it would block the stream.
-func (w *writeStream) mayBlock(frame *kvdv1.WriteFrame) bool {
+// mayBlock reports whether a write may have to wait for its namespace or a grant to become known, for a
+// storage quota or for uploads to the origin. It then needs its own goroutine, or it would block the stream.
+func (w *writeStream) mayBlock(p auth.Principal, frame *kvdv1.WriteFrame) bool {
 	put := frame.GetPut()
 	ns := w.srv.backend().Meta.Namespaces.ByID(cmp.Or(put.GetNamespaceId(), frame.GetDelete().GetNamespaceId()))
-	return ns == nil || ns.GetOrigin() != "" || (put != nil && ns.GetStorageQuotaBytes() != 0 && !ns.GetEvict())
+	if ns == nil || !p.Allows(meta.RightWrite, ns) {
+		return true
+	}
+	return ns.GetOrigin() != "" || (put != nil && ns.GetStorageQuotaBytes() != 0 && !ns.GetEvict())
 }
 
 // execute performs one write and waits for it.
@@ -270,10 +274,12 @@ func (w *writeStream) execute(
 	switch op := frame.GetOp().(type) {
 	case *kvdv1.WriteFrame_Put:
 		resp, err := w.srv.backend().KV.Put(ctx, p, op.Put)
+		err = w.srv.cfg.Auth.RecheckDenial(ctx, p, err)
 		w.srv.auditDenial(ctx, p, kvdv1.KV_Put_FullMethodName, op.Put, err)
 		return resp, err
 	case *kvdv1.WriteFrame_Delete:
 		resp, err := w.srv.backend().KV.Delete(ctx, p, op.Delete)
+		err = w.srv.cfg.Auth.RecheckDenial(ctx, p, err)
 		w.srv.auditDenial(ctx, p, kvdv1.KV_Delete_FullMethodName, op.Delete, err)
 		return resp, err
 	}

@@ -154,12 +154,22 @@ func (a *Authenticator) RecheckDenial(ctx context.Context, p Principal, err erro
 	if err == nil || p.Token == nil || !p.Token.IsAccount() || rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_DENIED {
 		return err
 	}
-	// Without a leader, the node goes by the grants that it has, as it does when it allows a request.
+	// If the leader does not answer, the node goes by the grants that it has, as it does when it allows
+	// a request.
 	_ = a.Refresher.Refresh(ctx)
 	if a.Tokens.Find(p.ID()) != p.Token {
 		return errGrantsChanged
 	}
 	return err
+}
+
+// WithLatestGrants returns p with the grants that its service account has now. A stream that
+// authorizes each of its requests calls it, because the stream stays open when grants are added.
+func (a *Authenticator) WithLatestGrants(p Principal) Principal {
+	if p.Token != nil && p.Token.IsAccount() {
+		p.Token = cmp.Or(a.Tokens.FindAccount(p.Token.Name()), p.Token)
+	}
+	return p
 }
 
 // ClientOrPeer is like Client, but also accepts a node. A caller counts as a node only if it claims

@@ -14,8 +14,8 @@
 // Kubernetes service account. An [Issuer] verifies the signature, and the meta group stores only
 // the account's grants.
 //
-// Every node checks tokens against its own replica or mirror of the meta group, so no request with a
-// known token waits for a quorum. The steps, in [Authenticator.Client], are:
+// Every node checks tokens against its own replica or mirror of the meta group, so no request that
+// it allows waits for a quorum. The steps, in [Authenticator.Client], are:
 //
 //  1. Reject a token that arrived in plaintext from another host, unless the operator allows that.
 //  2. Check that the node may still rely on its tokens ([Trust.Check]).
@@ -24,10 +24,13 @@
 // A token that the node does not find may have just been created, and the node cannot tell by
 // itself: a follower that has not received an entry yet sees no sign of it. The node therefore
 // catches up with the leader and looks again before it denies the request ([Authenticator.Recheck]).
-// If it cannot, it returns an error that the client retries on another node. A service account may
-// likewise have a grant that the node has not received ([Authenticator.RecheckDenial]).
+// If it cannot, it returns an error that the client retries on another node.
 //
-// A stream outlives that check, so [Authenticator.Watch] cancels it when its token is revoked or
+// A service account may have a grant that the node has not received, so the node also tries to catch
+// up before it denies one of its requests ([Authenticator.RecheckDenial]). If it cannot, the denial
+// stands, since a job would otherwise wait for a quorum to learn that it lacks a right.
+//
+// A stream outlives these checks, so [Authenticator.Watch] cancels it when its token is revoked or
 // expires. That also ends the client's sessions, and with them its access to the node's memory.
 //
 // # Without a quorum
