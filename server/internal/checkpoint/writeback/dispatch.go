@@ -79,6 +79,11 @@ func (d *dispatcher) dispatch(ctx context.Context, applied uint64) error {
 			if index == 0 || index > applied || d.isPaused(index) {
 				break
 			}
+			// The change may be next only because an entry that is still being applied discards a
+			// predecessor. That entry can also give the change a condition, which its task must see.
+			if err := d.queue.AwaitRemovals(ctx); err != nil {
+				return err
+			}
 			c, err := d.queue.Change(index)
 			if err != nil {
 				return err

@@ -231,7 +231,8 @@ func (u *uploader) watchLog(ctx context.Context) {
 // dispatch starts tasks whenever it can, until ctx is done.
 func (u *uploader) dispatch(ctx context.Context) {
 	for ctx.Err() == nil {
-		if err := u.dispatcher.dispatch(ctx, u.shard.AppliedIndex()); err != nil {
+		err := u.dispatcher.dispatch(ctx, u.shard.AppliedIndex())
+		if err != nil && ctx.Err() == nil {
 			u.log.Warn("failed to read the upload queue; will retry", "err", err)
 			syncutil.Sleep(ctx, maxRetryDelay)
 			continue

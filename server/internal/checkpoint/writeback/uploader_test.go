@@ -8,13 +8,17 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
+	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -602,6 +606,40 @@ func TestDeleteAfterADiscardedCopyKeepsANewerObject(t *testing.T) {
 		w.settle()
 		require.Equal(w.t, map[string]string{"a": "theirs"}, w.contents())
 		require.Zero(w.t, w.backlog().Changes)
+	})
+}
+
+// The queue index shows a discard before the records do. A change that has no task yet must not start
+// in between, or it would miss the condition that the discard gives it.
+func TestTaskWaitsUntilADiscardIsApplied(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.outside("a", "data")
+		copied := w.copyInOrigin("a", "b")
+		w.delete("a")
+		w.outside("a", "theirs")
+		step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: copied}
+		op := &kvdv1.WriteBackOp{NamespaceId: 1, Term: w.term, Steps: []*kvdv1.WriteBackOp_Step{step}}
+		discard := &kvdv1.Command{Op: &kvdv1.Command_WriteBack{WriteBack: op}}
+
+		// An invalid entry stops the batch after the discard, and before its commit.
+		data, err := proto.Marshal(discard)
+		require.NoError(w.t, err)
+		index := w.shard.AppliedIndex() + 1
+		entries := []raft.Entry{
+			{Index: index, Term: w.term, Data: data},
+			{Index: index + 1, Term: w.term, Data: []byte{0xff}},
+		}
+		_, err = w.shard.Apply(entries, index+1, w.term)
+		require.ErrorIs(w.t, err, engine.ErrCorrupt)
+		w.elect()
+		synctest.Wait()
+		require.Equal(w.t, map[string]string{"a": "theirs"}, w.contents())
+
+		op.Term = w.term
+		w.apply(discard)
+		w.settle()
+		require.Equal(w.t, map[string]string{"a": "theirs"}, w.contents())
+		require.Zero(w.t, w.uploader.queue.NumDirectories())
 	})
 }
 

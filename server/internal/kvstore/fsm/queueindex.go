@@ -229,8 +229,8 @@ func (d *queueDirectory) summarize(through uint64) Directory {
 	return summary
 }
 
-// AwaitRemovals waits until the records reflect the entries that have made Directories or LastUnder
-// omit a change. Only then can a reader tell whether the change was uploaded or discarded.
+// AwaitRemovals waits until the records reflect the entries that have made Directories, LastUnder
+// or Next omit a change. Only then can a reader tell whether the change was uploaded or discarded.
 func (q Queue) AwaitRemovals(ctx context.Context) error {
 	qi := &q.shard.queueIndex
 	qi.mu.Lock()
