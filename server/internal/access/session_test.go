@@ -382,6 +382,8 @@ func TestSessionLeaderEvents(t *testing.T) {
 func TestSessionMemberEvents(t *testing.T) {
 	servertest.Virtual(t, func(t *testing.T) {
 		c := servertest.StartAlone(t, 2)
+		// The node's first poll announces the initial list, even to a session that was opened with it.
+		time.Sleep(2 * time.Second)
 		s := openTopology(t, c, 0)
 		routes := openTopology(t, c, 0)
 		version := s.opened.GetMembersVersion()
