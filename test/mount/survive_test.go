@@ -520,6 +520,16 @@ func TestUpgrade(t *testing.T) {
 	require.Contains(t, m.log(), "new version")
 	require.Equal(t, "first second", ns.stored("model"))
 
+	// A further version is installed, and a restart requested, while a process is still starting.
+	third := installed + ".third"
+	require.NoError(t, os.WriteFile(third, []byte("#!/bin/sh\necho third version >&2; exec "+original+` "$@"`), 0o755))
+	install(`mv ` + third + ` ` + installed + `; kill -HUP $PPID; exec ` + original + ` "$@"`)
+	m.reload()
+	testutil.Eventually(t, "the third version serves the mount", func() bool {
+		_, since, _ := strings.Cut(m.log(), "third version")
+		return servingPID.MatchString(since)
+	})
+
 	install("exit 2")
 	m.reload()
 	require.Contains(t, m.log(), "trying the version that made the mount")

@@ -244,6 +244,9 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 	ticker := time.NewTicker(heartbeatInterval)
 	defer ticker.Stop()
 	canceled, leave := ctx.Done(), s.Leave
+	// A request to restart waits until the child process is ready to handle it. It must not be
+	// dropped, because a new version may have been installed since that process was started.
+	restart := false
 	for missed := 0; missed < maxMissedHeartbeats; {
 		select {
 		case <-ticker.C:
@@ -262,9 +265,9 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 				_ = cmd.Process.Kill()
 			}
 		case sig := <-s.Signals:
-			// SIGHUP asks the child process to restart. Do not forward it to a child that is still
-			// starting, because restarting that child would achieve nothing.
-			if sig != syscall.SIGHUP || o.ready {
+			if sig == syscall.SIGHUP {
+				restart = true
+			} else {
 				s.forward(cmd.Process, sig)
 			}
 		case r, ok := <-messages:
@@ -274,6 +277,10 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 			}
 			missed = 0
 			s.accept(r, &o)
+		}
+		if restart && o.ready {
+			restart = false
+			s.forward(cmd.Process, syscall.SIGHUP)
 		}
 	}
 	// The process has missed too many heartbeats. Kill fails only if it has exited anyway.
