@@ -27,6 +27,7 @@ from array_record.python.array_record_module import ArrayRecordWriter
 from megatron.energon.tools.prepare import command as energon_prepare
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+import kvd
 import tutorial
 from cluster import BIN, eventually
 from kvd.fsspec import KvdFileSystem
@@ -244,10 +245,14 @@ def test_trl_resumes_after_a_kill_during_a_save(guide, monkeypatch, file):
     torch.testing.assert_close(resumed, stock, rtol=0, atol=0)
 
 
-def test_trl_takes_a_url_for_a_local_directory(guide):
+def test_trl_with_a_url_as_its_directory(guide):
     write_model(Path("data/base-model"))
     write_answers(Path("data/answers"))
-    exec(guide.block("trl").replace('"run"', '"kvd://s3://bucket/run"'), {"epochs": 1})
+    variables = {"epochs": 1}
+    with pytest.raises(kvd.InvalidError, match="mount it, and pass the path"):
+        exec(guide.block("trl").replace('"run"', '"kvd://s3://bucket/run"'), variables)
+
+    variables["trainer"].train()  # as a job would that does not look for a checkpoint
     assert Path(f"kvd:/s3:/bucket/run/checkpoint-{STEPS_PER_EPOCH}").is_dir()
 
 
