@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -80,26 +81,49 @@ func (b realBucket) requireHolds(t *testing.T, want map[string][]byte) {
 	})
 }
 
-// behindProxy returns the bucket at another endpoint. Uploads to that wait while delayUploads runs its argument.
-func (b realBucket) behindProxy(t *testing.T) (_ realBucket, delayUploads func(func())) {
+// An uploadProxy serves a bucket at another endpoint, where it can delay objects and their parts.
+type uploadProxy struct {
+	realBucket
+	delayed sync.RWMutex
+	arrived sync.Map // the paths for which a part has arrived
+}
+
+func (b realBucket) behindProxy(t *testing.T) *uploadProxy {
 	target, err := url.Parse(b.endpoint)
 	require.NoError(t, err)
 	forward := httputil.NewSingleHostReverseProxy(target)
-	var uploads sync.RWMutex
-	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	p := &uploadProxy{realBucket: b}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Has("partNumber") {
+			p.arrived.Store(r.URL.Path, true)
+		}
 		if r.Method == http.MethodPut {
-			uploads.RLock()
-			defer uploads.RUnlock()
+			p.delayed.RLock()
+			defer p.delayed.RUnlock()
 		}
 		forward.ServeHTTP(w, r)
 	}))
-	t.Cleanup(proxy.Close)
-	b.endpoint = proxy.URL
-	return b, func(f func()) {
-		uploads.Lock()
-		defer uploads.Unlock()
-		f()
-	}
+	t.Cleanup(server.Close)
+	p.endpoint = server.URL
+	return p
+}
+
+// delayUploads makes objects and parts wait in the proxy while f runs.
+func (p *uploadProxy) delayUploads(f func()) {
+	p.delayed.Lock()
+	defer p.delayed.Unlock()
+	f()
+}
+
+// awaitPart waits until a part of key has arrived at the proxy.
+func (p *uploadProxy) awaitPart(t *testing.T, key string) {
+	t.Helper()
+	await(t, "the upload of "+key+" has begun", func() error {
+		if _, ok := p.arrived.Load("/" + p.name + "/runs/" + key); !ok {
+			return errors.New("no part has arrived")
+		}
+		return nil
+	})
 }
 
 // startCluster starts a cluster that can write to the bucket. For the directory "denied", it has the
@@ -153,8 +177,8 @@ func TestS3WriteBackToMinIO(t *testing.T) {
 
 // testWriteBack follows a job's checkpoints to the loss of its cluster. setQuota may be nil.
 func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func(size int64)) {
-	proxied, delayUploads := bucket.behindProxy(t)
-	c := proxied.startCluster(t, reader)
+	proxy := bucket.behindProxy(t)
+	c := proxy.startCluster(t, reader)
 	c.kvctl(t, "namespace", "create", "s3://"+bucket.name+"/denied", "--writable").failed(t, 6, "access denied")
 	run := func(args ...string) {
 		r := c.kvctl(t, append([]string{"-n", "runs"}, args...)...)
@@ -175,14 +199,20 @@ func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func
 	run("flush")
 	bucket.requireHolds(t, want)
 
-	run("mv", "1/model.tmp", "1/model")
-	want["1/model"] = want["1/model.tmp"]
-	delete(want, "1/model.tmp")
-	run("del", "1/empty")
-	delete(want, "1/empty")
-	put("2/model", 33<<20)
-	put("latest", 11)
-	require.NoError(t, c.Node(1).Kill())
+	proxy.delayUploads(func() {
+		run("mv", "1/model.tmp", "1/model")
+		want["1/model"] = want["1/model.tmp"]
+		delete(want, "1/model.tmp")
+		run("del", "1/empty")
+		delete(want, "1/empty")
+		put("2/model", 33<<20)
+		put("latest", 11)
+		// A part shows that the cluster has recorded the upload's ID. A node that is killed before
+		// then leaves an empty upload that no other node can know of.
+		proxy.awaitPart(t, "1/model")
+		proxy.awaitPart(t, "2/model")
+		require.NoError(t, c.Node(1).Kill())
+	})
 	c.restart(t, 1)
 	run("flush")
 	bucket.requireHolds(t, want)
@@ -201,7 +231,7 @@ func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func
 	c.kvctl(t, "-n", "runs", "put", "lock", "ours", "--if-absent").failed(t, 4)
 	run("del", "lock")
 	run("flush")
-	delayUploads(func() {
+	proxy.delayUploads(func() {
 		run("put", "lock", "ours", "--if-absent")
 		bucket.put(t, "lock", theirs["lock"])
 	})
