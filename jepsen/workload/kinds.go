@@ -32,6 +32,7 @@ type Workload struct {
 	pool      *Pool
 	next      func(w *Workload, p *Process) *history.Op
 	done      func(w *Workload, p *Process, op *history.Op)
+	readDone  func(w *Workload, p *Process, op *history.Op) // replaces done for read-only processes
 	dirs      bool
 	processes int
 
@@ -62,7 +63,7 @@ func Names() []string {
 
 // New returns the named workload.
 func New(name string, set Settings) (*Workload, error) {
-	w := &Workload{Name: name, done: (*Workload).observe, processes: set.Processes}
+	w := &Workload{Name: name, done: (*Workload).observe, readDone: (*Workload).observe, processes: set.Processes}
 	prefix := name + "/"
 	switch name {
 	case "register", "large":
@@ -77,6 +78,7 @@ func New(name string, set Settings) (*Workload, error) {
 	case "cache":
 		w.next = (*Workload).cache
 		w.done = (*Workload).observeRevision
+		w.readDone = (*Workload).observeRevision
 	case "checkpoint":
 		w.next = (*Workload).checkpoint
 		w.done = (*Workload).observeCheckpoint
@@ -118,7 +120,7 @@ func (w *Workload) Next(p *Process) *history.Op {
 // Done records the result of p's operation.
 func (w *Workload) Done(p *Process, op *history.Op) {
 	if w.onlyReads(p) {
-		w.observe(p, op)
+		w.readDone(w, p, op)
 		return
 	}
 	w.done(w, p, op)

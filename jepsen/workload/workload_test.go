@@ -239,3 +239,20 @@ func TestLocksForManyProcesses(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, w.pool.mu.active, 2)
 }
+
+func TestEpochsUseTheSnapshotsOfEveryProcess(t *testing.T) {
+	set := settings
+	set.Processes = 2 * readerEvery
+	for id := range set.Processes {
+		w, err := New("cache", set)
+		require.NoError(t, err)
+		p := process(id, 1)
+		w.Done(p, &history.Op{Kind: history.Snapshot, Outcome: history.OK, Opened: "first"})
+
+		revisions := map[string]bool{}
+		for range 100 {
+			revisions[w.Next(p).Revision] = true
+		}
+		require.Contains(t, revisions, "first", "process %d", id)
+	}
+}
