@@ -712,7 +712,19 @@ func TestOneClusterUploadsAtATime(t *testing.T) {
 		if testutil.Brief() {
 			successors = 2
 		}
-		for range successors {
+		// The faults can keep a cluster from the state for as long as it holds the lease, and then it
+		// rightly uploads nothing. The order of uploads is only tested if several clusters upload, so
+		// further successors start until they have.
+		const maxSuccessors = 16
+		enoughUploaders := func() bool {
+			mu.Lock()
+			defer mu.Unlock()
+			return len(uploaders) > successors/2
+		}
+		for started := range maxSuccessors {
+			if started >= successors && enoughUploaders() {
+				break
+			}
 			clusters = append(clusters, join(s.start(1)))
 			for range 4 {
 				for _, c := range clusters {
