@@ -7,6 +7,11 @@ type Stats struct {
 	WriteRetries    uint64 // repeated attempts of writes
 	UnknownOutcomes uint64 // writes that returned ErrOutcomeUnknown
 
+	// Hits and Misses count the gets that returned a value and those that found none, if the namespace evicts.
+	// Each key or range of a batch is one get. So is Open, which counts as a miss if a read fails with ErrChanged,
+	// and as a hit when the Reader is closed. A get that fails for another reason counts as neither.
+	Hits, Misses uint64
+
 	// Bytes counts the bytes of values that were read, by the transport that carried them.
 	Bytes map[string]uint64
 	// Chunks counts the reads of large values and of an origin's objects, in chunks of up to about 1 MiB, by
@@ -28,6 +33,8 @@ func (c *Client) Stats() Stats {
 	}
 	return Stats{
 		Gets:            s.TotalGets(),
+		Hits:            s.Hits,
+		Misses:          s.Misses,
 		Writes:          s.Writes,
 		WriteRetries:    s.WriteRetries,
 		UnknownOutcomes: s.UnknownOutcomes,

@@ -134,6 +134,7 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.access.Trust.Load(); err != nil {
 		n.log.Warn("failed to load when the tokens were last confirmed; accepting none without a quorum", "err", err)
 	}
+	n.loadHits()
 	if err := n.cluster.Members.LoadBoots(n.cfg.FS, n.cfg.DataDir); err != nil {
 		return err
 	}
@@ -253,6 +254,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(func(ctx context.Context) { clock.Every(ctx, n.cfg.Clock, MaintenanceInterval, n.tick) })
 	n.life.Go(n.runQuotas)
 	n.life.Go(n.runCleaner)
+	n.life.Go(n.runHitsSaver)
 	n.access.Start()
 	n.store.Start()
 	n.cache.Start()

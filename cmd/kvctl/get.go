@@ -85,7 +85,9 @@ func (g getter) run(ctx context.Context, arg string) error {
 }
 
 func (g getter) getKey(ctx context.Context, c *core.Client, key string) error {
-	open := func() (*core.Reader, error) { return c.Open(ctx, []byte(key), core.WithConsistency(g.consistency)) }
+	open := func(opts ...core.ReadOption) (*core.Reader, error) {
+		return c.Open(ctx, []byte(key), append(opts, core.WithConsistency(g.consistency))...)
+	}
 	err := readCurrent(open, func(r *core.Reader) error { return g.writeValue(key, r) })
 	if errors.Is(err, kvd.ErrNotFound) && c.Origin() != "" && g.revision == "" {
 		err = fmt.Errorf("%w in %s", err, c.Origin()+c.Prefix())
@@ -137,7 +139,7 @@ func errNoKeys(c *core.Client, prefix string) error {
 // readCurrent opens a value and passes it to read. If that version is gone, for example because the object was
 // replaced in the origin, it opens the key again. It thus reports a key without a value as not found. It
 // starts over with a new version only if no byte of the old one has been read.
-func readCurrent[R io.ReadSeekCloser](open func() (R, error), read func(R) error) error {
+func readCurrent[R io.ReadSeekCloser](open func(...core.ReadOption) (R, error), read func(R) error) error {
 	first, err := open()
 	if err != nil {
 		return err
@@ -148,7 +150,7 @@ func readCurrent[R io.ReadSeekCloser](open func() (R, error), read func(R) error
 	if !errors.Is(readErr, kvd.ErrChanged) {
 		return readErr
 	}
-	second, err := open()
+	second, err := open(core.Uncounted())
 	if err != nil {
 		return err
 	}

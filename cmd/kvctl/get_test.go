@@ -2,12 +2,14 @@ package main
 
 import (
 	"io"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 type stringFile struct{ *strings.Reader }
@@ -31,8 +33,9 @@ func TestReadCurrent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			versions := []string{"first", "second", "third"}
 			opened := 0
-			open := func() (stringFile, error) {
+			open := func(opts ...core.ReadOption) (stringFile, error) {
 				opened++
+				require.Equal(t, opened > 1, slices.Contains(opts, core.Uncounted()), "a get counts once")
 				if tt.removed && opened > 1 {
 					return stringFile{}, kvd.ErrNotFound
 				}

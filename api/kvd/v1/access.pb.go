@@ -1393,9 +1393,12 @@ type ReportReadsRequest struct {
 	SessionId []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	// The keys that were found in the node's memory, as layout.KeyTag values. A client that reads
 	// faster than it can report omits some.
-	Hits          []uint64       `protobuf:"fixed64,2,rep,packed,name=hits,proto3" json:"hits,omitempty"`
-	Usage         *ClientUsage   `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"` // Absent if the request reports only loaders.
-	Loaders       []*LoaderUsage `protobuf:"bytes,4,rep,name=loaders,proto3" json:"loaders,omitempty"`
+	Hits    []uint64       `protobuf:"fixed64,2,rep,packed,name=hits,proto3" json:"hits,omitempty"`
+	Usage   *ClientUsage   `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"` // Absent if the request reports only loaders or gets.
+	Loaders []*LoaderUsage `protobuf:"bytes,4,rep,name=loaders,proto3" json:"loaders,omitempty"`
+	// The sum of all gets that the client has reported in this session. The node counts only the increase, so a
+	// report whose response was lost can be repeated.
+	Gets          *GetCounts `protobuf:"bytes,10,opt,name=gets,proto3" json:"gets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1458,6 +1461,66 @@ func (x *ReportReadsRequest) GetLoaders() []*LoaderUsage {
 	return nil
 }
 
+func (x *ReportReadsRequest) GetGets() *GetCounts {
+	if x != nil {
+		return x.Gets
+	}
+	return nil
+}
+
+// GetCounts counts a client's gets in a namespace that evicts.
+type GetCounts struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Hits          uint64                 `protobuf:"varint,1,opt,name=hits,proto3" json:"hits,omitempty"`
+	Misses        uint64                 `protobuf:"varint,2,opt,name=misses,proto3" json:"misses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetCounts) Reset() {
+	*x = GetCounts{}
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetCounts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetCounts) ProtoMessage() {}
+
+func (x *GetCounts) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetCounts.ProtoReflect.Descriptor instead.
+func (*GetCounts) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *GetCounts) GetHits() uint64 {
+	if x != nil {
+		return x.Hits
+	}
+	return 0
+}
+
+func (x *GetCounts) GetMisses() uint64 {
+	if x != nil {
+		return x.Misses
+	}
+	return 0
+}
+
 // LoaderUsage describes the data loader workers of one rank of a training job since the previous
 // report. A client sends it to only one node. Times are summed over the workers.
 type LoaderUsage struct {
@@ -1478,7 +1541,7 @@ type LoaderUsage struct {
 
 func (x *LoaderUsage) Reset() {
 	*x = LoaderUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1553,7 @@ func (x *LoaderUsage) String() string {
 func (*LoaderUsage) ProtoMessage() {}
 
 func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1566,7 @@ func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoaderUsage.ProtoReflect.Descriptor instead.
 func (*LoaderUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LoaderUsage) GetJob() string {
@@ -1587,7 +1650,7 @@ type ClientUsage struct {
 
 func (x *ClientUsage) Reset() {
 	*x = ClientUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +1662,7 @@ func (x *ClientUsage) String() string {
 func (*ClientUsage) ProtoMessage() {}
 
 func (x *ClientUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +1675,7 @@ func (x *ClientUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientUsage.ProtoReflect.Descriptor instead.
 func (*ClientUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ClientUsage) GetReadBytes() []uint64 {
@@ -1676,7 +1739,7 @@ type ReportReadsResponse struct {
 
 func (x *ReportReadsResponse) Reset() {
 	*x = ReportReadsResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1751,7 @@ func (x *ReportReadsResponse) String() string {
 func (*ReportReadsResponse) ProtoMessage() {}
 
 func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1764,7 @@ func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsResponse.ProtoReflect.Descriptor instead.
 func (*ReportReadsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReportReadsResponse) GetSpareMemory() bool {
@@ -1763,7 +1826,7 @@ type NamespaceInfo struct {
 
 func (x *NamespaceInfo) Reset() {
 	*x = NamespaceInfo{}
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1775,7 +1838,7 @@ func (x *NamespaceInfo) String() string {
 func (*NamespaceInfo) ProtoMessage() {}
 
 func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1788,7 +1851,7 @@ func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceInfo.ProtoReflect.Descriptor instead.
 func (*NamespaceInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *NamespaceInfo) GetId() uint32 {
@@ -2071,13 +2134,18 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x18\n" +
 	"\abuckets\x18\x05 \x01(\rR\abuckets\x12\x1a\n" +
-	"\boverflow\x18\x06 \x01(\rR\boverflow\"\xa1\x01\n" +
+	"\boverflow\x18\x06 \x01(\rR\boverflow\"\xc8\x01\n" +
 	"\x12ReportReadsRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x12\n" +
 	"\x04hits\x18\x02 \x03(\x06R\x04hits\x12)\n" +
 	"\x05usage\x18\x03 \x01(\v2\x13.kvd.v1.ClientUsageR\x05usage\x12-\n" +
-	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\"\x91\x02\n" +
+	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\x12%\n" +
+	"\x04gets\x18\n" +
+	" \x01(\v2\x11.kvd.v1.GetCountsR\x04gets\"7\n" +
+	"\tGetCounts\x12\x12\n" +
+	"\x04hits\x18\x01 \x01(\x04R\x04hits\x12\x16\n" +
+	"\x06misses\x18\x02 \x01(\x04R\x06misses\"\x91\x02\n" +
 	"\vLoaderUsage\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\tR\x03job\x12\x12\n" +
 	"\x04rank\x18\x02 \x01(\rR\x04rank\x12\x18\n" +
@@ -2156,7 +2224,7 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_kvd_v1_access_proto_goTypes = []any{
 	(Role)(0),                   // 0: kvd.v1.Role
 	(*OpenSessionRequest)(nil),  // 1: kvd.v1.OpenSessionRequest
@@ -2176,21 +2244,22 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*LocalReplica)(nil),        // 15: kvd.v1.LocalReplica
 	(*IndexTable)(nil),          // 16: kvd.v1.IndexTable
 	(*ReportReadsRequest)(nil),  // 17: kvd.v1.ReportReadsRequest
-	(*LoaderUsage)(nil),         // 18: kvd.v1.LoaderUsage
-	(*ClientUsage)(nil),         // 19: kvd.v1.ClientUsage
-	(*ReportReadsResponse)(nil), // 20: kvd.v1.ReportReadsResponse
-	(*NamespaceInfo)(nil),       // 21: kvd.v1.NamespaceInfo
-	(*Timeline)(nil),            // 22: kvd.v1.Timeline
-	(*WriteOwnership)(nil),      // 23: kvd.v1.WriteOwnership
+	(*GetCounts)(nil),           // 18: kvd.v1.GetCounts
+	(*LoaderUsage)(nil),         // 19: kvd.v1.LoaderUsage
+	(*ClientUsage)(nil),         // 20: kvd.v1.ClientUsage
+	(*ReportReadsResponse)(nil), // 21: kvd.v1.ReportReadsResponse
+	(*NamespaceInfo)(nil),       // 22: kvd.v1.NamespaceInfo
+	(*Timeline)(nil),            // 23: kvd.v1.Timeline
+	(*WriteOwnership)(nil),      // 24: kvd.v1.WriteOwnership
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
-	22, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
+	23, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
 	3,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
 	6,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
 	4,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
 	5,  // 4: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
 	16, // 5: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
-	22, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
+	23, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
 	5,  // 7: kvd.v1.Topology.members:type_name -> kvd.v1.Member
 	14, // 8: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
 	0,  // 9: kvd.v1.Member.role:type_name -> kvd.v1.Role
@@ -2199,24 +2268,25 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	5,  // 12: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
 	15, // 13: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
 	16, // 14: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	19, // 15: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	18, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	23, // 17: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
-	1,  // 18: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	7,  // 19: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	9,  // 20: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	12, // 21: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	17, // 22: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	2,  // 23: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	8,  // 24: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	10, // 25: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	13, // 26: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	20, // 27: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	23, // [23:28] is the sub-list for method output_type
-	18, // [18:23] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	20, // 15: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	19, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	18, // 17: kvd.v1.ReportReadsRequest.gets:type_name -> kvd.v1.GetCounts
+	24, // 18: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
+	1,  // 19: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	7,  // 20: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	9,  // 21: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	12, // 22: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	17, // 23: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 24: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	8,  // 25: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	10, // 26: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	13, // 27: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	21, // 28: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	24, // [24:29] is the sub-list for method output_type
+	19, // [19:24] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -2237,7 +2307,7 @@ func file_kvd_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

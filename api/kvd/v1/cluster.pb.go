@@ -2530,6 +2530,11 @@ type NamespaceUsage struct {
 	// The sorted names of some of the fenced clients that have a session with the node and may write.
 	// Only an admin of the namespace gets them.
 	FencedClients []string `protobuf:"bytes,60,rep,name=fenced_clients,json=fencedClients,proto3" json:"fenced_clients,omitempty"`
+	// In a namespace that evicts, the gets that clients have reported to the node, and the values that the node has
+	// evicted. A server keeps these counts when it restarts.
+	Hits          uint64 `protobuf:"varint,10,opt,name=hits,proto3" json:"hits,omitempty"`
+	Misses        uint64 `protobuf:"varint,11,opt,name=misses,proto3" json:"misses,omitempty"`
+	Evictions     uint64 `protobuf:"varint,12,opt,name=evictions,proto3" json:"evictions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2646,6 +2651,27 @@ func (x *NamespaceUsage) GetFencedClients() []string {
 		return x.FencedClients
 	}
 	return nil
+}
+
+func (x *NamespaceUsage) GetHits() uint64 {
+	if x != nil {
+		return x.Hits
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetMisses() uint64 {
+	if x != nil {
+		return x.Misses
+	}
+	return 0
+}
+
+func (x *NamespaceUsage) GetEvictions() uint64 {
+	if x != nil {
+		return x.Evictions
+	}
+	return 0
 }
 
 type ListNamespacesRequest struct {
@@ -3805,7 +3831,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
-	"namespaces\"\xd4\x03\n" +
+	"namespaces\"\x9e\x04\n" +
 	"\x0eNamespaceUsage\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
@@ -3818,7 +3844,11 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0fdisk_tier_bytes\x18\a \x01(\x04R\rdiskTierBytes\x12#\n" +
 	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\x12)\n" +
 	"\abacklog\x18\x1a \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\x12%\n" +
-	"\x0efenced_clients\x18< \x03(\tR\rfencedClients\"\x17\n" +
+	"\x0efenced_clients\x18< \x03(\tR\rfencedClients\x12\x12\n" +
+	"\x04hits\x18\n" +
+	" \x01(\x04R\x04hits\x12\x16\n" +
+	"\x06misses\x18\v \x01(\x04R\x06misses\x12\x1c\n" +
+	"\tevictions\x18\f \x01(\x04R\tevictions\"\x17\n" +
 	"\x15ListNamespacesRequest\"t\n" +
 	"\x16ListNamespacesResponse\x125\n" +
 	"\n" +

@@ -5,6 +5,9 @@ package kvd
 type Stats struct {
 	// Gets counts completed gets, including those that returned ErrNotFound.
 	Gets []GetCount
+	// Hits and Misses count the gets that returned a value and those that found none, if the namespace
+	// evicts. Unlike Gets, they count each result once, even if its key had to be looked up again.
+	Hits, Misses uint64
 	// Bytes counts the bytes of values by what has carried them: a provider name or "grpc". It
 	// leaves out manifests, catalogs and listings.
 	Bytes map[string]uint64
@@ -113,6 +116,8 @@ func (s Stats) Sub(earlier Stats) Stats {
 			d.Gets = append(d.Gets, GetCount{Consistency: g.Consistency, Transport: g.Transport, Count: n})
 		}
 	}
+	d.Hits -= earlier.Hits
+	d.Misses -= earlier.Misses
 	d.ObjectReads -= earlier.ObjectReads
 	d.BucketReads -= earlier.BucketReads
 	d.RecordReads -= earlier.RecordReads

@@ -175,7 +175,7 @@ func TestOpenFileBelongsToItsClient(t *testing.T) {
 	opener := a.connect(t, "client")
 	sibling := a.connect(t, "client")
 	opener.mustCall(opPut, "{}", "f", "the value")
-	opener.mustCall(opOpen, "1", "f")
+	opener.mustCall(opOpen, `{"handle":1}`, "f")
 	require.NoError(t, opener.Close())
 
 	require.Equal(t, "reopen", a.connect(t, "another client").mustCall(opRead, read).Result)
@@ -307,7 +307,7 @@ func TestConcurrentConnectionsShareABackend(t *testing.T) {
 	a := startAgent(t)
 	first := a.connect(t, "client")
 	first.mustCall(opPut, "{}", "dataset", "sample")
-	first.mustCall(opOpen, "1", "dataset")
+	first.mustCall(opOpen, `{"handle":1}`, "dataset")
 	work := func(t *testing.T) {
 		for round := range rounds {
 			p := a.connect(t, "client")

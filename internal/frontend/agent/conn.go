@@ -324,6 +324,7 @@ func (c *conn) stats(context.Context) error {
 	}
 	c.resp.Result = map[string]any{
 		"gets": gets, "bytes": carried, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
+		"hits": s.Hits, "misses": s.Misses,
 		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
 			"memory": s.Chunks.Resident + s.Chunks.Memory,

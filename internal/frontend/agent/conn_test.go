@@ -80,7 +80,7 @@ func seedRequests(listed kvd.Item, revision string) [][]byte {
 		mapped(encodeRequest(opGet, revision, "", "d/a"), encodeRequest(opStat, "", "", "d/a")),
 		mapped(encodeRequest(opGetListed, "", "", string(record))),
 		mapped(encodeRequest(opGetAt, revision, "", "d/", string(make([]byte, 16)))),
-		mapped(encodeRequest(opOpen, "", "1", "d/a"), encodeRequest(opRead, "", `{"handle":1,"offset":1,"size":2}`),
+		mapped(encodeRequest(opOpen, "", `{"handle":1}`, "d/a"), encodeRequest(opRead, "", `{"handle":1,"offset":1,"size":2}`),
 			encodeRequest(opClose, "", "1")),
 		mapped(encodeRequest(opMeter, "", `{"job":"j","rank":1,"thread":2}`), mapped(), encodeRequest(opStats, "", "")),
 		mapped(encodeRequest(opCreate, "", "{}", "w"), encodeRequest(opWrite, "", `{"size":4}`),

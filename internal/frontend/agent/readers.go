@@ -24,14 +24,21 @@ func (r *openReader) close() {
 
 // open opens a key for reading under the handle in the request, and responds with its metadata.
 func (c *conn) open(ctx context.Context) error {
-	var handle uint64
-	if err := c.req.decodeArgs(&handle); err != nil {
+	var args struct {
+		Handle uint64
+		Again  bool // the request continues a get that has opened the key before
+	}
+	if err := c.req.decodeArgs(&args); err != nil {
 		return err
+	}
+	opts := []core.ReadOption{core.WithConsistency(c.req.consistency)}
+	if args.Again {
+		opts = append(opts, core.Uncounted())
 	}
 	// The reader outlives this request, which may cancel only the lookup.
 	lifetime, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	detach := context.AfterFunc(ctx, cancel)
-	r, err := c.client.Open(lifetime, c.req.field(0), core.WithConsistency(c.req.consistency))
+	r, err := c.client.Open(lifetime, c.req.field(0), opts...)
 	if !detach() {
 		if err == nil {
 			_ = r.Close() // never fails
@@ -43,7 +50,7 @@ func (c *conn) open(ctx context.Context) error {
 		c.resp.recordKey(0, err)
 		return nil
 	}
-	c.handles.replace(handle, &openReader{Reader: r, cancel: cancel})
+	c.handles.replace(args.Handle, &openReader{Reader: r, cancel: cancel})
 	c.resp.appendInfo(c.req.field(0), r.Info())
 	return nil
 }

@@ -20,6 +20,8 @@ type Usage struct {
 	DiskTierBytes     uint64
 	// Bytes read by clients since each node started, by where they were found.
 	ReadFromMemory, ReadFromDisk, ReadFromPeer, ReadFromOrigin uint64
+	// Hits, Misses and Evictions count gets and evicted values since a namespace that evicts was created.
+	Hits, Misses, Evictions uint64
 	// Backlog is set for a writable namespace with an origin, if the node that leads its queue responded.
 	Backlog *kvd.Backlog
 }
@@ -62,6 +64,9 @@ func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []s
 			u.ReadFromDisk += share.GetDiskReadBytes()
 			u.ReadFromPeer += share.GetPeerReadBytes()
 			u.ReadFromOrigin += share.GetOriginReadBytes()
+			u.Hits += share.GetHits()
+			u.Misses += share.GetMisses()
+			u.Evictions += share.GetEvictions()
 			if b := share.GetBacklog(); b != nil {
 				u.Backlog = new(conn.BacklogOf(b))
 			}

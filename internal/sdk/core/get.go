@@ -19,7 +19,9 @@ func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (kvd.V
 // GetInto is like [Client.Get] but stores the value in dst[:cap(dst)] if it fits, and allocates otherwise.
 func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (kvd.Value, error) {
 	record, err := withReader(ctx, c, func(c *Client) (read.Record, error) {
-		return c.objects.Get(ctx, c.fullKey(key), dst, c.readOptions(opts))
+		record, err := c.objects.Get(ctx, c.fullKey(key), dst, c.readOptions(opts))
+		c.countGet(err, opts)
+		return record, err
 	})
 	if err != nil {
 		return kvd.Value{}, err
@@ -40,7 +42,7 @@ func (c *Client) getMany(ctx context.Context, items []kvd.Item, dst []byte, opts
 	for i := range items {
 		batch.Add(c.fullKey(items[i].Key), items[i].Handle, items[i].Version)
 	}
-	return newResults(c.objects.GetMany(ctx, batch, dst, c.readOptions(opts)))
+	return c.countGets(newResults(c.objects.GetMany(ctx, batch, dst, c.readOptions(opts))), opts)
 }
 
 func newResults(found []read.Result) []kvd.Result {
@@ -99,7 +101,15 @@ type Reader = object.Reader
 // Open returns a Reader for the key's current value.
 func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Reader, error) {
 	return withReader(ctx, c, func(c *Client) (*Reader, error) {
-		return c.objects.Open(ctx, c.fullKey(key), c.readOptions(opts).Consistency)
+		r, err := c.objects.Open(ctx, c.fullKey(key), c.readOptions(opts).Consistency)
+		if err != nil {
+			c.countGet(err, opts)
+			return nil, err
+		}
+		if c.countsGets(opts) {
+			r.OnOutcome(func(err error) { c.countGet(err, nil) })
+		}
+		return r, nil
 	})
 }
 

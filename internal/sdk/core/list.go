@@ -141,7 +141,7 @@ func (c *Client) itemOf(it object.Item) kvd.Item {
 // error it returns the items that precede the failed one.
 func (c *Client) readValues(ctx context.Context, items []kvd.Item, opt ReadOption) ([]kvd.Item, error) {
 	wanted := slices.DeleteFunc(slices.Clone(items), func(it kvd.Item) bool { return it.IsPrefix })
-	results := c.GetMany(ctx, wanted, nil, opt)
+	results := c.GetMany(ctx, wanted, nil, opt, Uncounted()) // a listing asks only for keys that exist
 	kept := items[:0]
 	for _, it := range items {
 		if !it.IsPrefix {

@@ -15,11 +15,16 @@ import (
 type ReadOption struct {
 	consistency kvd.Consistency
 	attributes  bool
+	uncounted   bool
 	prefix      string
 }
 
 // WithAttributes makes [Client.Stat] return the attributes of an origin object too.
 func WithAttributes() ReadOption { return ReadOption{attributes: true} }
+
+// Uncounted keeps a read from counting as a hit or a miss. It is for a read that continues a get which has been
+// counted, as when a key is opened again after kvd.ErrChanged.
+func Uncounted() ReadOption { return ReadOption{uncounted: true} }
 
 // WithConsistency overrides Config.Consistency for one read.
 func WithConsistency(l kvd.Consistency) ReadOption { return ReadOption{consistency: l} }

@@ -12,7 +12,7 @@ import (
 // GetRanges is like [Client.GetMany] for parts of values, such as the samples in tar files.
 func (c *Client) GetRanges(ctx context.Context, ranges []kvd.Range, dst []byte, opts ...ReadOption) []kvd.Result {
 	return batchWithReader(ctx, c, len(ranges), func(c *Client) []kvd.Result {
-		return newResults(c.objects.GetRanges(ctx, c.fullRanges(ranges), dst, c.readOptions(opts)))
+		return c.countGets(newResults(c.objects.GetRanges(ctx, c.fullRanges(ranges), dst, c.readOptions(opts))), opts)
 	})
 }
 
@@ -25,7 +25,7 @@ func (c *Client) GetRangesInto(
 		for i := range full {
 			full[i].Dst = dsts[i]
 		}
-		return newResults(c.objects.GetRanges(ctx, full, nil, c.readOptions(opts)))
+		return c.countGets(newResults(c.objects.GetRanges(ctx, full, nil, c.readOptions(opts))), opts)
 	})
 }
 

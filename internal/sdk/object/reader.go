@@ -37,6 +37,8 @@ type Reader struct {
 	moved atomic.Pointer[Reader]
 	// suffix, if set, lets HasPrefix recognize a large log of a direct namespace after it is replaced.
 	suffix atomic.Pointer[suffixDigest]
+	// onOutcome is the argument of OnOutcome until that has been called.
+	onOutcome atomic.Pointer[func(error)]
 }
 
 func (ns *Namespace) newReader(ctx context.Context, o Object, info Info) *Reader {
@@ -92,8 +94,24 @@ func (r *Reader) follow(ctx context.Context, err error) bool {
 
 // noteError makes sure that the next lookup finds the current version, if the object's chunks are gone.
 func (r *Reader) noteError(ctx context.Context, err error) {
+	if err != nil {
+		r.noteOutcome(err)
+	}
 	if errors.Is(err, kvd.ErrChanged) {
 		r.ns.finder.invalidate(ctx, &r.object)
+	}
+}
+
+// OnOutcome makes the Reader call f once: with the error of the first read of chunks that fails, or else with nil
+// when the Reader is closed or its context is done. It must be called before the first read.
+func (r *Reader) OnOutcome(f func(error)) {
+	r.onOutcome.Store(&f)
+	context.AfterFunc(r.ctx, func() { r.noteOutcome(nil) })
+}
+
+func (r *Reader) noteOutcome(err error) {
+	if f := r.onOutcome.Swap(nil); f != nil {
+		(*f)(err)
 	}
 }
 
@@ -347,6 +365,7 @@ func (r *Reader) WriteRange(w io.Writer, off, n int64) (int64, error) {
 
 // Close stops reading ahead and releases the Reader's memory.
 func (r *Reader) Close() error {
+	r.noteOutcome(nil) // before Close returns, because the caller may close the client next
 	r.cancel(fs.ErrClosed)
 	if r.stream != nil {
 		r.stream.Close()

@@ -12,6 +12,8 @@ import (
 var (
 	gets = desc("gets_total",
 		"Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
+	hits   = desc("hits_total", "Gets that returned a value, if the namespace evicts.")
+	misses = desc("misses_total", "Gets that found no value, if the namespace evicts.")
 	chunks = desc("chunk_reads_total",
 		"Chunks read, by source: memory, disk, peer or origin.", "source")
 	readBytes     = desc("read_bytes_total", "Bytes of values read, by transport.", "transport")
@@ -26,7 +28,7 @@ var (
 	connected = desc("peer_connected", "Whether the client has an open session with the node.", "node")
 
 	all = []*prometheus.Desc{
-		gets, chunks, readBytes, fallbacks, pathFallbacks, writes, writeRetries, unknown, peer, connected,
+		gets, hits, misses, chunks, readBytes, fallbacks, pathFallbacks, writes, writeRetries, unknown, peer, connected,
 	}
 )
 
@@ -57,6 +59,8 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	for _, g := range s.Gets {
 		count(gets, g.Count, g.Transport, g.Consistency.String())
 	}
+	count(hits, s.Hits)
+	count(misses, s.Misses)
 	for transport, n := range s.Bytes {
 		count(readBytes, n, transport)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/rdma"
 )
@@ -63,6 +64,7 @@ type Cluster struct {
 	Transports *Transports
 	connector  *connector
 
+	gets                        getLog
 	reportsTo                   atomic.Uint64 // the node of ReportLoaders, or zero
 	failedReports               atomic.Uint32 // moves ReportLoaders on to the next node
 	waitWarning, blockedWarning rate.Sometimes
@@ -78,6 +80,7 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 	connector.routes = routes
 	connector.drops = newDropWatcher(connector)
 	c := &Cluster{Env: env, Members: members, Routes: routes, Transports: transports, connector: connector}
+	c.gets.unreported = syncutil.NewSignal()
 	c.waitWarning.Interval = warningInterval
 	c.blockedWarning.Interval = warningInterval
 	return c
@@ -112,6 +115,7 @@ func (c *Cluster) Close() error {
 		return nil
 	}
 	flushReports(c.Members.Sessions())
+	c.reportGets()
 	c.cancel()
 	c.connector.pool.Close()
 	err := c.Transports.close()

@@ -12,6 +12,8 @@ const (
 // Stats returns the counters of the connections. The other layers add theirs.
 func (c *Cluster) Stats() kvd.Stats {
 	s := kvd.Stats{Bytes: map[string]uint64{}, TopologyUpdates: c.connector.topologyUpdates.Load()}
+	s.Hits = c.gets.hits.Load()
+	s.Misses = c.gets.misses.Load()
 	for i, name := range c.Transports.names {
 		if n := c.Transports.bytes[i].Load(); n > 0 {
 			s.Bytes[name] = n

@@ -184,7 +184,7 @@ class Fetcher:
         scope = self._scope
         failed = None
         while True:
-            with Reader(self._pool, key, scope) as reader:
+            with Reader(self._pool, key, scope, again=failed is not None) as reader:
                 try:
                     return read(reader)
                 except ChangedError:

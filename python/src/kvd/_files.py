@@ -31,7 +31,7 @@ _WRITE_BLOCK = 1 << 20
 
 
 def describe(connection: Connection, op: int, key: bytes, scope: Scope, args: object = 0) -> Info:
-    """Run a STAT request, or an OPEN request, whose argument is the handle."""
+    """Run a STAT request, or an OPEN request, whose arguments include the handle."""
     body, trailer = connection.call(op, [key], args, scope)
     if "failures" in trailer:
         raise from_failure(trailer["failures"][0], key)
@@ -45,13 +45,14 @@ class _RawReader(io.RawIOBase):
     needed = 0
     """The offset up to which the caller needs data. The buffered reader asks for more."""
 
-    def __init__(self, pool: Pool, key: bytes, scope: Scope) -> None:
+    def __init__(self, pool: Pool, key: bytes, scope: Scope, again: bool) -> None:
         self._pool, self._key, self._scope = pool, key, scope
         self._position = 0
         self._sequential = 0  # bytes read since the last seek
         self._handle = new_handle()
         self._pid = 0  # of the process that has opened the handle
-        self.info = pool.run(describe, Op.OPEN, key, scope, self._handle)
+        args = {"handle": self._handle, "again": again}
+        self.info = pool.run(describe, Op.OPEN, key, scope, args)
         self._pid = os.getpid()
         self.name = self.info.key
 
@@ -113,8 +114,9 @@ class _RawReader(io.RawIOBase):
     def _reopen(self, connection: Connection) -> None:
         """Open the value again after a fork or an agent exit."""
         handle = new_handle()  # the file's own handle must never name another version
+        args = {"handle": handle, "again": True}
         with contextlib.suppress(NotFoundError):
-            if describe(connection, Op.OPEN, self._key, self._scope, handle) == self.info:
+            if describe(connection, Op.OPEN, self._key, self._scope, args) == self.info:
                 self._handle = handle
                 self._pid = os.getpid()
                 return
@@ -140,8 +142,9 @@ class Reader(io.BufferedReader):
     info: Info
     size: int
 
-    def __init__(self, pool: Pool, key: bytes, scope: Scope) -> None:
-        self._raw = _RawReader(pool, key, scope)
+    def __init__(self, pool: Pool, key: bytes, scope: Scope, again: bool = False) -> None:
+        # A get that opens its key `again` has already been counted as a hit or a miss.
+        self._raw = _RawReader(pool, key, scope, again)
         super().__init__(self._raw, buffer_size=256 << 10)
         self.info = self._raw.info
         self.size = self.info.size

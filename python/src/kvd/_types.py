@@ -165,6 +165,10 @@ class Stats:
 
     gets: dict[str, int]
     """Completed gets by transport. In a cache namespace, these are only the metadata lookups."""
+    hits: int
+    """Gets that returned a value, if the namespace evicts. Each key of a batch is one get."""
+    misses: int
+    """Gets that found no value, if the namespace evicts. One that fails is neither hit nor miss."""
     bytes: dict[str, int]
     """Bytes of values by the transport that carried them, such as "verbs", "tcp" or "grpc"."""
     chunks: dict[str, int]

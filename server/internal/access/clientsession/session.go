@@ -41,10 +41,11 @@ type session struct {
 
 	mu struct {
 		sync.Mutex
-		endpoints   map[rdma.Endpoint]struct{}
-		connections int // open transport connections plus handshakes in progress
-		closed      bool
-		usage       usage
+		endpoints    map[rdma.Endpoint]struct{}
+		connections  int // open transport connections plus handshakes in progress
+		closed       bool
+		usage        usage
+		hits, misses uint64 // the highest kvdv1.GetCounts that the client has reported
 	}
 }
 

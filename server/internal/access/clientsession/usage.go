@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 )
 
 const (
@@ -96,6 +97,21 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	u.bytes += float64(readBytes + r.GetRpcBytes())
 	u.lookupSeconds += seconds(r.GetLookupNs())
 	u.advance(time.Now())
+}
+
+// recordGets counts the gets by which a report, which may be nil, exceeds the session's earlier ones. A report
+// that is repeated or overtaken thus adds nothing.
+func (m *Manager) recordGets(s *session, r *kvdv1.GetCounts) {
+	if r == nil || !s.canRead || !s.namespace.GetEvict() {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	hits := max(s.mu.hits, r.GetHits())
+	misses := max(s.mu.misses, r.GetMisses())
+	m.cfg.Traffic.AddCacheCounts(s.namespace, traffic.CacheCounts{Hits: hits - s.mu.hits, Misses: misses - s.mu.misses})
+	s.mu.hits = hits
+	s.mu.misses = misses
 }
 
 // printable makes a client's text fit for an operator's terminal.

@@ -47,6 +47,20 @@ func TestReportedBytesKeepTheirTransport(t *testing.T) {
 	require.Equal(t, 1, m.cfg.Traffic.DeletePartialMatch(map[string]string{"transport": "verbs"}), "one tier is valid")
 }
 
+func TestRepeatedReportOfGetsCountsOnce(t *testing.T) {
+	m := newTestManager(t)
+	ns := &kvdv1.NamespaceInfo{Id: 1, Name: "features", Evict: true}
+	s, err := m.sessions.open("reader", auth.Principal{Unrestricted: true}, ns, "")
+	require.NoError(t, err)
+	for _, hits := range []uint64{3, 3, 7, 5, 8} { // The report of 5 was overtaken.
+		m.recordGets(s, &kvdv1.GetCounts{Hits: hits, Misses: 2})
+	}
+	usage := &kvdv1.NamespaceUsage{NamespaceId: ns.GetId()}
+	m.cfg.Traffic.FillUsage(usage)
+	require.EqualValues(t, 8, usage.GetHits())
+	require.EqualValues(t, 2, usage.GetMisses())
+}
+
 func TestClientsAreBounded(t *testing.T) {
 	m := newTestManager(t)
 	for i := range 2 * targetReportRate {

@@ -8,6 +8,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 )
 
 // This file holds what a shard's leader does for the evictor.
@@ -95,7 +96,36 @@ func (s *Service) Remove(ctx context.Context, req *kvdv1.RemoveRecordsRequest) (
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.RemoveRecordsResponse{}, s.remove(ctx, r, req.GetNamespaceId(), req.GetRecords()...)
+	ns, err := s.lookUp(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	evictions, err := countStored(r, ns.GetId(), req.GetRecords())
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	if err := s.remove(ctx, r, ns.GetId(), req.GetRecords()...); err != nil {
+		return nil, err
+	}
+	s.cfg.Traffic.AddCacheCounts(ns, traffic.CacheCounts{Evictions: evictions})
+	return &kvdv1.RemoveRecordsResponse{}, nil
+}
+
+// countStored returns how many of the records the shard still has. The evictor may name others, which were
+// deleted, replaced or lost after it had learned of them.
+func countStored(r *replica.Replica, namespace uint32, records []*kvdv1.EvictableRecord) (count uint64, err error) {
+	for _, wanted := range records {
+		err := r.ScanEvictable(namespace, wanted.GetVersion(), func(first *kvdv1.EvictableRecord) bool {
+			if first.GetVersion() == wanted.GetVersion() {
+				count++
+			}
+			return false
+		})
+		if err != nil {
+			return 0, err
+		}
+	}
+	return count, nil
 }
 
 // remove deletes the keys that still have the records' versions.

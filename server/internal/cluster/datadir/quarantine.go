@@ -28,7 +28,7 @@ const (
 // directory.
 var NodeFiles = []string{
 	IdentityFile, "joining", "nodes.json", "replicas.json", "boots.json", "diverged.json",
-	"catalogs.json", "metadata.json", "trust.json", "issuer.json",
+	"catalogs.json", "metadata.json", "trust.json", "issuer.json", "hits.json",
 	"FORMAT", "SYNCED", "TORN", "log", "state", "values", "incoming",
 }
 

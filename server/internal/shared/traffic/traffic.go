@@ -8,6 +8,8 @@
 //     The client reports what it READs, even if it had to ask the node for the address.
 //   - A write is counted by the node that takes the bytes from the client, as soon as it has stored
 //     them. A large value thus shows while it is being written, and a copy of one does not show.
+//
+// For a namespace that evicts, the package also counts hits, misses and evictions (hits.go).
 package traffic
 
 import (
@@ -17,6 +19,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // GRPC is the transport of the bytes that a node sends in its responses.
@@ -33,14 +36,17 @@ var TierLabels = [kvdv1.NumTiers]string{
 // Counters holds a node's counts. It is safe for concurrent use.
 type Counters struct {
 	read, written *prometheus.CounterVec
-	// totals maps a namespace's ID to its *readTotals. The metrics have only the name, which a
+	cache         cacheMetrics
+	cacheChanged  syncutil.Signal
+	// totals maps a namespace's ID to its *totals. The metrics have only the name, which a
 	// later namespace may reuse.
 	totals sync.Map
 }
 
-type readTotals struct {
-	namespace string
-	byTier    [kvdv1.NumTiers]atomic.Uint64
+type totals struct {
+	namespace               string
+	readBytes               [kvdv1.NumTiers]atomic.Uint64
+	hits, misses, evictions atomic.Uint64
 }
 
 // NewCounters returns Counters that are not registered yet.
@@ -55,6 +61,8 @@ func NewCounters() *Counters {
 			Name: "kvd_put_bytes_total",
 			Help: "Bytes of values that clients wrote through this node. A large value counts as it arrives.",
 		}, []string{"namespace"}),
+		cache:        newCacheMetrics(),
+		cacheChanged: syncutil.NewSignal(),
 	}
 }
 
@@ -64,11 +72,15 @@ func (c *Counters) AddRead(ns *kvdv1.NamespaceInfo, tier kvdv1.Tier, transport s
 		return
 	}
 	c.read.WithLabelValues(ns.GetName(), TierLabels[tier], transport).Add(float64(bytes))
-	totals, ok := c.totals.Load(ns.GetId())
+	c.totalsOf(ns.GetId(), ns.GetName()).readBytes[tier].Add(bytes)
+}
+
+func (c *Counters) totalsOf(id uint32, name string) *totals {
+	t, ok := c.totals.Load(id)
 	if !ok {
-		totals, _ = c.totals.LoadOrStore(ns.GetId(), &readTotals{namespace: ns.GetName()})
+		t, _ = c.totals.LoadOrStore(id, &totals{namespace: name})
 	}
-	totals.(*readTotals).byTier[tier].Add(bytes)
+	return t.(*totals)
 }
 
 // AddWritten counts bytes that a client has written.
@@ -76,37 +88,49 @@ func (c *Counters) AddWritten(ns *kvdv1.NamespaceInfo, bytes int) {
 	c.written.WithLabelValues(ns.GetName()).Add(float64(bytes))
 }
 
-// FillUsage sets the bytes that clients have read in the namespace that u names.
+// FillUsage sets the bytes read, hits, misses and evictions of the namespace that u names.
 func (c *Counters) FillUsage(u *kvdv1.NamespaceUsage) {
-	totals, ok := c.totals.Load(u.GetNamespaceId())
+	value, ok := c.totals.Load(u.GetNamespaceId())
 	if !ok {
 		return
 	}
-	byTier := &totals.(*readTotals).byTier
-	u.MemoryReadBytes = byTier[kvdv1.Tier_TIER_MEMORY].Load()
-	u.DiskReadBytes = byTier[kvdv1.Tier_TIER_DISK].Load()
-	u.PeerReadBytes = byTier[kvdv1.Tier_TIER_PEER].Load()
-	u.OriginReadBytes = byTier[kvdv1.Tier_TIER_ORIGIN].Load()
+	t := value.(*totals)
+	u.MemoryReadBytes = t.readBytes[kvdv1.Tier_TIER_MEMORY].Load()
+	u.DiskReadBytes = t.readBytes[kvdv1.Tier_TIER_DISK].Load()
+	u.PeerReadBytes = t.readBytes[kvdv1.Tier_TIER_PEER].Load()
+	u.OriginReadBytes = t.readBytes[kvdv1.Tier_TIER_ORIGIN].Load()
+	u.Hits = t.hits.Load()
+	u.Misses = t.misses.Load()
+	u.Evictions = t.evictions.Load()
+}
+
+func (c *Counters) vectors() []*prometheus.CounterVec {
+	return append(c.cache.vectors(), c.read, c.written)
 }
 
 // Describe implements prometheus.Collector.
 func (c *Counters) Describe(ch chan<- *prometheus.Desc) {
-	c.read.Describe(ch)
-	c.written.Describe(ch)
+	for _, v := range c.vectors() {
+		v.Describe(ch)
+	}
 }
 
 // Collect implements prometheus.Collector.
 func (c *Counters) Collect(ch chan<- prometheus.Metric) {
-	c.read.Collect(ch)
-	c.written.Collect(ch)
+	for _, v := range c.vectors() {
+		v.Collect(ch)
+	}
 }
 
 // DeletePartialMatch forgets the namespace that labels names, like the method of a prometheus.MetricVec.
-func (c *Counters) DeletePartialMatch(labels prometheus.Labels) int {
-	for id, totals := range c.totals.Range {
-		if totals.(*readTotals).namespace == labels["namespace"] {
+func (c *Counters) DeletePartialMatch(labels prometheus.Labels) (deleted int) {
+	for id, t := range c.totals.Range {
+		if t.(*totals).namespace == labels["namespace"] {
 			c.totals.Delete(id)
 		}
 	}
-	return c.read.DeletePartialMatch(labels) + c.written.DeletePartialMatch(labels)
+	for _, v := range c.vectors() {
+		deleted += v.DeletePartialMatch(labels)
+	}
+	return deleted
 }
