@@ -266,8 +266,9 @@ func newNamespaceLs(s *settings) *cobra.Command {
 		Short:      "List namespaces with their usage and hit ratios",
 		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
 replication. For a namespace with an origin, KEYS counts the origin's objects as of the last
-listing, and STORED is the size of the disk tier and what is left to upload. READ FROM breaks down
-the bytes read since the nodes started by where they were found.`,
+listing, and STORED is the size of the disk tier and what is left to upload. READS breaks down
+the bytes read since the nodes started by where they were found. For a namespace that evicts, it
+gives the hit rate of all gets since the namespace was created, and the number of evicted values.`,
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -319,11 +320,16 @@ type usageJSON struct {
 	ReadFromPeer   uint64 `json:"peer_read_bytes"`
 	ReadFromOrigin uint64 `json:"origin_read_bytes"`
 
+	// These are present only if the namespace evicts.
+	Hits      *uint64 `json:"hits,omitempty"`
+	Misses    *uint64 `json:"misses,omitempty"`
+	Evictions *uint64 `json:"evictions,omitempty"`
+
 	Backlog *kvd.Backlog `json:"backlog,omitempty"`
 }
 
-func newUsageJSON(u admin.Usage) *usageJSON {
-	return &usageJSON{
+func newUsageJSON(n admin.Namespace, u admin.Usage) *usageJSON {
+	usage := &usageJSON{
 		Keys:           u.Keys,
 		StoredBytes:    u.StoredBytes,
 		MemoryBytes:    u.MemoryBytes,
@@ -334,6 +340,12 @@ func newUsageJSON(u admin.Usage) *usageJSON {
 		ReadFromOrigin: u.ReadFromOrigin,
 		Backlog:        (*kvd.Backlog)(u.Backlog),
 	}
+	if n.Evict {
+		usage.Hits = &u.Hits
+		usage.Misses = &u.Misses
+		usage.Evictions = &u.Evictions
+	}
+	return usage
 }
 
 // printNamespaces prints each namespace's settings. If usage is not nil, it also prints the usage
@@ -360,13 +372,13 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 				PossibleLoss:  n.PossibleLoss,
 			}
 			if u, ok := usage[n.ID]; ok {
-				row.Usage = newUsageJSON(u)
+				row.Usage = newUsageJSON(n, u)
 			}
 			rows = append(rows, row)
 		}
 		return printJSON(cmd.OutOrStdout(), rows)
 	}
-	header := []any{"name", "settings", "keys", "stored", "memory", "read from"}
+	header := []any{"name", "settings", "keys", "stored", "memory", "reads"}
 	if usage == nil {
 		header = header[:2]
 	}
@@ -378,7 +390,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 		}
 		t.AppendRow([]any{
 			n.Name, settingsText(n), keysText(n, u),
-			storedText(u), humanize.IBytes(u.MemoryBytes), hitsText(u),
+			storedText(u), humanize.IBytes(u.MemoryBytes), readsText(n, u),
 		}[:len(header)])
 	}
 	t.Render()
@@ -431,7 +443,23 @@ func storedText(u admin.Usage) string {
 	return text
 }
 
-func hitsText(u admin.Usage) string {
+// readsText gives the hit rate of a namespace that evicts. Where its bytes were found would say nothing about
+// the gets that found none.
+func readsText(n admin.Namespace, u admin.Usage) string {
+	if !n.Evict {
+		return sourcesText(u)
+	}
+	var lines []string
+	if gets := u.Hits + u.Misses; gets > 0 {
+		lines = append(lines, fmt.Sprintf("hits %.0f%% of %s", 100*float64(u.Hits)/float64(gets), plural(gets, "get")))
+	}
+	if u.Evictions > 0 {
+		lines = append(lines, plural(u.Evictions, "eviction"))
+	}
+	return strings.Join(lines, "\n")
+}
+
+func sourcesText(u admin.Usage) string {
 	var parts []string
 	total := float64(u.ReadFromMemory + u.ReadFromDisk + u.ReadFromPeer + u.ReadFromOrigin)
 	add := func(tier string, bytes uint64) {

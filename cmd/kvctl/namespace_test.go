@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 func TestSetWhereNoNamespaceBegins(t *testing.T) {
@@ -20,4 +21,13 @@ func TestSetWhereNoNamespaceBegins(t *testing.T) {
 		require.ErrorContains(t, err, remedy)
 		require.Equal(t, exitNotFound, exitCode(err))
 	}
+}
+
+func TestNamespaceThatEvictsShowsHitRate(t *testing.T) {
+	usage := admin.Usage{ReadFromMemory: 1 << 20, Hits: 110, Misses: 890, Evictions: 765}
+	evicting := admin.Namespace{}
+	evicting.Evict = true
+	require.Equal(t, "hits 11% of 1,000 gets\n765 evictions", readsText(evicting, usage))
+	require.Empty(t, readsText(evicting, admin.Usage{ReadFromMemory: 1}))
+	require.Equal(t, "memory 100%", readsText(admin.Namespace{}, usage))
 }

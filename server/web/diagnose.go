@@ -11,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/ops/health"
 )
 
@@ -44,6 +45,13 @@ const (
 // lookupShare is the time per second in lookups from which a client is advised to read a revision.
 const lookupShare = 0.5
 
+// A namespace that evicts is too small if at least evictedShare of its gets miss a key that it has evicted. Its
+// quota is the cause if it holds at least fullShare of the quota. Otherwise the nodes have less room than that.
+const (
+	evictedShare = 0.05
+	fullShare    = 0.9
+)
+
 // maxReasons limits the health problems shown, so that a large outage does not push the other
 // findings off the screen.
 const maxReasons = 4
@@ -59,6 +67,7 @@ func diagnose(v *view) []finding {
 		clients += ns.Clients
 		writes = append(writes, diagnoseWrites(ns)...)
 		jobs = append(jobs, suggestRevision(ns, v.Clients)...)
+		jobs = append(jobs, diagnoseEvictions(ns)...)
 		if found := diagnoseReads(ns); len(found) > 0 {
 			jobs = append(jobs, found...)
 		} else {
@@ -174,6 +183,29 @@ func diagnoseReads(ns *namespaceView) (found []finding) {
 	return found
 }
 
+// diagnoseEvictions has a finding if a namespace evicts values that are requested again. Misses alone prove
+// nothing, because every new key misses, and neither do evictions of values that nobody needs any longer.
+func diagnoseEvictions(ns *namespaceView) []finding {
+	gets := ns.getRate()
+	// The two counts reach the nodes at different times, so the part can exceed the whole.
+	evictedMisses := min(ns.evictedMisses, ns.Misses)
+	if ns.Evictions == 0 || gets == 0 || evictedMisses < evictedShare*gets {
+		return nil
+	}
+	name := objecturl.Describe(ns.Name)
+	evidence := fmt.Sprintf("%.0f%% of its gets hit, and at least %.0f%% ask for a key that it has evicted.",
+		100*ns.Hits/gets, 100*evictedMisses/gets)
+	quota := humanize.IBytes(ns.StorageQuota)
+	if ns.Stored < fullShare*float64(ns.StorageQuota) {
+		return []finding{newFinding(health.Degraded, "cache_too_small", "The nodes have too little room for "+name,
+			evidence, fmt.Sprintf("It holds only %s of its quota of %s. Add cache nodes or drives.",
+				humanize.IBytes(uint64(ns.Stored)), quota))}
+	}
+	return []finding{newFinding(health.Degraded, "quota_too_small", "The storage quota of "+name+" is too small",
+		evidence, fmt.Sprintf("To keep more than %s, run kvctl namespace set %s --storage-quota SIZE.",
+			quota, shellword.Quote(ns.Name)))}
+}
+
 // suggestRevision has a finding if a live reader of the namespace mostly waits for lookups. A revision
 // helps neither a writer nor a first epoch, whose lookups also fetch the data.
 func suggestRevision(ns *namespaceView, clients []*clientView) []finding {
@@ -207,6 +239,11 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 	cause := findBottleneck(ns)
 	switch slowest.state() {
 	case rankFed:
+		if job.samples == 0 {
+			// The loop may be stuck in a step, or may only be evaluating or saving a checkpoint.
+			return newFinding(health.Info, "no_samples", name+" has loaded no samples recently", loop,
+				"The loop is busy with something else, or is waiting for something other than its loader.")
+		}
 		return newFinding(health.Healthy, "fed", name+" is being fed at "+rate, loop, workers)
 	case rankUnmeasured:
 		return newFinding(health.Info, "unmeasured", name+" is reading "+rate, workers, loopUnknown,
@@ -259,6 +296,13 @@ func describeReads(ns *namespaceView) []finding {
 	name := ns.subject()
 	total := ns.readRate()
 	switch {
+	case ns.getRate() > 0:
+		gets := humanize.Comma(int64(math.Ceil(ns.getRate())))
+		return []finding{newFinding(health.Info, "hit_rate",
+			fmt.Sprintf("%s has a hit rate of %.0f%%", name, 100*ns.Hits/ns.getRate()),
+			fmt.Sprintf("It serves %s gets/s and %s.", gets, formatRate(total)))}
+	case total > 0 && ns.Evict: // Its clients have yet to report their gets.
+		return []finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total))}
 	case total > 0:
 		return []finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total),
 			findBottleneck(ns).evidence,
@@ -287,7 +331,12 @@ func (b bottleneck) advice() string { return b.evidence + " " + b.remedy }
 // findBottleneck returns the slowest source that serves a significant share of a namespace's reads.
 func findBottleneck(ns *namespaceView) bottleneck {
 	total := ns.readRate()
-	share := func(rate float64) string { return fmt.Sprintf("%.0f%% of the bytes", 100*rate/total) }
+	share := func(rate float64) string {
+		if gets := ns.getRate(); gets > 0 {
+			return fmt.Sprintf("%.0f%% of the gets hit, and %.0f%% of their bytes", 100*ns.Hits/gets, 100*rate/total)
+		}
+		return fmt.Sprintf("%.0f%% of the bytes", 100*rate/total)
+	}
 	const noReads = "No reads have completed recently."
 	switch {
 	case total == 0 && ns.originBlocked > 0:

@@ -87,6 +87,9 @@ type namespaceView struct {
 	Evict        bool               `json:"evict"`
 	History      map[flow][]float32 `json:"history"` // newest first
 	Rates        map[flow]float64   `json:"rates"`
+	Hits         float64            `json:"hits"`
+	Misses       float64            `json:"misses"`
+	Evictions    float64            `json:"evictions"`
 	OriginErrors float64            `json:"originErrors"`
 	Memory       float64            `json:"memory"`
 	MemoryQuota  uint64             `json:"memoryQuota"`
@@ -102,6 +105,7 @@ type namespaceView struct {
 	Uploads      []health.Upload    `json:"uploads,omitempty"`
 
 	originBlocked float64 // age of the oldest unanswered origin request, in seconds
+	evictedMisses float64 // the misses of keys that were evicted
 	jobs          []*jobView
 	backlog       *kvdv1.Backlog // nil unless the namespace is writable
 }
@@ -153,6 +157,14 @@ func (ns *namespaceView) add(s *kvdv1.Series) {
 		ns.History[f] = sum
 	}
 	switch s.GetName() {
+	case "kvd_namespace_hits_total":
+		ns.Hits += current(s)
+	case "kvd_namespace_misses_total":
+		ns.Misses += current(s)
+	case "kvd_namespace_evictions_total":
+		ns.Evictions += current(s)
+	case "kvd_namespace_evicted_misses_total":
+		ns.evictedMisses += current(s)
 	case "kvd_origin_errors_total":
 		ns.OriginErrors += current(s)
 	case "kvd_origin_blocked_seconds":
@@ -185,9 +197,12 @@ func (ns *namespaceView) readRate() (rate float64) {
 	return rate
 }
 
+// getRate returns the gets per second of a namespace that evicts, and zero for any other.
+func (ns *namespaceView) getRate() float64 { return ns.Hits + ns.Misses }
+
 // isActive reports whether the namespace has recently been read or written.
 func (ns *namespaceView) isActive() bool {
-	return len(ns.jobs) > 0 || ns.readRate()+ns.Rates[flowWritten] > 0
+	return len(ns.jobs) > 0 || ns.readRate()+ns.getRate()+ns.Rates[flowWritten] > 0
 }
 
 type nodeView struct {

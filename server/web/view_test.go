@@ -139,7 +139,7 @@ func TestIdleNamespacesDoNotCrowdOutJobs(t *testing.T) {
 
 func TestDiagnose(t *testing.T) {
 	type rates = map[flow]float64
-	job := func(r rankView) []*jobView { return []*jobView{{ranks: []*rankView{&r}}} }
+	job := func(r rankView) []*jobView { return []*jobView{{ranks: []*rankView{&r}, samples: 1}} }
 	loop := func(wait float64, workers rankView) []*jobView {
 		workers.LoopMeasured = true
 		workers.LoopWait = wait
@@ -172,6 +172,86 @@ func TestDiagnose(t *testing.T) {
 		require.Equal(t, want, diagnose(v)[0].Code)
 		v.Health.Verdict = health.Unavailable
 		require.Equal(t, "cluster", diagnose(v)[0].Code)
+	}
+}
+
+func TestJobWithoutSamplesIsNotFed(t *testing.T) {
+	s := twoNodes()
+	s.health = health.Report{Verdict: health.Healthy}
+	busy := map[string]float32{"other": 1}
+	s.activity = []*kvdv1.ActivityResponse{rankActivity("train", "0", busy, busy), {}, {}}
+	found := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}}).Findings
+	require.Len(t, found, 1)
+	require.Equal(t, "no_samples", found[0].Code)
+	require.Equal(t, health.Info, found[0].Level)
+}
+
+func TestViewOfNamespaceThatEvicts(t *testing.T) {
+	const quota = 1 << 20
+	for name, tt := range map[string]struct {
+		hits, misses, evictions, evictedMisses, stored float32
+		title                                          string
+	}{
+		"first epoch": {misses: 100, title: "Namespace a has a hit rate of 0%"},
+		"evicted keys are not needed": {
+			hits:      11,
+			misses:    89,
+			evictions: 89,
+			stored:    quota,
+			title:     "Namespace a has a hit rate of 11%",
+		},
+		"evicted keys are requested again": {
+			hits:          11,
+			misses:        89,
+			evictions:     89,
+			evictedMisses: 80,
+			stored:        quota,
+			title:         "The storage quota of namespace a is too small",
+		},
+		"few evicted keys are requested again": {
+			hits:          99,
+			misses:        1,
+			evictions:     1,
+			evictedMisses: 1,
+			stored:        quota,
+			title:         "Namespace a has a hit rate of 99%",
+		},
+		"the quota was raised": {
+			hits:          11,
+			misses:        89,
+			evictedMisses: 80,
+			stored:        quota / 2,
+			title:         "Namespace a has a hit rate of 11%",
+		},
+		"the nodes are full": {
+			hits:          11,
+			misses:        89,
+			evictions:     89,
+			evictedMisses: 80,
+			stored:        quota / 2,
+			title:         "The nodes have too little room for namespace a",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			labels := map[string]string{"namespace": "a", "tier": "memory"}
+			series := []*kvdv1.Series{{Name: "kvd_namespace_stored_bytes", Labels: labels, Values: []float32{tt.stored}}}
+			for metric, rate := range map[string]float32{
+				"kvd_read_bytes_total":               tt.hits,
+				"kvd_namespace_hits_total":           tt.hits,
+				"kvd_namespace_misses_total":         tt.misses,
+				"kvd_namespace_evictions_total":      tt.evictions,
+				"kvd_namespace_evicted_misses_total": tt.evictedMisses,
+			} {
+				values := slices.Repeat([]float32{rate}, rateSamples)
+				series = append(series, &kvdv1.Series{Name: metric, Labels: labels, Values: values})
+			}
+			s := twoNodes()
+			s.health = health.Report{Verdict: health.Healthy}
+			s.activity = []*kvdv1.ActivityResponse{{Series: series}, {}, {}}
+			v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "a", Evict: true, StorageQuotaBytes: quota}})
+			require.Equal(t, tt.title, v.Findings[0].Title)
+			require.NotContains(t, fmt.Sprint(v.Findings), "memory")
+		})
 	}
 }
 

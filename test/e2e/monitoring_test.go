@@ -44,6 +44,8 @@ func TestMonitoringDashboard(t *testing.T) {
 	_, err := readDataset(t, c, "reader", "tcp", 20*time.Millisecond).Warm(t.Context(), nil, kvd.WarmOptions{})
 	require.NoError(t, err)
 	checkValues(t, c.dial(t, overTransport("grpc")), fill(t, c.dial(t, nil), "written", 10, 100))
+	createEvictingNamespace(t, c)
+	require.NotZero(t, c.kvctl(t, "get", "-n", "features", "absent").code)
 
 	var dashboard struct {
 		Panels []struct {
@@ -67,6 +69,24 @@ func TestMonitoringDashboard(t *testing.T) {
 	require.NoError(t, c.Node(3).Kill())
 	awaitSeries(t, prometheus, `count(ALERTS{alertname="KvdNodeDown"}) == 2`)
 	awaitSeries(t, prometheus, `ALERTS{alertname="KvdShardsWithoutLeader"}`)
+}
+
+func createEvictingNamespace(t *testing.T, c *cluster) {
+	r := c.kvctl(t, "namespace", "create", "features", "--evict", "--storage-quota=1GiB")
+	require.Zero(t, r.code, r.text())
+}
+
+// Each kvctl get is a process that exits before its first periodic report.
+func TestHitRateOfShortLivedClients(t *testing.T) {
+	c := newDatasetCluster(t)
+	createEvictingNamespace(t, c)
+	require.Zero(t, c.kvctl(t, "put", "-n", "features", "key", "value").code)
+	for _, key := range []string{"key", "key", "key", "absent"} {
+		r := c.kvctl(t, "get", "-n", "features", key)
+		require.Equal(t, key == "key", r.code == 0, r.text())
+	}
+	require.Contains(t, c.kvctl(t, "namespace", "ls").text(), "hits 75% of 4 gets")
+	require.Regexp(t, `"hits": ?3,\s*"misses": ?1,\s*"evictions": ?0`, c.kvctl(t, "namespace", "ls", "-o", "json").text())
 }
 
 // startPrometheus starts a server that scrapes c and evaluates the alerts, and returns its URL.

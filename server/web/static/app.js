@@ -45,6 +45,14 @@ function bar(total, ...parts) {
 const usage = (used, limit) =>
   limit ? [bar(limit, [used, METER_COLOR]), bytes(used), muted(` of ${bytes(limit)}`)] : bytes(used);
 
+// hits replaces the sources of a namespace that evicts, which would leave out its misses.
+function hits(ns) {
+  const gets = ns.hits + ns.misses;
+  if (!gets) return null;
+  const evictions = ns.evictions ? `, ${count(Math.ceil(ns.evictions))} evictions/s` : "";
+  return [bar(gets, [ns.hits, "#2bb3a3"]), percent(ns.hits, gets), muted(` hits${evictions}`)];
+}
+
 function sources(ns) {
   const total = readRate(ns);
   if (!total) return null;
@@ -67,7 +75,7 @@ const NAMESPACE_COLUMNS = [
   ["Kind", "", kind],
   ["Clients", "number", (ns) => ns.clients && count(ns.clients)],
   ["Reads", "number", (ns) => readRate(ns) && rate(readRate(ns))],
-  ["Source", "", sources],
+  ["Source or hits", "", (ns) => (ns.evict ? hits(ns) : sources(ns))],
   ["In memory", "", (ns) => usage(ns.memory, ns.memoryQuota)],
   ["Stored", "", (ns) => usage(ns.stored, ns.storageQuota)],
   ["Not uploaded", "", (ns) => ns.dirtyChanges && [bytes(ns.dirty), muted(` oldest ${count(ns.dirtyAge)} s`)]],
@@ -129,14 +137,29 @@ function renderFinding({ level, code, title, details }) {
 function renderTiles(namespaces) {
   const total = sum(namespaces, readRate);
   const flowRate = (key) => sum(namespaces, (ns) => ns.rates[key]);
-  const share = (...keys) => percent(sum(keys, flowRate), total);
-  const tiles = [
-    ["Read throughput", rate(total)],
+  // The sources leave out the namespaces that evict, which would seem to be all in memory however often they miss.
+  const others = namespaces.filter((ns) => !ns.evict);
+  const share = (...keys) => percent(sum(others, (ns) => sum(keys, (key) => ns.rates[key])), sum(others, readRate));
+  const sourceTiles = [
     ["From memory", share("oneSided", "tcp", "rpc")],
     ["From memory, one-sided", share("oneSided")],
     ["From disk", share("disk")],
     ["From other nodes", share("peer")],
     ["From the origin", share("origin")],
+  ];
+  const hitRate = sum(namespaces, (ns) => ns.hits);
+  const missRate = sum(namespaces, (ns) => ns.misses);
+  const hitTiles = [
+    ["Hit rate", percent(hitRate, hitRate + missRate)],
+    ["Misses", `${count(Math.ceil(missRate))}/s`],
+    ["Evictions", `${count(Math.ceil(sum(namespaces, (ns) => ns.evictions)))}/s`],
+  ];
+  const anyEvicts = others.length < namespaces.length;
+  const onlyEvicts = anyEvicts && others.length === 0;
+  const tiles = [
+    ["Read throughput", rate(total)],
+    ...(onlyEvicts ? [] : sourceTiles),
+    ...(anyEvicts ? hitTiles : []),
     ["Write throughput", rate(flowRate("written"))],
     ["Clients", count(sum(namespaces, (ns) => ns.clients))],
   ];
