@@ -13,6 +13,12 @@ const (
 	MaxEvictableChunks = 33 << 10
 	// MaxPutBytes limits the size of the chunks that one request passes to their owner.
 	MaxPutBytes = 2 * ChunkSize
+	// OwnerChunks is the number of consecutive chunks of a value that go to one owner. A value is lost with any
+	// of its chunks, so spreading it over more nodes would only make the failure of one node cost more values.
+	OwnerChunks = 64
+	// MaxMissingKeyBytes limits the total length of the keys in one report of missing chunks, so that one log
+	// entry can remove all of their records.
+	MaxMissingKeyBytes = 512 << 10
 
 	receiptSize = 16
 )

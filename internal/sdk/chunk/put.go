@@ -1,8 +1,10 @@
 package chunk
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -25,21 +27,50 @@ type Value struct {
 	Key []byte
 	// WriteID is random. It takes the place of the value's ID in the manifest that the client commits.
 	WriteID layout.ValueID
+
+	// owners has, by Put.group, the *session.Node that got the latest attempt. A value that is streamed has several
+	// puts in a group, and the later ones follow the earlier ones even if the ranking has changed meanwhile.
+	owners sync.Map
 }
 
 func (v *Value) encode() *kvdv1.UncommittedValue {
 	return &kvdv1.UncommittedValue{Key: v.Key, WriteId: v.WriteID[:]}
 }
 
-// A Put is a request to store one chunk of a Value. Its outcome is in Receipt or Err.
+// A Put is a request to store consecutive chunks of a Value on one node. Its outcome is in Receipts or Err.
 type Put struct {
 	owner.State
-	Value        *Value
+	Value *Value
+	// Index is the position of the first chunk in the value. All chunks must be in the same group of
+	// layout.OwnerChunks.
 	Index        int64
-	Data         []byte
+	Chunks       [][]byte
 	MinValueSize int64
 
-	Receipt layout.Receipt
+	// Receipts has an element for each chunk.
+	Receipts []layout.Receipt
+}
+
+// group numbers the parts of a value that each go to one owner.
+func (p *Put) group() int64 { return p.Index / layout.OwnerChunks }
+
+// A putChunk is one chunk of a Put.
+type putChunk struct {
+	*Put
+	i int
+}
+
+func (c putChunk) data() []byte { return c.Chunks[c.i] }
+
+// unsent returns the chunks that the put's node does not have. After a change of node, those are all of them. The
+// previous node drops its chunks when their grace period ends.
+func (p *Put) unsent() (chunks []putChunk) {
+	for i, receipt := range p.Receipts {
+		if receipt.Owner != p.Node.ID {
+			chunks = append(chunks, putChunk{p, i})
+		}
+	}
+	return chunks
 }
 
 // avoidFullFor is how long a node that is nearly full ranks below the others.
@@ -61,8 +92,11 @@ func NewOwners(cluster *session.Cluster, window *write.Window) *Owners {
 // alone would overfill the old nodes while the new ones have room.
 func (o *Owners) score(put *Put, n *session.Node) float64 {
 	const penalty = 1e-30
+	if previous, _ := put.Value.owners.Load(put.group()); previous == n {
+		return math.MaxFloat64
+	}
 	scope := layout.CacheScope{Seed: o.cluster.Namespace().Seed, Namespace: o.cluster.Namespace().ID}
-	score := owner.Score(n, scope.Placement(put.Value.Key, put.Index))
+	score := owner.Score(n, scope.Placement(put.Value.Key, put.group()*layout.OwnerChunks))
 	if at, ok := o.fullAt.Load(n.ID); ok && time.Since(at.(time.Time)) < avoidFullFor {
 		return score * penalty
 	}
@@ -135,73 +169,97 @@ func (p *Putter) renew(ctx context.Context, timeout time.Duration, abort bool) {
 	}
 }
 
-// Put stores each chunk on the best node that takes it, and sets its outcome. It does not retain their data.
+// Put stores the chunks of each put on the best node that takes all of them, and sets its outcome. It does not
+// retain their data.
 func (p *Putter) Put(ctx context.Context, puts []*Put) {
+	for _, put := range puts {
+		put.Receipts = make([]layout.Receipt, len(put.Chunks))
+	}
 	_ = owner.Run(ctx, p.cluster, "put", owner.Wait, slices.Clone(puts), p.score, p.sendAll)
 }
 
-// A putBatch holds the chunks of one request.
+// A putBatch holds the chunks of one request, and its outcome.
 type putBatch struct {
 	node            *session.Node
-	puts            []*Put
+	chunks          []putChunk
 	bytes, keyBytes int
+
+	resp *kvdv1.PutChunksResponse
+	err  error
 }
 
-func (b *putBatch) fits(put *Put) bool {
+func (b *putBatch) fits(c putChunk) bool {
 	const maxKeyBytes = 4 << 10 // With the data, the request then fills a pooled buffer.
-	return b.bytes+len(put.Data) <= layout.MaxPutBytes && b.keyBytes < maxKeyBytes && len(b.puts) < layout.MaxCacheBatch
+	hasRoom := b.bytes+len(c.data()) <= layout.MaxPutBytes && b.keyBytes < maxKeyBytes
+	return hasRoom && len(b.chunks) < layout.MaxCacheBatch
 }
 
-// batchPuts groups chunks by node.
+// batchPuts groups the unsent chunks by node.
 func batchPuts(puts []*Put) (batches []*putBatch) {
 	open := map[*session.Node]*putBatch{}
 	for _, put := range puts {
-		b := open[put.Node]
-		if b == nil || !b.fits(put) {
-			b = &putBatch{node: put.Node}
-			open[put.Node] = b
-			batches = append(batches, b)
+		for _, c := range put.unsent() {
+			b := open[put.Node]
+			if b == nil || !b.fits(c) {
+				b = &putBatch{node: put.Node}
+				open[put.Node] = b
+				batches = append(batches, b)
+			}
+			b.chunks = append(b.chunks, c)
+			b.bytes += len(c.data())
+			b.keyBytes += len(put.Value.Key)
 		}
-		b.puts = append(b.puts, put)
-		b.bytes += len(put.Data)
-		b.keyBytes += len(put.Value.Key)
 	}
 	return batches
 }
 
-func (b *putBatch) fail(err error) {
-	for _, put := range b.puts {
-		put.Err = err
+// applyOutcome passes the outcome of the request on to its puts.
+func (b *putBatch) applyOutcome() {
+	for i, c := range b.chunks {
+		switch {
+		case b.err != nil:
+			c.Err = cmp.Or(c.Err, b.err)
+		case b.resp.GetNonces()[i] == 0:
+			c.Err = fmt.Errorf("put: %w: %s", kvd.ErrQuotaExceeded, b.resp.GetRefusal())
+		default:
+			c.Receipts[c.i] = layout.Receipt{Owner: b.resp.GetNodeId(), Nonce: b.resp.GetNonces()[i]}
+		}
 	}
 }
 
-// sendAll makes one attempt at each chunk.
+// sendAll makes one attempt at each put.
 func (p *Putter) sendAll(ctx context.Context, puts []*Put) {
+	for _, put := range puts {
+		put.Value.owners.Store(put.group(), put.Node)
+	}
+	batches := batchPuts(puts)
 	var calls sync.WaitGroup
-	defer calls.Wait()
 	var failures sync.Map // by node, so that one that hangs costs one timeout and not one for each batch
-	for _, b := range batchPuts(puts) {
+	for _, b := range batches {
 		release, ok := p.window.Acquire(ctx, b.bytes)
 		if !ok {
-			b.fail(p.cluster.AbortError(ctx, "put", "not started", nil))
+			b.err = p.cluster.AbortError(ctx, "put", "not started", nil)
 			continue
 		}
 		calls.Go(func() {
 			earlier, _ := failures.Load(b.node)
-			err, _ := earlier.(error)
-			if err == nil {
-				err = p.send(ctx, b)
+			b.err, _ = earlier.(error)
+			if b.err == nil {
+				b.err = p.send(ctx, b)
 			}
-			if err != nil {
-				failures.Store(b.node, err)
-				b.fail(err)
+			if b.err != nil {
+				failures.Store(b.node, b.err)
 			}
-			release(err)
+			release(b.err)
 		})
+	}
+	calls.Wait()
+	for _, b := range batches {
+		b.applyOutcome()
 	}
 }
 
-// send makes one request. Unless it fails, it sets the outcomes.
+// send makes one request. Unless it fails, it sets the batch's response.
 func (p *Putter) send(ctx context.Context, b *putBatch) error {
 	if err := b.node.Connect(ctx); err != nil {
 		return err
@@ -219,16 +277,11 @@ func (p *Putter) send(ctx context.Context, b *putBatch) error {
 		return p.cluster.AbortError(ctx, "put", fmt.Sprint("sending chunks to node ", b.node.ID), nil)
 	case err != nil:
 		return fmt.Errorf("put: %w", err)
-	case len(resp.GetNonces()) != len(b.puts):
+	case len(resp.GetNonces()) != len(b.chunks):
 		return fmt.Errorf("put: %w: node %d has sent a malformed response", kvd.ErrUnavailable, b.node.ID)
 	}
 	p.noteFull(b.node, resp.GetNearlyFull())
-	for i, put := range b.puts {
-		put.Receipt = layout.Receipt{Owner: resp.GetNodeId(), Nonce: resp.GetNonces()[i]}
-		if put.Receipt.Nonce == 0 {
-			put.Err = fmt.Errorf("put: %w: %s", kvd.ErrQuotaExceeded, resp.GetRefusal())
-		}
-	}
+	b.resp = resp
 	return nil
 }
 
@@ -239,8 +292,8 @@ func (p *Putter) track(b *putBatch) {
 	if p.values[b.node] == nil {
 		p.values[b.node] = map[*Value]struct{}{}
 	}
-	for _, put := range b.puts {
-		p.values[b.node][put.Value] = struct{}{}
+	for _, c := range b.chunks {
+		p.values[b.node][c.Value] = struct{}{}
 	}
 }
 
@@ -249,15 +302,15 @@ func (p *Putter) track(b *putBatch) {
 func (b *putBatch) encode(namespace uint32) (*kvdv1.PutChunksRequest, mem.Buffer) {
 	pooled := protoalias.Buffers.Get(b.bytes)
 	req := &kvdv1.PutChunksRequest{NamespaceId: namespace, Data: (*pooled)[:0]}
-	for _, put := range b.puts {
+	for _, c := range b.chunks {
 		start := len(req.Data)
-		req.Data = append(req.Data, put.Data...)
+		req.Data = append(req.Data, c.data()...)
 		req.Chunks = append(req.Chunks, &kvdv1.PutChunksRequest_Chunk{
-			Value:        put.Value.encode(),
-			Index:        put.Index,
-			Size:         uint32(len(put.Data)),
+			Value:        c.Value.encode(),
+			Index:        c.Index + int64(c.i),
+			Size:         uint32(len(c.data())),
 			Checksum:     layout.ValueSum(req.Data[start:]),
-			MinValueSize: put.MinValueSize,
+			MinValueSize: c.MinValueSize,
 		})
 	}
 	return req, mem.NewBuffer(pooled, protoalias.Buffers)

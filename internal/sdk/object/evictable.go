@@ -23,10 +23,10 @@ import (
 )
 
 // In a namespace that evicts, the chunks of a large value are cached instead of replicated. A put
-// sends each chunk to the node that owns it, and gets a receipt that identifies the stored chunk.
+// sends the chunks to the node that owns them, and gets a receipt that identifies each stored chunk.
 // It then commits a manifest that lists the receipts.
 //
-// Reads need no special handling. A node reports a chunk as gone only after the value's record has
+// Reads need no special handling. A chunk counts as gone only after the value's record has
 // been removed, so an evicted value looks as if it had been deleted during the read.
 
 const (
@@ -148,6 +148,7 @@ type evictableValue struct {
 	chunk.Value
 	chunkSize int
 	size      int64
+	chunks    int64
 	puts      []*chunk.Put
 }
 
@@ -160,7 +161,12 @@ func (v *evictableValue) extend(data []byte) ([]*chunk.Put, error) {
 	}
 	first := len(v.puts)
 	for part := range slices.Chunk(data, v.chunkSize) {
-		v.puts = append(v.puts, &chunk.Put{Value: &v.Value, Index: int64(len(v.puts)), Data: part, MinValueSize: v.size})
+		if len(v.puts) == first || v.chunks%layout.OwnerChunks == 0 {
+			v.puts = append(v.puts, &chunk.Put{Value: &v.Value, Index: v.chunks, MinValueSize: v.size})
+		}
+		put := v.puts[len(v.puts)-1]
+		put.Chunks = append(put.Chunks, part)
+		v.chunks++
 	}
 	return v.puts[first:], nil
 }
@@ -172,7 +178,7 @@ func (v *evictableValue) manifest(digest [16]byte) (*layout.Manifest, error) {
 		if put.Err != nil {
 			return nil, put.Err
 		}
-		m.Receipts = append(m.Receipts, put.Receipt)
+		m.Receipts = append(m.Receipts, put.Receipts...)
 	}
 	return m, nil
 }
@@ -237,7 +243,7 @@ func (d *evictableDraft) sendRun() error {
 		defer protoalias.Buffers.Put(run)
 		d.putter.Put(d.ctx, puts)
 		for _, put := range puts {
-			put.Data = nil
+			put.Chunks = nil
 			if put.Err != nil {
 				d.fail(put.Err)
 				return context.Cause(d.ctx)
