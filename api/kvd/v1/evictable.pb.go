@@ -515,102 +515,6 @@ func (*ReleaseChunksResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{8}
 }
 
-type ReportMissingRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Chunk         *EvictableChunk        `protobuf:"bytes,2,opt,name=chunk,proto3" json:"chunk,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReportMissingRequest) Reset() {
-	*x = ReportMissingRequest{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReportMissingRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReportMissingRequest) ProtoMessage() {}
-
-func (x *ReportMissingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReportMissingRequest.ProtoReflect.Descriptor instead.
-func (*ReportMissingRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *ReportMissingRequest) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *ReportMissingRequest) GetChunk() *EvictableChunk {
-	if x != nil {
-		return x.Chunk
-	}
-	return nil
-}
-
-type ReportMissingResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Gone          bool                   `protobuf:"varint,1,opt,name=gone,proto3" json:"gone,omitempty"` // No record names the chunk any longer.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReportMissingResponse) Reset() {
-	*x = ReportMissingResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReportMissingResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReportMissingResponse) ProtoMessage() {}
-
-func (x *ReportMissingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReportMissingResponse.ProtoReflect.Descriptor instead.
-func (*ReportMissingResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *ReportMissingResponse) GetGone() bool {
-	if x != nil {
-		return x.Gone
-	}
-	return false
-}
-
 // EvictableRecord describes the record of a key in a namespace that evicts.
 type EvictableRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -620,13 +524,14 @@ type EvictableRecord struct {
 	ChargedBytes  int64                  `protobuf:"varint,4,opt,name=charged_bytes,json=chargedBytes,proto3" json:"charged_bytes,omitempty"` // All that counts against the quota, including the next two fields.
 	InlineBytes   int64                  `protobuf:"varint,5,opt,name=inline_bytes,json=inlineBytes,proto3" json:"inline_bytes,omitempty"`    // Of the small value or the manifest.
 	ChunkBytes    int64                  `protobuf:"varint,6,opt,name=chunk_bytes,json=chunkBytes,proto3" json:"chunk_bytes,omitempty"`
+	Shares        []*OwnerShare          `protobuf:"bytes,7,rep,name=shares,proto3" json:"shares,omitempty"` // They add up to chunk_bytes.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EvictableRecord) Reset() {
 	*x = EvictableRecord{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -638,7 +543,7 @@ func (x *EvictableRecord) String() string {
 func (*EvictableRecord) ProtoMessage() {}
 
 func (x *EvictableRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,7 +556,7 @@ func (x *EvictableRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictableRecord.ProtoReflect.Descriptor instead.
 func (*EvictableRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *EvictableRecord) GetKey() []byte {
@@ -696,6 +601,66 @@ func (x *EvictableRecord) GetChunkBytes() int64 {
 	return 0
 }
 
+func (x *EvictableRecord) GetShares() []*OwnerShare {
+	if x != nil {
+		return x.Shares
+	}
+	return nil
+}
+
+// OwnerShare is the size of the chunks that one node has of a value.
+type OwnerShare struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OwnerShare) Reset() {
+	*x = OwnerShare{}
+	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnerShare) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnerShare) ProtoMessage() {}
+
+func (x *OwnerShare) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnerShare.ProtoReflect.Descriptor instead.
+func (*OwnerShare) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *OwnerShare) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *OwnerShare) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 type SampleRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -708,7 +673,7 @@ type SampleRequest struct {
 
 func (x *SampleRequest) Reset() {
 	*x = SampleRequest{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -720,7 +685,7 @@ func (x *SampleRequest) String() string {
 func (*SampleRequest) ProtoMessage() {}
 
 func (x *SampleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -733,7 +698,7 @@ func (x *SampleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SampleRequest.ProtoReflect.Descriptor instead.
 func (*SampleRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SampleRequest) GetNamespaceId() uint32 {
@@ -772,14 +737,15 @@ type SampleResponse struct {
 	Written []*EvictableRecord `protobuf:"bytes,3,rep,name=written,proto3" json:"written,omitempty"`
 	// Some records from sample_from on, by version. The oldest follow the newest.
 	Sample        []*EvictableRecord `protobuf:"bytes,4,rep,name=sample,proto3" json:"sample,omitempty"`
-	RecordBytes   int64              `protobuf:"varint,5,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"` // The part of charged_bytes that the shard itself stores.
+	RecordBytes   int64              `protobuf:"varint,5,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"`                                                                         // The part of charged_bytes that the shard itself stores.
+	OwnedBytes    map[uint64]int64   `protobuf:"bytes,6,rep,name=owned_bytes,json=ownedBytes,proto3" json:"owned_bytes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The rest of charged_bytes, by the node ID of the owner.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SampleResponse) Reset() {
 	*x = SampleResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -791,7 +757,7 @@ func (x *SampleResponse) String() string {
 func (*SampleResponse) ProtoMessage() {}
 
 func (x *SampleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -804,7 +770,7 @@ func (x *SampleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SampleResponse.ProtoReflect.Descriptor instead.
 func (*SampleResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SampleResponse) GetKeys() int64 {
@@ -842,6 +808,117 @@ func (x *SampleResponse) GetRecordBytes() int64 {
 	return 0
 }
 
+func (x *SampleResponse) GetOwnedBytes() map[uint64]int64 {
+	if x != nil {
+		return x.OwnedBytes
+	}
+	return nil
+}
+
+type ListOwnedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Owners        []uint64               `protobuf:"varint,3,rep,packed,name=owners,proto3" json:"owners,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOwnedRequest) Reset() {
+	*x = ListOwnedRequest{}
+	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOwnedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOwnedRequest) ProtoMessage() {}
+
+func (x *ListOwnedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOwnedRequest.ProtoReflect.Descriptor instead.
+func (*ListOwnedRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ListOwnedRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ListOwnedRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ListOwnedRequest) GetOwners() []uint64 {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
+type ListOwnedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Records       []*EvictableRecord     `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOwnedResponse) Reset() {
+	*x = ListOwnedResponse{}
+	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOwnedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOwnedResponse) ProtoMessage() {}
+
+func (x *ListOwnedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOwnedResponse.ProtoReflect.Descriptor instead.
+func (*ListOwnedResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ListOwnedResponse) GetRecords() []*EvictableRecord {
+	if x != nil {
+		return x.Records
+	}
+	return nil
+}
+
 type RemoveRecordsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -853,7 +930,7 @@ type RemoveRecordsRequest struct {
 
 func (x *RemoveRecordsRequest) Reset() {
 	*x = RemoveRecordsRequest{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -865,7 +942,7 @@ func (x *RemoveRecordsRequest) String() string {
 func (*RemoveRecordsRequest) ProtoMessage() {}
 
 func (x *RemoveRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -878,7 +955,7 @@ func (x *RemoveRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRecordsRequest.ProtoReflect.Descriptor instead.
 func (*RemoveRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RemoveRecordsRequest) GetNamespaceId() uint32 {
@@ -910,7 +987,7 @@ type RemoveRecordsResponse struct {
 
 func (x *RemoveRecordsResponse) Reset() {
 	*x = RemoveRecordsResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +999,7 @@ func (x *RemoveRecordsResponse) String() string {
 func (*RemoveRecordsResponse) ProtoMessage() {}
 
 func (x *RemoveRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +1012,7 @@ func (x *RemoveRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRecordsResponse.ProtoReflect.Descriptor instead.
 func (*RemoveRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{16}
 }
 
 type EvictorReport struct {
@@ -952,7 +1029,7 @@ type EvictorReport struct {
 
 func (x *EvictorReport) Reset() {
 	*x = EvictorReport{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -964,7 +1041,7 @@ func (x *EvictorReport) String() string {
 func (*EvictorReport) ProtoMessage() {}
 
 func (x *EvictorReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -977,7 +1054,7 @@ func (x *EvictorReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictorReport.ProtoReflect.Descriptor instead.
 func (*EvictorReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *EvictorReport) GetNamespaceId() uint32 {
@@ -1023,15 +1100,15 @@ func (x *EvictorReport) GetOverLimit() bool {
 }
 
 type EvictorResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	CapacityBytes int64                  `protobuf:"varint,1,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"` // The namespace's share of all caches.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	CapacityLimitBytes int64                  `protobuf:"varint,1,opt,name=capacity_limit_bytes,json=capacityLimitBytes,proto3" json:"capacity_limit_bytes,omitempty"` // The most that the caches let the namespace hold, whatever its quota.
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *EvictorResponse) Reset() {
 	*x = EvictorResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +1120,7 @@ func (x *EvictorResponse) String() string {
 func (*EvictorResponse) ProtoMessage() {}
 
 func (x *EvictorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,12 +1133,12 @@ func (x *EvictorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictorResponse.ProtoReflect.Descriptor instead.
 func (*EvictorResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *EvictorResponse) GetCapacityBytes() int64 {
+func (x *EvictorResponse) GetCapacityLimitBytes() int64 {
 	if x != nil {
-		return x.CapacityBytes
+		return x.CapacityLimitBytes
 	}
 	return 0
 }
@@ -1079,7 +1156,7 @@ type PutChunksRequest_Chunk struct {
 
 func (x *PutChunksRequest_Chunk) Reset() {
 	*x = PutChunksRequest_Chunk{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1091,7 +1168,7 @@ func (x *PutChunksRequest_Chunk) String() string {
 func (*PutChunksRequest_Chunk) ProtoMessage() {}
 
 func (x *PutChunksRequest_Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1183,12 +1260,7 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\x06chunks\x18\x02 \x03(\v2\x16.kvd.v1.EvictableChunkR\x06chunks\",\n" +
 	"\x0eChunkSelection\x12\x1a\n" +
 	"\bselected\x18\x01 \x03(\bR\bselected\"\x17\n" +
-	"\x15ReleaseChunksResponse\"g\n" +
-	"\x14ReportMissingRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12,\n" +
-	"\x05chunk\x18\x02 \x01(\v2\x16.kvd.v1.EvictableChunkR\x05chunk\"+\n" +
-	"\x15ReportMissingResponse\x12\x12\n" +
-	"\x04gone\x18\x01 \x01(\bR\x04gone\"\xce\x01\n" +
+	"\x15ReleaseChunksResponse\"\xfa\x01\n" +
 	"\x0fEvictableRecord\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12&\n" +
@@ -1196,19 +1268,35 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\rcharged_bytes\x18\x04 \x01(\x03R\fchargedBytes\x12!\n" +
 	"\finline_bytes\x18\x05 \x01(\x03R\vinlineBytes\x12\x1f\n" +
 	"\vchunk_bytes\x18\x06 \x01(\x03R\n" +
-	"chunkBytes\"\x8e\x01\n" +
+	"chunkBytes\x12*\n" +
+	"\x06shares\x18\a \x03(\v2\x12.kvd.v1.OwnerShareR\x06shares\";\n" +
+	"\n" +
+	"OwnerShare\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\x8e\x01\n" +
 	"\rSampleRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12#\n" +
 	"\rwritten_after\x18\x03 \x01(\x04R\fwrittenAfter\x12\x1f\n" +
 	"\vsample_from\x18\x04 \x01(\x04R\n" +
-	"sampleFrom\"\xd0\x01\n" +
+	"sampleFrom\"\xd8\x02\n" +
 	"\x0eSampleResponse\x12\x12\n" +
 	"\x04keys\x18\x01 \x01(\x03R\x04keys\x12#\n" +
 	"\rcharged_bytes\x18\x02 \x01(\x03R\fchargedBytes\x121\n" +
 	"\awritten\x18\x03 \x03(\v2\x17.kvd.v1.EvictableRecordR\awritten\x12/\n" +
 	"\x06sample\x18\x04 \x03(\v2\x17.kvd.v1.EvictableRecordR\x06sample\x12!\n" +
-	"\frecord_bytes\x18\x05 \x01(\x03R\vrecordBytes\"\x82\x01\n" +
+	"\frecord_bytes\x18\x05 \x01(\x03R\vrecordBytes\x12G\n" +
+	"\vowned_bytes\x18\x06 \x03(\v2&.kvd.v1.SampleResponse.OwnedBytesEntryR\n" +
+	"ownedBytes\x1a=\n" +
+	"\x0fOwnedBytesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"c\n" +
+	"\x10ListOwnedRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x16\n" +
+	"\x06owners\x18\x03 \x03(\x04R\x06owners\"F\n" +
+	"\x11ListOwnedResponse\x121\n" +
+	"\arecords\x18\x01 \x03(\v2\x17.kvd.v1.EvictableRecordR\arecords\"\x82\x01\n" +
 	"\x14RemoveRecordsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x121\n" +
@@ -1222,18 +1310,19 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\n" +
 	"last_write\x18\x05 \x01(\x06R\tlastWrite\x12\x1d\n" +
 	"\n" +
-	"over_limit\x18\x06 \x01(\bR\toverLimit\"8\n" +
-	"\x0fEvictorResponse\x12%\n" +
-	"\x0ecapacity_bytes\x18\x01 \x01(\x03R\rcapacityBytes2\xcc\x04\n" +
+	"over_limit\x18\x06 \x01(\bR\toverLimit\"C\n" +
+	"\x0fEvictorResponse\x120\n" +
+	"\x14capacity_limit_bytes\x18\x01 \x01(\x03R\x12capacityLimitBytes2\xfb\x04\n" +
 	"\tEvictable\x12@\n" +
 	"\tPutChunks\x12\x18.kvd.v1.PutChunksRequest\x1a\x19.kvd.v1.PutChunksResponse\x12F\n" +
-	"\vRenewChunks\x12\x1a.kvd.v1.RenewChunksRequest\x1a\x1b.kvd.v1.RenewChunksResponse\x126\n" +
+	"\vRenewChunks\x12\x1a.kvd.v1.RenewChunksRequest\x1a\x1b.kvd.v1.RenewChunksResponse\x129\n" +
+	"\rReportMissing\x12\x10.kvd.v1.ChunkSet\x1a\x16.kvd.v1.ChunkSelection\x126\n" +
 	"\n" +
 	"FindStored\x12\x10.kvd.v1.ChunkSet\x1a\x16.kvd.v1.ChunkSelection\x12:\n" +
 	"\aRelease\x12\x10.kvd.v1.ChunkSet\x1a\x1d.kvd.v1.ReleaseChunksResponse\x129\n" +
-	"\rFindCommitted\x12\x10.kvd.v1.ChunkSet\x1a\x16.kvd.v1.ChunkSelection\x12L\n" +
-	"\rReportMissing\x12\x1c.kvd.v1.ReportMissingRequest\x1a\x1d.kvd.v1.ReportMissingResponse\x127\n" +
-	"\x06Sample\x12\x15.kvd.v1.SampleRequest\x1a\x16.kvd.v1.SampleResponse\x12E\n" +
+	"\rFindCommitted\x12\x10.kvd.v1.ChunkSet\x1a\x16.kvd.v1.ChunkSelection\x127\n" +
+	"\x06Sample\x12\x15.kvd.v1.SampleRequest\x1a\x16.kvd.v1.SampleResponse\x12@\n" +
+	"\tListOwned\x12\x18.kvd.v1.ListOwnedRequest\x1a\x19.kvd.v1.ListOwnedResponse\x12E\n" +
 	"\x06Remove\x12\x1c.kvd.v1.RemoveRecordsRequest\x1a\x1d.kvd.v1.RemoveRecordsResponse\x128\n" +
 	"\x06Report\x12\x15.kvd.v1.EvictorReport\x1a\x17.kvd.v1.EvictorResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
@@ -1249,7 +1338,7 @@ func file_kvd_v1_evictable_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_evictable_proto_rawDescData
 }
 
-var file_kvd_v1_evictable_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_kvd_v1_evictable_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_kvd_v1_evictable_proto_goTypes = []any{
 	(*UncommittedValue)(nil),       // 0: kvd.v1.UncommittedValue
 	(*PutChunksRequest)(nil),       // 1: kvd.v1.PutChunksRequest
@@ -1260,49 +1349,55 @@ var file_kvd_v1_evictable_proto_goTypes = []any{
 	(*ChunkSet)(nil),               // 6: kvd.v1.ChunkSet
 	(*ChunkSelection)(nil),         // 7: kvd.v1.ChunkSelection
 	(*ReleaseChunksResponse)(nil),  // 8: kvd.v1.ReleaseChunksResponse
-	(*ReportMissingRequest)(nil),   // 9: kvd.v1.ReportMissingRequest
-	(*ReportMissingResponse)(nil),  // 10: kvd.v1.ReportMissingResponse
-	(*EvictableRecord)(nil),        // 11: kvd.v1.EvictableRecord
-	(*SampleRequest)(nil),          // 12: kvd.v1.SampleRequest
-	(*SampleResponse)(nil),         // 13: kvd.v1.SampleResponse
-	(*RemoveRecordsRequest)(nil),   // 14: kvd.v1.RemoveRecordsRequest
-	(*RemoveRecordsResponse)(nil),  // 15: kvd.v1.RemoveRecordsResponse
-	(*EvictorReport)(nil),          // 16: kvd.v1.EvictorReport
-	(*EvictorResponse)(nil),        // 17: kvd.v1.EvictorResponse
-	(*PutChunksRequest_Chunk)(nil), // 18: kvd.v1.PutChunksRequest.Chunk
+	(*EvictableRecord)(nil),        // 9: kvd.v1.EvictableRecord
+	(*OwnerShare)(nil),             // 10: kvd.v1.OwnerShare
+	(*SampleRequest)(nil),          // 11: kvd.v1.SampleRequest
+	(*SampleResponse)(nil),         // 12: kvd.v1.SampleResponse
+	(*ListOwnedRequest)(nil),       // 13: kvd.v1.ListOwnedRequest
+	(*ListOwnedResponse)(nil),      // 14: kvd.v1.ListOwnedResponse
+	(*RemoveRecordsRequest)(nil),   // 15: kvd.v1.RemoveRecordsRequest
+	(*RemoveRecordsResponse)(nil),  // 16: kvd.v1.RemoveRecordsResponse
+	(*EvictorReport)(nil),          // 17: kvd.v1.EvictorReport
+	(*EvictorResponse)(nil),        // 18: kvd.v1.EvictorResponse
+	(*PutChunksRequest_Chunk)(nil), // 19: kvd.v1.PutChunksRequest.Chunk
+	nil,                            // 20: kvd.v1.SampleResponse.OwnedBytesEntry
 }
 var file_kvd_v1_evictable_proto_depIdxs = []int32{
-	18, // 0: kvd.v1.PutChunksRequest.chunks:type_name -> kvd.v1.PutChunksRequest.Chunk
+	19, // 0: kvd.v1.PutChunksRequest.chunks:type_name -> kvd.v1.PutChunksRequest.Chunk
 	0,  // 1: kvd.v1.RenewChunksRequest.values:type_name -> kvd.v1.UncommittedValue
 	5,  // 2: kvd.v1.ChunkSet.chunks:type_name -> kvd.v1.EvictableChunk
-	5,  // 3: kvd.v1.ReportMissingRequest.chunk:type_name -> kvd.v1.EvictableChunk
-	11, // 4: kvd.v1.SampleResponse.written:type_name -> kvd.v1.EvictableRecord
-	11, // 5: kvd.v1.SampleResponse.sample:type_name -> kvd.v1.EvictableRecord
-	11, // 6: kvd.v1.RemoveRecordsRequest.records:type_name -> kvd.v1.EvictableRecord
-	0,  // 7: kvd.v1.PutChunksRequest.Chunk.value:type_name -> kvd.v1.UncommittedValue
-	1,  // 8: kvd.v1.Evictable.PutChunks:input_type -> kvd.v1.PutChunksRequest
-	3,  // 9: kvd.v1.Evictable.RenewChunks:input_type -> kvd.v1.RenewChunksRequest
-	6,  // 10: kvd.v1.Evictable.FindStored:input_type -> kvd.v1.ChunkSet
-	6,  // 11: kvd.v1.Evictable.Release:input_type -> kvd.v1.ChunkSet
-	6,  // 12: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
-	9,  // 13: kvd.v1.Evictable.ReportMissing:input_type -> kvd.v1.ReportMissingRequest
-	12, // 14: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
-	14, // 15: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
-	16, // 16: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
-	2,  // 17: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
-	4,  // 18: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
-	7,  // 19: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
-	8,  // 20: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
-	7,  // 21: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
-	10, // 22: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ReportMissingResponse
-	13, // 23: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
-	15, // 24: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
-	17, // 25: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
-	17, // [17:26] is the sub-list for method output_type
-	8,  // [8:17] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	10, // 3: kvd.v1.EvictableRecord.shares:type_name -> kvd.v1.OwnerShare
+	9,  // 4: kvd.v1.SampleResponse.written:type_name -> kvd.v1.EvictableRecord
+	9,  // 5: kvd.v1.SampleResponse.sample:type_name -> kvd.v1.EvictableRecord
+	20, // 6: kvd.v1.SampleResponse.owned_bytes:type_name -> kvd.v1.SampleResponse.OwnedBytesEntry
+	9,  // 7: kvd.v1.ListOwnedResponse.records:type_name -> kvd.v1.EvictableRecord
+	9,  // 8: kvd.v1.RemoveRecordsRequest.records:type_name -> kvd.v1.EvictableRecord
+	0,  // 9: kvd.v1.PutChunksRequest.Chunk.value:type_name -> kvd.v1.UncommittedValue
+	1,  // 10: kvd.v1.Evictable.PutChunks:input_type -> kvd.v1.PutChunksRequest
+	3,  // 11: kvd.v1.Evictable.RenewChunks:input_type -> kvd.v1.RenewChunksRequest
+	6,  // 12: kvd.v1.Evictable.ReportMissing:input_type -> kvd.v1.ChunkSet
+	6,  // 13: kvd.v1.Evictable.FindStored:input_type -> kvd.v1.ChunkSet
+	6,  // 14: kvd.v1.Evictable.Release:input_type -> kvd.v1.ChunkSet
+	6,  // 15: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
+	11, // 16: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
+	13, // 17: kvd.v1.Evictable.ListOwned:input_type -> kvd.v1.ListOwnedRequest
+	15, // 18: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
+	17, // 19: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
+	2,  // 20: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
+	4,  // 21: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
+	7,  // 22: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ChunkSelection
+	7,  // 23: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
+	8,  // 24: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
+	7,  // 25: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
+	12, // 26: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
+	14, // 27: kvd.v1.Evictable.ListOwned:output_type -> kvd.v1.ListOwnedResponse
+	16, // 28: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
+	18, // 29: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
+	20, // [20:30] is the sub-list for method output_type
+	10, // [10:20] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_evictable_proto_init() }
@@ -1316,7 +1411,7 @@ func file_kvd_v1_evictable_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_evictable_proto_rawDesc), len(file_kvd_v1_evictable_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,11 +21,12 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Evictable_PutChunks_FullMethodName     = "/kvd.v1.Evictable/PutChunks"
 	Evictable_RenewChunks_FullMethodName   = "/kvd.v1.Evictable/RenewChunks"
+	Evictable_ReportMissing_FullMethodName = "/kvd.v1.Evictable/ReportMissing"
 	Evictable_FindStored_FullMethodName    = "/kvd.v1.Evictable/FindStored"
 	Evictable_Release_FullMethodName       = "/kvd.v1.Evictable/Release"
 	Evictable_FindCommitted_FullMethodName = "/kvd.v1.Evictable/FindCommitted"
-	Evictable_ReportMissing_FullMethodName = "/kvd.v1.Evictable/ReportMissing"
 	Evictable_Sample_FullMethodName        = "/kvd.v1.Evictable/Sample"
+	Evictable_ListOwned_FullMethodName     = "/kvd.v1.Evictable/ListOwned"
 	Evictable_Remove_FullMethodName        = "/kvd.v1.Evictable/Remove"
 	Evictable_Report_FullMethodName        = "/kvd.v1.Evictable/Report"
 )
@@ -35,13 +36,17 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Evictable serves the namespaces that evict. The chunks of their large values are only in the cache tier, where
-// clients read them with Cache.Fetch. All requests are safe to retry. Only the first two methods are for clients.
+// clients read them with Cache.Fetch. All requests are safe to retry. Only the first three methods are for clients.
 type EvictableClient interface {
 	// PutChunks makes the node the owner of some chunks. It keeps them for SessionOpened.chunk_grace_ms, and
 	// beyond that if their key's record names them.
 	PutChunks(ctx context.Context, in *PutChunksRequest, opts ...grpc.CallOption) (*PutChunksResponse, error)
 	// RenewChunks restarts that time for all chunks of some values, or ends it.
 	RenewChunks(ctx context.Context, in *RenewChunksRequest, opts ...grpc.CallOption) (*RenewChunksResponse, error)
+	// ReportMissing tells a shard's leader about chunks that a reader could not get. The leader removes the records
+	// that name the lost ones, and selects the chunks that no record names any longer. The keys must belong to one
+	// shard, and the request must be within layout.MaxCacheBatch and layout.MaxMissingKeyBytes.
+	ReportMissing(ctx context.Context, in *ChunkSet, opts ...grpc.CallOption) (*ChunkSelection, error)
 	// FindStored selects the chunks that their owner still has.
 	FindStored(ctx context.Context, in *ChunkSet, opts ...grpc.CallOption) (*ChunkSelection, error)
 	// Release removes chunks from their owner.
@@ -49,10 +54,10 @@ type EvictableClient interface {
 	// FindCommitted selects the chunks that the current records of their keys name. The keys must belong to one
 	// shard, whose leader serves this method and the next three.
 	FindCommitted(ctx context.Context, in *ChunkSet, opts ...grpc.CallOption) (*ChunkSelection, error)
-	// ReportMissing removes the record that names a chunk, if the chunk is lost.
-	ReportMissing(ctx context.Context, in *ReportMissingRequest, opts ...grpc.CallOption) (*ReportMissingResponse, error)
 	// Sample describes a namespace's records in one shard.
 	Sample(ctx context.Context, in *SampleRequest, opts ...grpc.CallOption) (*SampleResponse, error)
+	// ListOwned returns some of the records in one shard that name any of the given owners.
+	ListOwned(ctx context.Context, in *ListOwnedRequest, opts ...grpc.CallOption) (*ListOwnedResponse, error)
 	// Remove removes records, except those that have been replaced.
 	Remove(ctx context.Context, in *RemoveRecordsRequest, opts ...grpc.CallOption) (*RemoveRecordsResponse, error)
 	// Report tells a namespace's evictor what a node has seen, and returns once it has evicted any excess.
@@ -81,6 +86,16 @@ func (c *evictableClient) RenewChunks(ctx context.Context, in *RenewChunksReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RenewChunksResponse)
 	err := c.cc.Invoke(ctx, Evictable_RenewChunks_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *evictableClient) ReportMissing(ctx context.Context, in *ChunkSet, opts ...grpc.CallOption) (*ChunkSelection, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ChunkSelection)
+	err := c.cc.Invoke(ctx, Evictable_ReportMissing_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -117,20 +132,20 @@ func (c *evictableClient) FindCommitted(ctx context.Context, in *ChunkSet, opts 
 	return out, nil
 }
 
-func (c *evictableClient) ReportMissing(ctx context.Context, in *ReportMissingRequest, opts ...grpc.CallOption) (*ReportMissingResponse, error) {
+func (c *evictableClient) Sample(ctx context.Context, in *SampleRequest, opts ...grpc.CallOption) (*SampleResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReportMissingResponse)
-	err := c.cc.Invoke(ctx, Evictable_ReportMissing_FullMethodName, in, out, cOpts...)
+	out := new(SampleResponse)
+	err := c.cc.Invoke(ctx, Evictable_Sample_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	return out, nil
 }
 
-func (c *evictableClient) Sample(ctx context.Context, in *SampleRequest, opts ...grpc.CallOption) (*SampleResponse, error) {
+func (c *evictableClient) ListOwned(ctx context.Context, in *ListOwnedRequest, opts ...grpc.CallOption) (*ListOwnedResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(SampleResponse)
-	err := c.cc.Invoke(ctx, Evictable_Sample_FullMethodName, in, out, cOpts...)
+	out := new(ListOwnedResponse)
+	err := c.cc.Invoke(ctx, Evictable_ListOwned_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -162,13 +177,17 @@ func (c *evictableClient) Report(ctx context.Context, in *EvictorReport, opts ..
 // for forward compatibility.
 //
 // Evictable serves the namespaces that evict. The chunks of their large values are only in the cache tier, where
-// clients read them with Cache.Fetch. All requests are safe to retry. Only the first two methods are for clients.
+// clients read them with Cache.Fetch. All requests are safe to retry. Only the first three methods are for clients.
 type EvictableServer interface {
 	// PutChunks makes the node the owner of some chunks. It keeps them for SessionOpened.chunk_grace_ms, and
 	// beyond that if their key's record names them.
 	PutChunks(context.Context, *PutChunksRequest) (*PutChunksResponse, error)
 	// RenewChunks restarts that time for all chunks of some values, or ends it.
 	RenewChunks(context.Context, *RenewChunksRequest) (*RenewChunksResponse, error)
+	// ReportMissing tells a shard's leader about chunks that a reader could not get. The leader removes the records
+	// that name the lost ones, and selects the chunks that no record names any longer. The keys must belong to one
+	// shard, and the request must be within layout.MaxCacheBatch and layout.MaxMissingKeyBytes.
+	ReportMissing(context.Context, *ChunkSet) (*ChunkSelection, error)
 	// FindStored selects the chunks that their owner still has.
 	FindStored(context.Context, *ChunkSet) (*ChunkSelection, error)
 	// Release removes chunks from their owner.
@@ -176,10 +195,10 @@ type EvictableServer interface {
 	// FindCommitted selects the chunks that the current records of their keys name. The keys must belong to one
 	// shard, whose leader serves this method and the next three.
 	FindCommitted(context.Context, *ChunkSet) (*ChunkSelection, error)
-	// ReportMissing removes the record that names a chunk, if the chunk is lost.
-	ReportMissing(context.Context, *ReportMissingRequest) (*ReportMissingResponse, error)
 	// Sample describes a namespace's records in one shard.
 	Sample(context.Context, *SampleRequest) (*SampleResponse, error)
+	// ListOwned returns some of the records in one shard that name any of the given owners.
+	ListOwned(context.Context, *ListOwnedRequest) (*ListOwnedResponse, error)
 	// Remove removes records, except those that have been replaced.
 	Remove(context.Context, *RemoveRecordsRequest) (*RemoveRecordsResponse, error)
 	// Report tells a namespace's evictor what a node has seen, and returns once it has evicted any excess.
@@ -200,6 +219,9 @@ func (UnimplementedEvictableServer) PutChunks(context.Context, *PutChunksRequest
 func (UnimplementedEvictableServer) RenewChunks(context.Context, *RenewChunksRequest) (*RenewChunksResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RenewChunks not implemented")
 }
+func (UnimplementedEvictableServer) ReportMissing(context.Context, *ChunkSet) (*ChunkSelection, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportMissing not implemented")
+}
 func (UnimplementedEvictableServer) FindStored(context.Context, *ChunkSet) (*ChunkSelection, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindStored not implemented")
 }
@@ -209,11 +231,11 @@ func (UnimplementedEvictableServer) Release(context.Context, *ChunkSet) (*Releas
 func (UnimplementedEvictableServer) FindCommitted(context.Context, *ChunkSet) (*ChunkSelection, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindCommitted not implemented")
 }
-func (UnimplementedEvictableServer) ReportMissing(context.Context, *ReportMissingRequest) (*ReportMissingResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReportMissing not implemented")
-}
 func (UnimplementedEvictableServer) Sample(context.Context, *SampleRequest) (*SampleResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Sample not implemented")
+}
+func (UnimplementedEvictableServer) ListOwned(context.Context, *ListOwnedRequest) (*ListOwnedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListOwned not implemented")
 }
 func (UnimplementedEvictableServer) Remove(context.Context, *RemoveRecordsRequest) (*RemoveRecordsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Remove not implemented")
@@ -278,6 +300,24 @@ func _Evictable_RenewChunks_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Evictable_ReportMissing_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ChunkSet)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EvictableServer).ReportMissing(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Evictable_ReportMissing_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EvictableServer).ReportMissing(ctx, req.(*ChunkSet))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Evictable_FindStored_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ChunkSet)
 	if err := dec(in); err != nil {
@@ -332,24 +372,6 @@ func _Evictable_FindCommitted_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Evictable_ReportMissing_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReportMissingRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(EvictableServer).ReportMissing(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Evictable_ReportMissing_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(EvictableServer).ReportMissing(ctx, req.(*ReportMissingRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _Evictable_Sample_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SampleRequest)
 	if err := dec(in); err != nil {
@@ -364,6 +386,24 @@ func _Evictable_Sample_Handler(srv interface{}, ctx context.Context, dec func(in
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(EvictableServer).Sample(ctx, req.(*SampleRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Evictable_ListOwned_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListOwnedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EvictableServer).ListOwned(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Evictable_ListOwned_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EvictableServer).ListOwned(ctx, req.(*ListOwnedRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -420,6 +460,10 @@ var Evictable_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Evictable_RenewChunks_Handler,
 		},
 		{
+			MethodName: "ReportMissing",
+			Handler:    _Evictable_ReportMissing_Handler,
+		},
+		{
 			MethodName: "FindStored",
 			Handler:    _Evictable_FindStored_Handler,
 		},
@@ -432,12 +476,12 @@ var Evictable_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Evictable_FindCommitted_Handler,
 		},
 		{
-			MethodName: "ReportMissing",
-			Handler:    _Evictable_ReportMissing_Handler,
-		},
-		{
 			MethodName: "Sample",
 			Handler:    _Evictable_Sample_Handler,
+		},
+		{
+			MethodName: "ListOwned",
+			Handler:    _Evictable_ListOwned_Handler,
 		},
 		{
 			MethodName: "Remove",

@@ -45,6 +45,7 @@
 //   - stream.go explains how a [Stream] reads ahead in one open value. The streams of a client share
 //     one [Budget] of memory, which package bufpool provides.
 //   - through.go explains why a scan asks the node on its own host before the owner.
+//   - missing.go explains how a reader learns that an evictable value is lost.
 //   - held.go explains how a job that restarts loads its checkpoint from its own host.
 //
 // Hints, descriptions, attributes and locations are not reads, but reach their owners through

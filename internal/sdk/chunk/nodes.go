@@ -9,7 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -60,9 +60,6 @@ func (r *Reader) place(p *part) {
 // score ranks the nodes to ask for a part. Any node can fetch a cached chunk. A replicated one is on
 // the replicas of its shard, of which only the leader keeps it in memory.
 func (r *Reader) score(p *part, n *session.Node) float64 {
-	if p.evictable() && errors.Is(p.Err, kvd.ErrChanged) {
-		return 0 // The key's leader has said so, and other nodes would only ask it again.
-	}
 	if n == p.through {
 		return math.MaxFloat64
 	}
@@ -84,7 +81,7 @@ func (r *Reader) score(p *part, n *session.Node) float64 {
 }
 
 // ownerScore ranks a node as the owner of a cached part. An evictable chunk is where its receipt says. Other nodes
-// may have a way to that one, and otherwise find out whether the chunk is lost.
+// may have a way to the owner if this client has none.
 func (p *part) ownerScore(n *session.Node) float64 {
 	if p.evictable() && n.ID == p.manifest.Receipts[p.Index].Owner {
 		return math.MaxFloat64 / 2 // below the host's node
@@ -135,6 +132,7 @@ type nodeCall func(ctx context.Context, n *session.Node, parts []*part, waiting 
 // that fails. It leaves the outcome in each part's Err.
 func (r *Reader) callNodes(ctx context.Context, parts []*part, maxBytes int, call nodeCall) {
 	_ = owner.Run(ctx, r.cluster, "get", r.onOutage, parts, r.score, func(ctx context.Context, parts []*part) {
+		parts = r.dropLost(ctx, parts)
 		r.sendAll(ctx, makeBatches(parts, maxBytes), call)
 	})
 }
@@ -289,5 +287,6 @@ func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
 		if !p.cached() || p.givesUpOnThrough() {
 			p.Err = owner.FromReplica(p.Err)
 		}
+		p.unsupplied = p.Err != nil && !conn.Overloaded(p.Err)
 	}
 }

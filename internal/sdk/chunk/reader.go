@@ -206,7 +206,8 @@ type part struct {
 	// The attempts so far.
 	owner.State
 	lookup
-	refusals int // how often the host's node was overloaded
+	refusals   int  // how often the host's node was overloaded
+	unsupplied bool // the latest attempt has failed, and not because of overload
 
 	// The outcome, which is zero until the read succeeds.
 	tier     kvdv1.Tier // where the node had the chunk

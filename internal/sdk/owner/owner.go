@@ -42,6 +42,14 @@ func AfterResponse(err error) error {
 	return err
 }
 
+// A finalError is an error that no other node can improve on.
+type finalError struct{ error }
+
+func (e finalError) Unwrap() error { return e.error }
+
+// Final returns an outcome that ends a request with err, although the request's node is not the source of err.
+func Final(err error) error { return finalError{err} }
+
 // Score ranks a node as the owner of the cached data with the given placement. If clients disagree
 // about the nodes, a chunk may be fetched from the origin twice, but results remain correct.
 func Score(n *session.Node, placement layout.KeyHash) float64 {
@@ -120,7 +128,10 @@ func (p *policy) observe(ctx context.Context, err error) failover.Class {
 
 func (p *policy) classify(err error) failover.Class {
 	awaited := p.cluster.Renewal().Awaits(err)
+	_, final := errors.AsType[finalError](err)
 	switch {
+	case final:
+		return failover.Final
 	case errors.Is(err, kvd.ErrChanged):
 		return failover.Changed
 	case errors.Is(err, kvd.ErrOriginUnavailable):

@@ -122,7 +122,8 @@ var allowedCallers = map[string][]string{
 	kvdv1.Evictable_FindStored_FullMethodName:    {whoNode},
 	kvdv1.Evictable_Release_FullMethodName:       {whoNode},
 	kvdv1.Evictable_FindCommitted_FullMethodName: {whoNode},
-	kvdv1.Evictable_ReportMissing_FullMethodName: {whoNode},
+	kvdv1.Evictable_ReportMissing_FullMethodName: readers,
+	kvdv1.Evictable_ListOwned_FullMethodName:     {whoNode},
 	kvdv1.Evictable_Sample_FullMethodName:        {whoNode},
 	kvdv1.Evictable_Remove_FullMethodName:        {whoNode},
 	kvdv1.Evictable_Report_FullMethodName:        {whoNode},
@@ -386,7 +387,7 @@ func callMethod(
 		kvdv1.Evictable_FindStored_FullMethodName, kvdv1.Evictable_Release_FullMethodName,
 		kvdv1.Evictable_FindCommitted_FullMethodName, kvdv1.Evictable_ReportMissing_FullMethodName,
 		kvdv1.Evictable_Sample_FullMethodName, kvdv1.Evictable_Remove_FullMethodName, kvdv1.Evictable_Report_FullMethodName,
-		kvdv1.Holder_Progress_FullMethodName:
+		kvdv1.Evictable_ListOwned_FullMethodName, kvdv1.Holder_Progress_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})

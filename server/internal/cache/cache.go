@@ -159,6 +159,7 @@ func Open(cfg Config) *Cache {
 		Usage:      cfg.Store.Quotas,
 		Router:     cfg.Cluster.Router,
 		Peers:      c.Chunks,
+		Transport:  cfg.Cluster.Peers,
 		Limiter:    cfg.Limiter,
 		Life:       cfg.Life,
 		Logger:     logutil.RateLimited(cfg.Logger),
@@ -173,7 +174,7 @@ func Open(cfg Config) *Cache {
 // written to writable namespaces, and the service that saves listings outside the cluster.
 func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.Pieces, state jobs.State) {
 	cfg := c.cfg
-	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces, c.Evictable)
+	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)
 	c.Revisions = jobs.New(jobs.Config{
 		NodeID:      cfg.Cluster.Members.NodeID(),
 		JobRequests: cfg.Memory.JobRequests(),

@@ -109,33 +109,6 @@ func TestCacheNodesAddCapacity(t *testing.T) {
 	})
 }
 
-func TestLeavingNodeTakesOnlyItsOwnValues(t *testing.T) {
-	const nodeBytes, size = 8 << 20, 256 << 10
-	servertest.Virtual(t, func(t *testing.T) {
-		f := startFullSize(t, ample, func(cfg *server.Config) {
-			cfg.ArenaBytes = nodeBytes
-			cfg.DiskCacheBytes = nodeBytes
-		})
-		leaving := f.addCacheNode()
-		leavingID := f.Nodes[leaving].Cluster.Members.NodeID()
-		time.Sleep(5 * time.Second)
-		f.epoch(rand.New(rand.NewPCG(1, 1)), 88, valueOf(0, size)) // more than the limit of three nodes
-		before, _ := f.listed()
-		var intact []string
-		for _, key := range before {
-			if f.manifest(key).Receipts[0].Owner != leavingID {
-				intact = append(intact, key)
-			}
-		}
-		require.Less(t, len(intact), len(before))
-
-		f.StopNode(leaving)
-		time.Sleep(90 * time.Second)
-		after, _ := f.listed()
-		require.Equal(t, intact, after)
-	})
-}
-
 func TestRecordsLeaveRoomOnTheServers(t *testing.T) {
 	const minFree, written = 64 << 20, 5 << 20
 	servertest.Virtual(t, func(t *testing.T) {

@@ -1,13 +1,14 @@
 // Package evictable keeps the values of namespaces that evict.
 //
 // Such a value can be computed again, so only its record goes through Raft. A small value is in that record. The
-// chunks of a large one are each in the memory and disk tier of one node, their owner, and the record is a manifest
-// with a receipt for each: the owner's ID, and a nonce that the owner has chosen.
+// chunks of a large value are in the memory and disk tier of one node, their owner, and the record is a manifest
+// with a receipt for each chunk: the owner's ID, and a nonce that the owner has chosen. A value of more than
+// layout.OwnerChunks chunks has an owner for each group of that many.
 //
 // # A put
 //
-//  1. The client passes each chunk to the best node that it can reach. [Service.PutChunks] stores it and returns
-//     the receipt. The value is now uncommitted (uncommitted.go).
+//  1. The client passes the chunks to the best node that takes them. [Service.PutChunks] stores them and returns
+//     the receipts. The value is now uncommitted (uncommitted.go).
 //  2. The client puts the manifest, with any condition, like a small value.
 //  3. If the namespace is now above its limit, [Service.NoteWrite] has the namespace's evictor remove other values
 //     before the put is acknowledged (report.go, evictor.go, policy.go).
@@ -16,13 +17,14 @@
 // # A get
 //
 // The client reads the record, and then the chunks like any cached ones, except that the receipts name the owners.
-// A node that is asked for a chunk and cannot get it calls [Service.ConfirmLoss]. The key's leader then asks the
-// owner, and removes the record if the owner lacks the chunk or is dead (loss.go). Only after that does the client
-// hear that the value is gone. It reads the record again, and finds none or a newer one.
+// A client that cannot get a chunk calls [Service.ReportMissing] on the key's leader. The leader asks the owner, and
+// removes the record if the owner lacks the chunk, has stopped or is silent (loss.go). Only after that does the
+// client hear that the value is gone. It reads the record again, and finds none or a newer one.
 //
-// Suppose that an owner is cut off. Gets of its values wait or time out. After peerhealth.DeadAfter they miss, and
-// the job puts the values again, on other nodes. The owner then returns with its old chunks, but no record names
-// them, so nobody asks for them.
+// Suppose that an owner is cut off. The first get of one of its values misses after about three seconds, and later
+// gets miss at once. The job puts those values again, on other nodes. The records of the values that nobody requests
+// stay (owners.go), so the owner serves those values again when it returns. It also has the old chunks of the
+// requested values, but no record names them, so nobody asks for them.
 //
 // # Invariants
 //

@@ -3,7 +3,6 @@ package evictable
 import (
 	"cmp"
 	"context"
-	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -12,7 +11,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -34,9 +32,9 @@ func (s *Service) evictorShard(ns *kvdv1.NamespaceInfo) uint32 {
 type evictor struct {
 	turn chan struct{} // a semaphore that guards the other fields
 
-	policy     *policy
-	cursors    []cursor         // by shard; element 0 is unused
-	capacities map[uint64]int64 // as last reported, by node ID
+	policy  *policy
+	cursors []cursor // by shard; element 0 is unused
+	owners  *ownerTable
 }
 
 // A cursor holds the versions at which the next kvdv1.SampleRequest to a shard continues.
@@ -44,24 +42,11 @@ type cursor struct{ writtenAfter, sampleFrom uint64 }
 
 func newEvictor(p *policy, shards uint32) *evictor {
 	return &evictor{
-		turn:       make(chan struct{}, 1),
-		policy:     p,
-		cursors:    make([]cursor, shards+1),
-		capacities: map[uint64]int64{},
+		turn:    make(chan struct{}, 1),
+		policy:  p,
+		cursors: make([]cursor, shards+1),
+		owners:  newOwnerTable(),
 	}
-}
-
-// capacity returns the namespace's share of all caches. A node that is down counts for as long as it is a member,
-// because the values that it owns count too.
-func (e *evictor) capacity(nodes []*kvdv1.NodeRecord) (total int64) {
-	maps.DeleteFunc(e.capacities, func(id uint64, _ int64) bool { return !isMember(meta.FindNode(nodes, id)) })
-	for _, node := range nodes {
-		if isMember(node) {
-			own := cmp.Or(e.capacities[node.GetNodeId()], int64(node.GetCacheBytes()), unlimited)
-			total = min(total+own, unlimited)
-		}
-	}
-	return total
 }
 
 // Report implements kvdv1.EvictableServer.
@@ -80,31 +65,33 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	if isKnown := req.GetCapacityBytes() != 0; isKnown {
-		e.capacities[req.GetNodeId()] = req.GetCapacityBytes()
-	}
-	nodes, _ := s.cfg.Members.Nodes()
-	capacity := e.capacity(nodes)
+	e.owners.setCapacity(req.GetNodeId(), req.GetCapacityBytes())
 	for _, tag := range req.GetReads() {
 		e.policy.noteRead(layout.KeyTag(tag))
 	}
 	again := req.GetOverLimit() || req.GetLastWrite() != 0
 	for start := time.Now(); again && time.Since(start) < interval; {
-		again, err = s.runRound(ctx, e, req, limitOf(ns, capacity))
+		again, err = s.runRound(ctx, e, ns, req)
 		if err != nil {
 			return nil, err
 		}
 	}
-	return &kvdv1.EvictorResponse{CapacityBytes: capacity}, nil
+	return &kvdv1.EvictorResponse{CapacityLimitBytes: s.roomOf(e.owners).limit}, nil
 }
 
 // runRound evicts some of a namespace's excess, and reports whether another round may have more to do.
-func (s *Service) runRound(ctx context.Context, e *evictor, req *kvdv1.EvictorReport, limit int64) (bool, error) {
-	total := usage{limit: limit}
+func (s *Service) runRound(
+	ctx context.Context, e *evictor, ns *kvdv1.NamespaceInfo, req *kvdv1.EvictorReport,
+) (bool, error) {
+	var total usage
 	var recordBytes int64
 	var written []record
 	samples := make([][]record, len(e.cursors))
 	for shard, resp := range s.sampleShards(ctx, req.GetNamespaceId(), e.cursors) {
+		if resp == nil {
+			continue
+		}
+		e.owners.setUsage(uint32(shard), resp)
 		total.keys += resp.GetKeys()
 		total.bytes += resp.GetChargedBytes()
 		recordBytes += resp.GetRecordBytes()
@@ -116,17 +103,32 @@ func (s *Service) runRound(ctx context.Context, e *evictor, req *kvdv1.EvictorRe
 	}
 	// Records take the servers' disks, however large the caches are. Like garbage, they may take only as much as is
 	// left, so that durable namespaces always have some.
-	if excess := recordBytes - max(s.cfg.Usage.Room(), minRecordLimit); excess > 0 {
-		total.limit = min(limit, total.bytes-excess)
+	recordExcess := recordBytes - max(s.cfg.Usage.Room(), minRecordLimit)
+	excess := max(total.bytes-limitOf(ns, unlimited), recordExcess)
+	room := s.roomOf(e.owners)
+	if excess > 0 {
+		freed, err := s.removeAbsent(ctx, ns.GetId(), e.owners, room.absent, excess+total.bytes/headroomShare)
+		if freed > 0 || err != nil {
+			e.policy.choose(usage{keys: total.keys, limit: total.bytes}, written, nil)
+			return true, err
+		}
 	}
+	total.limit = room.limit
+	if excess > 0 {
+		total.limit = min(room.limit, total.bytes-excess)
+	}
+	total.limit = limitOf(ns, total.limit)
 	sortWrites(written, req)
-	victims := e.policy.choose(total, written, slices.Concat(samples...))
+	// If only the caches are full, it does not help to evict a value that takes no room in them.
+	spared := func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
+	candidates := slices.DeleteFunc(slices.Concat(samples...), spared)
+	victims := slices.DeleteFunc(e.policy.choose(total, written, candidates), spared)
 	if total.bytes <= total.limit {
 		return false, nil
 	}
 	for shard, sample := range samples {
 		// The next sample begins with the first record that is still worth evicting.
-		if i := slices.IndexFunc(sample, e.policy.isCold); i >= 0 {
+		if i := slices.IndexFunc(sample, func(r record) bool { return !spared(r) && e.policy.isCold(r) }); i >= 0 {
 			e.cursors[shard].sampleFrom = sample[i].GetVersion()
 		} else if len(sample) > 0 {
 			e.cursors[shard].sampleFrom = sample[len(sample)-1].GetVersion() + 1

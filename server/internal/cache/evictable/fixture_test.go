@@ -22,7 +22,7 @@ import (
 func TestMain(m *testing.M) { servertest.Main(m) }
 
 const (
-	// large is the size of a value whose tiny chunks are on all nodes.
+	// large is the size of a value with many tiny chunks, all on one node.
 	large = 60 * servertest.ChunkSize
 	ample = 1 << 30
 )

@@ -2,58 +2,100 @@ package evictable
 
 import (
 	"context"
-	"slices"
+	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
-	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// lossRetryDelay is how long a reader waits before it asks again for a chunk that is not known to be lost.
-const lossRetryDelay = 50 * time.Millisecond
+// A reader that cannot get a chunk tells the key's leader, which asks the chunk's owner. The job can compute the
+// value again, so the leader does not wait for an owner that might come back. It keeps the record only if the owner
+// has the chunk, or shows that it is alive but too busy to say. Removing a record is always correct, so a wrong
+// verdict costs no more than the values that were requested.
 
-// ConfirmLoss implements readthrough.Losses.
-func (s *Service) ConfirmLoss(ctx context.Context, namespace uint32, c layout.EvictableChunk) error {
-	req := &kvdv1.ReportMissingRequest{NamespaceId: namespace, Chunk: encodeChunk(c)}
-	route := router.Route{Shard: s.cfg.Shards.ShardOf([]byte(c.Key)), Timeout: 2 * callTimeout}
-	resp, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Evictable_ReportMissing_FullMethodName, req, s.ReportMissing)
-	if err != nil || resp.GetGone() {
-		return err
-	}
-	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, lossRetryDelay,
-		"node %d has a chunk of %.256q but has not supplied it; retry, since the value counts as lost "+
-			"only after that node has been silent for %v", c.Owner, c.Key, peerhealth.DeadAfter)
-}
+const (
+	// maxSilence is how long an owner may leave a ping unanswered before its values count as lost.
+	maxSilence = 3 * time.Second
+	// maxAbsentSilence replaces maxSilence for an absent owner, whose heartbeats have already been missing for that
+	// long. It matters if the reader had to wait for an election, because the silent host also led the key's shard.
+	maxAbsentSilence = time.Second
+	// pingInterval is how often the leader checks on an owner whose response is late.
+	pingInterval = 50 * time.Millisecond
+	// maxBusyTime is how long the leader waits for an owner that answers pings. The reader then tries again.
+	maxBusyTime = 5 * time.Second
+)
 
 // ReportMissing implements kvdv1.EvictableServer.
-func (s *Service) ReportMissing(
-	ctx context.Context, req *kvdv1.ReportMissingRequest,
-) (*kvdv1.ReportMissingResponse, error) {
-	key := req.GetChunk().GetKey()
-	r, err := s.cfg.Shards.Barrier(ctx, s.cfg.Shards.ShardOf(key))
+func (s *Service) ReportMissing(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
+	ns, err := s.authorize(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}
-	m, version, err := readManifest(r, req.GetNamespaceId(), key)
+	chunks := req.GetChunks()
+	if err := checkReport(chunks); err != nil {
+		return nil, err
+	}
+	r, err := s.cfg.Shards.Barrier(ctx, s.cfg.Shards.ShardOf(chunks[0].GetKey()))
 	if err != nil {
 		return nil, err
 	}
-	c := decodeChunk(req.GetChunk())
-	if !m.Names(c) {
-		return &kvdv1.ReportMissingResponse{Gone: true}, nil
+
+	gone := make([]bool, len(chunks))
+	var named []*missingChunk
+	for i, encoded := range chunks {
+		m, version, err := readManifest(r, ns.GetId(), encoded.GetKey())
+		if err != nil {
+			return nil, err
+		}
+		c := decodeChunk(encoded)
+		if m.Names(c) {
+			named = append(named, &missingChunk{EvictableChunk: c, position: i, version: version})
+		} else {
+			gone[i] = true
+		}
 	}
-	if !s.isDead(ctx, c.Owner) && !s.ownerLacks(ctx, req.GetNamespaceId(), c) {
-		return &kvdv1.ReportMissingResponse{}, nil
+
+	s.askOwners(ctx, ns.GetId(), named)
+	var lost []*kvdv1.EvictableRecord
+	for _, c := range named {
+		if c.lost {
+			gone[c.position] = true
+			lost = append(lost, &kvdv1.EvictableRecord{Key: []byte(c.Key), Version: c.version})
+		}
 	}
-	if err := s.remove(ctx, r, req.GetNamespaceId(), &kvdv1.EvictableRecord{Key: key, Version: version}); err != nil {
-		return nil, err
+	if len(lost) > 0 {
+		if err := s.remove(ctx, r, ns.GetId(), lost...); err != nil {
+			return nil, err
+		}
 	}
-	return &kvdv1.ReportMissingResponse{Gone: true}, nil
+	return &kvdv1.ChunkSelection{Selected: gone}, nil
+}
+
+// checkReport returns a status error unless a report of missing chunks is within its limits.
+func checkReport(chunks []*kvdv1.EvictableChunk) error {
+	keyBytes := 0
+	for _, c := range chunks {
+		keyBytes += len(c.GetKey())
+	}
+	if len(chunks) == 0 || len(chunks) > layout.MaxCacheBatch || keyBytes > layout.MaxMissingKeyBytes {
+		return rpcerr.Invalid("report missing chunks: cannot take %d chunks with %d bytes of keys; use the SDK",
+			len(chunks), keyBytes)
+	}
+	return nil
+}
+
+// A missingChunk is a chunk that a reader could not get, although the record of its key names it.
+type missingChunk struct {
+	layout.EvictableChunk
+	position int    // in the reader's request
+	version  uint64 // of the record
+	lost     bool
 }
 
 // readManifest returns the manifest and the version of a key's value, or zeros if it has no manifest.
@@ -71,32 +113,67 @@ func readManifest(r *replica.Replica, namespace uint32, key []byte) (m layout.Ma
 	return m, v.Version, err
 }
 
-// isDead reports whether a node is no member, or has sent this server no heartbeat for peerhealth.DeadAfter.
-func (s *Service) isDead(ctx context.Context, id uint64) bool {
-	if id == s.cfg.NodeID {
-		return false
+// askOwners marks the chunks that are lost. It asks all of their owners at once.
+func (s *Service) askOwners(ctx context.Context, namespace uint32, chunks []*missingChunk) {
+	byOwner := map[uint64][]*missingChunk{}
+	for _, c := range chunks {
+		byOwner[c.Owner] = append(byOwner[c.Owner], c)
 	}
-	if s.cfg.Members.Node(id) == nil && s.cfg.Meta.CatchUp(ctx) != nil {
-		return false // It may have just joined.
+	var calls sync.WaitGroup
+	for owner, owned := range byOwner {
+		calls.Go(func() { s.askOwner(ctx, namespace, owner, owned) })
 	}
-	node := s.cfg.Members.Node(id)
-	if !isMember(node) {
-		return true
-	}
-	silence, seen := s.cfg.Members.SinceLastSeen(id)
-	if !seen {
-		silence = min(time.Since(s.started), time.Since(time.UnixMilli(node.GetJoinedUnixMs())))
-	}
-	return silence >= peerhealth.DeadAfter
+	calls.Wait()
 }
 
-func isMember(node *kvdv1.NodeRecord) bool { return node != nil && node.GetState() != meta.Removed }
+// askOwner marks the lost ones among some chunks of one owner.
+func (s *Service) askOwner(ctx context.Context, namespace uint32, owner uint64, chunks []*missingChunk) {
+	ctx, cancel := context.WithTimeout(ctx, maxBusyTime)
+	defer cancel()
+	req := newChunkSet(namespace)
+	for _, c := range chunks {
+		req.Chunks = append(req.Chunks, encodeChunk(c.EvictableChunk))
+	}
+	resp, err := s.findStoredAt(ctx, owner, req)
+	if ctx.Err() != nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_EXHAUSTED {
+		return // The owner is busy, or the reader has given up.
+	}
+	// Any other error means that the owner has stopped, is silent, or is still starting.
+	stored := resp.GetSelected()
+	for i, c := range chunks {
+		c.lost = i >= len(stored) || !stored[i]
+	}
+}
 
-// ownerLacks reports whether a chunk's owner answers that it does not have the chunk.
-func (s *Service) ownerLacks(ctx context.Context, namespace uint32, c layout.EvictableChunk) bool {
-	req := newChunkSet(namespace, c)
-	resp, err := callOwner(ctx, s, c.Owner, kvdv1.Evictable_FindStored_FullMethodName, req, s.FindStored)
-	return err == nil && slices.Contains(resp.GetSelected(), false)
+// findStoredAt calls FindStored on an owner, and fails once the owner is silent.
+func (s *Service) findStoredAt(ctx context.Context, owner uint64, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
+	if owner == s.cfg.NodeID {
+		return s.FindStored(ctx, req)
+	}
+	// The call is canceled here, and so has no deadline that the owner could reach before this node does.
+	call, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	stop := context.AfterFunc(ctx, cancel)
+	defer stop()
+	go func() {
+		defer cancel()
+		for syncutil.Sleep(call, pingInterval) {
+			if s.isSilent(owner) {
+				return
+			}
+		}
+	}()
+	return kvdv1.NewEvictableClient(s.cfg.Transport.ConnTo(owner)).FindStored(call, req)
+}
+
+// isSilent pings an owner, and reports whether the owner has given no sign of life for too long. A ping stays
+// outstanding until it is answered, so only the first request to a silent owner has to wait.
+func (s *Service) isSilent(owner uint64) bool {
+	limit := maxSilence
+	if s.isAbsent(owner) {
+		limit = maxAbsentSilence
+	}
+	return s.cfg.Transport.Unresponsive(raft.NodeID(owner), limit)
 }
 
 // FindStored implements kvdv1.EvictableServer.
@@ -107,7 +184,7 @@ func (s *Service) FindStored(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.C
 	}
 	resp := &kvdv1.ChunkSelection{}
 	for _, c := range req.GetChunks() {
-		resp.Selected = append(resp.Selected, s.cfg.Tiers.MayHaveChunk(ns, decodeChunk(c)))
+		resp.Selected = append(resp.Selected, s.cfg.Tiers.HasChunk(ns, decodeChunk(c)))
 	}
 	return resp, nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -24,7 +25,7 @@ func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*
 		return nil, err
 	}
 	defer release()
-	ns, err := s.authorize(ctx, req.GetNamespaceId())
+	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}
@@ -134,7 +135,7 @@ func (s *Service) valueID(
 
 // RenewChunks implements kvdv1.EvictableServer.
 func (s *Service) RenewChunks(ctx context.Context, req *kvdv1.RenewChunksRequest) (*kvdv1.RenewChunksResponse, error) {
-	ns, err := s.authorize(ctx, req.GetNamespaceId())
+	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}

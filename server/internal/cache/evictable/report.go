@@ -32,7 +32,7 @@ const (
 
 // A reporter collects a node's next report for one namespace. It is safe for concurrent use.
 type reporter struct {
-	capacity atomic.Int64 // from the evictor's latest response
+	capacityLimit atomic.Int64 // from the evictor's latest response
 
 	mu        sync.Mutex
 	reads     []uint64
@@ -46,7 +46,7 @@ type reporter struct {
 
 func newReporter() *reporter {
 	r := &reporter{}
-	r.capacity.Store(unlimited)
+	r.capacityLimit.Store(unlimited)
 	return r
 }
 
@@ -102,15 +102,14 @@ func (r *reporter) next() (report *kvdv1.EvictorReport, ended chan<- struct{}) {
 	return report, ended
 }
 
-// limitOf returns the bytes that a namespace may hold, given its share of all caches. An eighth of that is left for
-// uneven hashing, and for the released chunks whose space the disk tier has yet to reclaim.
-func limitOf(ns *kvdv1.NamespaceInfo, capacity int64) int64 {
-	return int64(min(ns.GetStorageQuotaBytes(), uint64(capacity-capacity/8)))
+// limitOf returns the bytes that a namespace may hold, given the most that the caches allow.
+func limitOf(ns *kvdv1.NamespaceInfo, capacityLimit int64) int64 {
+	return int64(min(ns.GetStorageQuotaBytes(), uint64(capacityLimit)))
 }
 
 // limit returns this node's view of a namespace's limit.
 func (s *Service) limit(ns *kvdv1.NamespaceInfo) int64 {
-	return limitOf(ns, s.stateOf(ns).reporter.capacity.Load())
+	return limitOf(ns, s.stateOf(ns).reporter.capacityLimit.Load())
 }
 
 func (s *Service) overLimit(ns *kvdv1.NamespaceInfo) bool { return s.cfg.Usage.Used(ns) > s.limit(ns) }
@@ -209,7 +208,7 @@ func (s *Service) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, repor
 	route := router.Route{Shard: s.evictorShard(ns), Timeout: 5 * callTimeout}
 	resp, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Evictable_Report_FullMethodName, report, s.Report)
 	if err == nil {
-		s.stateOf(ns).reporter.capacity.Store(resp.GetCapacityBytes())
+		s.stateOf(ns).reporter.capacityLimit.Store(resp.GetCapacityLimitBytes())
 	} else if ctx.Err() == nil {
 		s.cfg.Logger.Info("failed to reach a namespace's evictor; will retry", "namespace", ns.GetName(), "err", err)
 	}

@@ -12,9 +12,11 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
@@ -40,7 +42,7 @@ const (
 // Tiers stores chunks in this node's memory and on its drives. readthrough.Service implements and documents it.
 type Tiers interface {
 	PutChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, data []byte) error
-	MayHaveChunk(*kvdv1.NamespaceInfo, layout.EvictableChunk) bool
+	HasChunk(*kvdv1.NamespaceInfo, layout.EvictableChunk) bool
 	DropChunk(*kvdv1.NamespaceInfo, layout.EvictableChunk)
 	Capacity(*kvdv1.NamespaceInfo) int64
 	CachedBytes() map[uint32]int64
@@ -65,22 +67,23 @@ type Usage interface {
 	Room() int64
 }
 
-// Meta reads the cluster's metadata. meta.Client implements it.
-type Meta interface {
-	auth.Namespaces
-	CatchUp(context.Context) error
-}
-
 // Members describes the cluster's nodes. membership.Manager implements it.
 type Members interface {
 	Node(id uint64) *kvdv1.NodeRecord
 	Nodes() ([]*kvdv1.NodeRecord, uint64)
+	Connected(id uint64) bool
 	SinceLastSeen(id uint64) (time.Duration, bool)
 }
 
 // Peers sends a request to another node, and ends it if that node hangs. chunks.Reader implements it.
 type Peers interface {
 	Call(ctx context.Context, node uint64, request func(context.Context, grpc.ClientConnInterface) error) error
+}
+
+// Transport connects to other nodes, and pings them. peer.Transport implements and documents it.
+type Transport interface {
+	peer.Dialer
+	Unresponsive(id raft.NodeID, limit time.Duration) bool
 }
 
 // Config configures a Service. All fields except HeapBytes are required.
@@ -92,7 +95,7 @@ type Config struct {
 	HeapBytes  uint64
 
 	Namespaces *meta.Namespaces
-	Meta       Meta
+	Meta       auth.Namespaces
 	Members    Members
 	Tiers      Tiers
 	Replicas   Replicas
@@ -100,6 +103,7 @@ type Config struct {
 	Usage      Usage
 	Router     *router.Router
 	Peers      Peers
+	Transport  Transport
 	Limiter    *admission.Limiter
 	Life       *lifecycle.State
 	Logger     *slog.Logger
@@ -110,7 +114,6 @@ type Config struct {
 type Service struct {
 	kvdv1.UnimplementedEvictableServer
 	cfg     Config
-	started time.Time
 	history *history
 	// changed is notified when a value may have become obsolete.
 	changed syncutil.Signal
@@ -122,7 +125,6 @@ type Service struct {
 // A namespace is this node's state for one namespace that evicts.
 type namespace struct {
 	uncommitted *uncommittedValues
-	owners      ownerSet
 	reporter    *reporter
 	evictor     *evictor // idle unless this node leads the namespace's evictorShard
 }
@@ -132,7 +134,6 @@ func New(cfg Config) *Service {
 	cfg.HeapBytes = max(cfg.HeapBytes, minHeapBytes)
 	return &Service{
 		cfg:        cfg,
-		started:    time.Now(),
 		history:    newHistory(int(cfg.HeapBytes / historyShare)),
 		changed:    syncutil.NewSignal(),
 		namespaces: map[uint32]*namespace{},
@@ -143,7 +144,6 @@ func New(cfg Config) *Service {
 func (s *Service) Start() {
 	s.cfg.Life.Go(s.runReleases)
 	s.everyInterval(s.sweep)
-	s.everyInterval(s.removeOrphans)
 	s.everyInterval(s.reportIfDue)
 }
 
@@ -184,9 +184,9 @@ func (s *Service) stateOf(ns *kvdv1.NamespaceInfo) *namespace {
 	return s.namespaces[id]
 }
 
-// authorize is like lookUp for a client, which must be allowed to write.
-func (s *Service) authorize(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
-	if _, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Meta, meta.RightWrite, id); err != nil {
+// authorize is like lookUp for a client, which must have the given right.
+func (s *Service) authorize(ctx context.Context, right meta.Right, id uint32) (*kvdv1.NamespaceInfo, error) {
+	if _, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Meta, right, id); err != nil {
 		return nil, err
 	}
 	return s.lookUp(ctx, id)

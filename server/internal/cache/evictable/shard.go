@@ -2,6 +2,8 @@ package evictable
 
 import (
 	"context"
+	"maps"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -24,23 +26,17 @@ const (
 type scanFunc func(from uint64, f func(*kvdv1.EvictableRecord) bool) error
 
 // Sample implements kvdv1.EvictableServer.
-func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
+func (s *Service) Sample(_ context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
 	r, err := s.leading(req.GetShard())
 	if err != nil {
 		return nil, err
-	}
-	ns, err := s.lookUp(ctx, req.GetNamespaceId())
-	if err != nil {
-		return nil, err
-	}
-	if nodes, _ := s.cfg.Members.Nodes(); s.stateOf(ns).owners.anyLeft(nodes) {
-		return &kvdv1.SampleResponse{}, nil // The usage is unknown until the orphans are removed.
 	}
 	scan := func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
 		return r.ScanEvictable(req.GetNamespaceId(), from, f)
 	}
 	u := r.Usage(req.GetNamespaceId())
 	resp := &kvdv1.SampleResponse{Keys: u.Keys, ChargedBytes: u.Bytes, RecordBytes: u.Bytes - u.EvictableBytes}
+	resp.OwnedBytes = r.OwnedBytes(req.GetNamespaceId())
 	// The new records are read last. One that was only in the sample would look as if it had never been used.
 	resp.Sample, err = readSample(scan, req.GetSampleFrom())
 	if err == nil {
@@ -88,6 +84,39 @@ func readNewest(scan scanFunc, after, applied uint64) ([]*kvdv1.EvictableRecord,
 			return page, nil
 		}
 	}
+}
+
+// ListOwned implements kvdv1.EvictableServer.
+func (s *Service) ListOwned(_ context.Context, req *kvdv1.ListOwnedRequest) (*kvdv1.ListOwnedResponse, error) {
+	r, err := s.leading(req.GetShard())
+	if err != nil {
+		return nil, err
+	}
+	keys := map[string]bool{} // A very large value can have several of the owners.
+	add := func(key []byte) bool {
+		if len(keys) == sampleSize {
+			return false
+		}
+		keys[string(key)] = true
+		return true
+	}
+	for _, owner := range req.GetOwners() {
+		if err := r.ScanOwned(req.GetNamespaceId(), owner, nil, add); err != nil {
+			return nil, rpcerr.FromEngine(err)
+		}
+	}
+	resp := &kvdv1.ListOwnedResponse{}
+	for _, key := range slices.Sorted(maps.Keys(keys)) {
+		rec, err := r.EvictableRecord(req.GetNamespaceId(), []byte(key))
+		if err != nil {
+			return nil, rpcerr.FromEngine(err)
+		}
+		// The key may have been put again since the scan, on another node.
+		if namesAny(rec, req.GetOwners()) {
+			resp.Records = append(resp.Records, rec)
+		}
+	}
+	return resp, nil
 }
 
 // Remove implements kvdv1.EvictableServer.

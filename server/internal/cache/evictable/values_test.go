@@ -7,9 +7,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net"
 	"slices"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -20,7 +18,6 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -107,29 +104,6 @@ func TestLostChunkIsAMiss(t *testing.T) {
 	})
 }
 
-func TestOwnerIsAwaitedUntilItIsDead(t *testing.T) {
-	withTinyChunks(t, func(t *testing.T, f *fixture) {
-		old := valueOf(0, large)
-		f.Store("key", old)
-		owner := int(f.manifest("key").Receipts[0].Owner - 1)
-		f.StopNode(owner)
-		_, err := f.Client.Get(f.ctx, f.Key)
-		require.True(t, core.Retryable(err), "%v", err)
-		f.MustStart(owner)
-		time.Sleep(10 * time.Second)
-		require.True(t, f.hits("key", old))
-
-		f.StopNode(owner)
-		time.Sleep(peerhealth.DeadAfter)
-		require.False(t, f.hits("key", old))
-		f.Store("key", valueOf(1, large), core.IfAbsent())
-		f.MustStart(owner)
-		time.Sleep(10 * time.Second)
-		require.True(t, f.hits("key", valueOf(1, large)))
-		f.requireChunks(1)
-	})
-}
-
 func TestDurableOperationsAreRefused(t *testing.T) {
 	withTinyChunks(t, func(t *testing.T, f *fixture) {
 		_, err := f.Client.Append(f.ctx, f.Key, []byte("more"))
@@ -141,30 +115,6 @@ func TestDurableOperationsAreRefused(t *testing.T) {
 	})
 }
 
-// A hangingConn delivers nothing while its node hangs.
-type hangingConn struct {
-	net.Conn
-	hangs *atomic.Bool
-}
-
-func (c hangingConn) Read(p []byte) (int, error) {
-	n, err := c.Conn.Read(p)
-	for c.hangs.Load() {
-		time.Sleep(10 * time.Millisecond)
-	}
-	return n, err
-}
-
-type hangingListener struct {
-	net.Listener
-	hangs *atomic.Bool
-}
-
-func (l hangingListener) Accept() (net.Conn, error) {
-	conn, err := l.Listener.Accept()
-	return hangingConn{conn, l.hangs}, err
-}
-
 // A model holds the latest value of each key, and says which ones may be lost.
 type model struct {
 	*fixture
@@ -174,18 +124,15 @@ type model struct {
 	writes    int
 }
 
-// run makes random calls. If an owner is unavailable, gets may fail, but must not miss.
-func (m *model) run(unavailable bool) {
+// run makes random calls. No call may fail or stall, and only the values that may be lost may miss.
+func (m *model) run() {
 	for range 12 {
 		key := fmt.Sprint(m.rng.IntN(8))
 		if m.rng.IntN(3) == 0 || m.values[key] == nil {
 			m.put(key)
 			continue
 		}
-		ctx, cancel := context.WithTimeout(m.ctx, time.Second)
-		if !unavailable {
-			ctx = m.ctx
-		}
+		ctx, cancel := context.WithTimeout(m.ctx, 5*time.Second)
 		got, err := m.Client.Get(ctx, []byte(key))
 		cancel()
 		switch {
@@ -195,7 +142,7 @@ func (m *model) run(unavailable bool) {
 			require.True(m.T, m.mayBeLost[key], "key %s is missing", key)
 			m.put(key, core.IfAbsent())
 		default:
-			require.True(m.T, unavailable && errors.Is(err, context.DeadlineExceeded), "get %s: %v", key, err)
+			require.NoError(m.T, err, "get %s", key)
 		}
 	}
 }
@@ -221,17 +168,9 @@ func TestGetsReturnTheLatestValueOrMiss(t *testing.T) {
 	withTinyChunks(t, func(t *testing.T, f *fixture) {
 		rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 		m := &model{fixture: f, rng: rng, values: map[string][]byte{}, mayBeLost: map[string]bool{}}
-		var hangs atomic.Bool
+		hanging, hangs := f.addHangingNode()
 		defer hangs.Store(false)
-		f.AddCacheNodes(1, func(cfg *server.Config) {
-			cfg.MaxInlineBytes, cfg.ChunkGrace = servertest.ChunkSize, time.Minute
-			listen := cfg.Listen
-			cfg.Listen = func(network, addr string) (net.Listener, error) {
-				l, err := listen(network, addr)
-				return hangingListener{l, &hangs}, err
-			}
-		})
-		m.run(false)
+		m.run()
 		events := []string{"join", "hang", "restart", "death"}
 		for _, i := range m.rng.Perm(2 * len(events)) {
 			node := m.rng.IntN(len(f.Nodes))
@@ -241,23 +180,24 @@ func TestGetsReturnTheLatestValueOrMiss(t *testing.T) {
 			case "join":
 				f.addCacheNode()
 			case "hang":
+				m.allowLosses(hanging)
 				hangs.Store(true)
-				m.run(true)
+				m.run()
 				hangs.Store(false)
 			case "restart":
+				m.allowLosses(node)
 				f.StopNode(node)
-				m.run(true)
+				m.run()
 				f.MustStart(node)
 			case "death":
 				m.allowLosses(node)
 				_ = f.Nodes[node].Kill()
 				f.StopNode(node)
-				time.Sleep(peerhealth.DeadAfter)
-				m.run(false)
+				m.run()
 				f.MustStart(node)
 			}
 			time.Sleep(10 * time.Second)
-			m.run(false)
+			m.run()
 		}
 	})
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -14,17 +13,8 @@ import (
 
 // This file stores and serves the chunks of namespaces that evict. Package evictable decides which to keep.
 
-// Losses decides whether evictable chunks are lost. evictable.Service implements it.
-type Losses interface {
-	// ConfirmLoss returns nil once no record names a chunk that this node could not get, or else a status error.
-	ConfirmLoss(ctx context.Context, namespace uint32, c layout.EvictableChunk) error
-}
-
 // evictableChunks implements backingStore for chunks that have no source but their owner's tiers.
-type evictableChunks struct {
-	*store
-	losses Losses
-}
+type evictableChunks struct{ *store }
 
 func (c *chunk) evictable() bool { return c.receipt.Owner != 0 }
 
@@ -47,19 +37,13 @@ func (e evictableChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bo
 	return validKey && c.evictable() && !c.written() && c.index >= 0
 }
 
-// loadAsOwner fails the chunks that their owners have not supplied. It says that a value is gone only once its
-// record is, so a reader that looks the key up again does not find the same version.
-func (e evictableChunks) loadAsOwner(ctx context.Context, misses []*chunk, _ readDestination, done func(*chunk)) {
-	for _, run := range splitRuns(misses) {
-		err := e.losses.ConfirmLoss(ctx, e.namespace, run[0].evictableChunk())
-		if err == nil {
-			err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED,
-				"the value of %.256q was evicted, lost or replaced", run[0].object.Key)
-		}
-		for _, c := range run {
-			c.fail(err)
-			done(c)
-		}
+// loadAsOwner fails the chunks that their owners have not supplied. Whether their values are lost is for the keys'
+// leaders to say, which the client asks next.
+func (evictableChunks) loadAsOwner(_ context.Context, misses []*chunk, _ readDestination, done func(*chunk)) {
+	for _, c := range misses {
+		c.fail(rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"node %d has not supplied its chunk of %.256q; run kvctl cluster health", c.receipt.Owner, c.object.Key))
+		done(c)
 	}
 }
 
@@ -97,13 +81,13 @@ func (s *Service) PutChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, c layou
 	return err
 }
 
-// MayHaveChunk reports whether this node has an evictable chunk, or cannot tell yet. A drive gets as much time to
-// recover as a node does.
-func (s *Service) MayHaveChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) bool {
+// HasChunk reports whether this node can serve an evictable chunk now. A drive that has failed or is still loading
+// has no chunks.
+func (s *Service) HasChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) bool {
 	st := s.evictableStore(ns)
 	key := st.scope.EvictableKey(c)
 	_, resident := st.memory.Lookup(key[:])
-	return resident || st.disk.Incomplete(peerhealth.DeadAfter) || st.disk.Contains(st.evictableDiskKey(key, c.Size))
+	return resident || st.disk.Contains(st.evictableDiskKey(key, c.Size))
 }
 
 // DropChunk removes an evictable chunk from both tiers.

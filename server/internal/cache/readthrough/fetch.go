@@ -82,13 +82,12 @@ type Server struct {
 	*Service
 	replicas Replicas
 	pieces   Pieces
-	losses   Losses
 }
 
 // NewServer returns a Server that serves cached origin objects from s, replicated values from
 // replicas, and the large values of writable namespaces from pieces.
-func NewServer(s *Service, replicas Replicas, pieces Pieces, losses Losses) *Server {
-	return &Server{Service: s, replicas: replicas, pieces: pieces, losses: losses}
+func NewServer(s *Service, replicas Replicas, pieces Pieces) *Server {
+	return &Server{Service: s, replicas: replicas, pieces: pieces}
 }
 
 // Fetch implements kvdv1.CacheServer. A stream carries one request at a time and is reused, like an
@@ -206,7 +205,7 @@ func (s *Server) logIfSlow(ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, siz
 func (s *Server) backingOf(ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest) (*store, backingStore, error) {
 	if ns.GetEvict() {
 		st := s.evictableStore(ns)
-		return st, evictableChunks{store: st, losses: s.losses}, nil
+		return st, evictableChunks{st}, nil
 	}
 	st, err := s.store(ns)
 	if err != nil {

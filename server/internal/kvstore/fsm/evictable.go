@@ -3,6 +3,7 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -13,11 +14,20 @@ import (
 // Evictable values
 //
 // In a namespace that evicts, a large value has no blob: its chunks are in the cache tier, and its manifest is
-// stored like a small value. Package evictable has the overview. The shard does two things for that package. It
-// lists the namespace's records in the order in which they were written, and its leader collects the manifests
-// that are no longer stored, so that their chunks can be released.
+// stored like a small value. Package evictable has the overview. The shard does three things for that package. It
+// lists the namespace's records in the order in which they were written, and it indexes them by the owners of
+// their chunks. Its leader also collects the manifests that are no longer stored, so that their chunks can be
+// released.
 
-const auxEvictable = 'E' // namespace ID | version -> EvictableRecord
+const (
+	auxEvictable = 'E' // namespace ID | version -> EvictableRecord
+	auxOwned     = 'O' // namespace ID | node ID | key of a value of which the node owns chunks -> empty
+)
+
+func ownedKey(namespace uint32, owner uint64, key []byte) []byte {
+	prefix := binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(nil, namespace), owner)
+	return append(prefix, key...)
+}
 
 func evictableKey(namespace uint32, version uint64) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(nil, namespace), version)
@@ -47,7 +57,13 @@ func (s *Shard) addEvictable(b *engine.Batch, now int64, namespace uint32, key [
 		return nil
 	}
 	m, _ := manifestOf(v)
-	s.usage.addEvictable(namespace, m.Size, +1)
+	shares := sharesOf(m)
+	s.usage.addEvictable(namespace, shares, +1)
+	for _, share := range shares {
+		if err := b.PutAux(auxOwned, ownedKey(namespace, share.GetNodeId(), key), nil); err != nil {
+			return err
+		}
+	}
 	return putRecord(b, auxEvictable, evictableKey(namespace, v.Version), &kvdv1.EvictableRecord{
 		Key:           key,
 		Version:       v.Version,
@@ -55,25 +71,106 @@ func (s *Shard) addEvictable(b *engine.Batch, now int64, namespace uint32, key [
 		ChargedBytes:  int64(len(key)) + chargedSize(v, len(v.Data)) + m.Size,
 		InlineBytes:   int64(len(v.Data)),
 		ChunkBytes:    m.Size,
+		Shares:        shares,
 	})
+}
+
+// sharesOf returns the size of the chunks that each owner has of a value, in the order of their first chunks.
+func sharesOf(m layout.Manifest) (shares []*kvdv1.OwnerShare) {
+	for i, receipt := range m.Receipts {
+		isOwner := func(share *kvdv1.OwnerShare) bool { return share.GetNodeId() == receipt.Owner }
+		at := slices.IndexFunc(shares, isOwner)
+		if at < 0 {
+			at = len(shares)
+			shares = append(shares, &kvdv1.OwnerShare{NodeId: receipt.Owner})
+		}
+		shares[at].Bytes += int64(m.ChunkLen(int64(i)))
+	}
+	return shares
 }
 
 // removeEvictable undoes addEvictable.
 func (s *Shard) removeEvictable(b *engine.Batch, namespace uint32, key []byte, v engine.Value) error {
 	if m, ok := manifestOf(v); ok {
-		s.usage.addEvictable(namespace, m.Size, -1)
+		shares := sharesOf(m)
+		s.usage.addEvictable(namespace, shares, -1)
 		s.noteObsolete(namespace, key, m)
+		for _, share := range shares {
+			if err := b.DeleteAux(auxOwned, ownedKey(namespace, share.GetNodeId(), key)); err != nil {
+				return err
+			}
+		}
 	}
 	return b.DeleteAux(auxEvictable, evictableKey(namespace, v.Version))
 }
 
-func (t *usageTable) addEvictable(namespace uint32, chunkBytes, sign int64) {
-	t.update(namespace, Usage{Bytes: chunkBytes, LogicalBytes: chunkBytes, EvictableBytes: chunkBytes}, sign)
+// addEvictable adds the chunks of a value to the usage if sign is +1, and subtracts them if sign is -1.
+func (t *usageTable) addEvictable(namespace uint32, shares []*kvdv1.OwnerShare, sign int64) {
+	for _, share := range shares {
+		bytes := share.GetBytes()
+		t.update(namespace, Usage{Bytes: bytes, LogicalBytes: bytes, EvictableBytes: bytes}, sign)
+		t.addOwned(namespaceOwner{namespace, share.GetNodeId()}, sign*bytes)
+	}
+}
+
+// A namespaceOwner is a node in its role as the owner of chunks in one namespace.
+type namespaceOwner struct {
+	namespace uint32
+	node      uint64
+}
+
+func (t *usageTable) addOwned(owner namespaceOwner, bytes int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.owned == nil {
+		t.owned = map[namespaceOwner]int64{}
+	}
+	t.owned[owner] += bytes
+	if t.owned[owner] == 0 {
+		delete(t.owned, owner)
+	}
+}
+
+// OwnedBytes returns, by node ID, the size of the chunks that a namespace's records name on each owner.
+func (s *Shard) OwnedBytes(namespace uint32) map[uint64]int64 {
+	s.usage.mu.Lock()
+	defer s.usage.mu.Unlock()
+	byNode := map[uint64]int64{}
+	for owner, bytes := range s.usage.owned {
+		if owner.namespace == namespace {
+			byNode[owner.node] = bytes
+		}
+	}
+	return byNode
+}
+
+// ScanOwned calls f, in order, for the keys of a namespace whose records name an owner, until f returns false. It
+// begins with the first key that is greater than after. A key is valid only until f returns.
+func (s *Shard) ScanOwned(namespace uint32, owner uint64, after []byte, f func(key []byte) bool) error {
+	prefix := ownedKey(namespace, owner, nil)
+	start := append(ownedKey(namespace, owner, after), 0)
+	return s.Store.ScanAux(auxOwned, prefix, start, func(key, _ []byte) (bool, error) {
+		return f(key[len(prefix):]), nil
+	})
+}
+
+// EvictableRecord returns the record that ScanEvictable lists for a key, or nil if the key has no value.
+func (s *Shard) EvictableRecord(namespace uint32, key []byte) (*kvdv1.EvictableRecord, error) {
+	v, _, ok, err := s.Store.Stat(namespace, key)
+	if !ok {
+		return nil, err
+	}
+	encoded, ok, err := s.Store.GetAux(auxEvictable, evictableKey(namespace, v.Version))
+	if !ok {
+		return nil, err
+	}
+	r := &kvdv1.EvictableRecord{}
+	return r, decodeRecord(encoded, r)
 }
 
 func (t *usageTable) addEvictables(store *engine.Group) error {
 	return store.ScanAux(auxEvictable, nil, nil, visitEvictable(func(namespace uint32, r *kvdv1.EvictableRecord) bool {
-		t.addEvictable(namespace, r.GetChunkBytes(), +1)
+		t.addEvictable(namespace, r.GetShares(), +1)
 		return true
 	}))
 }

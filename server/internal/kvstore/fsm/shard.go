@@ -230,7 +230,7 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkQueueItem(it)
 	case auxLease, auxLock, auxLockState, auxReservation:
 		return checkLockItem(it)
-	case auxExpiry, auxSuperseded, auxKeyChanges, auxOrigin, auxReplacements, auxLosses:
+	case auxExpiry, auxSuperseded, auxKeyChanges, auxOrigin, auxReplacements, auxLosses, auxOwned:
 		// Every kind is listed, so that the compiler rejects two with the same value.
 	}
 	return nil

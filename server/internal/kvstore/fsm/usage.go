@@ -57,6 +57,8 @@ type usageTable struct {
 	copies      map[uint64]uint64 // number of copies that each node stores, by node ID
 	// queuedChunks counts, for each blob, the changes that use its chunks.
 	queuedChunks map[string]int64
+	// owned divides each namespace's EvictableBytes among the owners of the chunks.
+	owned map[namespaceOwner]int64
 }
 
 // chargedSize returns the bytes that a value with the given stored size counts for, without chunks.
@@ -231,6 +233,7 @@ func (t *usageTable) set(other *usageTable) {
 	t.byNamespace = other.byNamespace
 	t.copies = other.copies
 	t.queuedChunks = other.queuedChunks
+	t.owned = other.owned
 }
 
 // Usage returns the shard's usage for a namespace.

@@ -1,0 +1,163 @@
+package evictable
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+)
+
+// Absent owners
+//
+// A node that is absent may come back with its drives, so the records of its values stay. They still count against
+// the namespace's quota, but not against the capacity of the other nodes, on which they take no room. For example,
+// if one of five full nodes stops, the capacity falls by a fifth, and so does the size of the values that count
+// against it. Nothing is evicted.
+//
+// The absent node's values would miss if they were read. They are therefore the first to go when the quota, or the
+// room for records on the servers' disks, is exceeded.
+
+// heartbeatInterval is how often a connected node sends a message to each server.
+const heartbeatInterval = time.Second
+
+func isMember(node *kvdv1.NodeRecord) bool { return node != nil && node.GetState() != meta.Removed }
+
+// isAbsent reports whether a node is no member, has no connection to this server, or has sent no heartbeat for
+// maxSilence since one was due.
+func (s *Service) isAbsent(id uint64) bool {
+	if id == s.cfg.NodeID {
+		return false
+	}
+	if !isMember(s.cfg.Members.Node(id)) || !s.cfg.Members.Connected(id) {
+		return true
+	}
+	silence, _ := s.cfg.Members.SinceLastSeen(id)
+	return silence >= heartbeatInterval+maxSilence
+}
+
+// An ownerTable holds what an evictor knows about the owners of its namespace's chunks. It is not safe for
+// concurrent use.
+type ownerTable struct {
+	// capacities has each node's latest report by its ID. A node reports zero while it loads its drives.
+	capacities map[uint64]int64
+	shards     map[uint32]shardUsage // as last sampled
+}
+
+// A shardUsage says where the bytes of a namespace's values in one shard are.
+type shardUsage struct {
+	records int64            // on the shard's replicas
+	owned   map[uint64]int64 // on the owners, by node ID
+}
+
+func newOwnerTable() *ownerTable {
+	return &ownerTable{capacities: map[uint64]int64{}, shards: map[uint32]shardUsage{}}
+}
+
+func (t *ownerTable) setCapacity(node uint64, bytes int64) { t.capacities[node] = bytes }
+
+func (t *ownerTable) setUsage(shard uint32, sample *kvdv1.SampleResponse) {
+	t.shards[shard] = shardUsage{records: sample.GetRecordBytes(), owned: sample.GetOwnedBytes()}
+}
+
+// A room describes how much the caches let a namespace hold.
+type room struct {
+	// limit is the size of the namespace at which the caches are full. It includes the bytes that do not count
+	// against their capacity, which are the records and the chunks of all owners but the counted ones.
+	limit int64
+	// counted lists the nodes that are present and have a known capacity.
+	counted []uint64
+	// absent lists the owners that are absent.
+	absent []uint64
+}
+
+// room returns the namespace's room, given the cluster's nodes.
+func (t *ownerTable) room(nodes []*kvdv1.NodeRecord, isAbsent func(node uint64) bool) room {
+	// A node that returns may have lost drives, so it must report again.
+	maps.DeleteFunc(t.capacities, func(node uint64, _ int64) bool { return isAbsent(node) })
+	var r room
+	for node, capacity := range t.capacities {
+		if capacity > 0 {
+			r.counted = append(r.counted, node)
+			// An eighth is left for uneven hashing, and for the released chunks whose space the disk tier has
+			// yet to reclaim.
+			r.limit += capacity - capacity/8
+		}
+	}
+
+	owned := map[uint64]int64{}
+	for _, shard := range t.shards {
+		r.limit += shard.records
+		for node, bytes := range shard.owned {
+			owned[node] += bytes
+		}
+	}
+	for node, bytes := range owned {
+		if t.capacities[node] == 0 {
+			r.limit += bytes
+		}
+		if isAbsent(node) {
+			r.absent = append(r.absent, node)
+		}
+	}
+
+	// Every node reports within seconds. Until then, the room that it has to spare is not known.
+	isAwaited := func(node *kvdv1.NodeRecord) bool {
+		_, reported := t.capacities[node.GetNodeId()]
+		return !reported && !isAbsent(node.GetNodeId())
+	}
+	if len(r.counted) == 0 || slices.ContainsFunc(nodes, isAwaited) {
+		r.limit = unlimited
+	}
+	return r
+}
+
+// shardsOf returns the shards that have records that name any of the owners.
+func (t *ownerTable) shardsOf(owners []uint64) (shards []uint32) {
+	for shard, usage := range t.shards {
+		if slices.ContainsFunc(owners, func(node uint64) bool { return usage.owned[node] > 0 }) {
+			shards = append(shards, shard)
+		}
+	}
+	return shards
+}
+
+func (s *Service) roomOf(owners *ownerTable) room {
+	nodes, _ := s.cfg.Members.Nodes()
+	return owners.room(nodes, s.isAbsent)
+}
+
+// namesAny reports whether a record names any of the owners.
+func namesAny(r *kvdv1.EvictableRecord, owners []uint64) bool {
+	isListed := func(share *kvdv1.OwnerShare) bool { return slices.Contains(owners, share.GetNodeId()) }
+	return slices.ContainsFunc(r.GetShares(), isListed)
+}
+
+// removeAbsent removes values of the absent owners until it has freed the wanted bytes, but at most one page from
+// each shard. It returns the bytes that it has freed.
+func (s *Service) removeAbsent(
+	ctx context.Context, namespace uint32, owners *ownerTable, absent []uint64, wanted int64,
+) (freed int64, err error) {
+	var victims []*kvdv1.EvictableRecord
+	for _, shard := range owners.shardsOf(absent) {
+		if freed >= wanted {
+			break
+		}
+		req := &kvdv1.ListOwnedRequest{NamespaceId: namespace, Shard: shard, Owners: absent}
+		resp, err := router.Call(ctx, s.cfg.Router, routeTo(shard),
+			kvdv1.Evictable_ListOwned_FullMethodName, req, s.ListOwned)
+		if err != nil {
+			return 0, err
+		}
+		for _, r := range resp.GetRecords() {
+			if freed < wanted {
+				victims = append(victims, r)
+				freed += r.GetChargedBytes()
+			}
+		}
+	}
+	return freed, s.removeFromShards(ctx, namespace, s.withTags(victims))
+}
