@@ -398,7 +398,7 @@ bench-smoke: build bin/bench ## run the benchmarks that need no Python, at small
 	bin/bench checkpoint --scenarios jobs --backlog 500
 	unshare --mount bin/bench mount --samples 100 --size 16MiB --rounds 1
 	bin/bench s3 --objects 20 --size 16MiB --duration 100ms --rounds 1
-	bin/bench store --keys 500 --missed 500 --duration 100ms --rounds 1 --waits 3
+	bin/bench store --keys 500 --prefix-keys 500 --missed 500 --duration 100ms --rounds 1 --waits 3
 
 # A Debian version must start with a digit, which a commit hash may not.
 RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))

@@ -1,7 +1,7 @@
 """Measures what it costs to cache computed values, beside Mooncake Store and Valkey.
 
 One caller puts new keys over TCP. The CPU time is that of all processes of a system, until they are
-idle again. The values are then verified and deleted. Results are as in bench.py.
+idle again. The values are then read, verified and deleted. Results are as in bench.py.
 """
 
 import argparse
@@ -36,7 +36,12 @@ BATCHES = {  # name: the number of values, and their size
     "one value of 64 MiB": (1, 64 * MIB),
     "16 values of 1 MiB": (16, MIB),
     "64 values of 128 KiB": (64, 128 << 10),
+    "256 values of 4 KiB": (256, 4 << 10),
+    "256 values of 2 KiB": (256, 2 << 10),
 }
+MAX_BATCHES = 64  # in a round
+# Values of up to this size are also read one at a time.
+MAX_SINGLE_SIZE = 4 << 10
 FLOOR = "a plain socket"
 # The libraries in this process have threads, which a fork would lose.
 SPAWN = multiprocessing.get_context("spawn")
@@ -46,6 +51,7 @@ class System(NamedTuple):
     pids: list[int]  # all but the caller's
     put_many: Callable[[dict[str, bytes]], object]
     get: Callable[[str], bytes] | None = None
+    get_many: Callable[[list[str]], list[bytes]] | None = None
     delete_many: Callable[[list[str]], object] | None = None
 
 
@@ -53,6 +59,8 @@ class Cost(NamedTuple):
     cpu_per_gib: float
     mib_per_second: float
     network_per_byte: float
+    batch_get_rate: float = 0  # in MiB/s, like the next
+    single_get_rate: float = 0
 
 
 def spawn(stack, function, *args):
@@ -88,7 +96,7 @@ def start_kvd(stack, *namespace_flags):
     cluster.kvctl("namespace", "create", "bench", *namespace_flags)
     client = stack.enter_context(kvd.Client("bench", endpoints=cluster.endpoints, transport="tcp"))
     pids = [*cluster.pids, client.stats().agent_pid]
-    return System(pids, client.put_many, client.get, client.delete_many)
+    return System(pids, client.put_many, client.get, client.get_many, client.delete_many)
 
 
 def start_valkey(stack, program):
@@ -97,7 +105,9 @@ def start_valkey(stack, program):
     server = stack.enter_context(running(*command, stdout=subprocess.DEVNULL))
     client = valkey.Valkey(HOST, port)
     eventually(client.ping, valkey.ConnectionError)
-    return System([server.pid], client.mset, client.get, lambda keys: client.delete(*keys))
+    return System(
+        [server.pid], client.mset, client.get, client.mget, lambda keys: client.delete(*keys)
+    )
 
 
 def connect_mooncake(master, memory_bytes, buffer_bytes):
@@ -142,7 +152,8 @@ def start_mooncake(stack, size):
     ready.wait()
     store = connect_mooncake(address, memory_bytes=0, buffer_bytes=256 * MIB)
     stack.callback(store.close)
-    return System([master.pid, *stores], put_many, store.get, lambda _: store.remove_all(True))
+    pids = [master.pid, *stores]
+    return System(pids, put_many, store.get, store.get_batch, lambda _: store.remove_all(True))
 
 
 def settle(pids):
@@ -157,14 +168,30 @@ def settle(pids):
     eventually(idle)
 
 
+def measure_gets(get_many, batches):
+    """Read and verify each batch, and return the MiB per second of the reads alone."""
+    seconds = size = 0
+    for batch in batches:
+        keys = list(batch)
+        start = time.perf_counter()
+        values = get_many(keys)
+        seconds += time.perf_counter() - start
+        if values != list(batch.values()):
+            raise ValueError("a get returned wrong bytes")
+        size += sum(map(len, values))
+    return size / MIB / seconds
+
+
 def measure_cost(system, values, size):
-    """Put batches of `values` until they add up to `size` bytes."""
+    """Put batches of `values` until they add up to `size` bytes, or there are `MAX_BATCHES`."""
 
     def counters():
         cpu = time.process_time() + cpu_seconds(system.pids)
         return cpu, psutil.net_io_counters(pernic=True)["lo"].bytes_sent
 
-    count = size // sum(map(len, values))
+    batch_size = sum(map(len, values))
+    count = min(size // batch_size, MAX_BATCHES)
+    size = count * batch_size
     batches = [{uuid.uuid4().hex: value for value in values} for _ in range(count)]
     prepare_memory(size)
     settle(system.pids)
@@ -176,14 +203,17 @@ def measure_cost(system, values, size):
     settle(system.pids)
     cpu, sent = counters()
 
-    if system.get:
-        for batch in batches:
-            key, value = next(iter(batch.items()))
-            if system.get(key) != value:
-                raise ValueError("a get returned wrong bytes")
-        system.delete_many(list(itertools.chain(*batches)))
-        settle(system.pids)
-    return Cost((cpu - cpu_before) * GIB / size, size / MIB / seconds, (sent - sent_before) / size)
+    cost = Cost((cpu - cpu_before) * GIB / size, size / MIB / seconds, (sent - sent_before) / size)
+    if not system.get:
+        return cost
+
+    cost = cost._replace(batch_get_rate=measure_gets(system.get_many, batches))
+    if len(values[0]) <= MAX_SINGLE_SIZE:
+        rate = measure_gets(lambda keys: [system.get(key) for key in keys], batches[:8])
+        cost = cost._replace(single_get_rate=rate)
+    system.delete_many(list(itertools.chain(*batches)))
+    settle(system.pids)
+    return cost
 
 
 def compare(batch, systems, size, rounds):
@@ -197,13 +227,16 @@ def compare(batch, systems, size, rounds):
     floor = statistics.median(cost.cpu_per_gib for cost in costs.pop(FLOOR))
     print(f"CPU time, {batch}: the floor is {floor:.2f} s per GiB", flush=True)
     for name, rounds_of_system in costs.items():
-        cpu, rates, network = zip(*rounds_of_system, strict=True)
+        cpu, rates, network, batch_gets, single_gets = zip(*rounds_of_system, strict=True)
         yield result(f"Put {batch}", name, "MiB/s", *rates)
+        yield result(f"Get {batch}", name, "MiB/s", *batch_gets)
+        if value_size <= MAX_SINGLE_SIZE:
+            yield result(f"Get {batch}, one at a time", name, "MiB/s", *single_gets)
         yield result(f"CPU time, {batch}", name, "s per GiB", *cpu) | {"floor": floor}
         yield result(f"Network traffic, {batch}", name, "bytes per byte", *network)
 
 
-def measure(valkey_server, size, rounds):
+def measure(valkey_server, batches, size, rounds):
     with contextlib.ExitStack() as stack:
         systems = {
             FLOOR: start_socket(stack, size),
@@ -213,7 +246,7 @@ def measure(valkey_server, size, rounds):
             "Mooncake Store": start_mooncake(stack, size),
             "Valkey": start_valkey(stack, valkey_server),
         }
-        for batch in BATCHES:
+        for batch in batches:
             yield from compare(batch, systems, size, rounds)
 
 
@@ -221,6 +254,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=192, help="what each system stores per round")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--batch", action="append", choices=BATCHES, help="measure only this one")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
     if args.mib < 64 or args.mib % 64 or args.rounds < 1:
@@ -235,7 +269,8 @@ def main():
         MOONCAKE: metadata.version(MOONCAKE),
         "Valkey": subprocess.check_output([server, "--version"], text=True).partition(" sha=")[0],
     }
-    report["results"] = list(measure(server, args.mib * MIB, args.rounds))
+    batches = args.batch or BATCHES
+    report["results"] = list(measure(server, batches, args.mib * MIB, args.rounds))
     write_report(report, args.json)
 
 

@@ -115,6 +115,55 @@ func (c etcdConn) put(ctx context.Context, k key, value []byte) error {
 	return err
 }
 
+func (c etcdConn) putMany(ctx context.Context, keys []key, values [][]byte) error {
+	ops := make([]clientv3.Op, len(keys))
+	for i, k := range keys {
+		ops[i] = clientv3.OpPut(k.text, string(values[i]))
+	}
+	_, err := c.client.Txn(ctx).Then(ops...).Commit()
+	return err
+}
+
+func (c etcdConn) deleteMany(ctx context.Context, keys []key) error {
+	ops := make([]clientv3.Op, len(keys))
+	for i, k := range keys {
+		ops[i] = clientv3.OpDelete(k.text)
+	}
+	resp, err := c.client.Txn(ctx).Then(ops...).Commit()
+	if err != nil {
+		return err
+	}
+	for i, result := range resp.Responses {
+		if result.GetResponseDeleteRange().GetDeleted() != 1 {
+			return fmt.Errorf("key %s: not found", keys[i].text)
+		}
+	}
+	return nil
+}
+
+func (c etcdConn) deletePrefix(ctx context.Context, prefix string) (int, error) {
+	resp, err := c.client.Delete(ctx, prefix, clientv3.WithPrefix())
+	if err != nil {
+		return 0, err
+	}
+	return int(resp.Deleted), nil
+}
+
+// scan reads the range in one response. That is etcd's fastest way, because each page of a range counts all of the
+// remaining keys.
+func (c etcdConn) scan(ctx context.Context, prefix string, visit func(key, value []byte) error) error {
+	resp, err := c.client.Get(ctx, prefix, clientv3.WithPrefix())
+	if err != nil {
+		return err
+	}
+	for _, kv := range resp.Kvs {
+		if err := visit(kv.Key, kv.Value); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func (c etcdConn) wait(ctx context.Context, k key) error {
 	// A watch from a past revision would be served only by etcd's periodic catch-up.
 	events := c.client.Watch(ctx, k.text)

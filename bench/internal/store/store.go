@@ -81,7 +81,7 @@ func ycsb(op operation, name string) comparison {
 
 type benchmark struct {
 	keys, rounds, waits int
-	missed              int
+	missed, prefixKeys  int
 	warmup, duration    time.Duration
 }
 
@@ -104,6 +104,7 @@ func Command() *cobra.Command {
 	flags := cmd.Flags()
 	harness.CountVar(flags, &b.missed, "missed", 100_000, "number of puts that a restarted node has missed")
 	harness.CountVar(flags, &b.keys, "keys", 10_000, "number of keys, with values of 1 KiB, and of idle waiters")
+	harness.CountVar(flags, &b.prefixKeys, "prefix-keys", 200_000, "number of keys in the prefix that is deleted")
 	harness.CountVar(flags, &b.rounds, "rounds", 3, "number of measurements per system")
 	flags.DurationVar(&b.duration, "duration", time.Second, "duration of each measurement")
 	flags.DurationVar(&b.warmup, "warmup", 200*time.Millisecond, "duration of the load before each measurement")
@@ -113,6 +114,7 @@ func Command() *cobra.Command {
 		harness.Scenario{Name: "disk", Summary: "batches of values that do not fit in memory", Run: b.disk},
 		harness.Scenario{Name: "restart", Summary: "the latency of puts while a node restarts", Run: b.restart},
 		b.scenario("put", "durable puts against etcd", puts),
+		harness.Scenario{Name: "batch", Summary: "batches, a scan and a prefix delete, against etcd", Run: b.batch},
 		b.scenario("ycsb", "mixes of gets and puts against etcd and Valkey", mixes),
 		waitScenario("wait", "from a put to its waiter's return, against etcd's watch", b.waitWith),
 		waitScenario("lock", "the longest wait for a contended lock, against etcd's mutex", b.lockWith),

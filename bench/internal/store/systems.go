@@ -130,6 +130,48 @@ func (c kvdConn) getMany(ctx context.Context, keys []key, values [][]byte) error
 	return nil
 }
 
+func (c kvdConn) putMany(ctx context.Context, keys []key, values [][]byte) error {
+	items := make([]client.Item, len(keys))
+	for i, k := range keys {
+		items[i] = client.Item{Key: k.bytes, Value: values[i]}
+	}
+	return firstError(c.client.PutMany(ctx, items))
+}
+
+func (c kvdConn) deleteMany(ctx context.Context, keys []key) error {
+	names := make([][]byte, len(keys))
+	for i, k := range keys {
+		names[i] = k.bytes
+	}
+	return firstError(c.client.DeleteMany(ctx, names))
+}
+
+func firstError(results []client.Result) error {
+	for _, result := range results {
+		if result.Err != nil {
+			return result.Err
+		}
+	}
+	return nil
+}
+
+func (c kvdConn) deletePrefix(ctx context.Context, prefix string) (int, error) {
+	deleted, err := c.client.DeletePrefix(ctx, []byte(prefix))
+	return int(deleted), err
+}
+
+func (c kvdConn) scan(ctx context.Context, prefix string, visit func(key, value []byte) error) error {
+	for item, err := range c.client.List(ctx, []byte(prefix)) {
+		if err != nil {
+			return err
+		}
+		if err := visit(item.Key, item.Value); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func (c kvdConn) wait(ctx context.Context, k key) error {
 	_, err := c.client.Wait(ctx, k.bytes, 0)
 	return err
