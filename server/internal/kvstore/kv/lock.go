@@ -29,8 +29,9 @@ const expiredLeaseTTL = 24 * time.Hour
 // try again.
 const fenceCheckTimeout = 3 * time.Second
 
-// tokenIndexBits is the number of bits of a fencing token that hold a log index. The others hold the
-// cluster's generation, because a successor's log starts over.
+// tokenIndexBits is the number of bits of a fencing token that count the entries of the lock shard's
+// log. The others hold the cluster's generation, which orders clusters by when they had the lease on
+// their state.
 const tokenIndexBits = 48
 
 // Lock takes, renews, releases or tests advisory locks and reservations. A refusal is an outcome,
@@ -49,7 +50,9 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 		if err := p.RequireWriteBack(ns); err != nil {
 			return nil, err
 		}
-		// Two clusters with one state serve the same URLs, so only one may grant and renew their locks.
+	}
+	if meta.IsSavedInState(ns) {
+		// Two clusters with one state both have the namespace, so only one may grant and renew its locks.
 		if err := s.cfg.Permits.CheckChange(); err != nil {
 			return nil, err
 		}
@@ -87,7 +90,8 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d changed its leader during the request", shard)
 	}
-	resp.FencingToken = s.cfg.Permits.Generation()<<tokenIndexBits + resp.GetApplied()
+	entries := resp.GetApplied() - meta.InitialIndex(s.spec, uint64(shard))
+	resp.FencingToken = s.cfg.Permits.Generation()<<tokenIndexBits + entries
 	if chaos.Broken(chaos.TokenFromLease) {
 		resp.FencingToken = req.GetLease()
 	}

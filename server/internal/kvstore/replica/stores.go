@@ -25,10 +25,11 @@ func (m *Manager) initStores(groups []uint64) error {
 		if err != nil {
 			return err
 		}
+		hasRun := stored.Applied > 0 && (id.Opened || stored.Applied != meta.InitialIndex(id.Spec, group))
 		switch {
 		case stored.Conf == nil && (log.Hard != nil || id.Opened):
 			return dataLoss("%s has lost the state store of group %d", m.cfg.Dir, group)
-		case log.Hard == nil && (stored.Applied > 1 || (stored.Applied == 1 && id.Opened)):
+		case log.Hard == nil && hasRun:
 			return dataLoss("%s has lost the log store of group %d", m.cfg.Dir, group)
 		case stored.Conf == nil:
 			stored = initialState(id, group)
@@ -56,15 +57,15 @@ func (m *Manager) initStores(groups []uint64) error {
 	return nil
 }
 
-// initialState returns the state that a group starts from. Bootstrap members share the same state
-// at index 1. A node that joined later starts empty and receives a snapshot.
+// initialState returns the state that a group starts from. Bootstrap members share the same state.
+// A node that joined later starts empty and receives a snapshot.
 func initialState(id *datadir.Identity, group uint64) engine.Meta {
 	conf := &raftpb.ConfState{}
 	if id.Joined != 0 {
 		return engine.Meta{Conf: conf}
 	}
 	conf.Voters, conf.Learners = meta.InitialPlacement(id.Spec, group)
-	return engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: conf}
+	return engine.Meta{Applied: meta.InitialIndex(id.Spec, group), AppliedTerm: 1, ConfigID: 1, Conf: conf}
 }
 
 // writeState writes a Raft group's initial applied state. The write is not durable until the engine
