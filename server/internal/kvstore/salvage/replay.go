@@ -1,6 +1,7 @@
 package salvage
 
 import (
+	"cmp"
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
@@ -10,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // replayArenaBytes is the size of the arena while a shard's Raft log is replayed. It can be small,
@@ -34,7 +36,16 @@ func (p *replayer) replay(r *replica, f func(*fsm.Shard) error) error {
 	if err != nil {
 		return err
 	}
-	spec := r.id.Spec
+	return withShard(scratch.engine, r.group, r.id.Spec, func(shard *fsm.Shard) error {
+		if err := r.applyLog(shard); err != nil {
+			return err
+		}
+		return f(shard)
+	})
+}
+
+// withShard calls f with a state machine that has loaded a shard's applied state from an engine.
+func withShard(e *engine.Engine, group uint64, spec *kvdv1.ClusterSpec, f func(*fsm.Shard) error) error {
 	memory, err := arena.New(arena.Config{
 		HashSeed:   spec.GetHashSeed(),
 		BootID:     1,
@@ -46,29 +57,30 @@ func (p *replayer) replay(r *replica, f func(*fsm.Shard) error) error {
 		return err
 	}
 	defer memory.Close()
-	record, err := memory.NewRecord(r.group, 1, 1)
+	record, err := memory.NewRecord(group, 1, 1)
 	if err != nil {
 		return err
 	}
 	shard := fsm.NewShard(fsm.ShardConfig{
-		Number:    uint32(r.group),
+		Number:    uint32(group),
 		HashSeed:  spec.GetHashSeed(),
 		NumShards: spec.GetShards(),
-		Store:     scratch.engine.Group(r.group),
+		Store:     e.Group(group),
 		Arena:     memory,
 		Record:    record,
 	})
-	if _, err := shard.Open(); err != nil {
-		return err
+	if _, err = shard.Open(); err == nil {
+		err = f(shard)
 	}
-	err = r.unapplied(func(e raft.Entry) error {
+	return cmp.Or(err, shard.Close())
+}
+
+// applyLog applies the unapplied entries of r's log to a shard.
+func (r *replica) applyLog(shard *fsm.Shard) error {
+	return r.unapplied(func(e raft.Entry) error {
 		_, err := shard.Apply([]raft.Entry{e}, e.Index, e.Term)
 		return err
 	})
-	if err != nil {
-		return err
-	}
-	return f(shard)
 }
 
 func (p *replayer) scratchOf(r *replica) (*survivor, error) {

@@ -26,7 +26,10 @@
 //     values that were lost (restoreReferences), move the pieces to the new node, and record that
 //     upload queues may be incomplete (lossCommand).
 //  5. It writes each group's state, its remaining log and those entries to the new directory, with
-//     the new node as the only voter (writeGroup). The node applies the log when it starts.
+//     the new node as the only voter (writeGroup).
+//  6. It applies each shard's log, removes the values of namespaces that evict, and moves on to log
+//     indexes that the old cluster has not used (startSuccessor). The node applies the meta group's
+//     log when it starts.
 //
 // # Example
 //
@@ -140,7 +143,7 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 		repairs[shard] = append(repairs[shard], commands...)
 	}
 	spec := recoveredSpec(old)
-	if err := write(ctx, into, spec, chosen, repairs, pieces); err != nil {
+	if err := write(ctx, into, spec, chosen, repairs, pieces, report); err != nil {
 		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
 	}
 	report.ClusterID = spec.GetClusterId()
@@ -222,7 +225,7 @@ func recoveredSpec(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 // on an incomplete directory.
 func write(
 	ctx context.Context, path string, spec *kvdv1.ClusterSpec, chosen []*replica, repairs map[uint32][]*kvdv1.Command,
-	pieces *pieceImport,
+	pieces *pieceImport, report *Report,
 ) error {
 	dir, err := datadir.Open(path)
 	if err != nil {
@@ -234,7 +237,11 @@ func write(
 		return err
 	}
 	for group, r := range chosen {
-		if err := cmp.Or(writeGroup(e, uint64(group), r, spec, repairs[uint32(group)]), ctx.Err()); err != nil {
+		err := writeGroup(e, uint64(group), r, spec, repairs[uint32(group)])
+		if err == nil && group != 0 {
+			err = startSuccessor(e, uint64(group), spec, report)
+		}
+		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return errors.Join(fmt.Errorf("copy shard %d: %w", group, err), e.Close())
 		}
 	}
