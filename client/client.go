@@ -51,6 +51,10 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 // for it until their deadline. Writes in progress fail, and locks are lost. Later writes fail
 // with [ErrFenced], unless the cluster had stopped cleanly with everything uploaded.
 //
+// A Client of a namespace that evicts moves on too, and finds every value evicted. Its locks are lost,
+// but it is never fenced. Its writes wait for the successor, except that one which the lost cluster may
+// have applied fails with [ErrOutcomeUnknown].
+//
 // If the namespace of its URL is dropped, a Client opens its URL again in order to read. Its changes and flushes
 // then fail with [ErrFenced], and so do the Readers, Listings and views that it has returned before.
 //

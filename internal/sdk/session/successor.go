@@ -14,7 +14,8 @@ import (
 
 // A cluster's successor is one that has started from its state, or that kvd recover has made of it. It
 // keeps the hash seed, the cache namespaces and their revisions, so a client can go on with everything
-// that it has cached about those. Node IDs and log indexes start over.
+// that it has cached about those. It also keeps the namespaces that evict, without their values. Node IDs
+// and Raft terms start over, and the shards' log indexes are unrelated to the old ones.
 
 // lineage is what a client knows about its place among clusters. It is safe for concurrent use.
 type lineage struct {
@@ -40,14 +41,15 @@ func sameNamespace(next, previous *kvdv1.SessionOpened) bool {
 	return next.GetShards() == previous.GetShards() &&
 		next.GetNamespaceId() == previous.GetNamespaceId() &&
 		next.GetOrigin() == previous.GetOrigin() &&
+		next.GetEvict() == previous.GetEvict() &&
 		next.GetWritable() == previous.GetWritable()
 }
 
 // follows reports whether the client would move on to a successor. The successor of a replicated
-// namespace lacks its keys, and must not pass for it.
+// namespace lacks its keys, and must not pass for it. A namespace that evicts may lose them at any time.
 func (c *connector) follows() bool {
 	ns := c.Namespace()
-	return ns != nil && ns.Origin != "" && c.cfg.ClusterID == ""
+	return ns != nil && (ns.Origin != "" || ns.Evicts) && c.cfg.ClusterID == ""
 }
 
 // awaitsSuccessor reports whether a node of another cluster may yet turn out to be a successor's.

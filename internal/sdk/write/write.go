@@ -166,6 +166,8 @@ func (w *writeCall) run(ctx context.Context) (*kvdv1.WriteResponse, error) {
 		resp, from, err := w.deliver(ctx)
 		w.seq.Release(w.ticket)
 		switch {
+		case w.followSuccessor(err):
+			continue
 		case err != nil:
 			return nil, w.finalError(err)
 		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
@@ -181,6 +183,24 @@ func (w *writeCall) run(ctx context.Context) (*kvdv1.WriteResponse, error) {
 		w.finish(resp, from)
 		return resp, nil
 	}
+}
+
+// followSuccessor prepares to start the write again in the cluster's successor, if err says that there
+// is one, and reports whether it has done so. That is right only in a namespace that evicts, where the
+// successor is the old cluster with every value evicted. The successor can neither deduplicate an
+// attempt that the old cluster may have applied, nor check the locks that the old cluster granted.
+func (w *writeCall) followSuccessor(err error) bool {
+	if !errors.Is(err, conn.ErrWriterLost) || !w.cluster.Namespace().Evicts {
+		return false
+	}
+	underLock := w.frame.GetPut().GetLockedAt() != 0 || w.frame.GetDelete().GetLockedAt() != 0
+	next := w.sequencer(w.sh)
+	if w.ambiguous || underLock || next == w.seq {
+		return false
+	}
+	w.seq = next
+	w.ticket = Ticket{}
+	return true
 }
 
 // deliver sends the write with its current writer ID and sequence number until the leader responds.
@@ -263,6 +283,9 @@ func (w *writeCall) nextTicket(ctx context.Context) (Ticket, error) {
 		case <-ctx.Done():
 			return Ticket{}, w.cluster.AbortError(ctx, w.op, fmt.Sprintf("registering a writer in shard %d", w.sh.ID), nil)
 		case r := <-result:
+			if w.followSuccessor(r.Err) {
+				continue
+			}
 			// Concurrent writes share one registration, which has its own deadline. If it timed out
 			// but this caller has time left, try again.
 			end, bounded := ctx.Deadline()

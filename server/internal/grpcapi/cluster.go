@@ -215,11 +215,10 @@ func applyChange[Req, Resp any](
 }
 
 // isSavedInState reports whether a namespace is part of the metadata that the cluster saves in a
-// bucket. That is true of every namespace that caches a bucket or directory. It also returns true
-// for a namespace that this node does not know.
+// bucket. It also returns true for a namespace that this node does not know.
 func (s *Server) isSavedInState(namespace uint32) bool {
 	ns := s.backend().Meta.Namespaces.ByID(namespace)
-	return ns == nil || ns.GetOrigin() != ""
+	return ns == nil || meta.IsSavedInState(ns)
 }
 
 func (s clusterService) CreateNamespace(
@@ -229,7 +228,8 @@ func (s clusterService) CreateNamespace(
 	create := func(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
 		return s.backend().Meta.CreateNamespace(ctx, req, origins, s.backend().Ownership)
 	}
-	return applyChange(ctx, s.Server, req.GetOrigin() != "", req, create)
+	saved := meta.IsSavedInState(&kvdv1.NamespaceInfo{Origin: req.GetOrigin(), Evict: req.GetEvict()})
+	return applyChange(ctx, s.Server, saved, req, create)
 }
 
 // CreateNamespace implements locate.Creator. It creates a namespace while another request is being

@@ -1,5 +1,6 @@
-// Package state keeps a cluster's cache namespaces, tokens, catalogs and indexes in a bucket or
-// directory, called the state, and keeps two clusters from uploading at once.
+// Package state keeps a cluster's namespaces, tokens, catalogs and indexes in a bucket or directory,
+// called the state, and keeps two clusters from uploading at once. It leaves out the replicated
+// namespaces (meta.IsSavedInState).
 //
 // A cluster can lose all its disks, as when its hosts are preempted. A successor is a new cluster
 // that starts from the same state, and so has the same writable namespaces. The old cluster may
@@ -50,6 +51,13 @@
 // uploading them only if it takes the lease from the cluster that it was recovered from. Otherwise
 // it raises the record's min_upload_generation, which later records keep, and the queued changes
 // wait for an operator (see writeback/conflict.go).
+//
+// # Namespaces that evict
+//
+// The state has only the settings of a namespace that evicts. To its clients, a successor looks as if
+// every value had been evicted, which may happen at any time. Its puts therefore need no permit, and
+// its clients are never fenced. Its locks do wait for the lease. No version from the old cluster
+// matches a new value, because the successor's logs start at other indexes (meta.InitialIndex).
 //
 // # Why two clusters never upload at once
 //

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/index"
 )
@@ -340,7 +341,7 @@ func (t *leaderTerm) forgetMissing(ctx context.Context) error {
 	return nil
 }
 
-// takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs. If a
+// takeSnapshot returns a snapshot of the cluster's namespaces, tokens and catalogs. If a
 // catalog cannot be read, or its indexes are not in the bucket yet, the snapshot keeps the
 // previously saved catalog, and result records why.
 func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result saveResult) (*kvdv1.StateSnapshot, error) {
@@ -349,12 +350,13 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 	if err != nil {
 		return nil, err
 	}
-	namespaces := slices.DeleteFunc(all.Namespaces, func(ns *kvdv1.NamespaceInfo) bool { return ns.GetOrigin() == "" })
+	saved := slices.DeleteFunc(all.Namespaces, func(ns *kvdv1.NamespaceInfo) bool { return !meta.IsSavedInState(ns) })
 	snapshot := &kvdv1.StateSnapshot{
-		Cluster:  &kvdv1.BackupCluster{Namespaces: namespaces, Tokens: all.Tokens, LastNamespaceId: all.LastNamespaceId},
+		Cluster:  &kvdv1.BackupCluster{Namespaces: saved, Tokens: all.Tokens, LastNamespaceId: all.LastNamespaceId},
 		Catalogs: map[uint32]*kvdv1.Catalog{},
 		Indexes:  map[uint64]*kvdv1.StateFile{},
 	}
+	namespaces := withCatalogs(saved)
 	catalogs := make([]*kvdv1.Catalog, len(namespaces))
 	errs := make([]error, len(namespaces))
 	var reads errgroup.Group
@@ -396,6 +398,11 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 		return u.finished() && (u.err != nil || (!wanted[id] && snapshot.Indexes[id] == nil))
 	})
 	return snapshot, nil
+}
+
+// withCatalogs returns those of the namespaces that have catalogs, which are the ones with origins.
+func withCatalogs(namespaces []*kvdv1.NamespaceInfo) []*kvdv1.NamespaceInfo {
+	return slices.DeleteFunc(slices.Clone(namespaces), func(ns *kvdv1.NamespaceInfo) bool { return ns.GetOrigin() == "" })
 }
 
 // keepSaved copies a namespace's previously saved catalog, if any, to a new snapshot.

@@ -165,7 +165,7 @@ func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r
 	return nil
 }
 
-// load replaces the cluster's cache namespaces, tokens and catalogs with those in the saved
+// load replaces the cluster's namespaces, tokens and catalogs with those in the saved
 // snapshot that r names. The argument final is true for the load just before the takeover, when the
 // cluster that wrote r can upload nothing more.
 func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1.StateRecord, final bool) error {
@@ -218,7 +218,7 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 			return t.cfg.Meta.Tokens.Find(rec.GetInfo().GetId()) == nil
 		})
 	}
-	for _, ns := range namespaces {
+	for _, ns := range withCatalogs(namespaces) {
 		// restoreCatalog does nothing unless order is higher than in its previous call for the
 		// namespace, so each snapshot is normally restored once. But while this cluster waited for
 		// the lease, it may have listed a writable namespace's origin, to which the old cluster was
@@ -235,7 +235,7 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 	return t.restoreLosses(ctx, r, snapshot)
 }
 
-// mergeNamespaces adds to op the changes that replace the cluster's cache namespaces with the saved
+// mergeNamespaces adds to op the changes that replace the cluster's namespaces with the saved
 // ones, and records a possible loss of writes for those that r lists as not fully uploaded. A
 // cluster that "kvd recover" has built also keeps its own namespaces, because their upload queues
 // may hold writes.
@@ -246,8 +246,12 @@ func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.Namesp
 		if t.recovered() && have == nil && local.Dropped(ns.GetId()) {
 			continue
 		}
-		conflicts := have != local.ByName(ns.GetName()) || (have != nil && have.GetOrigin() != ns.GetOrigin())
+		isSameKind := have.GetOrigin() == ns.GetOrigin() && have.GetEvict() == ns.GetEvict()
+		conflicts := have != local.ByName(ns.GetName()) || (have != nil && !isSameKind)
 		if t.recovered() && conflicts {
+			if ns.GetEvict() {
+				continue // It has only settings, which are no reason to refuse the recovered data.
+			}
 			return t.store.invalid("its namespace %s is not the one that was recovered; "+
 				"start the servers with an empty prefix", ns.GetName())
 		}
@@ -269,7 +273,7 @@ func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.Namesp
 	}
 	for _, have := range local.List() {
 		isSaved := slices.ContainsFunc(saved, func(ns *kvdv1.NamespaceInfo) bool { return ns.GetId() == have.GetId() })
-		if have.GetOrigin() != "" && !isSaved && !t.recovered() {
+		if meta.IsSavedInState(have) && !isSaved && !t.recovered() {
 			op.Dropped = append(op.Dropped, have.GetId())
 		}
 	}
