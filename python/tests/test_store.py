@@ -23,7 +23,8 @@ GUIDE = Path(__file__).resolve().parents[2] / "docs/using/store.md"
 def recipes():
     names = {}
     for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.S):
-        exec(block, names)
+        if "import torch" not in block:  # ml/test_computed.py runs that one
+            exec(block, names)
     return SimpleNamespace(**names)
 
 

@@ -196,6 +196,79 @@ def dev_cluster(*args, host=None):
         yield cluster
 
 
+class SecureCluster:
+    """Nodes with TLS and tokens, which a test starts, signals and restarts by name.
+
+    A node is a server if its name starts with "server", and otherwise a cache node.
+    """
+
+    def __init__(self, directory, names, *flags):
+        import trustme  # the demo's environment lacks it
+
+        self._directory = directory
+        self._hosts = {name: unused_host() for name in names}
+        self._servers = [name for name in names if name.startswith("server")]
+        self._flags = flags
+        self._processes = {}
+        ca = trustme.CA()
+        ca.cert_pem.write_to_path(directory / "ca.pem")
+        certificate = ca.issue_cert(*self._hosts.values())
+        certificate.private_key_and_cert_chain_pem.write_to_path(directory / "node.pem")
+        (directory / "node.pem").chmod(0o600)
+        generate = BIN / "kvctl", "token", "generate", "--file=root"
+        subprocess.run(generate, cwd=directory, check=True)
+        self.endpoints = ",".join(f"{self._hosts[name]}:27400" for name in self._servers)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for name in list(self._processes):
+            self.stop(name, signal.SIGKILL)
+
+    def start(self, name, *flags, env=None):
+        """Start a node, with the data that it had if it ran before."""
+        role = "server" if name in self._servers else "cache"
+        arguments = f"""--role={role} --data-dir={name} --listen={self._hosts[name]}:27400
+            --join={self.endpoints} --auth=tokens --auth-root-token-file=root
+            --tls-cert=node.pem --tls-key=node.pem --tls-peer-ca=ca.pem""".split()
+        if role == "server":
+            count = len(self._servers)
+            arguments += f"--bootstrap-expect={count}", f"--replication={count}"
+        command = BIN / "kvd", "start", *arguments, *self._flags, *flags
+        self._processes[name] = subprocess.Popen(command, cwd=self._directory, env=env)
+
+    def await_node(self, name):
+        """Wait until a node answers requests that need a quorum."""
+        endpoint = f"--endpoints={self._hosts[name]}:27400"
+        eventually(lambda: self.kvctl(endpoint, "namespace", "ls"), subprocess.CalledProcessError)
+
+    def stop(self, name, signum=signal.SIGTERM):
+        process = self._processes.pop(name)
+        process.send_signal(signum)
+        process.wait()
+
+    def pause(self, name):
+        """Make a node silent, as if its host had failed."""
+        process = self._processes[name]
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+
+    def resume(self, name):
+        self._processes[name].send_signal(signal.SIGCONT)
+
+    def kvctl(self, *args):
+        flags = f"--endpoints={self.endpoints}", "--ca=ca.pem", "--token-file=root"
+        command = BIN / "kvctl", *flags, *args
+        return subprocess.check_output(command, cwd=self._directory, text=True)
+
+    def grant(self, name, grant):
+        """Create a token, and return the options of a client that uses it."""
+        self.kvctl("token", "create", name, f"--grant={grant}", f"--file={name}")
+        files = {"ca": self._directory / "ca.pem", "token_file": self._directory / name}
+        return {"endpoints": self.endpoints, **files}
+
+
 def write_files(directory, files):
     """Store files, given as contents by name, under a directory. None deletes one."""
     for name, value in files.items():

@@ -15,9 +15,19 @@ import (
 )
 
 // get reads the values of the requested keys into a shared buffer. The response body holds each
-// value's start and end offset in that buffer.
+// value's start and end offset in that buffer. The optional argument is the number of bytes of the
+// buffer that the request may use, which lets a caller bound the time between two responses.
 func (c *conn) get(ctx context.Context) error {
-	c.resp.appendReads(c.getMany(ctx, core.Items(c.req.fields...)))
+	dst := c.destination()
+	if len(c.req.args) > 0 {
+		var limit uint
+		if err := c.req.decodeArgs(&limit); err != nil {
+			return err
+		}
+		dst = dst[:min(limit, uint(len(dst)))]
+	}
+	items := core.Items(c.req.fields...)
+	c.resp.appendReads(c.client.GetMany(ctx, items, dst, core.WithConsistency(c.req.consistency)))
 	return nil
 }
 

@@ -1,16 +1,16 @@
-"""Batch reads through shared memory."""
+"""Batches of reads, which return their values in shared memory, and of writes."""
 
 from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from ._buffer import SharedBuffer
-from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Op, Pool, Scope
-from ._errors import AgentError, ChangedError, NotFoundError, from_failure
-from ._files import Reader
+from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Fields, Op, Pool, Scope
+from ._errors import AgentError, ChangedError, Error, NotFoundError, from_failure
+from ._files import Reader, Writer
 
 T = TypeVar("T")
 
@@ -39,6 +39,40 @@ def batched(
         yield batch
 
 
+def put_batch(
+    pool: Pool,
+    pairs: Sequence[tuple[bytes, bytes | memoryview]],
+    options: dict[str, Any],
+    max_value: int,
+) -> list[int | Error]:
+    """Write one batch. Only its last value may exceed `max_value` bytes, and is then streamed."""
+    if not pairs or len(pairs[-1][1]) <= max_value:
+        fields = list(itertools.chain.from_iterable(pairs))
+        return mutate(pool, Op.PUT, [key for key, _ in pairs], fields, options)
+    *small, (key, value) = pairs
+    results = put_batch(pool, small, options, max_value)
+    try:
+        with Writer(pool, key, {**options, "size": len(value)}) as writer:
+            writer.write(value)
+    except Error as error:
+        return [*results, error]
+    return [*results, writer.version]
+
+
+def mutate(
+    pool: Pool, op: int, keys: Sequence[bytes], fields: Fields, options: dict[str, Any]
+) -> list[int | Error]:
+    """Send one batch of puts or deletes, and return the version or the error of each key."""
+    try:
+        body, trailer = pool.run(Connection.mutate, op, fields, options)
+    except Error as error:
+        return [error] * len(keys)
+    results: list[int | Error] = list(memoryview(body).cast("Q"))
+    for failure in trailer.get("failures", ()):
+        results[failure["index"]] = from_failure(failure, keys[failure["index"]])
+    return results
+
+
 class Request(NamedTuple):
     """A batch that the agent is reading. Closing the connection cancels it."""
 
@@ -56,11 +90,20 @@ class Fetcher:
     _can_stream = True
     """Whether a large value can be read as a file, which takes a key but no version."""
 
-    def __init__(self, pool: Pool, scope: Scope, default: Any = RAISE, views: bool = False) -> None:
+    def __init__(
+        self,
+        pool: Pool,
+        scope: Scope,
+        default: Any = RAISE,
+        views: bool = False,
+        max_bytes: int | None = None,
+    ) -> None:
+        """`max_bytes` limits the values of one request to less than a buffer can hold."""
         self._pool = pool
         self._scope = scope
         self._default = default
         self._views = views
+        self._max_bytes = max_bytes
 
     def fetch(self, keys: list[Any]) -> list[Any]:
         values, failures = self._pool.run(self._exchange, keys)
@@ -118,7 +161,7 @@ class Fetcher:
         return slot, buffer
 
     def _send(self, connection: Connection, keys: list[Any], slot: int) -> None:
-        connection.send(Op.GET, keys, None, self._scope, slot)
+        connection.send(Op.GET, keys, self._max_bytes, self._scope, slot)
 
     def _receive(
         self, connection: Connection, keys: list[Any], slot: int, buffer: SharedBuffer
@@ -138,6 +181,7 @@ class Fetcher:
 
     def resolve(self, keys: list[Any], values: list[Any], failures: list[Any]) -> list[Any]:
         """Replace the placeholders for failed keys in `values`, or raise the first error."""
+        max_bytes = self._max_bytes or MAX_BUFFER
         space = sum(map(self._size, values))
         overflow: dict[int, int] = {}  # sizes of the values that did not fit, by key index
         for failure in failures:
@@ -146,14 +190,14 @@ class Fetcher:
                 values[index] = self._default
             elif failure["class"] != "TooSmallError":
                 raise from_failure(failure, self._key(keys[index], values[index]))
-            elif failure["size"] > MAX_BUFFER // 8 and self._can_stream:
+            elif failure["size"] > max_bytes // 8 and self._can_stream:
                 values[index] = self._stream(keys[index])
             else:
                 overflow[index] = failure["size"]
         if overflow:
             space += sum(overflow.values())
-            self._pool.buffer_size = max(min(space, MAX_BUFFER), *overflow.values())
-        for group in batched(overflow, len(keys), overflow.__getitem__, MAX_BUFFER // 2):
+            self._pool.buffer_size = max(min(space, max_bytes), *overflow.values())
+        for group in batched(overflow, len(keys), overflow.__getitem__, max_bytes // 2):
             for index, value in zip(group, self.fetch([keys[i] for i in group]), strict=True):
                 values[index] = value
         return values

@@ -5,6 +5,10 @@ import mmap
 import os
 import weakref
 
+# Python lacks memfd_create and its constants if it was built for an old glibc, as conda's is.
+_libc = ctypes.CDLL(None, use_errno=True)
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+
 _forks = 0
 
 
@@ -21,6 +25,20 @@ os.register_at_fork(before=_count_fork, after_in_parent=_count_fork)
 def fork_count() -> int:
     """Return a number that changes in both processes at each fork."""
     return _forks
+
+
+def create_memfd(name: str) -> int:
+    """Return the descriptor of a new file in memory, which can be sealed."""
+    fd: int = _libc.memfd_create(name.encode(), _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
+    if fd < 0:
+        raise libc_error()
+    return fd
+
+
+def libc_error() -> OSError:
+    """Return the error of this thread's latest call through ctypes."""
+    number = ctypes.get_errno()
+    return OSError(number, os.strerror(number))
 
 
 class SharedBuffer:

@@ -12,8 +12,9 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from ._batch import RAISE, Fetcher, batched
-from ._connection import MAX_KEYS, Connection, Fields, Op, Pool, Scope
+from ._batch import RAISE, Fetcher, batched, mutate, put_batch
+from ._compute import ComputeCache
+from ._connection import MAX_KEYS, Connection, Op, Pool, Scope
 from ._errors import (
     AgentError,
     Error,
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     Items = Mapping[str, Value] | Mapping[bytes, Value] | Iterable[tuple[Key, Value]]
 
 T = TypeVar("T")
+K = TypeVar("K", bound=Key)
 
 DEFAULT_TIMEOUT = 60
 _PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
@@ -94,6 +96,9 @@ class Client:
             progress. Such a read also waits until the nodes give up on a bucket that hangs.
             The default is 60 seconds, which pause while a bucket that has worked is down. Calls
             then log the reason, and wait until it is back or they are interrupted.
+        allow_unavailable: Return a client even if the cluster cannot be reached within five
+            seconds, so that a job that uses `get_or_compute` can start during an outage. Later
+            calls then connect, and raise the errors below. It needs the name of a namespace.
         transport: How values are read. Fallbacks are reported to the logger "kvd".
         require_rdma: Fail unless every reachable node can be read through an RDMA device.
         cluster_id: Fail unless the cluster has this ID.
@@ -124,6 +129,7 @@ class Client:
         consistency: Consistency | None = None,
         revision: StrPath | None = None,
         timeout: Duration | None = None,
+        allow_unavailable: bool = False,
         transport: Transport = "auto",
         require_rdma: bool = False,
         cluster_id: str | None = None,
@@ -146,6 +152,8 @@ class Client:
             raise InvalidError(f"{namespace!r} is not a namespace; pass addresses as endpoints=")
         if writable and "/" not in namespace:
             raise InvalidError("writable=True applies only to a URL, not to a namespace's name")
+        if allow_unavailable and ("/" in namespace or revision is not None):
+            raise InvalidError("allow_unavailable=True does not apply to a URL or a revision")
         if endpoints is None:
             endpoints = os.getenv("KVD_ENDPOINTS") or None
         if token is None and token_file is None:
@@ -190,7 +198,11 @@ class Client:
         self._is_view = False
         self._revision_name = _name_for_agent(revision or "")
         self._pool = Pool(settings)
-        self._pool.run(lambda connection: None)  # connect now to report errors early
+        self._computed = ComputeCache(self._pool, namespace)
+        if allow_unavailable:
+            self._computed.connect()
+        else:
+            self._pool.connect()  # to report errors early
         self._endpoints = settings["endpoints"]
         if revision is not None:
             self._scope = self.at(revision)._scope
@@ -208,6 +220,7 @@ class Client:
     def close(self) -> None:
         """Release all locks and connections. Memory views and pickled copies stay valid."""
         if not self._is_view:
+            self._computed.close()
             self._pool.close()
 
     @overload
@@ -242,16 +255,65 @@ class Client:
             encode_keys(keys)
         )
 
+    def get_or_compute(
+        self,
+        keys: Iterable[K],
+        compute: Callable[[builtins.list[K]], Iterable[object]],
+        *,
+        device: object = "cpu",
+    ) -> builtins.list[Any]:
+        """Return the value of each key, computing and storing those that the cluster lacks.
+
+        A value is `bytes`, a NumPy array, a PyTorch tensor, or a dictionary from strings to those.
+        It is stored as a safetensors file. Hits and misses both return the decoded form of that
+        file: a contiguous copy that belongs to the caller, and has no gradient.
+
+        If the cluster is down or full, or makes no progress for five seconds, the call computes
+        the values, logs one warning, and counts them in `Stats.bypassed`. Later calls skip the
+        cluster until a probe in the background succeeds. A full cluster is skipped only for
+        puts. See also the client's `allow_unavailable`.
+
+        Args:
+            keys: The keys, each of which must name all that its value depends on.
+            compute: Is called at most once, with a list of the missing keys in order, without
+                duplicates. It returns or yields one value for each. An array or tensor counts as
+                the list of its rows.
+            device: The PyTorch device of the returned tensors.
+
+        Raises:
+            DeniedError, UnknownNamespaceError: As for `get` and `put`.
+            TypeError, InvalidError: `compute` returned the wrong number of values, or one that
+                cannot be encoded. Nothing is stored then, or if `compute` raises an exception.
+            FormatError: A key has a value that this method did not store.
+        """
+        if isinstance(keys, str | bytes):
+            raise TypeError("keys must be an iterable of keys, not a single key")
+        given = list(keys)
+
+        def compute_at(positions: builtins.list[int]) -> Iterable[object]:
+            return compute([given[position] for position in positions])
+
+        encoded = [_encode_new_key(key) for key in given]
+        return self._computed.get_or_compute(self._scope, encoded, compute_at, device)
+
+    @overload
     def get_views(
         self, keys: Iterable[Key], *, consistency: Consistency | None = None
-    ) -> builtins.list[memoryview]:
+    ) -> builtins.list[memoryview]: ...
+    @overload
+    def get_views(
+        self, keys: Iterable[Key], default: T, *, consistency: Consistency | None = None
+    ) -> builtins.list[memoryview | T]: ...
+    def get_views(
+        self, keys: Iterable[Key], default: Any = RAISE, *, consistency: Consistency | None = None
+    ) -> builtins.list[Any]:
         """Like `get_many`, but return views of the memory that the values were read into.
 
         The batch's memory is leased for as long as any view, or any array or tensor made from one,
         is referenced, so views never become invalid. Drop them promptly: while three batches are
         leased, further batches are copied. Writing to a view does not change the stored value.
         """
-        fetcher = Fetcher(self._pool, self._scope_for(consistency), views=True)
+        fetcher = Fetcher(self._pool, self._scope_for(consistency), default, views=True)
         return fetcher.fetch_all(encode_keys(keys))
 
     def get_into(
@@ -263,9 +325,27 @@ class Client:
         """
         return self.get_many_into([key], out, consistency=consistency)[0]
 
+    @overload
     def get_many_into(
         self, keys: Iterable[Key], out: Buffer | Tensor, *, consistency: Consistency | None = None
-    ) -> builtins.list[int]:
+    ) -> builtins.list[int]: ...
+    @overload
+    def get_many_into(
+        self,
+        keys: Iterable[Key],
+        out: Buffer | Tensor,
+        default: T,
+        *,
+        consistency: Consistency | None = None,
+    ) -> builtins.list[int | T]: ...
+    def get_many_into(
+        self,
+        keys: Iterable[Key],
+        out: Buffer | Tensor,
+        default: Any = RAISE,
+        *,
+        consistency: Consistency | None = None,
+    ) -> builtins.list[Any]:
         """Store the values of `keys` back to back in `out`, and return their sizes in bytes.
 
         Values may have any size, and are verified. They are read straight into a tensor from
@@ -273,22 +353,24 @@ class Client:
 
         Nothing writes to `out` after the call ends, so an interrupted call first waits until the
         agent has stopped writing or has died. If it raises, the contents of `out` are undefined. So
-        are those after the last value, if `out` is from `kvd.torch.empty`.
+        are those after the last value, if `out` is from `kvd.torch.empty` or a key is missing.
 
         Args:
             keys: The keys to read. The result is not a snapshot.
             out: Contiguous, writable memory of any shape and element type: a buffer such as a
                 `bytearray` or NumPy array, or a PyTorch tensor on the CPU, which may be pinned.
                 Autograd sees the read as a change in place, like `copy_`.
+            default: What to return in place of the size of a key that does not exist. Such a key
+                takes no room in `out`, so the next value follows the previous one.
             consistency: The guarantee of the reads.
 
         Raises:
-            NotFoundError: A key does not exist.
+            NotFoundError: A key does not exist and no `default` is given.
             InvalidError: `out` is too small, not contiguous, or on a GPU. Or it is not a plain,
                 dense tensor, or requires a gradient outside `torch.no_grad`.
         """
         scope = self._scope_for(consistency)
-        return read_values(self._pool, scope, encode_keys(keys), writable_bytes(out))
+        return read_values(self._pool, scope, encode_keys(keys), writable_bytes(out), default)
 
     def get_ranges(
         self, ranges: Iterable[Range], *, consistency: Consistency | None = None
@@ -363,7 +445,8 @@ class Client:
             OutcomeUnknownError: The write may have been applied. Other kvd errors mean it was not.
         """
         options = write_options(ttl, if_absent, if_version, content_type, metadata)
-        (result,) = self._put([(_encode_new_key(key), encode_value(value))], options)
+        pair = _encode_new_key(key), encode_value(value)
+        (result,) = put_batch(self._pool, [pair], options, _PUT_BYTES)
         return _unwrap(result)
 
     @overload
@@ -404,7 +487,9 @@ class Client:
             for key, value in pairs
         )
         batches = batched(encoded, MAX_KEYS, lambda pair: len(pair[1]), _PUT_BYTES)
-        results = (result for batch in batches for result in self._put(batch, options))
+        results = itertools.chain.from_iterable(
+            put_batch(self._pool, batch, options, _PUT_BYTES) for batch in batches
+        )
         return list(results if return_exceptions else map(_unwrap, results))
 
     def copy(
@@ -767,11 +852,27 @@ class Client:
 
     def stats(self) -> Stats:
         """Return counters, the transport in use for each node, and the times of data loaders."""
+        bypassed = self._computed.bypassed
+        if self._computed.is_skipping and not self._pool.has_connected:  # see allow_unavailable
+            return Stats(
+                gets={},
+                hits=0,
+                misses=0,
+                bytes={},
+                chunks={},
+                fallbacks={},
+                retries={},
+                writes=0,
+                peers=[],
+                loaders=[],
+                agent_pid=0,
+                bypassed=bypassed,
+            )
         _, trailer = self._pool.run(Connection.call, Op.STATS)
         fields = trailer["result"]
         peers = [Peer(**peer) for peer in fields.pop("peers")]
         loaders = [LoaderStats(**loader) for loader in fields.pop("loaders")]
-        return Stats(peers=peers, loaders=loaders, **fields)
+        return Stats(peers=peers, loaders=loaders, bypassed=bypassed, **fields)
 
     def _scope_for(self, consistency: Consistency | None) -> Scope:
         if consistency is None:
@@ -810,7 +911,8 @@ class Client:
         if self._scope.timeout_ns:  # opening a URL can wait for the bucket too
             changes["await_origin"] = False
         other._pool = Pool(self._pool._settings | changes)
-        other._pool.run(lambda connection: None)
+        other._computed = ComputeCache(other._pool, namespace)
+        other._pool.connect()
         return other
 
     def _skipped(self, prefix: str) -> dict[str, Any]:
@@ -827,22 +929,6 @@ class Client:
         _, trailer = self._pool.run(Connection.call, op, fields, None, self._scope)
         return trailer.get("result")
 
-    def _put(
-        self, pairs: Sequence[tuple[bytes, bytes | memoryview]], options: dict[str, Any]
-    ) -> builtins.list[int | Error]:
-        """Write one batch, in which only the last value can be too large for a request."""
-        if not pairs or len(pairs[-1][1]) <= _PUT_BYTES:
-            fields = list(itertools.chain.from_iterable(pairs))
-            return self._mutate(Op.PUT, [key for key, _ in pairs], fields, options)
-        *small, (key, value) = pairs
-        results = self._put(small, options)
-        try:
-            with Writer(self._pool, key, {**options, "size": len(value)}) as writer:
-                writer.write(value)
-        except Error as error:
-            return [*results, error]
-        return [*results, writer.version]
-
     def _copy(
         self, source: Key, destination: Key, if_source_version: int | None, options: dict[str, Any]
     ) -> int:
@@ -856,20 +942,8 @@ class Client:
         return int(trailer["result"])
 
     def _delete(self, keys: Sequence[bytes], options: dict[str, Any]) -> int:
-        results = self._mutate(Op.DELETE, keys, keys, options)
+        results = mutate(self._pool, Op.DELETE, keys, keys, options)
         return len([_unwrap(r) for r in results if not isinstance(r, NotFoundError)])
-
-    def _mutate(
-        self, op: int, keys: Sequence[bytes], fields: Fields, options: dict[str, Any]
-    ) -> builtins.list[int | Error]:
-        try:
-            body, trailer = self._pool.run(Connection.mutate, op, fields, options)
-        except Error as error:
-            return [error] * len(keys)
-        results: list[int | Error] = list(memoryview(body).cast("Q"))
-        for failure in trailer.get("failures", ()):
-            results[failure["index"]] = from_failure(failure, keys[failure["index"]])
-        return results
 
 
 @functools.lru_cache(maxsize=64)  # so that walking a tree does not warn once per directory

@@ -29,6 +29,9 @@ SAMPLE_INDEX = Versions(2, 2)
 LOADER_STATE = Versions(2, 2)
 """Covers the states of loaders and datasets, their digests, and the order behind a position."""
 
+COMPUTED_VALUE = Versions(1, 1)
+"""Covers the values that `Client.get_or_compute` stores."""
+
 
 def check_state(state: Mapping[str, Any]) -> None:
     """Raise `IncompatibleError` unless the state of a loader or dataset has a supported format."""

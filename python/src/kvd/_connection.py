@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import itertools
 import json
 import logging
@@ -28,6 +29,7 @@ from ._errors import (
     InvalidError,
     LockLostError,
     OutcomeUnknownError,
+    TimedOutError,
     from_failure,
 )
 from ._log import log
@@ -106,6 +108,47 @@ class Scope(NamedTuple):
 
 
 _DEFAULT_SCOPE = Scope()
+
+
+class StallLimit:
+    """Limits the waits for the agent during one call, whatever requests that makes.
+
+    No two waits may together take longer than `seconds`. With five seconds, a call can thus make
+    any number of requests that take two each. But if its get has taken four, its put has only one.
+
+    Unlike a request's timeout, this also covers connecting, files, and an agent that hangs.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._longest = 0.0
+        self.is_exceeded = False
+
+    @contextlib.contextmanager
+    def apply(self) -> Iterator[None]:
+        """Limit the waits of this thread during the block."""
+        token = _stall_limit.set(self)
+        try:
+            yield
+        finally:
+            _stall_limit.reset(token)
+
+    def wait(self, sock: socket.socket, event: int) -> None:
+        """Wait until the socket is ready for a `select.poll` event, or raise `TimedOutError`."""
+        poller = select.poll()
+        poller.register(sock, event)
+        left = 0 if self.is_exceeded else max(0, self._seconds - self._longest)
+        start = time.monotonic()
+        is_ready = poller.poll(left * 1000)
+        self._longest = max(self._longest, time.monotonic() - start)
+        if not is_ready:
+            self.is_exceeded = True
+            raise TimedOutError(
+                f"requests made no progress for {self._seconds:g} s; see kvctl cluster health"
+            )
+
+
+_stall_limit = contextvars.ContextVar[StallLimit | None]("stall_limit", default=None)
 
 
 class Connection:
@@ -238,11 +281,22 @@ class Connection:
     def _write(self, request: bytes) -> None:
         self.ready = False
         try:
-            self._socket.sendall(request, _NO_SIGPIPE)
+            if limit := _stall_limit.get():
+                self._write_within(limit, memoryview(request))
+            else:
+                self._socket.sendall(request, _NO_SIGPIPE)
         except BlockingIOError:  # a running agent reads each request at once
             raise AgentError("the kvd-agent helper process is not responding") from None
         except ConnectionError as error:
             raise AgentError("the kvd-agent helper process exited") from error
+
+    def _write_within(self, limit: StallLimit, rest: memoryview) -> None:
+        while rest:
+            try:
+                sent = self._socket.send(rest, _NO_SIGPIPE | socket.MSG_DONTWAIT)
+                rest = rest[sent:]
+            except BlockingIOError:
+                limit.wait(self._socket, select.POLLOUT)
 
     def has_response(self) -> bool:
         """Report whether `receive` would return without waiting for the request."""
@@ -288,6 +342,8 @@ class Connection:
         return data
 
     def _read_some(self, limit: int, flags: int = 0) -> bytes:
+        if stall_limit := _stall_limit.get():
+            stall_limit.wait(self._socket, select.POLLIN)
         while True:
             try:
                 if data := self._socket.recv(limit, flags):
@@ -409,11 +465,7 @@ class Pool:
         # worker does not make the job ask the origin again.
         self._backend = ""
         self.timeout_ns: int = settings["timeout"]
-        self.cluster = ""  # the cluster's ID
-        self.origin = ""  # the URL that the namespace caches, if any
-        self.url = ""  # the canonical URL that keys are relative to, if there is an origin
-        self.nested_urls: list[str] = []
-        self.writes_back = False
+        self._hello: dict[str, Any] = {}  # the agent's latest answer to Op.HELLO
         self._closed = False
         self._idle: list[Connection] = []
         self.locks: set[Connection] = set()  # those that hold a lock
@@ -431,6 +483,41 @@ class Pool:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, local=threading.local(), _store_variables=_agent.store_variables())
+
+    @property
+    def has_connected(self) -> bool:
+        return bool(self._hello)
+
+    def connect(self) -> None:
+        self.run(lambda connection: None)
+
+    def _described(self, name: str) -> Any:
+        if not self.has_connected:
+            self.connect()
+        return self._hello[name]
+
+    @property
+    def cluster(self) -> str:
+        """The cluster's ID."""
+        return str(self._described("cluster"))
+
+    @property
+    def origin(self) -> str:
+        """The URL that the namespace caches, if any."""
+        return str(self._described("origin"))
+
+    @property
+    def url(self) -> str:
+        """The canonical URL that keys are relative to, if there is an origin."""
+        return str(self._described("url"))
+
+    @property
+    def nested_urls(self) -> list[str]:
+        return list(self._described("nested_urls") or ())
+
+    @property
+    def writes_back(self) -> bool:
+        return bool(self._described("writes_back"))
 
     def is_current(self, connection: Connection) -> bool:
         """Report whether `connection` belongs to this process and to the agent now in use."""
@@ -544,11 +631,7 @@ class Pool:
         if any(not c.closed and c.backend != connection.backend for c in list(self.locks)):
             connection.close()  # the new agent would not fence the writes under those locks
             raise LockLostError("lock lost: the kvd-agent helper process exited; release the lock")
-        self.cluster = trailer["result"]["cluster"]
-        self.origin = trailer["result"]["origin"]
-        self.url = trailer["result"]["url"]
-        self.nested_urls = trailer["result"]["nested_urls"] or []
-        self.writes_back = trailer["result"]["writes_back"]
+        self._hello = trailer["result"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]
         return connection

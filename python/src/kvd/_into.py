@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from ._batch import Fetcher, batched
+from ._batch import RAISE, Fetcher, batched
 from ._connection import MAX_KEYS, SPAN, Op, Pool, Scope
-from ._errors import InvalidError, from_failure
+from ._errors import InvalidError, NotFoundError, from_failure
 from ._ranges import EncodedRange, RangeFetcher
 from ._segment import Segment, find
 from ._tensor_bytes import Tensor, for_writing, is_tensor
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 _BATCH = 128  # keys per request; the agent reads one request while the previous one is copied
+_MISSING, _LARGE = object(), object()  # stand for values that are not in a response
 
 
 def writable_bytes(out: Buffer | Tensor) -> memoryview:
@@ -38,11 +39,13 @@ def writable_bytes(out: Buffer | Tensor) -> memoryview:
     return view.cast("B") if view.nbytes else memoryview(bytearray())
 
 
-def read_values(pool: Pool, scope: Scope, keys: Iterable[bytes], out: memoryview) -> list[int]:
-    """Store the values back to back in `out`, and return their sizes."""
+def read_values(
+    pool: Pool, scope: Scope, keys: Iterable[bytes], out: memoryview, default: Any = RAISE
+) -> list[Any]:
+    """Store the values back to back in `out`, and return their sizes, or `default` for a miss."""
     if found := find(out):
-        return _fill_values(pool, scope, keys, *found, len(out))
-    return _Copier(pool, scope).copy(keys, out)
+        return _fill_values(pool, scope, keys, *found, len(out), default)
+    return _Copier(pool, scope, default).copy(keys, out)
 
 
 def read_ranges(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: memoryview) -> int:
@@ -75,18 +78,27 @@ def _fitting(ranges: Iterable[EncodedRange], left: int) -> Iterator[EncodedRange
 
 
 def _fill_values(
-    pool: Pool, scope: Scope, keys: Iterable[bytes], segment: Segment, start: int, left: int
-) -> list[int]:
+    pool: Pool,
+    scope: Scope,
+    keys: Iterable[bytes],
+    segment: Segment,
+    start: int,
+    left: int,
+    default: Any,
+) -> list[Any]:
     sizes = []
     for batch in batched(keys, MAX_KEYS):
         body, trailer = segment.fill(pool, Op.FILL, batch, {"start": start, "size": left}, scope)
         stored = [end - begin for begin, end in SPAN.iter_unpack(body)]
+        results: list[Any] = list(stored)
         for failure in trailer.get("failures", ()):
             index = failure["index"]
             if failure["class"] == "TooSmallError":
                 raise _too_small(batch[index], failure["size"], left - sum(stored))
-            raise from_failure(failure, batch[index])
-        sizes += stored
+            if failure["class"] != "NotFoundError" or default is RAISE:
+                raise from_failure(failure, batch[index])
+            results[index] = default
+        sizes += results
         start += sum(stored)
         left -= sum(stored)
     return sizes
@@ -95,23 +107,38 @@ def _fill_values(
 class _Copier(Fetcher):
     """Copies values from the agent's shared memory to a destination, with no copy in between."""
 
-    def __init__(self, pool: Pool, scope: Scope) -> None:
-        super().__init__(pool, scope, views=True)
+    def __init__(self, pool: Pool, scope: Scope, default: Any) -> None:
+        super().__init__(pool, scope, RAISE if default is RAISE else _MISSING, views=True)
+        self._size_of_missing = default
 
-    def copy(self, keys: Iterable[bytes], out: memoryview) -> list[int]:
+    def copy(self, keys: Iterable[bytes], out: memoryview) -> list[Any]:
         sizes = []
         for batch, values in self.prefetch(batched(keys, _BATCH), depth=1):
             for key, value in zip(batch, values, strict=True):
-                size = self._read_large(key, out) if value is None else _copy(key, value, out)
-                sizes.append(size)
-                out = out[size:]
+                size = self._store(key, value, out)
+                if size is None:
+                    sizes.append(self._size_of_missing)
+                else:
+                    sizes.append(size)
+                    out = out[size:]
         return sizes
 
-    def _stream(self, key: bytes) -> None:
+    def _stream(self, key: bytes) -> object:
         """Leave a large value to `copy`, which knows where it belongs."""
+        return _LARGE
 
-    def _read_large(self, key: bytes, out: memoryview) -> int:
-        return self._read_whole(key, lambda r: r.readinto(_reserve(key, r.size, out)))
+    def _store(self, key: bytes, value: Any, out: memoryview) -> int | None:
+        """Store a value at the start of `out`, and return its size, or None if it is missing."""
+        if value is _MISSING:
+            return None
+        if value is not _LARGE:
+            return _copy(key, value, out)
+        try:
+            return self._read_whole(key, lambda r: r.readinto(_reserve(key, r.size, out)))
+        except NotFoundError:
+            if self._default is RAISE:
+                raise
+            return None
 
 
 def _copy(key: bytes, value: memoryview, out: memoryview) -> int:

@@ -11,11 +11,13 @@ import json
 import posixpath
 import re
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ._client import Client
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, UnknownRevisionError
 from ._types import Info, decode_key, encode_consistency
+
+if TYPE_CHECKING:
+    from ._client import Client
 
 
 class DType(NamedTuple):
@@ -60,8 +62,9 @@ _SHARD_NAME = re.compile(r"\d+-of-\d+[^/]*\.safetensors$")
 _ADAPTER_CONFIG = "adapter_config.json"
 _ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _PICKLED_MODEL = "pytorch_model"  # how Transformers begins the names of weights in its older format
-_LENGTH_BYTES = 8
-_MAX_JSON_BYTES = 100_000_000  # the limit of the safetensors library
+METADATA = "__metadata__"
+LENGTH_BYTES = 8
+MAX_JSON_BYTES = 100_000_000  # the limit of the safetensors library
 _MAX_ELEMENTS = 1 << 60
 
 
@@ -200,7 +203,7 @@ class Model:
         """Return the key of each tensor's shard."""
         size = self._size_of(key)
         invalid = f"{self.url_of(key)} is not an index of safetensors"
-        if size > _MAX_JSON_BYTES:
+        if size > MAX_JSON_BYTES:
             raise FormatError(f"{invalid}: it has {size} bytes")
         (text,) = self.client.get_ranges([(key, 0, size)])
         try:
@@ -211,19 +214,19 @@ class Model:
     def _read_headers(self, keys: list[str]) -> dict[str, dict[str, Stored]]:
         """Return the tensors of each file."""
         starts = self.client.get_ranges(
-            (key, 0, min(_LENGTH_BYTES, self._size_of(key))) for key in keys
+            (key, 0, min(LENGTH_BYTES, self._size_of(key))) for key in keys
         )
         ranges = []
         for key, start in zip(keys, starts, strict=True):
             length = int.from_bytes(start, "little")
-            if length > min(self._size_of(key) - _LENGTH_BYTES, _MAX_JSON_BYTES):
+            if length > min(self._size_of(key) - LENGTH_BYTES, MAX_JSON_BYTES):
                 problem = f"it has {self._size_of(key)} bytes, and claims a header of {length}"
                 raise self._bad_file(key, problem)
-            ranges.append((key, _LENGTH_BYTES, length))
+            ranges.append((key, LENGTH_BYTES, length))
         headers = {}
         for key, text in zip(keys, self.client.get_ranges(ranges), strict=True):
             try:
-                headers[key] = _parse_header(key, text, self._size_of(key))
+                headers[key], _ = parse_header(key, text, self._size_of(key))
             except ValueError as error:
                 raise self._bad_file(key, error) from None
         return headers
@@ -263,14 +266,15 @@ def _parse_index(text: bytes) -> dict[str, str]:
     return shards
 
 
-def _parse_header(key: str, text: bytes, file_size: int) -> dict[str, Stored]:
+def parse_header(key: str, text: bytes, file_size: int) -> tuple[dict[str, Stored], dict[str, str]]:
+    """Return the tensors and the metadata of a file."""
     header = _parse_object(text)
-    metadata = header.pop("__metadata__", None)
+    metadata = header.pop(METADATA, None)
     if metadata is not None and not (
         isinstance(metadata, dict) and all(isinstance(v, str) for v in metadata.values())
     ):
         raise ValueError("its __metadata__ does not map strings to strings")
-    data_offset = _LENGTH_BYTES + len(text)
+    data_offset = LENGTH_BYTES + len(text)
     tensors = {}
     for name, entry in header.items():
         try:
@@ -284,7 +288,7 @@ def _parse_header(key: str, text: bytes, file_size: int) -> dict[str, Stored]:
         end += size
     if end != file_size:
         raise ValueError(f"it has {file_size} bytes, but its header describes {end}")
-    return tensors
+    return tensors, metadata or {}
 
 
 def _parse_entry(key: str, entry: object, data_offset: int) -> Stored:

@@ -16,7 +16,7 @@ import os
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 
-from ._buffer import fork_count
+from ._buffer import create_memfd, fork_count, libc_error
 from ._connection import Cancellation, Connection, Fields, Op, Pool, Response, Scope, new_handle
 from ._errors import Error, ExhaustedError, from_failure
 from ._ranges import EncodedRange, range_fields
@@ -24,10 +24,9 @@ from ._ranges import EncodedRange, range_fields
 _HUGE_PAGE = 2 << 20
 _ALIGNMENT = 64  # that of PyTorch's allocator
 
-# Python lacks memfd_create and its constants if it was built for an old glibc, as conda's is. Its
+# Python lacks the constants for seals if it was built for an old glibc, as conda's is. Its
 # module mmap would keep a descriptor for each mapping, and cannot choose the address.
 _libc = ctypes.CDLL(None, use_errno=True)
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _F_ADD_SEALS, _F_SEAL_SHRINK = 1033, 2
 _MAP_FIXED = 0x10
 _mmap = _libc.mmap
@@ -45,11 +44,6 @@ def round_up(number: int, unit: int) -> int:
 def aligned(size: int) -> int:
     """Return the bytes that an extent of some size takes in an `Arena`."""
     return round_up(size, _ALIGNMENT)
-
-
-def _libc_error() -> OSError:
-    number = ctypes.get_errno()
-    return OSError(number, os.strerror(number))
 
 
 class Segment:
@@ -78,16 +72,14 @@ class Segment:
         base = address_of(self._mapping)
         self.address = round_up(base, _HUGE_PAGE)
         self._offset = self.address - base
-        self._fd = _libc.memfd_create(b"kvd-tensor", _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
-        if self._fd < 0:
-            raise _libc_error()
+        self._fd = create_memfd("kvd-tensor")
         self._close_fd = weakref.finalize(self, os.close, self._fd)
         self._close_fd.atexit = False
         os.ftruncate(self._fd, size)
         fcntl.fcntl(self._fd, _F_ADD_SEALS, _F_SEAL_SHRINK)
         access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED
         if _mmap(self.address, size, access, flags, self._fd, 0) != self.address:
-            raise _libc_error()
+            raise libc_error()
 
     def view(self, start: int, size: int) -> memoryview:
         """Return a new object that exports a part of the memory.

@@ -30,7 +30,7 @@ def for_reading(tensor: Any) -> memoryview:
     if not tensor.is_cpu:
         raise InvalidError(f"value is on device {tensor.device}; pass value.cpu()")
     _check_dense("value", tensor)
-    return _view(tensor.detach().resolve_conj().resolve_neg().contiguous())
+    return memory_of(tensor.detach().resolve_conj().resolve_neg().contiguous())
 
 
 def for_writing(tensor: Any) -> memoryview:
@@ -49,7 +49,7 @@ def for_writing(tensor: Any) -> memoryview:
     if tensor.requires_grad and torch.is_grad_enabled():
         raise InvalidError("out requires a gradient, which a read lacks; use torch.no_grad()")
     torch.autograd.graph.increment_version(tensor)
-    return _view(tensor)
+    return memory_of(tensor)
 
 
 def _check_dense(name: str, tensor: Any) -> None:
@@ -70,7 +70,7 @@ def _check_dense(name: str, tensor: Any) -> None:
         raise InvalidError(f"the storage of {name} has been freed, as FSDP does between uses")
 
 
-def _view(tensor: Any) -> memoryview:
+def memory_of(tensor: Any) -> memoryview:
     """Return the memory of a contiguous tensor, which the result keeps alive."""
     if not tensor.nbytes:
         return memoryview(bytearray())

@@ -185,6 +185,9 @@ class Stats:
     loaders: list[LoaderStats]
     """One entry for each rank that shares this process's agent and has loaded samples."""
     agent_pid: int
+    bypassed: int = 0
+    """Values that `Client.get_or_compute` has computed but not stored, because the cluster was down
+    or full. It covers this client, and its forked and pickled copies on this host."""
 
 
 def encode_key(key: Key) -> bytes:

@@ -12,11 +12,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import torch
 
 import kvd
 import kvd.index
 from archives import tar_of
-from kvd._compat import LOADER_STATE, SAMPLE_INDEX
+from kvd._compat import COMPUTED_VALUE, LOADER_STATE, SAMPLE_INDEX
+from kvd._encoding import decode, encode
 from kvd.torch import (
     DataLoader,
     Dataset,
@@ -148,3 +150,10 @@ def test_unsupported_states(tmp_path):
         for version, state in (0, unversioned), (99, {"format": 99}), (None, {"format": None}):
             with pytest.raises(kvd.IncompatibleError, match=f"format {version}, but"):
                 stateful.load_state_dict(state)
+
+
+def test_computed_values():
+    want = {"bytes": b"odd", "array": np.eye(2), "tensor": torch.arange(3).bfloat16()}
+    pattern = "computed-value-{}.safetensors"
+    for path in fixtures(pattern, COMPUTED_VALUE, lambda path: path.write_bytes(encode(want))):
+        assert repr(decode(b"key", path.read_bytes(), "cpu")) == repr(want)

@@ -1,17 +1,18 @@
-"""The store guide's cache of computed values, on two hosts, with TLS and tokens."""
+"""Computed tensors, and the store guide's example on two hosts, with TLS and tokens."""
 
-import contextlib
 import os
 import random
 import re
-import subprocess
 from pathlib import Path
 
+import numpy as np
 import pytest
-import trustme
+import safetensors.torch
+import torch
 
 import kvd
-from cluster import BIN, eventually, fake_fabric, running, unused_host
+import kvd.torch
+from cluster import SecureCluster, fake_fabric
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/using/store.md"
 SECTION = GUIDE.read_text().partition("### Caching computed values")[2]
@@ -20,6 +21,10 @@ SIZES = {"empty": 0, "in its record": 100, "one chunk": 128 << 10, "many chunks"
 
 def guide_block(language):
     return re.search(f"```{language}\n(.*?)```", SECTION, re.S)[1]
+
+
+def never(keys):
+    raise AssertionError(f"computed {keys}")
 
 
 @pytest.fixture(scope="module")
@@ -31,57 +36,126 @@ def fabric():
 @pytest.fixture(scope="module")
 def job(fabric, tmp_path_factory):
     """A job's client options for a server and a cache node, which have the guide's namespace."""
-    directory, ca = tmp_path_factory.mktemp("computed"), trustme.CA()
-    addresses = {"server": unused_host(), "cache": unused_host()}
-    server = f"{addresses['server']}:27400"
-    ca.cert_pem.write_to_path(directory / "ca.pem")
-    certificate = ca.issue_cert(*addresses.values())
-    certificate.private_key_and_cert_chain_pem.write_to_path(directory / "node.pem")
-    (directory / "node.pem").chmod(0o600)
-    subprocess.run([BIN / "kvctl", "token", "generate", "--file=root"], cwd=directory, check=True)
-
-    def kvctl(*args):
-        flags = f"--endpoints={server}", "--ca=ca.pem", "--token-file=root"
-        return subprocess.check_output([BIN / "kvctl", *flags, *args], cwd=directory)
-
-    options = {"endpoints": server, "ca": directory / "ca.pem"}
-
-    def connect(address):
-        operator = {"endpoints": f"{address}:27400", "token_file": directory / "root"}
-        return eventually(lambda: kvd.Client(**options | operator), ignore=kvd.Error)
-
-    with contextlib.ExitStack() as nodes:
-        for role, address in addresses.items():
-            flags = f"""--role={role} --data-dir={role} --listen={address}:27400 --join={server}
-                --transports=verbs,tcp --require-rdma --auth=tokens --auth-root-token-file=root
-                --tls-cert=node.pem --tls-key=node.pem --tls-peer-ca=ca.pem""".split()
-            if role == "server":
-                flags += "--bootstrap-expect=1", "--replication=1", "--shards=1"
-            env = os.environ | fabric.add_host().environment
-            nodes.enter_context(running(BIN / "kvd", "start", *flags, cwd=directory, env=env))
-            connect(address).close()
-        kvctl(*guide_block("sh").removeprefix("kvctl").split())
-        kvctl("token", "create", "job", "--grant=latents:read,write", "--file=job")
-        yield options | {"token_file": directory / "job"}
+    names = "server", "cache"
+    flags = "--transports=verbs,tcp", "--require-rdma", "--shards=1"
+    with SecureCluster(tmp_path_factory.mktemp("computed"), names, *flags) as nodes:
+        for name in names:
+            nodes.start(name, env=os.environ | fabric.add_host().environment)
+            nodes.await_node(name)
+        nodes.kvctl(*guide_block("sh").removeprefix("kvctl").split())
+        yield nodes.grant("job", "latents:read,write")
 
 
 @pytest.mark.parametrize("transport", ["tcp", "verbs"])
 def test_two_hosts_compute_each_value_once(fabric, job, transport):
-    recipe = {}
-    exec(guide_block("python"), recipe)
     values = {f"{transport}/{name}": random.randbytes(size) for name, size in SIZES.items()}
     keys = list(values)
     computed = []
 
-    def compute(key):
-        computed.append(key)
-        return values[key]
+    def compute(missing):
+        computed.extend(missing)
+        return [values[key] for key in missing]
 
     # The second host finds some values, and computes the others. One of its keys occurs twice.
     for batch in keys[::3], [*keys, keys[1]]:
         with fabric.add_host().enter(), kvd.Client("latents", transport=transport, **job) as client:
             for _epoch in range(2):
-                assert recipe["cached"](client, batch, compute) == [values[key] for key in batch]
-            assert recipe["cached"](client, [], compute) == []
+                assert client.get_or_compute(batch, compute) == [values[key] for key in batch]
             assert client.stats().bytes[transport] >= SIZES["many chunks"]
     assert sorted(computed) == sorted(keys)
+
+
+def test_guide(job, monkeypatch):
+    for name, value in job.items():
+        monkeypatch.setenv(f"KVD_{name.upper()}", str(value))
+    encoder = torch.nn.Linear(3, 5000)
+    loaded = []
+
+    def load_clip(name):
+        loaded.append(name)
+        return torch.full([3], float(name))
+
+    example = {"encoder": encoder, "load_clip": load_clip, "device": "cpu"}
+    exec(guide_block("python"), example)
+    with example["client"]:
+        first = example["latents_of"](["1", "2"])
+        second = example["latents_of"](["2", "3", "1"])
+    assert loaded == ["1", "2", "3"]
+    assert torch.equal(second[[2, 0]], first)
+    assert torch.allclose(second[1], encoder(load_clip("3")))
+
+
+def test_hits_and_misses_return_the_same(client, key):
+    matrix = torch.arange(12.0).reshape(3, 4)
+    dtypes = torch.bool, torch.uint16, torch.int64, torch.bfloat16, torch.float8_e4m3fn
+    tensors = {
+        "no dimensions": torch.tensor(1.5, dtype=torch.bfloat16),
+        "no elements": torch.empty(2, 0, 3),
+        "transposed": matrix.T,
+        "slice": matrix[1:, ::2],
+        "expanded": matrix[:1].expand(5, 4),
+        "conjugated": (matrix * 1j).conj(),
+        "parameter": torch.nn.Parameter(matrix),
+        "with a gradient": torch.nn.Parameter(matrix) * 2,
+        "channels last": torch.rand(2, 3, 4, 5).to(memory_format=torch.channels_last),
+        **{str(dtype): matrix.to(dtype) for dtype in dtypes},
+    }
+    values = {f"{key}/{name}": tensor for name, tensor in tensors.items()}
+    values[key] = tensors | {"bytes": b"odd", "array": np.arange(3)}
+    for compute in lambda keys: map(values.get, keys), never:
+        *singles, members = client.get_or_compute(values, compute)
+        assert members["bytes"] == b"odd" and type(members["array"]) is np.ndarray
+        for single, (name, want) in zip(singles, tensors.items(), strict=True):
+            for got in single, members[name]:
+                assert type(got) is torch.Tensor and got.is_contiguous() and not got.requires_grad
+                assert (got.dtype, got.shape) == (want.dtype, want.shape)
+                assert got.tolist() == want.tolist()
+
+
+def test_device(client, key):
+    value = {"tensor": torch.ones(2), "array": np.ones(2)}
+    for compute in lambda keys: [value], never:
+        (got,) = client.get_or_compute([key], compute, device="meta")
+        assert got["tensor"].is_meta and type(got["array"]) is np.ndarray
+    with torch.device("meta"), torch.inference_mode():
+        (got,) = client.get_or_compute([key], never)
+    assert got["tensor"].tolist() == [1, 1]
+
+
+def test_tensors_that_cannot_be_encoded(client, key):
+    with pytest.raises(kvd.InvalidError, match="dense"):
+        client.get_or_compute([key], lambda keys: [torch.eye(2).to_sparse()])
+    with pytest.raises(TypeError, match="complex128"):
+        client.get_or_compute([key], lambda keys: [torch.ones(2, dtype=torch.complex128)])
+
+
+def test_safetensors_reads_the_values(client, key, tmp_path):
+    value = {"odd": torch.ones(3, dtype=torch.uint8), "wide": torch.rand(2, 3, dtype=torch.float64)}
+    client.get_or_compute([key], lambda keys: [value])
+    (tmp_path / "file").write_bytes(client.get(key))
+    torch.testing.assert_close(safetensors.torch.load_file(tmp_path / "file"), value)
+    client.put(key, safetensors.torch.save(value))
+    with pytest.raises(kvd.FormatError):
+        client.get_or_compute([key], never)
+
+
+def test_workers_of_a_loader(client, key):
+    def collate(numbers):
+        keys = [f"{key}/{number}" for number in numbers]
+        return torch.stack(client.get_or_compute(keys, lambda keys: torch.rand(len(keys), 5000)))
+
+    loader = torch.utils.data.DataLoader(
+        range(20), batch_size=4, num_workers=2, collate_fn=collate, multiprocessing_context="fork"
+    )
+    first, second = (torch.cat(list(loader)) for _epoch in range(2))
+    assert torch.equal(first, second)
+
+
+def test_misses_in_shared_memory(client, key):
+    client.put_many({f"{key}/a": b"abc", f"{key}/b": b"de"})
+    keys = [f"{key}/{name}" for name in ("absent", "a", "gone", "b")]
+    out = kvd.torch.empty(5, dtype=torch.uint8)
+    assert client.get_many_into(keys, out, None) == [None, 3, None, 2]
+    assert bytes(out.tolist()) == b"abcde"
+    with pytest.raises(kvd.NotFoundError):
+        client.get_many_into(keys, out)

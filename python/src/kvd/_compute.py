@@ -1,0 +1,203 @@
+"""The implementation of `Client.get_or_compute`.
+
+A call gets its keys, computes the missing values and puts them. The cluster only saves time, so an
+outage must cost little of it. Requests have a bounded size, which makes each response a sign of
+progress, and a `StallLimit` ends the wait for one. After a failure, a `Breaker` lets later calls
+skip the cluster. Gets and puts have one each, because a cluster that is full still has hits.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from ._batch import Fetcher, batched, put_batch
+from ._breaker import OUTAGE_ERRORS, Breaker, SharedNumbers
+from ._connection import Pool, Scope, StallLimit
+from ._encoding import decode, encode
+from ._errors import ConflictError, Error, ExhaustedError, InvalidError
+from ._log import counted, log
+from ._types import decode_key, write_options
+
+STALL_SECONDS = 5.0
+"""The `StallLimit` of a call. It exceeds the time in which a value on a silent host misses."""
+
+_REQUEST_KEYS = 512
+_GET_BYTES = 16 << 20
+_PUT_BYTES = 4 << 20
+_SAME_OUTAGE_NS = 60 * 10**9  # failures that follow each other within this time get one warning
+
+# These are indexes of the shared numbers.
+_SKIP_GETS, _SKIP_PUTS, _BYPASSED, _LAST_FAILURE_NS = range(4)
+
+
+class ComputeCache:
+    """Uses a client's namespace as a cache of computed values. It is safe for concurrent use."""
+
+    def __init__(self, pool: Pool, namespace: str) -> None:
+        self._pool = pool
+        self._namespace = namespace
+        self._numbers = SharedNumbers()
+        self._gets = Breaker(self._numbers, _SKIP_GETS)
+        self._puts = Breaker(self._numbers, _SKIP_PUTS)
+
+    @property
+    def bypassed(self) -> int:
+        """See `Stats.bypassed`."""
+        return self._numbers.get(_BYPASSED)
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether calls skip the cluster, because it is down."""
+        return self._gets.is_open
+
+    def close(self) -> None:
+        self._gets.stop_probe()
+        self._puts.stop_probe()
+
+    def connect(self) -> None:
+        """Connect now if the cluster is available, and otherwise in the background."""
+        try:
+            self._connect()
+        except OUTAGE_ERRORS as error:
+            self._open(self._gets, error)
+            self._gets.probe(self._connect)
+
+    def get_or_compute(
+        self,
+        scope: Scope,
+        keys: list[bytes],
+        compute: Callable[[list[int]], Iterable[object]],
+        device: Any,
+    ) -> list[Any]:
+        """Return the value of each key. `compute` gets the positions of the missing ones."""
+        positions: dict[bytes, list[int]] = {}
+        for position, key in enumerate(keys):
+            positions.setdefault(key, []).append(position)
+        results: list[Any] = [None] * len(keys)
+
+        def set_results(key: bytes, data: bytes | memoryview) -> None:
+            # Each occurrence of a key gets its own copy, which the caller may change in place.
+            for position in positions[key]:
+                results[position] = decode(key, data, device)
+
+        limit = StallLimit(STALL_SECONDS)
+        for key, view in self._get_or_skip(scope, list(positions), limit):
+            set_results(key, view)
+        missing = [key for key, (first, *_) in positions.items() if results[first] is None]
+        if not missing:
+            return results
+
+        values = compute([positions[key][0] for key in missing])
+        computed = _encode_all(missing, values)
+        for key, data in computed:
+            set_results(key, data)
+        stored = self._put_or_skip(scope, computed, limit)
+        if stored < len(computed):
+            self._numbers.add(_BYPASSED, len(computed) - stored)
+            self._numbers.swap(_LAST_FAILURE_NS, time.monotonic_ns())
+        return results
+
+    def _get_or_skip(
+        self, scope: Scope, keys: list[bytes], limit: StallLimit
+    ) -> Iterator[tuple[bytes, memoryview]]:
+        """Yield the keys that the cluster has, with their values, until it fails."""
+        for batch in batched(keys, _REQUEST_KEYS):
+            if not self._gets.is_open:
+                try:
+                    yield from self._get(scope, batch, limit)
+                    continue
+                except (*OUTAGE_ERRORS, ExhaustedError) as error:
+                    self._open(self._gets, error)
+            self._gets.probe(functools.partial(self._probe_gets, scope, batch))
+            return
+
+    def _put_or_skip(
+        self, scope: Scope, pairs: list[tuple[bytes, bytes]], limit: StallLimit
+    ) -> int:
+        """Store values until the cluster fails, and return how many of them it has."""
+        stored = 0
+        for batch in batched(pairs, _REQUEST_KEYS, lambda pair: len(pair[1]), _PUT_BYTES):
+            if self._gets.is_open or limit.is_exceeded:
+                break
+            if self._puts.is_open:
+                self._puts.probe(functools.partial(self._probe_puts, batch[0]))
+                break
+            failures = self._put(batch, limit)
+            stored += len(batch) - len(failures)
+            if failures:
+                pair, error = failures[0]
+                self._open(self._puts, error)
+                self._puts.probe(functools.partial(self._probe_puts, pair))
+                if not isinstance(error, ExhaustedError):  # the next get would probably stall too
+                    self._gets.open()
+                    self._gets.probe(functools.partial(self._probe_gets, scope, [pair[0]]))
+                break
+        return stored
+
+    def _open(self, breaker: Breaker, cause: Error) -> None:
+        breaker.open()
+        now = time.monotonic_ns()
+        previous = self._numbers.swap(_LAST_FAILURE_NS, now)
+        if not previous or now - previous > _SAME_OUTAGE_NS:
+            message = "get_or_compute does not cache values in %r until the cluster recovers: %s"
+            log.warning(message, self._namespace, cause)
+
+    def _connect(self) -> None:
+        with StallLimit(STALL_SECONDS).apply():
+            self._pool.connect()
+
+    def _get(
+        self, scope: Scope, keys: list[bytes], limit: StallLimit
+    ) -> list[tuple[bytes, memoryview]]:
+        fetcher = Fetcher(self._pool, scope, None, views=True, max_bytes=_GET_BYTES)
+        with limit.apply():
+            views = fetcher.fetch(keys)
+        return [(key, view) for key, view in zip(keys, views, strict=True) if view is not None]
+
+    def _put(
+        self, pairs: list[tuple[bytes, bytes]], limit: StallLimit
+    ) -> list[tuple[tuple[bytes, bytes], Error]]:
+        """Return the pairs that an outage or a lack of room has kept out. Raise other errors."""
+        # If another process has been faster, its value stays. An immutable namespace requires that.
+        options = write_options(if_absent=True)
+        with limit.apply():
+            results = put_batch(self._pool, pairs, options, _PUT_BYTES)
+        failures: list[tuple[tuple[bytes, bytes], Error]] = []
+        for pair, result in zip(pairs, results, strict=True):
+            if isinstance(result, (*OUTAGE_ERRORS, ExhaustedError)):
+                failures.append((pair, result))
+            elif isinstance(result, Error) and not isinstance(result, ConflictError):
+                raise result
+        return failures
+
+    def _probe_gets(self, scope: Scope, keys: list[bytes]) -> None:
+        self._get(scope, keys, StallLimit(STALL_SECONDS))
+
+    def _probe_puts(self, pair: tuple[bytes, bytes]) -> None:
+        for _, error in self._put([pair], StallLimit(STALL_SECONDS)):
+            raise error
+
+
+def _encode_all(keys: list[bytes], values: Iterable[object]) -> list[tuple[bytes, bytes]]:
+    """Pair the keys with the encoded results of `compute`."""
+    if isinstance(values, Mapping | bytes | str) or not isinstance(values, Iterable):
+        raise TypeError(
+            f"compute must return one value for each key, as a list, not {type(values).__name__}"
+        )
+    remaining = iter(values)
+    pairs = []
+    # Each value is encoded before the next is taken, because a generator may reuse its buffer.
+    for key, value in zip(keys, remaining, strict=False):
+        try:
+            pairs.append((key, encode(value)))
+        except (TypeError, InvalidError) as error:
+            raise type(error)(f"encode the value of {decode_key(key)!r:.200}: {error}") from None
+    has_surplus = bool(list(itertools.islice(remaining, 1)))
+    if has_surplus or len(pairs) < len(keys):
+        returned = "more values" if has_surplus else counted(len(pairs), "value")
+        raise InvalidError(f"compute got {counted(len(keys), 'key')}, but returned {returned}")
+    return pairs
