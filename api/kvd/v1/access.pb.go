@@ -1388,6 +1388,69 @@ func (x *IndexTable) GetOverflow() uint32 {
 	return 0
 }
 
+// KeyRead describes a lookup of a key's record, for the evictor of its namespace.
+type KeyRead struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Tag   uint64                 `protobuf:"fixed64,1,opt,name=tag,proto3" json:"tag,omitempty"` // The key's layout.KeyTag.
+	Found bool                   `protobuf:"varint,2,opt,name=found,proto3" json:"found,omitempty"`
+	// The shard's applied index at the time, or zero if that is not known. It shows which puts came
+	// before the lookup, however late the report arrives.
+	AppliedIndex  uint64 `protobuf:"varint,3,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyRead) Reset() {
+	*x = KeyRead{}
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyRead) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyRead) ProtoMessage() {}
+
+func (x *KeyRead) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyRead.ProtoReflect.Descriptor instead.
+func (*KeyRead) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *KeyRead) GetTag() uint64 {
+	if x != nil {
+		return x.Tag
+	}
+	return 0
+}
+
+func (x *KeyRead) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *KeyRead) GetAppliedIndex() uint64 {
+	if x != nil {
+		return x.AppliedIndex
+	}
+	return 0
+}
+
 type ReportReadsRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	SessionId []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
@@ -1396,6 +1459,8 @@ type ReportReadsRequest struct {
 	Hits    []uint64       `protobuf:"fixed64,2,rep,packed,name=hits,proto3" json:"hits,omitempty"`
 	Usage   *ClientUsage   `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"` // Absent if the request reports only loaders or gets.
 	Loaders []*LoaderUsage `protobuf:"bytes,4,rep,name=loaders,proto3" json:"loaders,omitempty"`
+	// The records that READs have looked up, in a namespace that evicts. Some may be omitted, like hits.
+	KeyReads []*KeyRead `protobuf:"bytes,5,rep,name=key_reads,json=keyReads,proto3" json:"key_reads,omitempty"`
 	// The sum of all gets that the client has reported in this session. The node counts only the increase, so a
 	// report whose response was lost can be repeated.
 	Gets          *GetCounts `protobuf:"bytes,10,opt,name=gets,proto3" json:"gets,omitempty"`
@@ -1405,7 +1470,7 @@ type ReportReadsRequest struct {
 
 func (x *ReportReadsRequest) Reset() {
 	*x = ReportReadsRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1417,7 +1482,7 @@ func (x *ReportReadsRequest) String() string {
 func (*ReportReadsRequest) ProtoMessage() {}
 
 func (x *ReportReadsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1430,7 +1495,7 @@ func (x *ReportReadsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsRequest.ProtoReflect.Descriptor instead.
 func (*ReportReadsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReportReadsRequest) GetSessionId() []byte {
@@ -1461,6 +1526,13 @@ func (x *ReportReadsRequest) GetLoaders() []*LoaderUsage {
 	return nil
 }
 
+func (x *ReportReadsRequest) GetKeyReads() []*KeyRead {
+	if x != nil {
+		return x.KeyReads
+	}
+	return nil
+}
+
 func (x *ReportReadsRequest) GetGets() *GetCounts {
 	if x != nil {
 		return x.Gets
@@ -1479,7 +1551,7 @@ type GetCounts struct {
 
 func (x *GetCounts) Reset() {
 	*x = GetCounts{}
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1491,7 +1563,7 @@ func (x *GetCounts) String() string {
 func (*GetCounts) ProtoMessage() {}
 
 func (x *GetCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1504,7 +1576,7 @@ func (x *GetCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCounts.ProtoReflect.Descriptor instead.
 func (*GetCounts) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetCounts) GetHits() uint64 {
@@ -1541,7 +1613,7 @@ type LoaderUsage struct {
 
 func (x *LoaderUsage) Reset() {
 	*x = LoaderUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1625,7 @@ func (x *LoaderUsage) String() string {
 func (*LoaderUsage) ProtoMessage() {}
 
 func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1638,7 @@ func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoaderUsage.ProtoReflect.Descriptor instead.
 func (*LoaderUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LoaderUsage) GetJob() string {
@@ -1650,7 +1722,7 @@ type ClientUsage struct {
 
 func (x *ClientUsage) Reset() {
 	*x = ClientUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1662,7 +1734,7 @@ func (x *ClientUsage) String() string {
 func (*ClientUsage) ProtoMessage() {}
 
 func (x *ClientUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1675,7 +1747,7 @@ func (x *ClientUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientUsage.ProtoReflect.Descriptor instead.
 func (*ClientUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ClientUsage) GetReadBytes() []uint64 {
@@ -1739,7 +1811,7 @@ type ReportReadsResponse struct {
 
 func (x *ReportReadsResponse) Reset() {
 	*x = ReportReadsResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1751,7 +1823,7 @@ func (x *ReportReadsResponse) String() string {
 func (*ReportReadsResponse) ProtoMessage() {}
 
 func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1764,7 +1836,7 @@ func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsResponse.ProtoReflect.Descriptor instead.
 func (*ReportReadsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReportReadsResponse) GetSpareMemory() bool {
@@ -1826,7 +1898,7 @@ type NamespaceInfo struct {
 
 func (x *NamespaceInfo) Reset() {
 	*x = NamespaceInfo{}
-	mi := &file_kvd_v1_access_proto_msgTypes[21]
+	mi := &file_kvd_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1838,7 +1910,7 @@ func (x *NamespaceInfo) String() string {
 func (*NamespaceInfo) ProtoMessage() {}
 
 func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[21]
+	mi := &file_kvd_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1851,7 +1923,7 @@ func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceInfo.ProtoReflect.Descriptor instead.
 func (*NamespaceInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *NamespaceInfo) GetId() uint32 {
@@ -2134,13 +2206,18 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x18\n" +
 	"\abuckets\x18\x05 \x01(\rR\abuckets\x12\x1a\n" +
-	"\boverflow\x18\x06 \x01(\rR\boverflow\"\xc8\x01\n" +
+	"\boverflow\x18\x06 \x01(\rR\boverflow\"V\n" +
+	"\aKeyRead\x12\x10\n" +
+	"\x03tag\x18\x01 \x01(\x06R\x03tag\x12\x14\n" +
+	"\x05found\x18\x02 \x01(\bR\x05found\x12#\n" +
+	"\rapplied_index\x18\x03 \x01(\x04R\fappliedIndex\"\xf6\x01\n" +
 	"\x12ReportReadsRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x12\n" +
 	"\x04hits\x18\x02 \x03(\x06R\x04hits\x12)\n" +
 	"\x05usage\x18\x03 \x01(\v2\x13.kvd.v1.ClientUsageR\x05usage\x12-\n" +
-	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\x12%\n" +
+	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\x12,\n" +
+	"\tkey_reads\x18\x05 \x03(\v2\x0f.kvd.v1.KeyReadR\bkeyReads\x12%\n" +
 	"\x04gets\x18\n" +
 	" \x01(\v2\x11.kvd.v1.GetCountsR\x04gets\"7\n" +
 	"\tGetCounts\x12\x12\n" +
@@ -2224,7 +2301,7 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_kvd_v1_access_proto_goTypes = []any{
 	(Role)(0),                   // 0: kvd.v1.Role
 	(*OpenSessionRequest)(nil),  // 1: kvd.v1.OpenSessionRequest
@@ -2243,23 +2320,24 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*Route)(nil),               // 14: kvd.v1.Route
 	(*LocalReplica)(nil),        // 15: kvd.v1.LocalReplica
 	(*IndexTable)(nil),          // 16: kvd.v1.IndexTable
-	(*ReportReadsRequest)(nil),  // 17: kvd.v1.ReportReadsRequest
-	(*GetCounts)(nil),           // 18: kvd.v1.GetCounts
-	(*LoaderUsage)(nil),         // 19: kvd.v1.LoaderUsage
-	(*ClientUsage)(nil),         // 20: kvd.v1.ClientUsage
-	(*ReportReadsResponse)(nil), // 21: kvd.v1.ReportReadsResponse
-	(*NamespaceInfo)(nil),       // 22: kvd.v1.NamespaceInfo
-	(*Timeline)(nil),            // 23: kvd.v1.Timeline
-	(*WriteOwnership)(nil),      // 24: kvd.v1.WriteOwnership
+	(*KeyRead)(nil),             // 17: kvd.v1.KeyRead
+	(*ReportReadsRequest)(nil),  // 18: kvd.v1.ReportReadsRequest
+	(*GetCounts)(nil),           // 19: kvd.v1.GetCounts
+	(*LoaderUsage)(nil),         // 20: kvd.v1.LoaderUsage
+	(*ClientUsage)(nil),         // 21: kvd.v1.ClientUsage
+	(*ReportReadsResponse)(nil), // 22: kvd.v1.ReportReadsResponse
+	(*NamespaceInfo)(nil),       // 23: kvd.v1.NamespaceInfo
+	(*Timeline)(nil),            // 24: kvd.v1.Timeline
+	(*WriteOwnership)(nil),      // 25: kvd.v1.WriteOwnership
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
-	23, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
+	24, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
 	3,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
 	6,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
 	4,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
 	5,  // 4: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
 	16, // 5: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
-	23, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
+	24, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
 	5,  // 7: kvd.v1.Topology.members:type_name -> kvd.v1.Member
 	14, // 8: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
 	0,  // 9: kvd.v1.Member.role:type_name -> kvd.v1.Role
@@ -2268,25 +2346,26 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	5,  // 12: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
 	15, // 13: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
 	16, // 14: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	20, // 15: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	19, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	18, // 17: kvd.v1.ReportReadsRequest.gets:type_name -> kvd.v1.GetCounts
-	24, // 18: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
-	1,  // 19: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	7,  // 20: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	9,  // 21: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	12, // 22: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	17, // 23: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	2,  // 24: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	8,  // 25: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	10, // 26: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	13, // 27: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	21, // 28: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	24, // [24:29] is the sub-list for method output_type
-	19, // [19:24] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	21, // 15: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	20, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	17, // 17: kvd.v1.ReportReadsRequest.key_reads:type_name -> kvd.v1.KeyRead
+	19, // 18: kvd.v1.ReportReadsRequest.gets:type_name -> kvd.v1.GetCounts
+	25, // 19: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
+	1,  // 20: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	7,  // 21: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	9,  // 22: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	12, // 23: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	18, // 24: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 25: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	8,  // 26: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	10, // 27: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	13, // 28: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	22, // 29: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	25, // [25:30] is the sub-list for method output_type
+	20, // [20:25] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -2307,7 +2386,7 @@ func file_kvd_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1020,8 +1020,8 @@ type EvictorReport struct {
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	CapacityBytes int64                  `protobuf:"varint,3,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"` // The namespace's share of the node's cache, or zero if that is not known yet.
-	Reads         []uint64               `protobuf:"fixed64,4,rep,packed,name=reads,proto3" json:"reads,omitempty"`                              // The layout.KeyTags of the keys that were read since the last report.
-	LastWrite     uint64                 `protobuf:"fixed64,5,opt,name=last_write,json=lastWrite,proto3" json:"last_write,omitempty"`            // That of the last key that was written since then, or zero.
+	Reads         []*KeyRead             `protobuf:"bytes,4,rep,name=reads,proto3" json:"reads,omitempty"`                                       // Since the last report.
+	LastWrite     uint64                 `protobuf:"fixed64,5,opt,name=last_write,json=lastWrite,proto3" json:"last_write,omitempty"`            // The layout.KeyTag of the last key that was written since then, or zero.
 	OverLimit     bool                   `protobuf:"varint,6,opt,name=over_limit,json=overLimit,proto3" json:"over_limit,omitempty"`             // In the node's view of the usage.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1078,7 +1078,7 @@ func (x *EvictorReport) GetCapacityBytes() int64 {
 	return 0
 }
 
-func (x *EvictorReport) GetReads() []uint64 {
+func (x *EvictorReport) GetReads() []*KeyRead {
 	if x != nil {
 		return x.Reads
 	}
@@ -1223,7 +1223,7 @@ var File_kvd_v1_evictable_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/evictable.proto\x12\x06kvd.v1\"?\n" +
+	"\x16kvd/v1/evictable.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\"?\n" +
 	"\x10UncommittedValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x19\n" +
 	"\bwrite_id\x18\x02 \x01(\fR\awriteId\"\xa7\x02\n" +
@@ -1301,12 +1301,12 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x121\n" +
 	"\arecords\x18\x03 \x03(\v2\x17.kvd.v1.EvictableRecordR\arecords\"\x17\n" +
-	"\x15RemoveRecordsResponse\"\xc6\x01\n" +
+	"\x15RemoveRecordsResponse\"\xd7\x01\n" +
 	"\rEvictorReport\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12%\n" +
-	"\x0ecapacity_bytes\x18\x03 \x01(\x03R\rcapacityBytes\x12\x14\n" +
-	"\x05reads\x18\x04 \x03(\x06R\x05reads\x12\x1d\n" +
+	"\x0ecapacity_bytes\x18\x03 \x01(\x03R\rcapacityBytes\x12%\n" +
+	"\x05reads\x18\x04 \x03(\v2\x0f.kvd.v1.KeyReadR\x05reads\x12\x1d\n" +
 	"\n" +
 	"last_write\x18\x05 \x01(\x06R\tlastWrite\x12\x1d\n" +
 	"\n" +
@@ -1361,6 +1361,7 @@ var file_kvd_v1_evictable_proto_goTypes = []any{
 	(*EvictorResponse)(nil),        // 18: kvd.v1.EvictorResponse
 	(*PutChunksRequest_Chunk)(nil), // 19: kvd.v1.PutChunksRequest.Chunk
 	nil,                            // 20: kvd.v1.SampleResponse.OwnedBytesEntry
+	(*KeyRead)(nil),                // 21: kvd.v1.KeyRead
 }
 var file_kvd_v1_evictable_proto_depIdxs = []int32{
 	19, // 0: kvd.v1.PutChunksRequest.chunks:type_name -> kvd.v1.PutChunksRequest.Chunk
@@ -1372,32 +1373,33 @@ var file_kvd_v1_evictable_proto_depIdxs = []int32{
 	20, // 6: kvd.v1.SampleResponse.owned_bytes:type_name -> kvd.v1.SampleResponse.OwnedBytesEntry
 	9,  // 7: kvd.v1.ListOwnedResponse.records:type_name -> kvd.v1.EvictableRecord
 	9,  // 8: kvd.v1.RemoveRecordsRequest.records:type_name -> kvd.v1.EvictableRecord
-	0,  // 9: kvd.v1.PutChunksRequest.Chunk.value:type_name -> kvd.v1.UncommittedValue
-	1,  // 10: kvd.v1.Evictable.PutChunks:input_type -> kvd.v1.PutChunksRequest
-	3,  // 11: kvd.v1.Evictable.RenewChunks:input_type -> kvd.v1.RenewChunksRequest
-	6,  // 12: kvd.v1.Evictable.ReportMissing:input_type -> kvd.v1.ChunkSet
-	6,  // 13: kvd.v1.Evictable.FindStored:input_type -> kvd.v1.ChunkSet
-	6,  // 14: kvd.v1.Evictable.Release:input_type -> kvd.v1.ChunkSet
-	6,  // 15: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
-	11, // 16: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
-	13, // 17: kvd.v1.Evictable.ListOwned:input_type -> kvd.v1.ListOwnedRequest
-	15, // 18: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
-	17, // 19: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
-	2,  // 20: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
-	4,  // 21: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
-	7,  // 22: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ChunkSelection
-	7,  // 23: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
-	8,  // 24: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
-	7,  // 25: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
-	12, // 26: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
-	14, // 27: kvd.v1.Evictable.ListOwned:output_type -> kvd.v1.ListOwnedResponse
-	16, // 28: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
-	18, // 29: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
-	20, // [20:30] is the sub-list for method output_type
-	10, // [10:20] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	21, // 9: kvd.v1.EvictorReport.reads:type_name -> kvd.v1.KeyRead
+	0,  // 10: kvd.v1.PutChunksRequest.Chunk.value:type_name -> kvd.v1.UncommittedValue
+	1,  // 11: kvd.v1.Evictable.PutChunks:input_type -> kvd.v1.PutChunksRequest
+	3,  // 12: kvd.v1.Evictable.RenewChunks:input_type -> kvd.v1.RenewChunksRequest
+	6,  // 13: kvd.v1.Evictable.ReportMissing:input_type -> kvd.v1.ChunkSet
+	6,  // 14: kvd.v1.Evictable.FindStored:input_type -> kvd.v1.ChunkSet
+	6,  // 15: kvd.v1.Evictable.Release:input_type -> kvd.v1.ChunkSet
+	6,  // 16: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
+	11, // 17: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
+	13, // 18: kvd.v1.Evictable.ListOwned:input_type -> kvd.v1.ListOwnedRequest
+	15, // 19: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
+	17, // 20: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
+	2,  // 21: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
+	4,  // 22: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
+	7,  // 23: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ChunkSelection
+	7,  // 24: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
+	8,  // 25: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
+	7,  // 26: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
+	12, // 27: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
+	14, // 28: kvd.v1.Evictable.ListOwned:output_type -> kvd.v1.ListOwnedResponse
+	16, // 29: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
+	18, // 30: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
+	21, // [21:31] is the sub-list for method output_type
+	11, // [11:21] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_evictable_proto_init() }
@@ -1405,6 +1407,7 @@ func file_kvd_v1_evictable_proto_init() {
 	if File_kvd_v1_evictable_proto != nil {
 		return
 	}
+	file_kvd_v1_access_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

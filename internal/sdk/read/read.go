@@ -93,8 +93,10 @@ func (r *readCall) oneSided() error {
 		default:
 			switch r.attempt(rt) {
 			case present:
+				r.noteKeyRead(rt.Leader, true, r.g.requests[0].rec.Applied)
 				return r.accept(rt.Leader)
 			case absent:
+				r.noteKeyRead(rt.Leader, false, r.g.requests[0].rec.Applied)
 				r.countGet(rt.Leader)
 				return kvd.ErrNotFound
 			}
@@ -400,6 +402,12 @@ func (r *readCall) isCollision(slot layout.Slot) bool {
 func (r *readCall) fail(why reason) verdict {
 	r.why = why
 	return failed
+}
+
+func (r *readCall) noteKeyRead(s *session.Session, found bool, appliedIndex uint64) {
+	if !r.Unreported {
+		s.NoteKeyRead(r.g.hash.Tag(r.g.sh.ID), found, appliedIndex)
+	}
 }
 
 // accept returns the validated object to the caller.

@@ -19,6 +19,7 @@ func (r *readCall) relaxed() (ok bool, err error) {
 			}
 			switch r.attemptAt(s) {
 			case present:
+				r.noteKeyRead(s, true, 0) // A stale get need not read the control record.
 				return true, r.accept(s)
 			case absent:
 				r.countGet(s)

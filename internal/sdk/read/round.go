@@ -55,10 +55,11 @@ type roundShard struct {
 	rt     *session.Route // nil if the read needs no quorum
 	voters []roundVoter
 
-	// invalid is why the replica's memory proves nothing, or reasonNone. round.confirm sets it and gen
-	// from the control records, unless the round had no replica to read.
+	// invalid is why the replica's memory proves nothing, or reasonNone. round.confirm sets it, gen
+	// and applied from the control records, unless the round had no replica to read.
 	invalid reason
 	gen     uint64
+	applied uint64
 }
 
 // whyUnanswered returns a cause that may have kept the round from reading any key of the shard, or
@@ -459,6 +460,7 @@ func (r *round) confirm() {
 			continue
 		}
 		sh.gen = rec.LayoutGen
+		sh.applied = rec.Applied
 		if sh.gen != sh.info.TableGen {
 			sh.node.Session.RefreshTableAsync(sh.Shard)
 		}
@@ -548,6 +550,7 @@ func (r *round) complete(it *roundItem) bool {
 
 // notFound handles a key that does not exist.
 func (r *round) notFound(it *roundItem) bool {
+	it.sh.node.Session.NoteKeyRead(it.hash.Tag(it.sh.ID), false, it.sh.applied)
 	r.pack.Cancel(&r.results[it.index])
 	r.results[it.index].Err = kvd.ErrNotFound
 	return true
@@ -558,6 +561,7 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	s, res := it.sh.node.Session, &r.results[it.index]
 	s.NoteBytes(kvdv1.Tier_TIER_MEMORY, r.valueBytes(o))
 	s.NoteHit(it.hash.Tag(it.sh.ID))
+	s.NoteKeyRead(it.hash.Tag(it.sh.ID), true, it.sh.applied)
 	if it.version == 0 && !s.Sync {
 		r.locations.Put(it.hash, s.Incarnation, location{
 			Place:   it.at,

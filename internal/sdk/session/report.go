@@ -16,7 +16,8 @@ const (
 	// node. The node may ask for a longer interval.
 	reportInterval = time.Second
 	// A node that is short of memory gets a report as soon as reportBatch reads are pending, but
-	// at most once per minReportInterval.
+	// at most once per minReportInterval. In a namespace that evicts, minReportInterval also replaces
+	// reportInterval, because a value whose reads are not reported yet looks unused.
 	reportBatch       = 64
 	minReportInterval = 20 * time.Millisecond
 	// maxReportedKeys limits the keys in one report. Further reads are counted, but their keys are
@@ -29,7 +30,7 @@ const (
 )
 
 // readLog collects a session's READs. The node cannot observe them, but needs them for its metrics
-// and to decide what to keep in memory. The log takes no lock, so a read that races with
+// and to decide what to keep in memory. A hit takes no lock, so one that races with
 // readLog.drain may be reported with the key of an earlier read.
 type readLog struct {
 	hits atomic.Uint64
@@ -41,6 +42,9 @@ type readLog struct {
 	// signaled when there are reportBatch unreported reads.
 	started, batched syncutil.Signal
 	closed           syncutil.Signal // signaled when the session has been closed
+
+	keyReadsMu sync.Mutex
+	keyReads   []*kvdv1.KeyRead
 }
 
 func newReadLog() *readLog {
@@ -49,6 +53,19 @@ func newReadLog() *readLog {
 
 // NoteHit records that READs have found a key in the node's memory, so that the node keeps it there.
 func (s *Session) NoteHit(key layout.KeyTag) { s.reads.addHit(key) }
+
+// NoteKeyRead records that READs have looked up a key's record, if the namespace evicts. See
+// kvdv1.KeyRead for the arguments.
+func (s *Session) NoteKeyRead(key layout.KeyTag, found bool, appliedIndex uint64) {
+	if s.evicts() {
+		s.reads.addKeyRead(&kvdv1.KeyRead{Tag: uint64(key), Found: found, AppliedIndex: appliedIndex})
+	}
+}
+
+func (s *Session) evicts() bool {
+	ns := s.c.Namespace()
+	return ns != nil && ns.Evicts
+}
 
 // NoteBytes records that READs have carried part of a value, which was found in the given tier.
 func (s *Session) NoteBytes(tier kvdv1.Tier, size int) {
@@ -99,6 +116,26 @@ func (l *readLog) addHit(key layout.KeyTag) {
 	}
 }
 
+func (l *readLog) addKeyRead(read *kvdv1.KeyRead) {
+	l.keyReadsMu.Lock()
+	defer l.keyReadsMu.Unlock()
+	if len(l.keyReads) == 0 {
+		l.started.Notify()
+	}
+	if len(l.keyReads) < maxReportedKeys {
+		l.keyReads = append(l.keyReads, read)
+	}
+}
+
+// drainKeyReads returns the lookups not yet reported to the node, and forgets them.
+func (l *readLog) drainKeyReads() []*kvdv1.KeyRead {
+	l.keyReadsMu.Lock()
+	defer l.keyReadsMu.Unlock()
+	reads := l.keyReads
+	l.keyReads = nil
+	return reads
+}
+
 // drain returns the key tags and usage counters not yet reported to the node, and resets the
 // readLog.
 func (l *readLog) drain() ([]uint64, *kvdv1.ClientUsage) {
@@ -126,8 +163,8 @@ func (l *readLog) pending() bool {
 // runReports tells the node what was read, until the session is closed. It is idle while there are
 // no reads to report.
 func (s *Session) runReports() {
-	batched := s.reads.batched // set to nil below while the node has spare memory
-	interval := reportInterval
+	batched := s.reads.batched  // set to nil below while the node has spare memory
+	var requested time.Duration // the interval that the node has asked for
 	for {
 		select {
 		case <-s.reads.started:
@@ -139,9 +176,14 @@ func (s *Session) runReports() {
 		if !syncutil.Sleep(s.c.ctx, minReportInterval) {
 			return
 		}
+		interval := max(reportInterval, requested)
+		delay := interval
+		if s.evicts() {
+			delay = requested
+		}
 		select {
 		case <-batched:
-		case <-time.After(interval - minReportInterval):
+		case <-time.After(delay - minReportInterval):
 		case <-s.c.ctx.Done():
 			return
 		}
@@ -154,7 +196,7 @@ func (s *Session) runReports() {
 		if resp == nil {
 			continue
 		}
-		interval = max(reportInterval, time.Duration(resp.GetIntervalMs())*time.Millisecond)
+		requested = time.Duration(resp.GetIntervalMs()) * time.Millisecond
 		if !resp.GetSpareMemory() {
 			batched = s.reads.batched
 		}
@@ -174,7 +216,8 @@ func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 		usage.FallbackDetail = s.reason()
 	}
 	usage.RdmaFault = s.rdmaFault()
-	resp, _ := s.remote.Access.ReportReads(ctx, &kvdv1.ReportReadsRequest{SessionId: s.id, Hits: keys, Usage: usage})
+	req := &kvdv1.ReportReadsRequest{SessionId: s.id, Hits: keys, KeyReads: s.reads.drainKeyReads(), Usage: usage}
+	resp, _ := s.remote.Access.ReportReads(ctx, req)
 	return resp
 }
 

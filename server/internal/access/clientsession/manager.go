@@ -28,8 +28,8 @@ import (
 
 // An Evictor learns which keys are in use in the namespaces that evict. evictable.Service implements it.
 type Evictor interface {
-	// NoteReads records the reads of the keys with the given layout.KeyTags.
-	NoteReads(ns *kvdv1.NamespaceInfo, tags []uint64)
+	// NoteReads records lookups that a client has made with READs.
+	NoteReads(ns *kvdv1.NamespaceInfo, reads []*kvdv1.KeyRead)
 }
 
 // Cache describes the chunks (parts of the origin's objects) that this node caches.
@@ -547,7 +547,7 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 		resp.SpareMemory = memory.RecordReads(req.GetHits())
 	}
 	if s.canRead && s.namespace.GetEvict() {
-		m.cfg.Evictor.NoteReads(s.namespace, req.GetHits())
+		m.cfg.Evictor.NoteReads(s.namespace, req.GetKeyReads())
 		resp.SpareMemory = false // The evictor needs prompt reports, however much memory there is.
 	}
 	return resp, nil

@@ -3,9 +3,11 @@ package evictable_test
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -16,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/internal/cache/evictable"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -73,6 +76,113 @@ func TestEpochsHitTheShareThatFits(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A clientCache implements evictable.Cache. A batch takes about a millisecond, so that an epoch is
+// far shorter than the interval between a node's periodic reports.
+type clientCache struct {
+	t      *testing.T
+	client *core.Client
+	value  []byte
+}
+
+func (c clientCache) Get(keys []evictable.Key) (missing []evictable.Key) {
+	time.Sleep(time.Millisecond)
+	if len(keys) == 1 { // Get has its own way of reading.
+		_, err := c.client.Get(c.t.Context(), keys[0].Bytes())
+		if errors.Is(err, kvd.ErrNotFound) {
+			return keys
+		}
+		require.NoError(c.t, err)
+		return nil
+	}
+	items := make([]kvd.Item, len(keys))
+	for i, key := range keys {
+		items[i].Key = key.Bytes()
+	}
+	for i, result := range c.client.GetMany(c.t.Context(), items, nil) {
+		if errors.Is(result.Err, kvd.ErrNotFound) {
+			missing = append(missing, keys[i])
+		} else {
+			require.NoError(c.t, result.Err)
+		}
+	}
+	return missing
+}
+
+func (c clientCache) Put(keys []evictable.Key) {
+	entries := make([]kvd.Entry, len(keys))
+	for i, key := range keys {
+		entries[i] = kvd.Entry{Key: key.Bytes(), Value: c.value[:key.Size]}
+	}
+	for _, result := range c.client.PutMany(c.t.Context(), entries) {
+		require.NoError(c.t, result.Err)
+	}
+}
+
+func TestWorkloadsOnACluster(t *testing.T) {
+	testutil.Slow(t)
+	const recordBytes = 128 // about what a key and its manifest add to a value
+	const quota = evictable.Room * (evictable.MeanSize + recordBytes)
+	roomy := func(cfg *server.Config) {
+		cfg.ArenaBytes = 64 << 20
+		cfg.DiskCacheBytes = 64 << 20
+	}
+	run := func(t *testing.T, w evictable.Workload, client *core.Client, sizes []int64) {
+		start := time.Now()
+		w.Run(&evictable.Job{
+			T:     t,
+			Cache: clientCache{t: t, client: client, value: valueOf(0, int(slices.Max(sizes)))},
+			Rand:  rand.New(rand.NewPCG(uint64(testutil.Seed(t)), 0)),
+			Room:  evictable.Room,
+			Batch: 50,
+			Sizes: sizes,
+		})
+		t.Logf("took %v of virtual time", time.Since(start))
+	}
+	for _, w := range evictable.Workloads {
+		// The servers do not see these gets, and depend on the client's reports.
+		t.Run("READs/"+w.Name, func(t *testing.T) {
+			servertest.WithHosts(t, "tcp", func(t *testing.T, c *servertest.HostsFixture) {
+				_, err := c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "a", StorageQuota: quota, Evict: true})
+				require.NoError(t, err)
+				run(t, w, c.Dial("a"), evictable.EqualSizes)
+			}, roomy)
+		})
+		t.Run("gRPC and mixed sizes/"+w.Name, func(t *testing.T) {
+			servertest.Virtual(t, func(t *testing.T) {
+				run(t, w, startFullSize(t, quota, roomy).Client, evictable.MixedSizes)
+			})
+		})
+	}
+}
+
+// The reader puts nothing, so only its reports can tell the evictor of its misses.
+func TestMissesOfREADsReachTheEvictor(t *testing.T) {
+	const quota, size, keys = 1 << 20, 16 << 10, 128
+	servertest.WithHosts(t, "tcp", func(t *testing.T, c *servertest.HostsFixture) {
+		_, err := c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "a", StorageQuota: quota, Evict: true})
+		require.NoError(t, err)
+		cache := clientCache{t: t, client: c.Dial("a"), value: valueOf(0, size)}
+		var all []evictable.Key
+		for i := range keys {
+			all = append(all, evictable.Key{Index: i, Size: size})
+			cache.Put(all[i:])
+		}
+		time.Sleep(2 * time.Second)
+		var misses int
+		for i := 0; i < keys; i += 4 {
+			misses += len(cache.Get(all[i : i+1]))
+			misses += len(cache.Get(all[i+1 : i+4]))
+		}
+		time.Sleep(2 * time.Second)
+		var counted float64
+		for _, n := range c.Nodes {
+			counted += servertest.Metric(t, n, "kvd_namespace_evicted_misses_total")
+		}
+		require.GreaterOrEqual(t, misses, keys-quota/size)
+		require.EqualValues(t, misses, counted)
+	})
 }
 
 func TestCacheNodesAddCapacity(t *testing.T) {

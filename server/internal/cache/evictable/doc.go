@@ -11,7 +11,7 @@
 //     the receipts. The value is now uncommitted (uncommitted.go).
 //  2. The client puts the manifest, with any condition, like a small value.
 //  3. If the namespace is now above its limit, [Service.NoteWrite] has the namespace's evictor remove other values
-//     before the put is acknowledged (report.go, evictor.go, policy.go).
+//     before the put is acknowledged (report.go, evictor.go, policy.go, duel.go).
 //  4. The leaders tell the owners to release the chunks of the replaced and removed values (release.go).
 //
 // # A get

@@ -66,8 +66,8 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 		return nil, ctx.Err()
 	}
 	e.owners.setCapacity(req.GetNodeId(), req.GetCapacityBytes())
-	for _, tag := range req.GetReads() {
-		e.policy.noteRead(layout.KeyTag(tag))
+	for _, read := range req.GetReads() {
+		e.policy.noteRead(read)
 	}
 	again := req.GetOverLimit() || req.GetLastWrite() != 0
 	for start := time.Now(); again && time.Since(start) < interval; {
@@ -75,6 +75,9 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 		if err != nil {
 			return nil, err
 		}
+	}
+	if keys := e.policy.takeRequestedAgain(); keys > 0 {
+		s.cfg.Traffic.AddEvictedMisses(ns, keys)
 	}
 	return &kvdv1.EvictorResponse{CapacityLimitBytes: s.roomOf(e.owners).limit}, nil
 }
@@ -101,6 +104,7 @@ func (s *Service) runRound(
 			e.cursors[shard].writtenAfter = r.GetVersion()
 		}
 	}
+	sortWrites(written, req)
 	// Records take the servers' disks, however large the caches are. Like garbage, they may take only as much as is
 	// left, so that durable namespaces always have some.
 	recordExcess := recordBytes - max(s.cfg.Usage.Room(), minRecordLimit)
@@ -109,7 +113,7 @@ func (s *Service) runRound(
 	if excess > 0 {
 		freed, err := s.removeAbsent(ctx, ns.GetId(), e.owners, room.absent, excess+total.bytes/headroomShare)
 		if freed > 0 || err != nil {
-			e.policy.choose(usage{keys: total.keys, limit: total.bytes}, written, nil)
+			e.policy.choose(usage{keys: total.keys, bytes: total.bytes - freed, limit: total.bytes}, written, nil)
 			return true, err
 		}
 	}
@@ -118,23 +122,18 @@ func (s *Service) runRound(
 		total.limit = min(room.limit, total.bytes-excess)
 	}
 	total.limit = limitOf(ns, total.limit)
-	sortWrites(written, req)
 	// If only the caches are full, it does not help to evict a value that takes no room in them.
 	spared := func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
 	candidates := slices.DeleteFunc(slices.Concat(samples...), spared)
-	victims := slices.DeleteFunc(e.policy.choose(total, written, candidates), spared)
+	victims := e.policy.choose(total, written, candidates)
 	if total.bytes <= total.limit {
 		return false, nil
 	}
 	for shard, sample := range samples {
-		// The next sample begins with the first record that is still worth evicting.
-		if i := slices.IndexFunc(sample, func(r record) bool { return !spared(r) && e.policy.isCold(r) }); i >= 0 {
-			e.cursors[shard].sampleFrom = sample[i].GetVersion()
-		} else if len(sample) > 0 {
-			e.cursors[shard].sampleFrom = sample[len(sample)-1].GetVersion() + 1
-		}
+		e.cursors[shard].sampleFrom = e.policy.nextSample(sample, spared)
 	}
-	return len(victims) > 0, s.removeFromShards(ctx, req.GetNamespaceId(), victims)
+	again := len(victims) > 0 || e.policy.isSearching()
+	return again, s.removeFromShards(ctx, req.GetNamespaceId(), slices.DeleteFunc(victims, spared))
 }
 
 // sortWrites orders the records of different shards by time. Clocks differ, so a put that waits for the report

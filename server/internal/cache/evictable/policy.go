@@ -2,7 +2,6 @@ package evictable
 
 import (
 	"cmp"
-	"container/list"
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -12,36 +11,38 @@ import (
 
 // The eviction policy
 //
-// A job reads each value once per epoch. If they do not all fit, LRU evicts most just before their turn, whereas any
-// fixed subset hits with the share that fits. But a cache that declined new values would break a job that puts one
-// and then reads it. So, as in W-TinyLFU (Einziger et al., "TinyLFU: A Highly Efficient Cache Admission Policy"), a
-// new value enters a small LRU queue, probation. It moves on to the rest, the main share, only if there is room.
-// Values are evicted in this order:
+// LRU suits most workloads, but not a job that reads each value once per epoch. If the values do
+// not all fit, LRU evicts most of them just before their turn, whereas any fixed subset hits with
+// the share that fits. A fixed subset in turn fails a job that has moved on to other keys. The
+// policy therefore simulates both, and the one with more hits lately says which values are cold
+// (duel.go).
 //
-//  1. Those in the main share that are cold, meaning not in use.
-//  2. Those by which probation exceeds its share, except the newest value.
-//  3. The least recently used in the main share.
+// A new value enters a small LRU queue, probation, so that a job can always read what it has just
+// put. It moves on to the rest of the namespace once there is room. Values are evicted in this
+// order:
 //
-// Time is the number of puts, so a job that pauses keeps its values. When an evicted key is put again, its idle time
-// is a sample of the reuse gap, which for a training job is an epoch. A value is in use for a few such gaps after its
-// last use. Values that nobody reads or puts again, such as those of past steps, are thus evicted oldest first.
+//  1. Cold values, least recently used first. Under LRU there always are some.
+//  2. The values by which probation exceeds its share. This is what keeps a subset fixed.
+//  3. Any values, least recently used first, for example after the limit has been lowered.
+//
+// The newest value is never evicted, unless it exceeds the limit by itself.
+//
+// The policy has no list of all records. It finds candidates in samples, which move through each
+// shard from the oldest record on, like the hand of CLOCK. It remembers the last use of as many
+// values as its memory allows. Any other value is cold if it is old enough and the winning
+// simulation has cold values. A namespace with a billion values thus follows FIFO in place of LRU.
 
 const (
-	// Probation has this part of the limit, but at most maxProbation values.
+	// Probation has 1/probationShare of the limit, but at most maxProbation values.
 	probationShare = 20
 	maxProbation   = 1 << 14
-	// A round frees up to this part of the limit beyond the excess, so that most puts need none.
+	// A round frees up to 1/headroomShare of the limit beyond the excess, so that most puts need
+	// none.
 	headroomShare = 50
-
-	// coldGaps is the number of reuse gaps after which a value is cold. In shuffled epochs, none is idle for more
-	// than two. The third allows for late reports and for the error of the estimate.
-	coldGaps = 3
-	// A turnover is as many puts as the namespace has keys. A value that has been read is in use for at least
-	// readTurnovers, and a gap counts for at most maxGapTurnovers.
-	readTurnovers   = 4
-	maxGapTurnovers = 16
-	// gapSamples is the number of samples in the moving average of the gap.
-	gapSamples = 64
+	// maxSearched is the number of records that are sampled in vain before step 1 is given up.
+	maxSearched = 1 << 12
+	// lastUseBytes is about the memory that an entry of policy.lastUse takes.
+	lastUseBytes = 40
 )
 
 // A record is a candidate for eviction.
@@ -50,140 +51,73 @@ type record struct {
 	tag layout.KeyTag
 }
 
-// A history holds the latest uses of keys, including evicted ones, in all namespaces.
-type history = gencache.Cache[historyKey, use]
-
-type historyKey struct {
-	namespace uint32
-	tag       layout.KeyTag
-}
-
-// A use describes a key's past. That of an unknown key is zero.
-type use struct {
-	at                     int64
-	written, read, evicted bool
-}
-
-func newHistory(bytes int) *history {
-	const bytesPerKey = 48
-	return gencache.New[historyKey, use](bytes/bytesPerKey, nil)
-}
-
 // usage describes a namespace at the start of a round.
 type usage struct{ keys, bytes, limit int64 }
 
 // target returns the size down to which a round evicts.
 func (u usage) target() int64 { return u.limit - u.limit/headroomShare }
 
-// A policy chooses the values to evict from one namespace. It is not safe for concurrent use.
+// A policy chooses the values to evict from one namespace. Records may disappear without its
+// knowledge. It is not safe for concurrent use.
 type policy struct {
-	namespace uint32
-	history   *history
-	usage     usage // less the victims so far
-	now       int64
-	gap       float64
-	samples   int
+	clock     clock
+	duel      *duel
+	lastUse   *gencache.Cache[layout.KeyTag, int64] // in puts
+	probation lruList[record]
+	newest    record
+	// searched counts the records in the latest samples if those had no cold one.
+	searched int64
 
-	// probation holds records, least recently used first. They may have been deleted since.
-	probation      list.List
-	inProbation    map[layout.KeyTag]*list.Element
-	probationBytes int64
-	newest         record
+	// These fields describe the current round.
+	usage   usage // less the victims so far
+	cutoff  cutoff
+	victims map[layout.KeyTag]bool
 }
 
-func newPolicy(namespace uint32, h *history) *policy {
-	return &policy{namespace: namespace, history: h, inProbation: map[layout.KeyTag]*list.Element{}}
+// newPolicy returns a policy that takes about the given memory for the last uses of values. All
+// else that it holds has a constant bound.
+func newPolicy(memoryBytes int) *policy {
+	return &policy{duel: newDuel(), lastUse: gencache.New[layout.KeyTag, int64](memoryBytes/lastUseBytes, nil)}
 }
 
-func (p *policy) useOf(tag layout.KeyTag) use {
-	u, _ := p.history.Get(historyKey{p.namespace, tag})
-	return u
+// takeRequestedAgain returns how many evicted keys have been missed or put again since the last
+// call. The number is an estimate if the namespace has more than maxSimulated keys.
+func (p *policy) takeRequestedAgain() int {
+	keys := p.duel.requestedAgain
+	p.duel.requestedAgain = 0
+	return keys
 }
 
-func (p *policy) setUse(tag layout.KeyTag, u use) { p.history.Put(historyKey{p.namespace, tag}, u) }
-
-func (p *policy) noteRead(tag layout.KeyTag) {
-	u := p.useOf(tag)
-	if u.evicted {
-		return // A late report must not shorten the key's gap.
+func (p *policy) noteRead(read *kvdv1.KeyRead) {
+	tag := layout.KeyTag(read.GetTag())
+	at := p.clock.at(tag.Shard(), read.GetAppliedIndex())
+	if at.puts == 0 {
+		return // A new evictor's first round treats the existing records as new anyway.
 	}
-	p.setUse(tag, use{at: p.now, written: u.written, read: true})
-	if e := p.inProbation[tag]; e != nil {
-		p.probation.MoveToBack(e)
+	if !read.GetFound() {
+		p.duel.noteMiss(tag, read.GetAppliedIndex(), at)
+		return
 	}
+	p.lastUse.PutUnless(tag, at.puts, func(known int64) bool { return known >= at.puts })
+	p.probation.touch(tag)
+	p.duel.noteHit(tag, at)
 }
 
 func (p *policy) noteWrite(r record) {
-	p.now++
+	p.clock.advance(r)
 	p.newest = r
-	u := p.useOf(r.tag)
-	if u.evicted {
-		gap := min(p.now-u.at, maxGapTurnovers*p.usage.keys)
-		p.samples = min(p.samples+1, gapSamples)
-		p.gap += (float64(gap) - p.gap) / float64(p.samples)
-	}
-	p.setUse(r.tag, use{at: p.now, written: true, read: u.read})
-	if inMain := u.written && p.inProbation[r.tag] == nil; inMain {
-		return
-	}
-	p.endProbation(r.tag)
-	p.inProbation[r.tag] = p.probation.PushBack(r)
-	p.probationBytes += r.GetChargedBytes()
+	p.lastUse.Put(r.tag, p.clock.now.puts)
+	p.probation.put(lruEntry[record]{tag: r.tag, size: r.GetChargedBytes(), value: r})
+	p.duel.noteWrite(r, p.clock.now)
 }
 
-func (p *policy) endProbation(tag layout.KeyTag) {
-	if e := p.inProbation[tag]; e != nil {
-		p.probationBytes -= p.probation.Remove(e).(record).GetChargedBytes()
-		delete(p.inProbation, tag)
-	}
-}
-
-// overflow returns the next record to leave probation, if that exceeds its share.
-func (p *policy) overflow() (record, bool) {
-	share := min(p.usage.limit/probationShare, p.usage.limit-p.newest.GetChargedBytes())
-	if p.probationBytes <= share && p.probation.Len() <= maxProbation {
-		return record{}, false
-	}
-	for e := p.probation.Front(); e != nil; e = e.Next() {
-		if r := e.Value.(record); r.tag != p.newest.tag {
-			return r, true
-		}
-	}
-	return record{}, false
-}
-
-// promote moves the overflow of probation to the main share, for as long as that has room.
-func (p *policy) promote() {
-	reserved := max(p.usage.limit/probationShare, p.newest.GetChargedBytes())
-	for r, ok := p.overflow(); ok; r, ok = p.overflow() {
-		main := p.usage.bytes - p.probationBytes
-		if main+r.GetChargedBytes() > p.usage.target()-reserved && p.probation.Len() <= 2*maxProbation {
-			return
-		}
-		p.endProbation(r.tag)
-	}
-}
-
-// isProtected reports whether a sampled record is exempt from steps 1 and 3.
-func (p *policy) isProtected(r record) bool {
-	fits := r.GetChargedBytes() <= p.usage.limit // The limit may have been lowered.
-	return fits && (r.tag == p.newest.tag || p.inProbation[r.tag] != nil)
-}
-
-// isCold reports whether a sampled record is a candidate for step 1.
-func (p *policy) isCold(r record) bool {
-	u := p.useOf(r.tag)
-	inUseFor := int64(coldGaps * p.gap)
-	if u.read {
-		inUseFor = max(inUseFor, readTurnovers*p.usage.keys)
-	}
-	return !p.isProtected(r) && (u.evicted || p.now-u.at > inUseFor)
-}
-
-// choose takes note of the new records, oldest first, and returns the ones to evict. It takes only one of the three
-// steps, because the next sample may have better candidates than the following step. It modifies the sample.
-func (p *policy) choose(u usage, written, sample []record) (victims []record) {
+// choose takes note of the new records, oldest first, and returns the ones to evict. It takes only
+// one of the three steps, because the next sample may have better candidates than the following
+// step. It modifies the sample.
+func (p *policy) choose(u usage, written, sample []record) []record {
 	p.usage = u
+	p.victims = map[layout.KeyTag]bool{}
+	p.duel.resize(u)
 	for _, r := range written {
 		p.noteWrite(r)
 	}
@@ -191,32 +125,110 @@ func (p *policy) choose(u usage, written, sample []record) (victims []record) {
 	if u.bytes <= u.limit {
 		return nil
 	}
-	sample = slices.DeleteFunc(sample, p.isProtected)
-	lastUse := make(map[layout.KeyTag]int64, len(sample))
-	for _, r := range sample {
-		lastUse[r.tag] = p.useOf(r.tag).at
-	}
-	slices.SortFunc(sample, func(a, b record) int {
-		return cmp.Or(cmp.Compare(lastUse[a.tag], lastUse[b.tag]), cmp.Compare(a.GetWrittenUnixMs(), b.GetWrittenUnixMs()))
-	})
-	cold := slices.DeleteFunc(slices.Clone(sample), func(r record) bool { return !p.isCold(r) })
+	p.cutoff = p.duel.cutoff(p.clock.now)
+	searched := p.searched + int64(len(sample))
+	p.searched = 0
+
+	candidates := slices.DeleteFunc(sample, p.isProtected)
+	p.sortByLastUse(candidates)
+	cold := slices.DeleteFunc(slices.Clone(candidates), func(r record) bool { return !p.isCold(r) })
 	if len(cold) > 0 {
 		return p.evictFirst(cold)
 	}
+	if p.cutoff.anyCold && len(sample) > 0 && searched < min(u.keys, maxSearched) {
+		p.searched = searched
+		return nil
+	}
+	if victims := p.evictOverflow(); len(victims) > 0 {
+		return victims
+	}
+	olderHalf := candidates[:(len(candidates)+1)/2]
+	return p.evictFirst(olderHalf)
+}
+
+// isSearching reports whether choose has returned no victims because it expects better ones in the
+// next sample.
+func (p *policy) isSearching() bool { return p.searched > 0 }
+
+// nextSample returns the version at which a shard's next sample should begin, given the sample that
+// the shard has contributed to the latest call of choose, including the records that were spared.
+func (p *policy) nextSample(sample []record, spared func(record) bool) uint64 {
+	for _, r := range sample {
+		if p.isCold(r) && !p.victims[r.tag] && !spared(r) {
+			return r.GetVersion()
+		}
+	}
+	if len(sample) == 0 {
+		return 0
+	}
+	last := sample[len(sample)-1]
+	if last.GetWrittenUnixMs() > p.cutoff.writtenUnixMs {
+		return 0
+	}
+	return last.GetVersion() + 1
+}
+
+func (p *policy) isProtected(r record) bool {
+	return r.tag == p.newest.tag && r.GetChargedBytes() <= p.usage.limit
+}
+
+func (p *policy) isCold(r record) bool {
+	if lastUse, known := p.lastUse.Get(r.tag); known {
+		return lastUse <= p.cutoff.lastUse
+	}
+	return p.cutoff.anyCold && r.GetWrittenUnixMs() <= p.cutoff.writtenUnixMs
+}
+
+// sortByLastUse puts the records whose last use is unknown first, in the order of their puts.
+func (p *policy) sortByLastUse(records []record) {
+	lastUse := make(map[layout.KeyTag]int64, len(records))
+	for _, r := range records {
+		lastUse[r.tag], _ = p.lastUse.Get(r.tag)
+	}
+	slices.SortFunc(records, func(a, b record) int {
+		return cmp.Or(cmp.Compare(lastUse[a.tag], lastUse[b.tag]), cmp.Compare(a.GetWrittenUnixMs(), b.GetWrittenUnixMs()))
+	})
+}
+
+// overflow returns the next record to leave probation, if probation exceeds its share.
+func (p *policy) overflow() (record, bool) {
+	share := min(p.usage.limit/probationShare, p.usage.limit-p.newest.GetChargedBytes())
+	if p.probation.bytes <= share && p.probation.len() <= maxProbation {
+		return record{}, false
+	}
+	for entry := range p.probation.all() {
+		if entry.tag != p.newest.tag {
+			return entry.value, true
+		}
+	}
+	return record{}, false
+}
+
+// promote ends the probation of the overflow, for as long as the rest of the namespace has room.
+// It also does so to bound the policy's memory if the puts are far ahead of the rounds.
+func (p *policy) promote() {
+	room := p.usage.target() - max(p.usage.limit/probationShare, p.newest.GetChargedBytes())
+	for r, ok := p.overflow(); ok; r, ok = p.overflow() {
+		promoted := p.usage.bytes - p.probation.bytes
+		if promoted+r.GetChargedBytes() > room && p.probation.len() <= 2*maxProbation {
+			return
+		}
+		p.probation.remove(r.tag)
+	}
+}
+
+func (p *policy) evictOverflow() (victims []record) {
 	for r, ok := p.overflow(); ok && p.needsRoomOf(r); r, ok = p.overflow() {
 		p.evict(r)
 		victims = append(victims, r)
 	}
-	if len(victims) > 0 {
-		return victims
-	}
-	return p.evictFirst(sample)
+	return victims
 }
 
-// evictFirst evicts as many candidates as are needed, but only from the better half.
+// evictFirst evicts as many of the candidates as are needed, in their order.
 func (p *policy) evictFirst(candidates []record) []record {
 	n := 0
-	for ; 2*n < len(candidates) && p.needsRoomOf(candidates[n]); n++ {
+	for ; n < len(candidates) && p.needsRoomOf(candidates[n]); n++ {
 		p.evict(candidates[n])
 	}
 	return candidates[:n]
@@ -228,7 +240,9 @@ func (p *policy) needsRoomOf(r record) bool {
 }
 
 func (p *policy) evict(r record) {
-	p.endProbation(r.tag)
-	p.setUse(r.tag, use{at: p.useOf(r.tag).at, evicted: true})
+	p.victims[r.tag] = true
 	p.usage.bytes -= r.GetChargedBytes()
+	p.probation.remove(r.tag)
+	p.lastUse.Delete(r.tag)
+	p.duel.noteEviction(r, p.clock.now)
 }

@@ -1,6 +1,8 @@
 package evictable
 
 import (
+	"cmp"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -9,95 +11,281 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
-// A simulation applies a policy to one shard.
+const (
+	simulatedShards = 3
+	simulatedNodes  = 3
+	ampleMemory     = 1 << 30
+)
+
+// A simulation applies a policy to the shards of a namespace, as an evictor does. It implements
+// Cache.
 type simulation struct {
-	policy  *policy
-	limit   int64
-	records []record
+	t      *testing.T
+	policy *policy
+	usage  usage
+	// late is the number of gets between the reports of each node. The nodes take turns.
+	late int
+
+	stored  map[layout.KeyTag]record
+	shards  [simulatedShards + 1][]record // by version
+	cursors [simulatedShards + 1]uint64
 	version uint64
+	gets    int
+	reports [simulatedNodes][]*kvdv1.KeyRead
 }
 
-func newSimulation(limit int64) *simulation {
-	return &simulation{policy: newPolicy(1, newHistory(1<<20)), limit: limit}
+func newSimulation(t *testing.T, limit int64) *simulation {
+	return &simulation{
+		t:      t,
+		policy: newPolicy(ampleMemory),
+		usage:  usage{limit: limit},
+		stored: map[layout.KeyTag]record{},
+	}
 }
 
-func hasTag(tag layout.KeyTag) func(record) bool { return func(r record) bool { return r.tag == tag } }
-
-func (s *simulation) has(key int) bool {
-	return slices.ContainsFunc(s.records, hasTag(layout.KeyTag(key)))
+func (s *simulation) has(key Key) bool {
+	_, ok := s.stored[simulatedTag(key)]
+	return ok
 }
 
-func (s *simulation) put(t *testing.T, key int, size int64) {
+func (s *simulation) Get(keys []Key) (missing []Key) {
+	for _, key := range keys {
+		tag := simulatedTag(key)
+		_, found := s.stored[tag]
+		if !found {
+			missing = append(missing, key)
+		}
+		node := tag.Shard() % simulatedNodes
+		s.reports[node] = append(s.reports[node], &kvdv1.KeyRead{Tag: uint64(tag), Found: found, AppliedIndex: s.version})
+		s.gets++
+		s.deliverReports()
+	}
+	return missing
+}
+
+func (s *simulation) deliverReports() {
+	for node, reports := range s.reports {
+		if s.late > 0 && s.gets%s.late != node*s.late/simulatedNodes {
+			continue
+		}
+		for _, read := range reports {
+			s.policy.noteRead(read)
+		}
+		s.reports[node] = nil
+	}
+}
+
+// Put gives the records of a batch one version.
+func (s *simulation) Put(keys []Key) {
 	s.version++
-	r := record{&kvdv1.EvictableRecord{Version: s.version, ChargedBytes: size}, layout.KeyTag(key)}
-	s.records = append(slices.DeleteFunc(s.records, hasTag(r.tag)), r)
-	for written := []record{r}; ; written = nil {
-		u := usage{keys: int64(len(s.records)), limit: s.limit}
-		for _, r := range s.records {
-			u.bytes += r.GetChargedBytes()
-		}
-		victims := s.policy.choose(u, written, slices.Clone(s.records))
-		if len(victims) == 0 {
-			require.LessOrEqual(t, u.bytes, s.limit)
-			require.True(t, s.has(key), "the newest value was evicted")
-			return
-		}
-		s.records = slices.DeleteFunc(s.records, func(r record) bool { return slices.Contains(victims, r) })
+	var written []record
+	for _, key := range keys {
+		stored := &kvdv1.EvictableRecord{Version: s.version, WrittenUnixMs: int64(s.version), ChargedBytes: key.Size}
+		r := record{stored, simulatedTag(key)}
+		s.remove(r.tag)
+		s.stored[r.tag] = r
+		s.shards[r.tag.Shard()] = append(s.shards[r.tag.Shard()], r)
+		s.usage.keys++
+		s.usage.bytes += key.Size
+		written = append(written, r)
+	}
+	for s.runRound(written) {
+		written = nil
+	}
+	if s.usage.bytes > s.usage.limit || (len(keys) > 0 && !s.has(keys[len(keys)-1])) {
+		s.t.Fatalf("the usage is %+v, and the newest value must be stored", s.usage)
 	}
 }
 
-// epoch reads each of n keys from first on, puts those that miss, and returns the share of hits.
-func (s *simulation) epoch(t *testing.T, rng *rand.Rand, first, n int) float64 {
-	hits := 0
-	for _, i := range rng.Perm(n) {
-		if s.has(first + i) {
-			s.policy.noteRead(layout.KeyTag(first + i))
-			hits++
-		} else {
-			s.put(t, first+i, 100)
+func (s *simulation) runRound(written []record) (again bool) {
+	if s.usage.bytes <= s.usage.limit {
+		s.policy.choose(s.usage, written, nil)
+		return false
+	}
+	var samples [simulatedShards + 1][]record
+	for shard, records := range s.shards {
+		start := firstFrom(records, s.cursors[shard])
+		for i := range min(len(records), sampleSize) {
+			samples[shard] = append(samples[shard], records[(start+i)%len(records)])
 		}
 	}
-	return float64(hits) / float64(n)
+	victims := s.policy.choose(s.usage, written, slices.Concat(samples[:]...))
+	for shard, sample := range samples {
+		s.cursors[shard] = s.policy.nextSample(sample, func(record) bool { return false })
+	}
+	for _, r := range victims {
+		s.remove(r.tag)
+	}
+	return len(victims) > 0 || s.policy.isSearching()
+}
+
+func firstFrom(records []record, version uint64) int {
+	compare := func(r record, v uint64) int { return cmp.Compare(r.GetVersion(), v) }
+	i, _ := slices.BinarySearchFunc(records, version, compare)
+	return i
+}
+
+func (s *simulation) remove(tag layout.KeyTag) {
+	r, ok := s.stored[tag]
+	if !ok {
+		return
+	}
+	records := s.shards[tag.Shard()]
+	i := firstFrom(records, r.GetVersion())
+	i += slices.Index(records[i:], r)
+	s.shards[tag.Shard()] = slices.Delete(records, i, i+1)
+	delete(s.stored, tag)
+	s.usage.keys--
+	s.usage.bytes -= r.GetChargedBytes()
+}
+
+// newSimulatedJob returns a job on a simulation with room for some values of the mean size.
+func newSimulatedJob(t *testing.T, room int) (*Job, *simulation) {
+	s := newSimulation(t, int64(room)*MeanSize)
+	rng := rand.New(rand.NewPCG(uint64(testutil.Seed(t)), 0))
+	return &Job{T: t, Cache: s, Rand: rng, Room: room, Batch: 1, Sizes: EqualSizes}, s
+}
+
+func TestPolicyOnWorkloads(t *testing.T) {
+	for _, c := range []struct {
+		name        string
+		batch, late int
+		sizes       []int64
+	}{
+		{name: "prompt reports", batch: 1, sizes: EqualSizes},
+		{name: "late reports", batch: 1, late: Room / 2, sizes: EqualSizes},
+		{name: "mixed sizes", batch: 1, late: Room / 10, sizes: MixedSizes},
+		{name: "batches", batch: 100, late: Room / 4, sizes: EqualSizes},
+	} {
+		for _, w := range Workloads {
+			t.Run(c.name+"/"+w.Name, func(t *testing.T) {
+				job, s := newSimulatedJob(t, Room)
+				job.Batch = c.batch
+				job.Sizes = c.sizes
+				s.late = c.late
+				w.Run(job)
+			})
+		}
+	}
+}
+
+// Only a few of these keys are simulated, and the policy may not remember their last uses either.
+func TestPolicyOnWorkloadsWithManyValues(t *testing.T) {
+	testutil.Slow(t)
+	const room = 30 * Room
+	for name, memory := range map[string]int{"ample memory": ampleMemory, "little memory": room / 30 * lastUseBytes} {
+		for _, w := range Workloads {
+			if w.NeedsLastUses && memory != ampleMemory {
+				continue
+			}
+			t.Run(name+"/"+w.Name, func(t *testing.T) {
+				job, s := newSimulatedJob(t, room)
+				job.Batch = 32
+				s.policy = newPolicy(memory)
+				s.late = room / 10
+				w.Run(job)
+				d := s.policy.duel
+				require.Less(t, d.lru.values.len()+d.fixed.main.len()+d.fixed.probation.len(), room/3)
+			})
+		}
+	}
+}
+
+func TestPolicyWithTenValues(t *testing.T) {
+	const room = 10
+	job, _ := newSimulatedJob(t, room)
+	job.Epochs("a", 2*room, 5)
+	job.Require(0.38, mean(job.Epochs("a", 2*room, 50)))
+	job.Require(1, job.Epochs("b", room-1, 6)[5])
+	job.Require(1, job.ReadBehindWriter("c", 2, 100))
 }
 
 func TestPolicyKeepsTheShareThatFits(t *testing.T) {
-	const fit = 200
-	for _, keys := range []int{250, 400, 800} {
-		rng := rand.New(rand.NewPCG(1, 1))
-		s := newSimulation(100 * fit)
-		want := 0.88 * fit / float64(keys)
-		s.epoch(t, rng, 1, keys)
-		for range 6 {
-			require.Greater(t, s.epoch(t, rng, 1, keys), want, "%d keys", keys)
-		}
-		for range 5 {
-			s.epoch(t, rng, 1000, keys)
-		}
-		require.Greater(t, s.epoch(t, rng, 1000, keys), want, "%d keys of another dataset", keys)
+	for _, keys := range []int{Room * 5 / 4, 4 * Room, 8 * Room} {
+		job, _ := newSimulatedJob(t, Room)
+		job.Require(0.88*Room/float64(keys), job.Epochs("a", keys, 5)[2:]...)
 	}
 }
 
-func TestPolicyKeepsValuesInUseDuringAFlood(t *testing.T) {
-	const inUse = 60
-	rng := rand.New(rand.NewPCG(1, 1))
-	s := newSimulation(100 * 100)
-	s.epoch(t, rng, 1, inUse)
-	for round := range 4 {
-		require.InDelta(t, 1, s.epoch(t, rng, 1, inUse), 0)
-		s.epoch(t, rng, 1000*(round+1), 300)
+func TestLateReadsDoNotOutrankNewValues(t *testing.T) {
+	job, s := newSimulatedJob(t, Room)
+	job.Epochs("a", Room, 1)
+	s.late = 100 * Room
+	job.Epochs("a", Room, 1)
+	s.late = 0 // The reads of the last epoch are reported with the next get, after a hundred puts.
+	job.Require(1, job.ReadBehindWriter("b", Room/10, Room))
+}
+
+// The first values miss, until LRU has taken the lead.
+func TestPolicyServesAReaderAfterEpochs(t *testing.T) {
+	for _, lag := range []int{100, 400} {
+		job, _ := newSimulatedJob(t, Room)
+		job.Epochs("a", 2*Room, 4)
+		job.Require(0.8, job.ReadBehindWriter("b", lag, 3*Room))
+		job.Require(0.99, job.ReadBehindWriter("c", lag, 3*Room))
 	}
+}
+
+// The popular values are the oldest records, so the samples must get past them.
+func TestPolicySamplesPastPopularValues(t *testing.T) {
+	const popular, lag = Room / 2, 100
+	job, _ := newSimulatedJob(t, Room)
+	job.Epochs("popular", popular, 1)
+	for step := range 20 {
+		require.InDelta(t, 1, job.ReadBehindWriter(fmt.Sprint(step), lag, lag), 0)
+		require.InDelta(t, 1, job.Epochs("popular", popular, 1)[0], 0)
+	}
+}
+
+func TestNewEvictorTakesOverAFullNamespace(t *testing.T) {
+	job, s := newSimulatedJob(t, Room)
+	job.Epochs("a", 2*Room, 3)
+	s.policy = newPolicy(ampleMemory)
+	hits := job.Epochs("a", 2*Room, 5)
+	job.Require(0.3, hits[:2]...) // LRU has 15%.
+	job.Require(0.42, hits[2:]...)
+
+	s.policy = newPolicy(ampleMemory)
+	job.Require(0.9, job.Epochs("b", Room*9/10, 2)[1])
+}
+
+func TestPolicyToleratesDeletesAndALowerLimit(t *testing.T) {
+	job, s := newSimulatedJob(t, Room)
+	job.Epochs("a", 2*Room, 3)
+	for _, r := range slices.Clone(s.shards[1]) {
+		s.remove(r.tag)
+	}
+	job.Require(0.42, job.Epochs("a", 2*Room, 3)[1:]...)
+	s.usage.limit /= 2
+	job.Require(0.21, job.Epochs("a", 2*Room, 3)[1:]...)
 }
 
 func TestPolicyFitsTheNewestOfAnySize(t *testing.T) {
 	const limit = 1 << 16
 	rng := rand.New(rand.NewPCG(1, 1))
-	s := newSimulation(limit)
+	s := newSimulation(t, limit)
 	for range 3000 {
-		s.put(t, 1+rng.IntN(100), 1+rng.Int64N(limit>>rng.IntN(12)))
-		s.policy.noteRead(layout.KeyTag(1 + rng.IntN(100)))
+		s.Put([]Key{{Index: rng.IntN(100), Size: 1 + rng.Int64N(limit>>rng.IntN(12))}})
+		s.Get([]Key{{Index: rng.IntN(100)}})
 	}
+}
+
+func TestPolicyCountsEvictedKeysThatAreRequestedAgain(t *testing.T) {
+	for _, late := range []int{0, Room} {
+		job, s := newSimulatedJob(t, Room)
+		s.late = late
+		job.Epochs("read once", 3*Room, 1)
+		job.Epochs("a", 2*Room, 1)
+		require.Zero(t, s.policy.takeRequestedAgain())
+		misses := 2 * Room * (1 - job.Epochs("a", 2*Room, 1)[0])
+		require.InDelta(t, misses, s.policy.takeRequestedAgain(), 0.5, "each miss and its put count once")
+	}
+	job, s := newSimulatedJob(t, Room)
+	job.ReadBehindWriter("never put again", 2*Room, Room)
+	require.EqualValues(t, Room, s.policy.takeRequestedAgain())
 }
 
 func TestReadNewestEndsWithTheNewest(t *testing.T) {

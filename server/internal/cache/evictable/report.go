@@ -16,14 +16,17 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Each node reports to a namespace's evictor which keys it has seen read and written, and how much it can store.
-// It does so every interval, and at once when a put takes the namespace over its limit.
+// Each node reports to a namespace's evictor which keys it has seen read and written, and how much
+// it can store. It does so every interval, and at once when a put takes the namespace over its
+// limit. While values are being evicted, the reports therefore keep pace with the puts, however
+// short an epoch is.
 
 const (
 	// idleInterval is the time between the reports of a node that has seen no reads or writes.
 	idleInterval = 3 * interval
-	// maxReportedReads limits the reads in one report. Further ones are ignored.
-	maxReportedReads = 1 << 18
+	// maxReportedReads limits the reads in one report. A node sends the report early when it is
+	// half full, and ignores the reads that still do not fit.
+	maxReportedReads = 1 << 16
 	// maxEvictionWait limits how long an eviction delays the acknowledgment of a put.
 	maxEvictionWait = 500 * time.Millisecond
 	// unlimited stands for a capacity that is not known. It leaves room for arithmetic.
@@ -35,7 +38,7 @@ type reporter struct {
 	capacityLimit atomic.Int64 // from the evictor's latest response
 
 	mu        sync.Mutex
-	reads     []uint64
+	reads     []*kvdv1.KeyRead
 	lastWrite layout.KeyTag
 	overLimit bool // as of lastWrite, whose put then waits for the report
 	sent      time.Time
@@ -50,14 +53,12 @@ func newReporter() *reporter {
 	return r
 }
 
-func (r *reporter) noteReads(tags []uint64) {
+func (r *reporter) noteReads(reads []*kvdv1.KeyRead) (halfFull bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, tag := range tags {
-		if isRecord := layout.KeyTag(tag).Shard() != layout.LocalShard; isRecord && len(r.reads) < maxReportedReads {
-			r.reads = append(r.reads, tag)
-		}
-	}
+	room := maxReportedReads - len(r.reads)
+	r.reads = append(r.reads, reads[:min(len(reads), room)]...)
+	return len(r.reads) >= maxReportedReads/2
 }
 
 func (r *reporter) noteWrite(tag layout.KeyTag, overLimit bool) {
@@ -142,13 +143,15 @@ func (s *Service) CheckPut(ns *kvdv1.NamespaceInfo, size int64) error {
 }
 
 // NoteRead implements kv.Evictor.
-func (s *Service) NoteRead(ns *kvdv1.NamespaceInfo, key []byte) {
-	s.NoteReads(ns, []uint64{uint64(s.tagOf(key))})
+func (s *Service) NoteRead(ns *kvdv1.NamespaceInfo, key []byte, found bool, appliedIndex uint64) {
+	s.NoteReads(ns, []*kvdv1.KeyRead{{Tag: uint64(s.tagOf(key)), Found: found, AppliedIndex: appliedIndex}})
 }
 
 // NoteReads implements clientsession.Evictor.
-func (s *Service) NoteReads(ns *kvdv1.NamespaceInfo, tags []uint64) {
-	s.stateOf(ns).reporter.noteReads(tags)
+func (s *Service) NoteReads(ns *kvdv1.NamespaceInfo, reads []*kvdv1.KeyRead) {
+	if halfFull := s.stateOf(ns).reporter.noteReads(reads); halfFull {
+		s.requestReport(ns)
+	}
 }
 
 // NoteWrite implements kv.Evictor.

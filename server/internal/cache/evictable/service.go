@@ -34,8 +34,9 @@ const (
 	maxChunkSet = 512
 
 	minHeapBytes = 256 << 20
-	// The keys' history and each namespace's uncommitted values may take about these parts of the heap.
-	historyShare     = 16
+	// In each namespace, the last uses of values and the uncommitted values may take about these
+	// parts of the heap.
+	lastUseShare     = 32
 	uncommittedShare = 32
 )
 
@@ -113,8 +114,7 @@ type Config struct {
 // Service implements kvdv1.EvictableServer. It is safe for concurrent use.
 type Service struct {
 	kvdv1.UnimplementedEvictableServer
-	cfg     Config
-	history *history
+	cfg Config
 	// changed is notified when a value may have become obsolete.
 	changed syncutil.Signal
 
@@ -134,7 +134,6 @@ func New(cfg Config) *Service {
 	cfg.HeapBytes = max(cfg.HeapBytes, minHeapBytes)
 	return &Service{
 		cfg:        cfg,
-		history:    newHistory(int(cfg.HeapBytes / historyShare)),
 		changed:    syncutil.NewSignal(),
 		namespaces: map[uint32]*namespace{},
 	}
@@ -178,7 +177,7 @@ func (s *Service) stateOf(ns *kvdv1.NamespaceInfo) *namespace {
 		s.namespaces[id] = &namespace{
 			uncommitted: newUncommittedValues(int(s.cfg.HeapBytes / uncommittedShare)),
 			reporter:    newReporter(),
-			evictor:     newEvictor(newPolicy(id, s.history), s.cfg.Spec.GetShards()),
+			evictor:     newEvictor(newPolicy(int(s.cfg.HeapBytes/lastUseShare)), s.cfg.Spec.GetShards()),
 		}
 	}
 	return s.namespaces[id]

@@ -13,8 +13,8 @@ type Evictor interface {
 	// NoteWrite records the put of a key, and calls acknowledge after any eviction that this makes necessary, or a
 	// brief wait for it. It does not block.
 	NoteWrite(ns *kvdv1.NamespaceInfo, key []byte, acknowledge func())
-	// NoteRead records that a key was read.
-	NoteRead(ns *kvdv1.NamespaceInfo, key []byte)
+	// NoteRead records that a key was looked up in a replica with the given applied index.
+	NoteRead(ns *kvdv1.NamespaceInfo, key []byte, found bool, appliedIndex uint64)
 }
 
 // concernsEvictor reports whether a put's response must wait for Evictor.NoteWrite.

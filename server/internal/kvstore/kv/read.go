@@ -70,6 +70,7 @@ func (s *Service) readValue(
 		s.fallbacks.add(req.GetFallback())
 		return resp, validateRead(r, term)
 	}
+	applied := r.AppliedIndex()
 	v, ok, err := r.Get(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
 		return nil, readError(r, err)
@@ -78,12 +79,13 @@ func (s *Service) readValue(
 		return nil, err
 	}
 	s.fallbacks.add(req.GetFallback())
-	resp := &kvdv1.GetResponse{}
-	if !ok || s.expired(v.Expiry) {
-		return resp, nil
-	}
+	found := ok && !s.expired(v.Expiry)
 	if ns.GetEvict() {
-		s.cfg.Evictor.NoteRead(ns, req.GetKey())
+		s.cfg.Evictor.NoteRead(ns, req.GetKey(), found, applied)
+	}
+	resp := &kvdv1.GetResponse{}
+	if !found {
+		return resp, nil
 	}
 	resp.Found = true
 	resp.Value = v.Data
