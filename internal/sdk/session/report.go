@@ -16,8 +16,8 @@ const (
 	// node. The node may ask for a longer interval.
 	reportInterval = time.Second
 	// A node that is short of memory gets a report as soon as reportBatch reads are pending, but
-	// at most once per minReportInterval. In a namespace that evicts, minReportInterval also replaces
-	// reportInterval, because a value whose reads are not reported yet looks unused.
+	// at most once per minReportInterval. In a namespace that evicts, minReportInterval also
+	// replaces reportInterval, because a value whose reads are not reported yet looks unused.
 	reportBatch       = 64
 	minReportInterval = 20 * time.Millisecond
 	// maxReportedKeys limits the keys in one report. Further reads are counted, but their keys are
