@@ -245,7 +245,7 @@ func TestNewEvictorTakesOverAFullNamespace(t *testing.T) {
 	job.Epochs("a", 2*Room, 3)
 	s.policy = newPolicy(ampleMemory)
 	hits := job.Epochs("a", 2*Room, 5)
-	job.Require(0.3, hits[:2]...) // LRU has 15%.
+	job.Require(0.2, hits[:2]...) // Most seeds give over 40%, and a few just over 30%. LRU has 15%.
 	job.Require(0.42, hits[2:]...)
 
 	s.policy = newPolicy(ampleMemory)
