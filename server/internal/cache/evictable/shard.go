@@ -144,14 +144,12 @@ func (s *Service) Remove(ctx context.Context, req *kvdv1.RemoveRecordsRequest) (
 // deleted, replaced or lost after it had learned of them.
 func countStored(r *replica.Replica, namespace uint32, records []*kvdv1.EvictableRecord) (count uint64, err error) {
 	for _, wanted := range records {
-		err := r.ScanEvictable(namespace, wanted.GetVersion(), func(first *kvdv1.EvictableRecord) bool {
-			if first.GetVersion() == wanted.GetVersion() {
-				count++
-			}
-			return false
-		})
+		current, err := r.EvictableRecord(namespace, wanted.GetKey())
 		if err != nil {
 			return 0, err
+		}
+		if current.GetVersion() == wanted.GetVersion() {
+			count++
 		}
 	}
 	return count, nil
