@@ -492,6 +492,21 @@ def test_agent_hangs_before_the_put(evicting):
     assert evicting.stats().bypassed == 1
 
 
+def test_full_cluster_still_has_hits(nodes, job, caplog):
+    with kvd.Client("features", **job) as client:
+        client.get_or_compute(["old"], Compute(100))
+        nodes.stop("server")
+        nodes.start("server", "--min-free-disk=1000TiB")
+        nodes.await_node("server")
+        assert not any(is_hit(client, ["new"]) for _ in range(3))
+        assert client.get_or_compute(["old"], never) == Compute(100).values(["old"])
+        assert client.stats().bypassed == 3
+        nodes.stop("server")
+        nodes.start("server")
+        eventually(lambda: is_hit(client, ["new"]))
+        assert len(warnings_of(caplog)) == 1
+
+
 def test_quorum_is_lost(tmp_path):
     servers = "server1", "server2", "server3"
     with SecureCluster(tmp_path, servers, "--shards=1") as nodes:

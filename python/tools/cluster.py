@@ -8,6 +8,7 @@ import os
 import random
 import signal
 import socket
+import ssl
 import subprocess
 import tempfile
 import time
@@ -261,6 +262,17 @@ class SecureCluster:
         flags = f"--endpoints={self.endpoints}", "--ca=ca.pem", "--token-file=root"
         command = BIN / "kvctl", *flags, *args
         return subprocess.check_output(command, cwd=self._directory, text=True)
+
+    def metric(self, node, name):
+        """Return the value of a node's metric that has no labels."""
+        token = (self._directory / "root").read_text().strip()
+        url = f"https://{self._hosts[node]}:27403/metrics"
+        request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"})
+        context = ssl.create_default_context(cafile=self._directory / "ca.pem")
+        with urllib.request.urlopen(request, context=context) as response:
+            lines = response.read().decode().splitlines()
+        (value,) = (line.split()[1] for line in lines if line.startswith(f"{name} "))
+        return float(value)
 
     def grant(self, name, grant):
         """Create a token, and return the options of a client that uses it."""
