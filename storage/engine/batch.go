@@ -36,20 +36,20 @@ type Batch struct {
 type batchMemory struct {
 	// known caches the raw keys that the batch read or wrote, which saves a second lookup in a
 	// read-modify-write.
-	known   map[string]knownValue
+	known   knownKeys
 	records []byte // backing array of the knownValue.raw slices
 	scratch []byte
 }
 
-// batchRecordBytes is the size in which batchMemory.records is allocated. Most batches fit.
+// batchRecordBytes is the size in which batchMemory.records is first allocated. Most batches fit.
 const batchRecordBytes = 32 << 10
 
-var batchMemories = sync.Pool{New: func() any { return &batchMemory{known: make(map[string]knownValue)} }}
+var batchMemories = sync.Pool{New: func() any { return new(batchMemory) }}
 
 // allocate returns n uninitialized bytes that are valid until the batch is committed or discarded.
 func (m *batchMemory) allocate(n int) []byte {
 	if len(m.records)+n > cap(m.records) {
-		m.records = make([]byte, 0, max(n, batchRecordBytes))
+		m.records = make([]byte, 0, max(n, batchRecordBytes, min(2*cap(m.records), maxPooledBytes)))
 	}
 	m.records = m.records[:len(m.records)+n]
 	return slices.Clip(m.records[len(m.records)-n:])
@@ -109,7 +109,7 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 		return Value{}, false, err
 	}
 	raw := b.kvKey(namespace, key)
-	k, ok := b.known[string(raw)]
+	k, ok := b.known.get(raw)
 	switch {
 	case ok && !k.exists:
 		return Value{}, false, nil
@@ -133,7 +133,7 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 	}
 	v := s.Value
 	s.Data = nil
-	b.known[string(raw)] = knownValue{exists: found, value: s}
+	b.known.set(raw, knownValue{exists: found, value: s})
 	return v, found, nil
 }
 
@@ -155,8 +155,8 @@ func (b *Batch) Assume(namespace uint32, key []byte, v Value, size int) {
 		return
 	}
 	raw := b.kvKey(namespace, key)
-	if _, ok := b.known[string(raw)]; !ok {
-		b.known[string(raw)] = knownValue{exists: true, value: storedValue{Value: v, size: size}}
+	if _, ok := b.known.get(raw); !ok {
+		b.known.set(raw, knownValue{exists: true, value: storedValue{Value: v, size: size}})
 	}
 }
 
@@ -166,21 +166,21 @@ func (b *Batch) AssumeAbsent(namespace uint32, key []byte) {
 		return
 	}
 	raw := b.kvKey(namespace, key)
-	if _, ok := b.known[string(raw)]; !ok {
-		b.known[string(raw)] = knownValue{}
+	if _, ok := b.known.get(raw); !ok {
+		b.known.set(raw, knownValue{})
 	}
 }
 
 // lookup returns the metadata of the value stored under an encoded key, without reading the value's
 // data.
 func (b *Batch) lookup(raw []byte) (knownValue, error) {
-	if k, ok := b.known[string(raw)]; ok {
+	if k, ok := b.known.get(raw); ok {
 		return k, nil
 	}
 	s, found, err := b.g.getValue(raw, false)
 	k := knownValue{exists: found, value: s}
 	if err == nil {
-		b.known[string(raw)] = k
+		b.known.set(raw, k)
 	}
 	return k, err
 }
@@ -276,7 +276,7 @@ func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 	b.meta.Keys++
 	b.meta.Bytes += uint64(len(key) + len(v.Data))
 	s := storedValue{decodeHeader(record), len(v.Data), p}
-	b.known[string(raw)] = knownValue{exists: true, written: true, raw: record, value: s}
+	b.known.set(raw, knownValue{exists: true, written: true, raw: record, value: s})
 	return nil
 }
 
@@ -293,7 +293,7 @@ func (b *Batch) Delete(namespace uint32, key []byte) error {
 	if old.exists {
 		b.deleted = b.deleted || old.value.ptr.IsZero()
 		b.uncount(key, old)
-		b.known[string(raw)] = knownValue{written: true}
+		b.known.set(raw, knownValue{written: true})
 		b.changed = true
 	}
 	return nil
@@ -313,7 +313,7 @@ func (b *Batch) GetAux(kind byte, key []byte) ([]byte, bool, error) {
 		return nil, false, err
 	}
 	b.scratch = appendAuxKey(b.scratch[:0], b.g.id, kind, key)
-	if k, ok := b.known[string(b.scratch)]; ok {
+	if k, ok := b.known.get(b.scratch); ok {
 		if !k.exists {
 			return nil, false, nil
 		}
@@ -348,11 +348,11 @@ func (b *Batch) writeAux(kind byte, key, value []byte, k knownValue) error {
 		copy(k.raw[sumLen:], value)
 		putChecksum(b.scratch, k.raw)
 	}
-	if old, ok := b.known[string(b.scratch)]; ok {
+	if old, ok := b.known.get(b.scratch); ok {
 		k.isNew = old.isNew
 	}
 	k.written, b.changed = true, true
-	b.known[string(b.scratch)] = k
+	b.known.set(b.scratch, k)
 	return nil
 }
 
@@ -406,20 +406,15 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 	return err
 }
 
-type ownPair struct {
-	key string
-	knownValue
-}
-
 // ownPairs returns the batch's own writes to keys in [lower, upper), sorted by key.
-func (b *Batch) ownPairs(lower, upper []byte) []ownPair {
-	var own []ownPair
-	for key, k := range b.known {
-		if k.written && key >= string(lower) && key < string(upper) {
-			own = append(own, ownPair{key, k})
+func (b *Batch) ownPairs(lower, upper []byte) []knownPair {
+	var own []knownPair
+	for i := range b.known.pairs {
+		if p := &b.known.pairs[i]; p.written && p.key >= string(lower) && p.key < string(upper) {
+			own = append(own, *p)
 		}
 	}
-	slices.SortFunc(own, func(x, y ownPair) int {
+	slices.SortFunc(own, func(x, y knownPair) int {
 		if x.key < y.key {
 			return -1
 		}
@@ -490,8 +485,8 @@ func (b *Batch) Discard() {
 	b.done = true
 	if m := b.batchMemory; m != nil {
 		b.batchMemory = nil
-		if len(m.known) <= maxPooledKeys {
-			clear(m.known)
+		if len(m.known.pairs) <= maxPooledKeys {
+			m.known.reset()
 			m.records = m.records[:0]
 			batchMemories.Put(m)
 		}

@@ -26,8 +26,8 @@ const (
 	// before they reach Pebble.
 	bufferBytes = 256 << 10
 	// Buffers that grew beyond these limits are not returned to their pool.
-	maxPooledBytes = 2 * bufferBytes
-	maxPooledKeys  = 128
+	maxPooledBytes = 4 * bufferBytes
+	maxPooledKeys  = 4096
 )
 
 // writeBuffer holds committed writes in order. It has no index, because a group's buffer is rarely
@@ -75,10 +75,11 @@ func (g *Group) buffer(b *Batch) (full bool) {
 		s.mu.buffer = writeBuffers.Get().(*writeBuffer)
 	}
 	w := s.mu.buffer
-	for key, k := range b.known {
-		if at := len(w.data); k.written {
-			w.data = append(append(w.data, key...), k.raw...)
-			w.records = append(w.records, bufferedRecord{at, at + len(key), len(w.data), uint32(xxh3.HashString(key)), k.isNew})
+	for i := range b.known.pairs {
+		if p, at := &b.known.pairs[i], len(w.data); p.written {
+			w.data = append(append(w.data, p.key...), p.raw...)
+			hash := uint32(xxh3.HashString(p.key))
+			w.records = append(w.records, bufferedRecord{at, at + len(p.key), len(w.data), hash, p.isNew})
 		}
 	}
 	*s.mu.meta = b.meta
