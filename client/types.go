@@ -32,7 +32,7 @@ type Item struct {
 // Info describes one version of a value. The caller owns its map.
 type Info struct {
 	// Version identifies this value among those that the key has had, and is never zero. It is opaque:
-	// compare it only for equality, or pass it to IfVersion or Wait.
+	// compare it only for equality, or pass it to IfVersion or Wait. Other keys may have the same version.
 	Version uint64
 	Size    int64     // in bytes
 	Expires time.Time // zero if the value does not expire; see TTL

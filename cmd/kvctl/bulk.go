@@ -164,10 +164,13 @@ func (j *job) record(name string, size int64, err error) {
 	}
 }
 
-// recordDone counts a key that was processed outside of a task.
-func (j *job) recordDone(it kvd.Item) {
-	j.record(string(it.Key), it.Size, nil)
-	j.progress.add(uint64(it.Size))
+// recordDeleted counts keys that were deleted outside of a task, and the size of their values.
+func (j *job) recordDeleted(keys, bytes int64) {
+	j.mu.Lock()
+	j.counts.Done += int(keys)
+	j.counts.Bytes += uint64(bytes)
+	j.mu.Unlock()
+	j.progress.add(uint64(bytes))
 }
 
 // warnSkipped warns of the names that a listing has omitted, if any.

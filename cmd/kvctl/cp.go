@@ -241,7 +241,7 @@ func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
 	if err := c.flush(j.ctx, j.client); err != nil {
 		return err
 	}
-	return j.client.DeleteNewestFirst(j.ctx, items, j.recordDone)
+	return j.client.DeleteNewestFirst(j.ctx, items, func(it kvd.Item) { j.recordDeleted(1, it.Size) })
 }
 
 // resume is like copy, but recognizes a destination that an interrupted run has written. With

@@ -79,7 +79,7 @@ with exit code 4 at a key that was rewritten meanwhile, because that may be a ma
 
 func deletePrefix(j *job, prefix string) error {
 	j.progress.setTotal(0)
-	skipped, err := j.client.DeleteAll(j.ctx, []byte(prefix), j.recordDone)
+	skipped, err := j.client.DeleteAll(j.ctx, []byte(prefix), j.recordDeleted)
 	j.warnSkipped(skipped)
 	return err
 }

@@ -317,7 +317,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{23, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{27, 0}
 }
 
 type GetRequest struct {
@@ -1406,6 +1406,299 @@ func (x *DeleteRequest) GetDirectory() []byte {
 	return nil
 }
 
+// BatchRequest writes several keys of one shard, in a namespace without an origin. Each key has its own outcome,
+// but an error refuses the whole request. A retry must repeat the same writes.
+type BatchRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Writes []byte                 `protobuf:"bytes,1,opt,name=writes,proto3" json:"writes,omitempty"` // At least one, as layout.AppendWrite encodes them.
+	// The namespace, the writer and the options of all writes. The fields that concern one key must be unset.
+	//
+	// Types that are valid to be assigned to Template:
+	//
+	//	*BatchRequest_Put
+	//	*BatchRequest_Delete
+	Template      isBatchRequest_Template `protobuf_oneof:"template"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchRequest) Reset() {
+	*x = BatchRequest{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchRequest) ProtoMessage() {}
+
+func (x *BatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
+func (*BatchRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *BatchRequest) GetWrites() []byte {
+	if x != nil {
+		return x.Writes
+	}
+	return nil
+}
+
+func (x *BatchRequest) GetTemplate() isBatchRequest_Template {
+	if x != nil {
+		return x.Template
+	}
+	return nil
+}
+
+func (x *BatchRequest) GetPut() *PutRequest {
+	if x != nil {
+		if x, ok := x.Template.(*BatchRequest_Put); ok {
+			return x.Put
+		}
+	}
+	return nil
+}
+
+func (x *BatchRequest) GetDelete() *DeleteRequest {
+	if x != nil {
+		if x, ok := x.Template.(*BatchRequest_Delete); ok {
+			return x.Delete
+		}
+	}
+	return nil
+}
+
+type isBatchRequest_Template interface {
+	isBatchRequest_Template()
+}
+
+type BatchRequest_Put struct {
+	Put *PutRequest `protobuf:"bytes,2,opt,name=put,proto3,oneof"`
+}
+
+type BatchRequest_Delete struct {
+	Delete *DeleteRequest `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
+}
+
+func (*BatchRequest_Put) isBatchRequest_Template() {}
+
+func (*BatchRequest_Delete) isBatchRequest_Template() {}
+
+// BatchResult has the WriteResponse.outcome and WriteResponse.version of each write in a BatchRequest.
+type BatchResult struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Outcomes      []WriteOutcome         `protobuf:"varint,1,rep,packed,name=outcomes,proto3,enum=kvd.v1.WriteOutcome" json:"outcomes,omitempty"`
+	Versions      []uint64               `protobuf:"varint,2,rep,packed,name=versions,proto3" json:"versions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchResult) Reset() {
+	*x = BatchResult{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchResult) ProtoMessage() {}
+
+func (x *BatchResult) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchResult.ProtoReflect.Descriptor instead.
+func (*BatchResult) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *BatchResult) GetOutcomes() []WriteOutcome {
+	if x != nil {
+		return x.Outcomes
+	}
+	return nil
+}
+
+func (x *BatchResult) GetVersions() []uint64 {
+	if x != nil {
+		return x.Versions
+	}
+	return nil
+}
+
+// DeletePageRequest deletes as many keys as fit in one log entry, in a namespace without an origin.
+type DeletePageRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	StartAfter    []byte                 `protobuf:"bytes,4,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"` // The resume_after of the previous page, or empty for the first page.
+	Writer        *WriterStamp           `protobuf:"bytes,5,opt,name=writer,proto3" json:"writer,omitempty"`
+	LockedAt      uint64                 `protobuf:"varint,6,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeletePageRequest) Reset() {
+	*x = DeletePageRequest{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletePageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletePageRequest) ProtoMessage() {}
+
+func (x *DeletePageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletePageRequest.ProtoReflect.Descriptor instead.
+func (*DeletePageRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *DeletePageRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *DeletePageRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *DeletePageRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *DeletePageRequest) GetStartAfter() []byte {
+	if x != nil {
+		return x.StartAfter
+	}
+	return nil
+}
+
+func (x *DeletePageRequest) GetWriter() *WriterStamp {
+	if x != nil {
+		return x.Writer
+	}
+	return nil
+}
+
+func (x *DeletePageRequest) GetLockedAt() uint64 {
+	if x != nil {
+		return x.LockedAt
+	}
+	return 0
+}
+
+// DeletePageResult describes what a DeletePageRequest has deleted.
+type DeletePageResult struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keys          int64                  `protobuf:"varint,1,opt,name=keys,proto3" json:"keys,omitempty"`
+	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`                               // The total size of the values.
+	ResumeAfter   []byte                 `protobuf:"bytes,3,opt,name=resume_after,json=resumeAfter,proto3" json:"resume_after,omitempty"` // Empty if this was the shard's last page.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeletePageResult) Reset() {
+	*x = DeletePageResult{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletePageResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletePageResult) ProtoMessage() {}
+
+func (x *DeletePageResult) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletePageResult.ProtoReflect.Descriptor instead.
+func (*DeletePageResult) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *DeletePageResult) GetKeys() int64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+func (x *DeletePageResult) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *DeletePageResult) GetResumeAfter() []byte {
+	if x != nil {
+		return x.ResumeAfter
+	}
+	return nil
+}
+
 // WriteFrames carries 1 to 1,024 writes, which succeed or fail independently.
 type WriteFrames struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1416,7 +1709,7 @@ type WriteFrames struct {
 
 func (x *WriteFrames) Reset() {
 	*x = WriteFrames{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1428,7 +1721,7 @@ func (x *WriteFrames) String() string {
 func (*WriteFrames) ProtoMessage() {}
 
 func (x *WriteFrames) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1441,7 +1734,7 @@ func (x *WriteFrames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrames.ProtoReflect.Descriptor instead.
 func (*WriteFrames) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WriteFrames) GetFrames() []*WriteFrame {
@@ -1461,7 +1754,7 @@ type WriteResults struct {
 
 func (x *WriteResults) Reset() {
 	*x = WriteResults{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1473,7 +1766,7 @@ func (x *WriteResults) String() string {
 func (*WriteResults) ProtoMessage() {}
 
 func (x *WriteResults) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1486,7 +1779,7 @@ func (x *WriteResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResults.ProtoReflect.Descriptor instead.
 func (*WriteResults) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WriteResults) GetResults() []*WriteResult {
@@ -1505,6 +1798,8 @@ type WriteFrame struct {
 	//
 	//	*WriteFrame_Put
 	//	*WriteFrame_Delete
+	//	*WriteFrame_Batch
+	//	*WriteFrame_DeletePage
 	Op            isWriteFrame_Op `protobuf_oneof:"op"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1512,7 +1807,7 @@ type WriteFrame struct {
 
 func (x *WriteFrame) Reset() {
 	*x = WriteFrame{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1524,7 +1819,7 @@ func (x *WriteFrame) String() string {
 func (*WriteFrame) ProtoMessage() {}
 
 func (x *WriteFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1537,7 +1832,7 @@ func (x *WriteFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrame.ProtoReflect.Descriptor instead.
 func (*WriteFrame) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WriteFrame) GetId() uint64 {
@@ -1579,6 +1874,24 @@ func (x *WriteFrame) GetDelete() *DeleteRequest {
 	return nil
 }
 
+func (x *WriteFrame) GetBatch() *BatchRequest {
+	if x != nil {
+		if x, ok := x.Op.(*WriteFrame_Batch); ok {
+			return x.Batch
+		}
+	}
+	return nil
+}
+
+func (x *WriteFrame) GetDeletePage() *DeletePageRequest {
+	if x != nil {
+		if x, ok := x.Op.(*WriteFrame_DeletePage); ok {
+			return x.DeletePage
+		}
+	}
+	return nil
+}
+
 type isWriteFrame_Op interface {
 	isWriteFrame_Op()
 }
@@ -1591,9 +1904,21 @@ type WriteFrame_Delete struct {
 	Delete *DeleteRequest `protobuf:"bytes,4,opt,name=delete,proto3,oneof"`
 }
 
+type WriteFrame_Batch struct {
+	Batch *BatchRequest `protobuf:"bytes,5,opt,name=batch,proto3,oneof"`
+}
+
+type WriteFrame_DeletePage struct {
+	DeletePage *DeletePageRequest `protobuf:"bytes,6,opt,name=delete_page,json=deletePage,proto3,oneof"`
+}
+
 func (*WriteFrame_Put) isWriteFrame_Op() {}
 
 func (*WriteFrame_Delete) isWriteFrame_Op() {}
+
+func (*WriteFrame_Batch) isWriteFrame_Op() {}
+
+func (*WriteFrame_DeletePage) isWriteFrame_Op() {}
 
 // WriteResult is the response to the WriteFrame with the same ID.
 type WriteResult struct {
@@ -1610,7 +1935,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1622,7 +1947,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1635,7 +1960,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WriteResult) GetId() uint64 {
@@ -1679,6 +2004,8 @@ type WriteResponse struct {
 	Version        uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                     // The new version or, on conflict, the current one (zero if absent).
 	Location       *Location              `protobuf:"bytes,4,opt,name=location,proto3" json:"location,omitempty"`                                    // Set if the new object is resident in memory.
 	Sum            int64                  `protobuf:"zigzag64,5,opt,name=sum,proto3" json:"sum,omitempty"`                                           // The value after an increment.
+	Batch          *BatchResult           `protobuf:"bytes,6,opt,name=batch,proto3" json:"batch,omitempty"`                                          // Set if a BatchRequest has the outcome APPLIED.
+	Page           *DeletePageResult      `protobuf:"bytes,7,opt,name=page,proto3" json:"page,omitempty"`                                            // Set if a DeletePageRequest has the outcome APPLIED.
 	UploadsBlocked string                 `protobuf:"bytes,30,opt,name=uploads_blocked,json=uploadsBlocked,proto3" json:"uploads_blocked,omitempty"` // Why the namespace's writes do not reach its origin, if they do not.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1686,7 +2013,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1698,7 +2025,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1711,7 +2038,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WriteResponse) GetOutcome() WriteOutcome {
@@ -1742,6 +2069,20 @@ func (x *WriteResponse) GetSum() int64 {
 	return 0
 }
 
+func (x *WriteResponse) GetBatch() *BatchResult {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
+func (x *WriteResponse) GetPage() *DeletePageResult {
+	if x != nil {
+		return x.Page
+	}
+	return nil
+}
+
 func (x *WriteResponse) GetUploadsBlocked() string {
 	if x != nil {
 		return x.UploadsBlocked
@@ -1765,7 +2106,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1777,7 +2118,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1790,7 +2131,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListRequest) GetNamespaceId() uint32 {
@@ -1856,7 +2197,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1868,7 +2209,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1881,7 +2222,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListResponse) GetItems() []*ListResponse_Item {
@@ -1923,7 +2264,7 @@ type ItemError struct {
 
 func (x *ItemError) Reset() {
 	*x = ItemError{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1935,7 +2276,7 @@ func (x *ItemError) String() string {
 func (*ItemError) ProtoMessage() {}
 
 func (x *ItemError) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1948,7 +2289,7 @@ func (x *ItemError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemError.ProtoReflect.Descriptor instead.
 func (*ItemError) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ItemError) GetDetail() *ErrorDetail {
@@ -1974,7 +2315,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[21]
+	mi := &file_kvd_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1986,7 +2327,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[21]
+	mi := &file_kvd_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1999,7 +2340,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -2019,7 +2360,7 @@ type OpenWriterResponse struct {
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[22]
+	mi := &file_kvd_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2031,7 +2372,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[22]
+	mi := &file_kvd_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2044,7 +2385,7 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
@@ -2080,7 +2421,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[23]
+	mi := &file_kvd_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2092,7 +2433,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[23]
+	mi := &file_kvd_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2105,7 +2446,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -2153,7 +2494,7 @@ type GetManyRequest_Key struct {
 
 func (x *GetManyRequest_Key) Reset() {
 	*x = GetManyRequest_Key{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[24]
+	mi := &file_kvd_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2165,7 +2506,7 @@ func (x *GetManyRequest_Key) String() string {
 func (*GetManyRequest_Key) ProtoMessage() {}
 
 func (x *GetManyRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[24]
+	mi := &file_kvd_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2549,7 @@ type GetManyResponse_Shard struct {
 
 func (x *GetManyResponse_Shard) Reset() {
 	*x = GetManyResponse_Shard{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[25]
+	mi := &file_kvd_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2220,7 +2561,7 @@ func (x *GetManyResponse_Shard) String() string {
 func (*GetManyResponse_Shard) ProtoMessage() {}
 
 func (x *GetManyResponse_Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[25]
+	mi := &file_kvd_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2270,7 +2611,7 @@ type ListResponse_Item struct {
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[27]
+	mi := &file_kvd_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2282,7 +2623,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[27]
+	mi := &file_kvd_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2295,7 +2636,7 @@ func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse_Item.ProtoReflect.Descriptor instead.
 func (*ListResponse_Item) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{23, 0}
 }
 
 func (x *ListResponse_Item) GetKey() []byte {
@@ -2491,30 +2832,56 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1b\n" +
 	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1c\n" +
-	"\tdirectory\x18F \x01(\fR\tdirectory\"9\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"\x8b\x01\n" +
+	"\fBatchRequest\x12\x16\n" +
+	"\x06writes\x18\x01 \x01(\fR\x06writes\x12&\n" +
+	"\x03put\x18\x02 \x01(\v2\x12.kvd.v1.PutRequestH\x00R\x03put\x12/\n" +
+	"\x06delete\x18\x03 \x01(\v2\x15.kvd.v1.DeleteRequestH\x00R\x06deleteB\n" +
+	"\n" +
+	"\btemplate\"[\n" +
+	"\vBatchResult\x120\n" +
+	"\boutcomes\x18\x01 \x03(\x0e2\x14.kvd.v1.WriteOutcomeR\boutcomes\x12\x1a\n" +
+	"\bversions\x18\x02 \x03(\x04R\bversions\"\xcf\x01\n" +
+	"\x11DeletePageRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x16\n" +
+	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x1f\n" +
+	"\vstart_after\x18\x04 \x01(\fR\n" +
+	"startAfter\x12+\n" +
+	"\x06writer\x18\x05 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1b\n" +
+	"\tlocked_at\x18\x06 \x01(\x04R\blockedAt\"_\n" +
+	"\x10DeletePageResult\x12\x12\n" +
+	"\x04keys\x18\x01 \x01(\x03R\x04keys\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12!\n" +
+	"\fresume_after\x18\x03 \x01(\fR\vresumeAfter\"9\n" +
 	"\vWriteFrames\x12*\n" +
 	"\x06frames\x18\x01 \x03(\v2\x12.kvd.v1.WriteFrameR\x06frames\"=\n" +
 	"\fWriteResults\x12-\n" +
-	"\aresults\x18\x01 \x03(\v2\x13.kvd.v1.WriteResultR\aresults\"\x9a\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x13.kvd.v1.WriteResultR\aresults\"\x86\x02\n" +
 	"\n" +
 	"WriteFrame\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x02 \x01(\rR\ttimeoutMs\x12&\n" +
 	"\x03put\x18\x03 \x01(\v2\x12.kvd.v1.PutRequestH\x00R\x03put\x12/\n" +
-	"\x06delete\x18\x04 \x01(\v2\x15.kvd.v1.DeleteRequestH\x00R\x06deleteB\x04\n" +
+	"\x06delete\x18\x04 \x01(\v2\x15.kvd.v1.DeleteRequestH\x00R\x06delete\x12,\n" +
+	"\x05batch\x18\x05 \x01(\v2\x14.kvd.v1.BatchRequestH\x00R\x05batch\x12<\n" +
+	"\vdelete_page\x18\x06 \x01(\v2\x19.kvd.v1.DeletePageRequestH\x00R\n" +
+	"deletePageB\x04\n" +
 	"\x02op\"\xab\x01\n" +
 	"\vWriteResult\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x121\n" +
 	"\bresponse\x18\x02 \x01(\v2\x15.kvd.v1.WriteResponseR\bresponse\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\tR\amessage\x12+\n" +
-	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\xc2\x01\n" +
+	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\x9b\x02\n" +
 	"\rWriteResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12,\n" +
 	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12\x10\n" +
-	"\x03sum\x18\x05 \x01(\x12R\x03sum\x12'\n" +
+	"\x03sum\x18\x05 \x01(\x12R\x03sum\x12)\n" +
+	"\x05batch\x18\x06 \x01(\v2\x13.kvd.v1.BatchResultR\x05batch\x12,\n" +
+	"\x04page\x18\a \x01(\v2\x18.kvd.v1.DeletePageResultR\x04page\x12'\n" +
 	"\x0fuploads_blocked\x18\x1e \x01(\tR\x0euploadsBlocked\"\xec\x01\n" +
 	"\vListRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
@@ -2623,12 +2990,16 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_INCOMPLETE\x10*\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<\x12\x1f\n" +
-	"\x1bWRITE_OUTCOME_PATH_CONFLICT\x10=2\xae\x04\n" +
+	"\x1bWRITE_OUTCOME_PATH_CONFLICT\x10=2\xa9\x05\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x12:\n" +
 	"\aGetMany\x12\x16.kvd.v1.GetManyRequest\x1a\x17.kvd.v1.GetManyResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
-	"\x06Delete\x12\x15.kvd.v1.DeleteRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
+	"\x06Delete\x12\x15.kvd.v1.DeleteRequest\x1a\x15.kvd.v1.WriteResponse\x129\n" +
+	"\n" +
+	"WriteBatch\x12\x14.kvd.v1.BatchRequest\x1a\x15.kvd.v1.WriteResponse\x12>\n" +
+	"\n" +
+	"DeletePage\x12\x19.kvd.v1.DeletePageRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
 	"\x05Write\x12\x13.kvd.v1.WriteFrames\x1a\x14.kvd.v1.WriteResults(\x010\x01\x121\n" +
 	"\x04List\x12\x13.kvd.v1.ListRequest\x1a\x14.kvd.v1.ListResponse\x12C\n" +
 	"\n" +
@@ -2650,7 +3021,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),              // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),             // 1: kvd.v1.WriteOutcome
@@ -2668,34 +3039,38 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*Increment)(nil),             // 13: kvd.v1.Increment
 	(*CopySource)(nil),            // 14: kvd.v1.CopySource
 	(*DeleteRequest)(nil),         // 15: kvd.v1.DeleteRequest
-	(*WriteFrames)(nil),           // 16: kvd.v1.WriteFrames
-	(*WriteResults)(nil),          // 17: kvd.v1.WriteResults
-	(*WriteFrame)(nil),            // 18: kvd.v1.WriteFrame
-	(*WriteResult)(nil),           // 19: kvd.v1.WriteResult
-	(*WriteResponse)(nil),         // 20: kvd.v1.WriteResponse
-	(*ListRequest)(nil),           // 21: kvd.v1.ListRequest
-	(*ListResponse)(nil),          // 22: kvd.v1.ListResponse
-	(*ItemError)(nil),             // 23: kvd.v1.ItemError
-	(*OpenWriterRequest)(nil),     // 24: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil),    // 25: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),           // 26: kvd.v1.ErrorDetail
-	(*GetManyRequest_Key)(nil),    // 27: kvd.v1.GetManyRequest.Key
-	(*GetManyResponse_Shard)(nil), // 28: kvd.v1.GetManyResponse.Shard
-	nil,                           // 29: kvd.v1.GetManyResponse.ShardsEntry
-	(*ListResponse_Item)(nil),     // 30: kvd.v1.ListResponse.Item
-	nil,                           // 31: kvd.v1.ListResponse.ErrorsEntry
-	(*LockRequest)(nil),           // 32: kvd.v1.LockRequest
-	(*WaitRequest)(nil),           // 33: kvd.v1.WaitRequest
-	(*LockResponse)(nil),          // 34: kvd.v1.LockResponse
-	(*WaitResponse)(nil),          // 35: kvd.v1.WaitResponse
+	(*BatchRequest)(nil),          // 16: kvd.v1.BatchRequest
+	(*BatchResult)(nil),           // 17: kvd.v1.BatchResult
+	(*DeletePageRequest)(nil),     // 18: kvd.v1.DeletePageRequest
+	(*DeletePageResult)(nil),      // 19: kvd.v1.DeletePageResult
+	(*WriteFrames)(nil),           // 20: kvd.v1.WriteFrames
+	(*WriteResults)(nil),          // 21: kvd.v1.WriteResults
+	(*WriteFrame)(nil),            // 22: kvd.v1.WriteFrame
+	(*WriteResult)(nil),           // 23: kvd.v1.WriteResult
+	(*WriteResponse)(nil),         // 24: kvd.v1.WriteResponse
+	(*ListRequest)(nil),           // 25: kvd.v1.ListRequest
+	(*ListResponse)(nil),          // 26: kvd.v1.ListResponse
+	(*ItemError)(nil),             // 27: kvd.v1.ItemError
+	(*OpenWriterRequest)(nil),     // 28: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil),    // 29: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),           // 30: kvd.v1.ErrorDetail
+	(*GetManyRequest_Key)(nil),    // 31: kvd.v1.GetManyRequest.Key
+	(*GetManyResponse_Shard)(nil), // 32: kvd.v1.GetManyResponse.Shard
+	nil,                           // 33: kvd.v1.GetManyResponse.ShardsEntry
+	(*ListResponse_Item)(nil),     // 34: kvd.v1.ListResponse.Item
+	nil,                           // 35: kvd.v1.ListResponse.ErrorsEntry
+	(*LockRequest)(nil),           // 36: kvd.v1.LockRequest
+	(*WaitRequest)(nil),           // 37: kvd.v1.WaitRequest
+	(*LockResponse)(nil),          // 38: kvd.v1.LockResponse
+	(*WaitResponse)(nil),          // 39: kvd.v1.WaitResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
 	4,  // 1: kvd.v1.GetRequest.range:type_name -> kvd.v1.ByteRange
 	8,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
-	27, // 3: kvd.v1.GetManyRequest.keys:type_name -> kvd.v1.GetManyRequest.Key
+	31, // 3: kvd.v1.GetManyRequest.keys:type_name -> kvd.v1.GetManyRequest.Key
 	0,  // 4: kvd.v1.GetManyRequest.consistency:type_name -> kvd.v1.Consistency
-	29, // 5: kvd.v1.GetManyResponse.shards:type_name -> kvd.v1.GetManyResponse.ShardsEntry
+	33, // 5: kvd.v1.GetManyResponse.shards:type_name -> kvd.v1.GetManyResponse.ShardsEntry
 	9,  // 6: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
 	10, // 7: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
 	13, // 8: kvd.v1.PutRequest.increment:type_name -> kvd.v1.Increment
@@ -2704,48 +3079,60 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	9,  // 11: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
 	10, // 12: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
 	11, // 13: kvd.v1.DeleteRequest.timeline:type_name -> kvd.v1.Timeline
-	18, // 14: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
-	19, // 15: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
-	12, // 16: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
-	15, // 17: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
-	20, // 18: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	26, // 19: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
-	1,  // 20: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	8,  // 21: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 22: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	30, // 23: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	31, // 24: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
-	26, // 25: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
-	2,  // 26: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	5,  // 27: kvd.v1.GetManyResponse.Shard.values:type_name -> kvd.v1.GetResponse
-	23, // 28: kvd.v1.GetManyResponse.Shard.error:type_name -> kvd.v1.ItemError
-	28, // 29: kvd.v1.GetManyResponse.ShardsEntry.value:type_name -> kvd.v1.GetManyResponse.Shard
-	23, // 30: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	3,  // 31: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	6,  // 32: kvd.v1.KV.GetMany:input_type -> kvd.v1.GetManyRequest
-	12, // 33: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	15, // 34: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	16, // 35: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	21, // 36: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	24, // 37: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	32, // 38: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
-	33, // 39: kvd.v1.KV.WaitKey:input_type -> kvd.v1.WaitRequest
-	33, // 40: kvd.v1.KV.WaitLock:input_type -> kvd.v1.WaitRequest
-	5,  // 41: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	7,  // 42: kvd.v1.KV.GetMany:output_type -> kvd.v1.GetManyResponse
-	20, // 43: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	20, // 44: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	17, // 45: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	22, // 46: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	25, // 47: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	34, // 48: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
-	35, // 49: kvd.v1.KV.WaitKey:output_type -> kvd.v1.WaitResponse
-	35, // 50: kvd.v1.KV.WaitLock:output_type -> kvd.v1.WaitResponse
-	41, // [41:51] is the sub-list for method output_type
-	31, // [31:41] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	12, // 14: kvd.v1.BatchRequest.put:type_name -> kvd.v1.PutRequest
+	15, // 15: kvd.v1.BatchRequest.delete:type_name -> kvd.v1.DeleteRequest
+	1,  // 16: kvd.v1.BatchResult.outcomes:type_name -> kvd.v1.WriteOutcome
+	10, // 17: kvd.v1.DeletePageRequest.writer:type_name -> kvd.v1.WriterStamp
+	22, // 18: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
+	23, // 19: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
+	12, // 20: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
+	15, // 21: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
+	16, // 22: kvd.v1.WriteFrame.batch:type_name -> kvd.v1.BatchRequest
+	18, // 23: kvd.v1.WriteFrame.delete_page:type_name -> kvd.v1.DeletePageRequest
+	24, // 24: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
+	30, // 25: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	1,  // 26: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	8,  // 27: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
+	17, // 28: kvd.v1.WriteResponse.batch:type_name -> kvd.v1.BatchResult
+	19, // 29: kvd.v1.WriteResponse.page:type_name -> kvd.v1.DeletePageResult
+	0,  // 30: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
+	34, // 31: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	35, // 32: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
+	30, // 33: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
+	2,  // 34: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	5,  // 35: kvd.v1.GetManyResponse.Shard.values:type_name -> kvd.v1.GetResponse
+	27, // 36: kvd.v1.GetManyResponse.Shard.error:type_name -> kvd.v1.ItemError
+	32, // 37: kvd.v1.GetManyResponse.ShardsEntry.value:type_name -> kvd.v1.GetManyResponse.Shard
+	27, // 38: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	3,  // 39: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	6,  // 40: kvd.v1.KV.GetMany:input_type -> kvd.v1.GetManyRequest
+	12, // 41: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	15, // 42: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	16, // 43: kvd.v1.KV.WriteBatch:input_type -> kvd.v1.BatchRequest
+	18, // 44: kvd.v1.KV.DeletePage:input_type -> kvd.v1.DeletePageRequest
+	20, // 45: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	25, // 46: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	28, // 47: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	36, // 48: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
+	37, // 49: kvd.v1.KV.WaitKey:input_type -> kvd.v1.WaitRequest
+	37, // 50: kvd.v1.KV.WaitLock:input_type -> kvd.v1.WaitRequest
+	5,  // 51: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	7,  // 52: kvd.v1.KV.GetMany:output_type -> kvd.v1.GetManyResponse
+	24, // 53: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	24, // 54: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	24, // 55: kvd.v1.KV.WriteBatch:output_type -> kvd.v1.WriteResponse
+	24, // 56: kvd.v1.KV.DeletePage:output_type -> kvd.v1.WriteResponse
+	21, // 57: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	26, // 58: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	29, // 59: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	38, // 60: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	39, // 61: kvd.v1.KV.WaitKey:output_type -> kvd.v1.WaitResponse
+	39, // 62: kvd.v1.KV.WaitLock:output_type -> kvd.v1.WaitResponse
+	51, // [51:63] is the sub-list for method output_type
+	39, // [39:51] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -2755,9 +3142,15 @@ func file_kvd_v1_kv_proto_init() {
 	}
 	file_kvd_v1_lock_proto_init()
 	file_kvd_v1_wait_proto_init()
-	file_kvd_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
+	file_kvd_v1_kv_proto_msgTypes[13].OneofWrappers = []any{
+		(*BatchRequest_Put)(nil),
+		(*BatchRequest_Delete)(nil),
+	}
+	file_kvd_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),
+		(*WriteFrame_Batch)(nil),
+		(*WriteFrame_DeletePage)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2765,7 +3158,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   29,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,6 +23,8 @@ const (
 	KV_GetMany_FullMethodName    = "/kvd.v1.KV/GetMany"
 	KV_Put_FullMethodName        = "/kvd.v1.KV/Put"
 	KV_Delete_FullMethodName     = "/kvd.v1.KV/Delete"
+	KV_WriteBatch_FullMethodName = "/kvd.v1.KV/WriteBatch"
+	KV_DeletePage_FullMethodName = "/kvd.v1.KV/DeletePage"
 	KV_Write_FullMethodName      = "/kvd.v1.KV/Write"
 	KV_List_FullMethodName       = "/kvd.v1.KV/List"
 	KV_OpenWriter_FullMethodName = "/kvd.v1.KV/OpenWriter"
@@ -45,7 +47,11 @@ type KVClient interface {
 	// Put writes one key. A conflict is reported in the response, not as an error.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
-	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
+	// WriteBatch puts or deletes several keys of one shard with one log entry.
+	WriteBatch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*WriteResponse, error)
+	// DeletePage deletes the next keys of one shard that have a prefix. It requires read and write rights.
+	DeletePage(ctx context.Context, in *DeletePageRequest, opts ...grpc.CallOption) (*WriteResponse, error)
+	// Write multiplexes the four kinds of writes over one stream, at less than half the cost of unary calls.
 	// Results may arrive in any order.
 	Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrames, WriteResults], error)
 	// List returns one page of the keys of several shards, merged in key order.
@@ -105,6 +111,26 @@ func (c *kVClient) Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.C
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(WriteResponse)
 	err := c.cc.Invoke(ctx, KV_Delete_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kVClient) WriteBatch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*WriteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(WriteResponse)
+	err := c.cc.Invoke(ctx, KV_WriteBatch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kVClient) DeletePage(ctx context.Context, in *DeletePageRequest, opts ...grpc.CallOption) (*WriteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(WriteResponse)
+	err := c.cc.Invoke(ctx, KV_DeletePage_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -206,7 +232,11 @@ type KVServer interface {
 	// Put writes one key. A conflict is reported in the response, not as an error.
 	Put(context.Context, *PutRequest) (*WriteResponse, error)
 	Delete(context.Context, *DeleteRequest) (*WriteResponse, error)
-	// Write multiplexes puts and deletes over one stream, at less than half the cost of unary calls.
+	// WriteBatch puts or deletes several keys of one shard with one log entry.
+	WriteBatch(context.Context, *BatchRequest) (*WriteResponse, error)
+	// DeletePage deletes the next keys of one shard that have a prefix. It requires read and write rights.
+	DeletePage(context.Context, *DeletePageRequest) (*WriteResponse, error)
+	// Write multiplexes the four kinds of writes over one stream, at less than half the cost of unary calls.
 	// Results may arrive in any order.
 	Write(grpc.BidiStreamingServer[WriteFrames, WriteResults]) error
 	// List returns one page of the keys of several shards, merged in key order.
@@ -243,6 +273,12 @@ func (UnimplementedKVServer) Put(context.Context, *PutRequest) (*WriteResponse, 
 }
 func (UnimplementedKVServer) Delete(context.Context, *DeleteRequest) (*WriteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedKVServer) WriteBatch(context.Context, *BatchRequest) (*WriteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method WriteBatch not implemented")
+}
+func (UnimplementedKVServer) DeletePage(context.Context, *DeletePageRequest) (*WriteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeletePage not implemented")
 }
 func (UnimplementedKVServer) Write(grpc.BidiStreamingServer[WriteFrames, WriteResults]) error {
 	return status.Error(codes.Unimplemented, "method Write not implemented")
@@ -355,6 +391,42 @@ func _KV_Delete_Handler(srv interface{}, ctx context.Context, dec func(interface
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KV_WriteBatch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BatchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServer).WriteBatch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KV_WriteBatch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServer).WriteBatch(ctx, req.(*BatchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _KV_DeletePage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeletePageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KVServer).DeletePage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KV_DeletePage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KVServer).DeletePage(ctx, req.(*DeletePageRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KV_Write_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(KVServer).Write(&grpc.GenericServerStream[WriteFrames, WriteResults]{ServerStream: stream})
 }
@@ -460,6 +532,14 @@ var KV_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Delete",
 			Handler:    _KV_Delete_Handler,
+		},
+		{
+			MethodName: "WriteBatch",
+			Handler:    _KV_WriteBatch_Handler,
+		},
+		{
+			MethodName: "DeletePage",
+			Handler:    _KV_DeletePage_Handler,
 		},
 		{
 			MethodName: "List",

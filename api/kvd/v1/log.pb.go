@@ -33,6 +33,8 @@ type Command struct {
 	//
 	//	*Command_Put
 	//	*Command_Delete
+	//	*Command_Batch
+	//	*Command_DeletePage
 	//	*Command_Expire
 	//	*Command_PrepareHash
 	//	*Command_Catalog
@@ -116,6 +118,24 @@ func (x *Command) GetDelete() *DeleteOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Delete); ok {
 			return x.Delete
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetBatch() *BatchOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Batch); ok {
+			return x.Batch
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetDeletePage() *DeletePageOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_DeletePage); ok {
+			return x.DeletePage
 		}
 	}
 	return nil
@@ -259,6 +279,14 @@ type Command_Delete struct {
 	Delete *DeleteOp `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
 }
 
+type Command_Batch struct {
+	Batch *BatchOp `protobuf:"bytes,11,opt,name=batch,proto3,oneof"`
+}
+
+type Command_DeletePage struct {
+	DeletePage *DeletePageOp `protobuf:"bytes,12,opt,name=delete_page,json=deletePage,proto3,oneof"`
+}
+
 type Command_Expire struct {
 	Expire *ExpireOp `protobuf:"bytes,5,opt,name=expire,proto3,oneof"`
 }
@@ -318,6 +346,10 @@ type Command_State struct {
 func (*Command_Put) isCommand_Op() {}
 
 func (*Command_Delete) isCommand_Op() {}
+
+func (*Command_Batch) isCommand_Op() {}
+
+func (*Command_DeletePage) isCommand_Op() {}
 
 func (*Command_Expire) isCommand_Op() {}
 
@@ -716,6 +748,158 @@ func (x *DeleteOp) GetDirectory() []byte {
 	return nil
 }
 
+// BatchOp applies its template to each of several keys. See BatchRequest.
+type BatchOp struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Writes []byte                 `protobuf:"bytes,1,opt,name=writes,proto3" json:"writes,omitempty"` // As layout.AppendWrite encodes them.
+	// Types that are valid to be assigned to Template:
+	//
+	//	*BatchOp_Put
+	//	*BatchOp_Delete
+	Template      isBatchOp_Template `protobuf_oneof:"template"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchOp) Reset() {
+	*x = BatchOp{}
+	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchOp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchOp) ProtoMessage() {}
+
+func (x *BatchOp) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchOp.ProtoReflect.Descriptor instead.
+func (*BatchOp) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BatchOp) GetWrites() []byte {
+	if x != nil {
+		return x.Writes
+	}
+	return nil
+}
+
+func (x *BatchOp) GetTemplate() isBatchOp_Template {
+	if x != nil {
+		return x.Template
+	}
+	return nil
+}
+
+func (x *BatchOp) GetPut() *PutOp {
+	if x != nil {
+		if x, ok := x.Template.(*BatchOp_Put); ok {
+			return x.Put
+		}
+	}
+	return nil
+}
+
+func (x *BatchOp) GetDelete() *DeleteOp {
+	if x != nil {
+		if x, ok := x.Template.(*BatchOp_Delete); ok {
+			return x.Delete
+		}
+	}
+	return nil
+}
+
+type isBatchOp_Template interface {
+	isBatchOp_Template()
+}
+
+type BatchOp_Put struct {
+	Put *PutOp `protobuf:"bytes,2,opt,name=put,proto3,oneof"`
+}
+
+type BatchOp_Delete struct {
+	Delete *DeleteOp `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
+}
+
+func (*BatchOp_Put) isBatchOp_Template() {}
+
+func (*BatchOp_Delete) isBatchOp_Template() {}
+
+// DeletePageOp deletes the keys that the leader has listed for a DeletePageRequest.
+type DeletePageOp struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Writes        []byte                 `protobuf:"bytes,1,opt,name=writes,proto3" json:"writes,omitempty"` // As in a BatchOp, but there may be none.
+	Template      *DeleteOp              `protobuf:"bytes,2,opt,name=template,proto3" json:"template,omitempty"`
+	More          bool                   `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"` // Further keys with the prefix followed in the listing.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeletePageOp) Reset() {
+	*x = DeletePageOp{}
+	mi := &file_kvd_v1_log_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletePageOp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletePageOp) ProtoMessage() {}
+
+func (x *DeletePageOp) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_log_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletePageOp.ProtoReflect.Descriptor instead.
+func (*DeletePageOp) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *DeletePageOp) GetWrites() []byte {
+	if x != nil {
+		return x.Writes
+	}
+	return nil
+}
+
+func (x *DeletePageOp) GetTemplate() *DeleteOp {
+	if x != nil {
+		return x.Template
+	}
+	return nil
+}
+
+func (x *DeletePageOp) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
 // PrepareHashOp makes each replica retain a view of its state, so that replicas can be compared.
 type PrepareHashOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -725,7 +909,7 @@ type PrepareHashOp struct {
 
 func (x *PrepareHashOp) Reset() {
 	*x = PrepareHashOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	mi := &file_kvd_v1_log_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +921,7 @@ func (x *PrepareHashOp) String() string {
 func (*PrepareHashOp) ProtoMessage() {}
 
 func (x *PrepareHashOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[3]
+	mi := &file_kvd_v1_log_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +934,7 @@ func (x *PrepareHashOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareHashOp.ProtoReflect.Descriptor instead.
 func (*PrepareHashOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5}
 }
 
 // ExpireOp removes expired keys and idle writers. Each key carries the version that expired, so a
@@ -768,7 +952,7 @@ type ExpireOp struct {
 
 func (x *ExpireOp) Reset() {
 	*x = ExpireOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[4]
+	mi := &file_kvd_v1_log_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -780,7 +964,7 @@ func (x *ExpireOp) String() string {
 func (*ExpireOp) ProtoMessage() {}
 
 func (x *ExpireOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[4]
+	mi := &file_kvd_v1_log_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -793,7 +977,7 @@ func (x *ExpireOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOp.ProtoReflect.Descriptor instead.
 func (*ExpireOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ExpireOp) GetKeys() []*ExpireOp_Key {
@@ -839,7 +1023,7 @@ type NamespaceOp struct {
 
 func (x *NamespaceOp) Reset() {
 	*x = NamespaceOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[5]
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -851,7 +1035,7 @@ func (x *NamespaceOp) String() string {
 func (*NamespaceOp) ProtoMessage() {}
 
 func (x *NamespaceOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[5]
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -864,7 +1048,7 @@ func (x *NamespaceOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceOp.ProtoReflect.Descriptor instead.
 func (*NamespaceOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *NamespaceOp) GetCreate() *NamespaceInfo {
@@ -923,7 +1107,7 @@ type ShardLoss struct {
 
 func (x *ShardLoss) Reset() {
 	*x = ShardLoss{}
-	mi := &file_kvd_v1_log_proto_msgTypes[6]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -935,7 +1119,7 @@ func (x *ShardLoss) String() string {
 func (*ShardLoss) ProtoMessage() {}
 
 func (x *ShardLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[6]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -948,7 +1132,7 @@ func (x *ShardLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLoss.ProtoReflect.Descriptor instead.
 func (*ShardLoss) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ShardLoss) GetShards() []uint32 {
@@ -996,7 +1180,7 @@ type StateOp struct {
 
 func (x *StateOp) Reset() {
 	*x = StateOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1008,7 +1192,7 @@ func (x *StateOp) String() string {
 func (*StateOp) ProtoMessage() {}
 
 func (x *StateOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1021,7 +1205,7 @@ func (x *StateOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateOp.ProtoReflect.Descriptor instead.
 func (*StateOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StateOp) GetPrevious() *StateLease {
@@ -1087,7 +1271,7 @@ type TokenOp struct {
 
 func (x *TokenOp) Reset() {
 	*x = TokenOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1099,7 +1283,7 @@ func (x *TokenOp) String() string {
 func (*TokenOp) ProtoMessage() {}
 
 func (x *TokenOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1112,7 +1296,7 @@ func (x *TokenOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenOp.ProtoReflect.Descriptor instead.
 func (*TokenOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TokenOp) GetCreate() *TokenRecord {
@@ -1154,7 +1338,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1166,7 +1350,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1179,7 +1363,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TokenRecord) GetInfo() *TokenInfo {
@@ -1205,7 +1389,7 @@ type TokenExpiry struct {
 
 func (x *TokenExpiry) Reset() {
 	*x = TokenExpiry{}
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1217,7 +1401,7 @@ func (x *TokenExpiry) String() string {
 func (*TokenExpiry) ProtoMessage() {}
 
 func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1230,7 +1414,7 @@ func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenExpiry.ProtoReflect.Descriptor instead.
 func (*TokenExpiry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
 // NodeOp changes the node registry.
@@ -1249,7 +1433,7 @@ type NodeOp struct {
 
 func (x *NodeOp) Reset() {
 	*x = NodeOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1445,7 @@ func (x *NodeOp) String() string {
 func (*NodeOp) ProtoMessage() {}
 
 func (x *NodeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1458,7 @@ func (x *NodeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeOp.ProtoReflect.Descriptor instead.
 func (*NodeOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *NodeOp) GetChange() isNodeOp_Change {
@@ -1363,7 +1547,7 @@ type NodeStateChange struct {
 
 func (x *NodeStateChange) Reset() {
 	*x = NodeStateChange{}
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1375,7 +1559,7 @@ func (x *NodeStateChange) String() string {
 func (*NodeStateChange) ProtoMessage() {}
 
 func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1388,7 +1572,7 @@ func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStateChange.ProtoReflect.Descriptor instead.
 func (*NodeStateChange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *NodeStateChange) GetNodeId() uint64 {
@@ -1438,7 +1622,7 @@ type ShardOp struct {
 
 func (x *ShardOp) Reset() {
 	*x = ShardOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1450,7 +1634,7 @@ func (x *ShardOp) String() string {
 func (*ShardOp) ProtoMessage() {}
 
 func (x *ShardOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1463,7 +1647,7 @@ func (x *ShardOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardOp.ProtoReflect.Descriptor instead.
 func (*ShardOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShardOp) GetPlacements() []*DesiredPlacement {
@@ -1491,7 +1675,7 @@ type DesiredPlacement struct {
 
 func (x *DesiredPlacement) Reset() {
 	*x = DesiredPlacement{}
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1503,7 +1687,7 @@ func (x *DesiredPlacement) String() string {
 func (*DesiredPlacement) ProtoMessage() {}
 
 func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1516,7 +1700,7 @@ func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DesiredPlacement.ProtoReflect.Descriptor instead.
 func (*DesiredPlacement) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DesiredPlacement) GetShard() uint32 {
@@ -1547,7 +1731,7 @@ type ShardReport struct {
 
 func (x *ShardReport) Reset() {
 	*x = ShardReport{}
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1559,7 +1743,7 @@ func (x *ShardReport) String() string {
 func (*ShardReport) ProtoMessage() {}
 
 func (x *ShardReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1572,7 +1756,7 @@ func (x *ShardReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReport.ProtoReflect.Descriptor instead.
 func (*ShardReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ShardReport) GetShard() uint32 {
@@ -1621,7 +1805,7 @@ type ShardRecord struct {
 
 func (x *ShardRecord) Reset() {
 	*x = ShardRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1633,7 +1817,7 @@ func (x *ShardRecord) String() string {
 func (*ShardRecord) ProtoMessage() {}
 
 func (x *ShardRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1646,7 +1830,7 @@ func (x *ShardRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecord.ProtoReflect.Descriptor instead.
 func (*ShardRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ShardRecord) GetDesired() *DesiredPlacement {
@@ -1674,7 +1858,7 @@ type ExpireOp_Key struct {
 
 func (x *ExpireOp_Key) Reset() {
 	*x = ExpireOp_Key{}
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +1870,7 @@ func (x *ExpireOp_Key) String() string {
 func (*ExpireOp_Key) ProtoMessage() {}
 
 func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +1883,7 @@ func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOp_Key.ProtoReflect.Descriptor instead.
 func (*ExpireOp_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{6, 0}
 }
 
 func (x *ExpireOp_Key) GetNamespaceId() uint32 {
@@ -1727,13 +1911,16 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x11kvd/v1/blob.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cleanup.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\x9c\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x11kvd/v1/blob.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cleanup.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xfe\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
 	" \x01(\rR\x06format\x12!\n" +
 	"\x03put\x18\x02 \x01(\v2\r.kvd.v1.PutOpH\x00R\x03put\x12*\n" +
-	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x12*\n" +
+	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x12'\n" +
+	"\x05batch\x18\v \x01(\v2\x0f.kvd.v1.BatchOpH\x00R\x05batch\x127\n" +
+	"\vdelete_page\x18\f \x01(\v2\x14.kvd.v1.DeletePageOpH\x00R\n" +
+	"deletePage\x12*\n" +
 	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x12:\n" +
 	"\fprepare_hash\x18\x10 \x01(\v2\x15.kvd.v1.PrepareHashOpH\x00R\vprepareHash\x12-\n" +
 	"\acatalog\x18\x1c \x01(\v2\x11.kvd.v1.CatalogOpH\x00R\acatalog\x12$\n" +
@@ -1797,7 +1984,17 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18= \x01(\x04R\n" +
 	"generation\x12\x1c\n" +
-	"\tdirectory\x18F \x01(\fR\tdirectory\"\x0f\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"|\n" +
+	"\aBatchOp\x12\x16\n" +
+	"\x06writes\x18\x01 \x01(\fR\x06writes\x12!\n" +
+	"\x03put\x18\x02 \x01(\v2\r.kvd.v1.PutOpH\x00R\x03put\x12*\n" +
+	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06deleteB\n" +
+	"\n" +
+	"\btemplate\"h\n" +
+	"\fDeletePageOp\x12\x16\n" +
+	"\x06writes\x18\x01 \x01(\fR\x06writes\x12,\n" +
+	"\btemplate\x18\x02 \x01(\v2\x10.kvd.v1.DeleteOpR\btemplate\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\"\x0f\n" +
 	"\rPrepareHashOp\"\xf6\x01\n" +
 	"\bExpireOp\x12(\n" +
 	"\x04keys\x18\x01 \x03(\v2\x14.kvd.v1.ExpireOp.KeyR\x04keys\x12\x18\n" +
@@ -1886,100 +2083,107 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_log_proto_rawDescData
 }
 
-var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_kvd_v1_log_proto_goTypes = []any{
 	(*Command)(nil),                // 0: kvd.v1.Command
 	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
 	(*DeleteOp)(nil),               // 2: kvd.v1.DeleteOp
-	(*PrepareHashOp)(nil),          // 3: kvd.v1.PrepareHashOp
-	(*ExpireOp)(nil),               // 4: kvd.v1.ExpireOp
-	(*NamespaceOp)(nil),            // 5: kvd.v1.NamespaceOp
-	(*ShardLoss)(nil),              // 6: kvd.v1.ShardLoss
-	(*StateOp)(nil),                // 7: kvd.v1.StateOp
-	(*TokenOp)(nil),                // 8: kvd.v1.TokenOp
-	(*TokenRecord)(nil),            // 9: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),            // 10: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),                 // 11: kvd.v1.NodeOp
-	(*NodeStateChange)(nil),        // 12: kvd.v1.NodeStateChange
-	(*ShardOp)(nil),                // 13: kvd.v1.ShardOp
-	(*DesiredPlacement)(nil),       // 14: kvd.v1.DesiredPlacement
-	(*ShardReport)(nil),            // 15: kvd.v1.ShardReport
-	(*ShardRecord)(nil),            // 16: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),           // 17: kvd.v1.ExpireOp.Key
-	(*CatalogOp)(nil),              // 18: kvd.v1.CatalogOp
-	(*BlobOp)(nil),                 // 19: kvd.v1.BlobOp
-	(*SweepOp)(nil),                // 20: kvd.v1.SweepOp
-	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
-	(*LockOp)(nil),                 // 22: kvd.v1.LockOp
-	(*ExpireLeasesOp)(nil),         // 23: kvd.v1.ExpireLeasesOp
-	(*PieceOp)(nil),                // 24: kvd.v1.PieceOp
-	(*Precondition)(nil),           // 25: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 26: kvd.v1.WriterStamp
-	(*Arrival)(nil),                // 27: kvd.v1.Arrival
-	(*Increment)(nil),              // 28: kvd.v1.Increment
-	(*CopySource)(nil),             // 29: kvd.v1.CopySource
-	(*NamespaceInfo)(nil),          // 30: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 31: kvd.v1.UpdateNamespaceRequest
-	(*OwnershipOp)(nil),            // 32: kvd.v1.OwnershipOp
-	(*CollectionOp)(nil),           // 33: kvd.v1.CollectionOp
-	(*StateLease)(nil),             // 34: kvd.v1.StateLease
-	(*GrantAccountRequest)(nil),    // 35: kvd.v1.GrantAccountRequest
-	(*TokenInfo)(nil),              // 36: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 37: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 38: kvd.v1.NodeState
+	(*BatchOp)(nil),                // 3: kvd.v1.BatchOp
+	(*DeletePageOp)(nil),           // 4: kvd.v1.DeletePageOp
+	(*PrepareHashOp)(nil),          // 5: kvd.v1.PrepareHashOp
+	(*ExpireOp)(nil),               // 6: kvd.v1.ExpireOp
+	(*NamespaceOp)(nil),            // 7: kvd.v1.NamespaceOp
+	(*ShardLoss)(nil),              // 8: kvd.v1.ShardLoss
+	(*StateOp)(nil),                // 9: kvd.v1.StateOp
+	(*TokenOp)(nil),                // 10: kvd.v1.TokenOp
+	(*TokenRecord)(nil),            // 11: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),            // 12: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),                 // 13: kvd.v1.NodeOp
+	(*NodeStateChange)(nil),        // 14: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),                // 15: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil),       // 16: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),            // 17: kvd.v1.ShardReport
+	(*ShardRecord)(nil),            // 18: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),           // 19: kvd.v1.ExpireOp.Key
+	(*CatalogOp)(nil),              // 20: kvd.v1.CatalogOp
+	(*BlobOp)(nil),                 // 21: kvd.v1.BlobOp
+	(*SweepOp)(nil),                // 22: kvd.v1.SweepOp
+	(*WriteBackOp)(nil),            // 23: kvd.v1.WriteBackOp
+	(*LockOp)(nil),                 // 24: kvd.v1.LockOp
+	(*ExpireLeasesOp)(nil),         // 25: kvd.v1.ExpireLeasesOp
+	(*PieceOp)(nil),                // 26: kvd.v1.PieceOp
+	(*Precondition)(nil),           // 27: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 28: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 29: kvd.v1.Arrival
+	(*Increment)(nil),              // 30: kvd.v1.Increment
+	(*CopySource)(nil),             // 31: kvd.v1.CopySource
+	(*NamespaceInfo)(nil),          // 32: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 33: kvd.v1.UpdateNamespaceRequest
+	(*OwnershipOp)(nil),            // 34: kvd.v1.OwnershipOp
+	(*CollectionOp)(nil),           // 35: kvd.v1.CollectionOp
+	(*StateLease)(nil),             // 36: kvd.v1.StateLease
+	(*GrantAccountRequest)(nil),    // 37: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 38: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 39: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 40: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
 	2,  // 1: kvd.v1.Command.delete:type_name -> kvd.v1.DeleteOp
-	4,  // 2: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
-	3,  // 3: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
-	18, // 4: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
-	19, // 5: kvd.v1.Command.blob:type_name -> kvd.v1.BlobOp
-	20, // 6: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	21, // 7: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
-	22, // 8: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
-	23, // 9: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
-	24, // 10: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
-	5,  // 11: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	8,  // 12: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	11, // 13: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	13, // 14: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	7,  // 15: kvd.v1.Command.state:type_name -> kvd.v1.StateOp
-	25, // 16: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	26, // 17: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	27, // 18: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	28, // 19: kvd.v1.PutOp.increment:type_name -> kvd.v1.Increment
-	29, // 20: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
-	25, // 21: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	26, // 22: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	27, // 23: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	17, // 24: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	30, // 25: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	31, // 26: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	6,  // 27: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
-	32, // 28: kvd.v1.NamespaceOp.ownership:type_name -> kvd.v1.OwnershipOp
-	33, // 29: kvd.v1.NamespaceOp.collection:type_name -> kvd.v1.CollectionOp
-	34, // 30: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
-	34, // 31: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
-	30, // 32: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
-	9,  // 33: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
-	9,  // 34: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	10, // 35: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	35, // 36: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
-	36, // 37: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	37, // 38: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	37, // 39: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	12, // 40: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	38, // 41: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	14, // 42: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	15, // 43: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	14, // 44: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	15, // 45: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	3,  // 2: kvd.v1.Command.batch:type_name -> kvd.v1.BatchOp
+	4,  // 3: kvd.v1.Command.delete_page:type_name -> kvd.v1.DeletePageOp
+	6,  // 4: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
+	5,  // 5: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
+	20, // 6: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
+	21, // 7: kvd.v1.Command.blob:type_name -> kvd.v1.BlobOp
+	22, // 8: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	23, // 9: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
+	24, // 10: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
+	25, // 11: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
+	26, // 12: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
+	7,  // 13: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	10, // 14: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	13, // 15: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	15, // 16: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	9,  // 17: kvd.v1.Command.state:type_name -> kvd.v1.StateOp
+	27, // 18: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	28, // 19: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	29, // 20: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	30, // 21: kvd.v1.PutOp.increment:type_name -> kvd.v1.Increment
+	31, // 22: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
+	27, // 23: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	28, // 24: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	29, // 25: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	1,  // 26: kvd.v1.BatchOp.put:type_name -> kvd.v1.PutOp
+	2,  // 27: kvd.v1.BatchOp.delete:type_name -> kvd.v1.DeleteOp
+	2,  // 28: kvd.v1.DeletePageOp.template:type_name -> kvd.v1.DeleteOp
+	19, // 29: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	32, // 30: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	33, // 31: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	8,  // 32: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
+	34, // 33: kvd.v1.NamespaceOp.ownership:type_name -> kvd.v1.OwnershipOp
+	35, // 34: kvd.v1.NamespaceOp.collection:type_name -> kvd.v1.CollectionOp
+	36, // 35: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
+	36, // 36: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
+	32, // 37: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
+	11, // 38: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
+	11, // 39: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	12, // 40: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	37, // 41: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	38, // 42: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	39, // 43: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	39, // 44: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	14, // 45: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	40, // 46: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	16, // 47: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	17, // 48: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	16, // 49: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	17, // 50: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	51, // [51:51] is the sub-list for method output_type
+	51, // [51:51] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -2001,6 +2205,8 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_Put)(nil),
 		(*Command_Delete)(nil),
+		(*Command_Batch)(nil),
+		(*Command_DeletePage)(nil),
 		(*Command_Expire)(nil),
 		(*Command_PrepareHash)(nil),
 		(*Command_Catalog)(nil),
@@ -2016,7 +2222,11 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Shard)(nil),
 		(*Command_State)(nil),
 	}
-	file_kvd_v1_log_proto_msgTypes[11].OneofWrappers = []any{
+	file_kvd_v1_log_proto_msgTypes[3].OneofWrappers = []any{
+		(*BatchOp_Put)(nil),
+		(*BatchOp_Delete)(nil),
+	}
+	file_kvd_v1_log_proto_msgTypes[13].OneofWrappers = []any{
 		(*NodeOp_Join)(nil),
 		(*NodeOp_Update)(nil),
 		(*NodeOp_StateChange)(nil),
@@ -2028,7 +2238,7 @@ func file_kvd_v1_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_log_proto_rawDesc), len(file_kvd_v1_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

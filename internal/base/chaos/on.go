@@ -32,6 +32,8 @@ var names = [variants]string{
 	SnapshotUnannounced: "snapshot-unannounced",
 	RetryTwice:          "retry-twice",
 	IncrementTwice:      "increment-twice",
+	BatchTwice:          "batch-twice",
+	KeyTwiceInBatch:     "key-twice-in-batch",
 	TokenFromLease:      "token-from-lease",
 	WaitUnchecked:       "wait-unchecked",
 	ReleaseUnannounced:  "release-unannounced",

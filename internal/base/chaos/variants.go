@@ -30,6 +30,10 @@ const (
 	RetryTwice
 	// IncrementTwice keeps no result of an increment, so that a retry adds again.
 	IncrementTwice
+	// BatchTwice applies a retried batch, or a retried page of a prefix delete, a second time.
+	BatchTwice
+	// KeyTwiceInBatch lets two writes of one key share a batch, and so a version.
+	KeyTwiceInBatch
 	// TokenFromLease uses the ID of a lock's lease as its fencing token.
 	TokenFromLease
 	// WaitUnchecked does not read a key once its long poll has been accepted, and so misses a write

@@ -260,9 +260,12 @@ func (n *Node) serveFrames(stream *writetest.Server) error {
 func (n *Node) Frame(frame *kvdv1.WriteFrame) *kvdv1.WriteResult {
 	r := &kvdv1.WriteResult{Id: frame.GetId()}
 	var err error
-	if frame.GetPut() != nil {
-		r.Response, err = n.put(frame.GetPut())
-	} else {
+	switch op := frame.GetOp().(type) {
+	case *kvdv1.WriteFrame_Put:
+		r.Response, err = n.put(op.Put)
+	case *kvdv1.WriteFrame_Batch:
+		r.Response, err = n.batch(op.Batch)
+	default:
 		r.Response, err = n.Delete(context.Background(), frame.GetDelete())
 	}
 	if err != nil {
@@ -277,6 +280,16 @@ func (n *Node) Frame(frame *kvdv1.WriteFrame) *kvdv1.WriteResult {
 }
 
 func (n *Node) put(req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	return n.withPutHooks(req, req.GetKey(), func() *kvdv1.WriteResponse {
+		return n.Cluster.putIfLocked(string(req.GetKey()), req.GetValue(), req.GetPrecondition())
+	})
+}
+
+// withPutHooks calls apply at most once for a put or for the template of a batch, between OnPut and AfterPut. key
+// selects the shard.
+func (n *Node) withPutHooks(
+	req *kvdv1.PutRequest, key []byte, apply func() *kvdv1.WriteResponse,
+) (*kvdv1.WriteResponse, error) {
 	n.Cluster.Mu.Lock()
 	defer n.Cluster.Mu.Unlock()
 	if f := n.Cluster.OnPut; f != nil {
@@ -284,25 +297,64 @@ func (n *Node) put(req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 			return resp, err
 		}
 	}
-	key := string(req.GetKey())
-	s := n.Cluster.shardOf(key)
-	if err := n.leadsLocked(s); err != nil {
+	if err := n.leadsLocked(n.Cluster.shardOf(string(key))); err != nil {
 		return nil, err
 	}
-	resp := n.Cluster.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
-		have := n.Cluster.Data[key].Version
-		if p := req.GetPrecondition(); (p.GetIfAbsent() && have != 0) || (p.GetIfVersion() != 0 && p.GetIfVersion() != have) {
-			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: have}
-		}
-		v, at := n.Cluster.PutLocked(key, req.GetValue(), 0)
-		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v.Version, Location: at}
-	})
+	resp := n.Cluster.writeOnce(req.GetWriter(), apply)
 	if f := n.Cluster.AfterPut; f != nil {
 		if err := f(n, req); err != nil {
 			return nil, err
 		}
 	}
 	return resp, nil
+}
+
+func (c *Cluster) putIfLocked(key string, value []byte, p *kvdv1.Precondition) *kvdv1.WriteResponse {
+	have := c.Data[key].Version
+	if (p.GetIfAbsent() && have != 0) || (p.GetIfVersion() != 0 && p.GetIfVersion() != have) {
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: have}
+	}
+	v, at := c.PutLocked(key, value, 0)
+	return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v.Version, Location: at}
+}
+
+func (c *Cluster) deleteIfPresentLocked(key string) *kvdv1.WriteResponse {
+	if _, ok := c.Data[key]; !ok {
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}
+	}
+	return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: c.deleteLocked(key)}
+}
+
+// batch applies a batch. Unlike in a real shard, each of its writes gets a version of its own.
+func (n *Node) batch(req *kvdv1.BatchRequest) (*kvdv1.WriteResponse, error) {
+	writes, err := layout.DecodeWrites(req.GetWrites())
+	if err != nil {
+		n.Cluster.T.Errorf("node %d: %v", n.ID, err)
+		return nil, err
+	}
+	apply := func() *kvdv1.WriteResponse {
+		result := &kvdv1.BatchResult{}
+		for _, w := range writes {
+			var one *kvdv1.WriteResponse
+			if put := req.GetPut(); put != nil {
+				one = n.Cluster.putIfLocked(string(w.Key), w.Value, put.GetPrecondition())
+			} else {
+				one = n.Cluster.deleteIfPresentLocked(string(w.Key))
+			}
+			result.Outcomes = append(result.Outcomes, one.GetOutcome())
+			result.Versions = append(result.Versions, one.GetVersion())
+		}
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Batch: result}
+	}
+	if req.GetPut() != nil {
+		return n.withPutHooks(req.GetPut(), writes[0].Key, apply)
+	}
+	n.Cluster.Mu.Lock()
+	defer n.Cluster.Mu.Unlock()
+	if err := n.leadsLocked(n.Cluster.shardOf(string(writes[0].Key))); err != nil {
+		return nil, err
+	}
+	return n.Cluster.writeOnce(req.GetDelete().GetWriter(), apply), nil
 }
 
 // writeOnce deduplicates writes as a real shard does.
@@ -336,11 +388,7 @@ func (n *Node) Delete(_ context.Context, req *kvdv1.DeleteRequest) (*kvdv1.Write
 		return nil, err
 	}
 	return n.Cluster.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
-		if _, ok := n.Cluster.Data[key]; !ok {
-			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}
-		}
-		v := n.Cluster.deleteLocked(key)
-		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v}
+		return n.Cluster.deleteIfPresentLocked(key)
 	}), nil
 }
 

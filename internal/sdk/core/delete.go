@@ -9,15 +9,12 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
-// deleteBatchKeys is the number of keys that DeleteAll removes at a time if their order does not matter.
-const deleteBatchKeys = 4096
-
 // DeletePrefix removes the keys with the given prefix, and returns how many it has removed.
 func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
 	if len(prefix) == 0 {
 		err = fmt.Errorf("%w: the prefix is empty; to delete every key, list them and use DeleteMany", kvd.ErrInvalid)
 	} else {
-		_, err = c.DeleteAll(ctx, prefix, func(kvd.Item) { deleted++ })
+		_, err = c.DeleteAll(ctx, prefix, func(keys, _ int64) { deleted += keys })
 	}
 	if err != nil {
 		return deleted, fmt.Errorf("delete prefix %q: %w", prefix, err)
@@ -25,14 +22,15 @@ func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64
 	return deleted, nil
 }
 
-// DeleteAll is like [Client.DeletePrefix], but accepts an empty prefix, and calls deleted with each item that
-// it has removed. It describes the names that remain because the listing omits them.
-func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(kvd.Item)) (kvd.Skipped, error) {
+// DeleteAll is like [Client.DeletePrefix], but accepts an empty prefix. As it proceeds, it calls deleted with the
+// number of keys that it has just removed and the size of their values. It describes the names that remain because
+// the listing omits them.
+func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(keys, bytes int64)) (kvd.Skipped, error) {
 	if !c.Writable() {
 		return kvd.Skipped{}, c.CheckKey(prefix) // says why
 	}
 	if !c.WritesBack() {
-		return kvd.Skipped{}, c.deleteInBatches(ctx, prefix, deleted)
+		return kvd.Skipped{}, c.objects.DeletePrefix(ctx, c.fullPrefix(prefix), deleted)
 	}
 	if err := c.CheckBoundaries(prefix); err != nil {
 		return kvd.Skipped{}, err
@@ -41,7 +39,7 @@ func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(kvd.
 	if err != nil {
 		return skipped, err
 	}
-	return skipped, c.DeleteNewestFirst(ctx, items, deleted)
+	return skipped, c.DeleteNewestFirst(ctx, items, func(it kvd.Item) { deleted(1, it.Size) })
 }
 
 // DeleteNewestFirst removes the items of [Client.ListInWriteOrder], and calls deleted with each that still existed.
@@ -67,33 +65,4 @@ func (c *Client) DeleteNewestFirst(ctx context.Context, items []kvd.Item, delete
 func isAbsent(err error) bool {
 	conflict, ok := errors.AsType[*kvd.ConflictError](err)
 	return errors.Is(err, kvd.ErrNotFound) || (ok && conflict.Current == 0)
-}
-
-func (c *Client) deleteInBatches(ctx context.Context, prefix []byte, deleted func(kvd.Item)) error {
-	var batch []kvd.Item
-	flush := func() (failure error) {
-		keys := convert(batch, func(it kvd.Item) []byte { return it.Key })
-		for i, r := range c.DeleteMany(ctx, keys) {
-			if r.Err == nil {
-				deleted(batch[i])
-			} else if !isAbsent(r.Err) && failure == nil {
-				failure = fmt.Errorf("%q: %w", keys[i], r.Err)
-			}
-		}
-		batch = batch[:0]
-		return failure
-	}
-	for it, err := range c.List(ctx, prefix, KeysOnly(), ListConsistency(kvd.Linearizable)) {
-		if err != nil {
-			return err
-		}
-		batch = append(batch, it)
-		if len(batch) < deleteBatchKeys {
-			continue
-		}
-		if err := flush(); err != nil {
-			return err
-		}
-	}
-	return flush()
 }

@@ -52,10 +52,10 @@ func TestDeleteNewestFirstKeepsTheFilesOfARewrittenMarker(t *testing.T) {
 	require.NoError(t, c.DeleteNewestFirst(ctx, items, record))
 	require.Equal(t, []string{data}, deleted)
 
-	deleted = nil
 	put(data, "weights")
 	put(marker, "first")
-	_, err = c.DeleteAll(ctx, nil, record)
+	var sizes []int
+	_, err = c.DeleteAll(ctx, nil, func(_, bytes int64) { sizes = append(sizes, int(bytes)) })
 	require.NoError(t, err)
-	require.Equal(t, []string{marker, data}, deleted)
+	require.Equal(t, []int{len("first"), len("weights")}, sizes, "the marker must go first")
 }

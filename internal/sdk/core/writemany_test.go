@@ -13,6 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/clienttest"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 func numberedEntries(n, keys int) (entries []kvd.Entry) {
@@ -50,7 +51,7 @@ func TestWriteMany(t *testing.T) {
 		cancel()
 		require.ErrorIs(t, f.c.PutMany(ctx, numberedEntries(1, 1))[0].Err, context.Canceled)
 	})
-	runVirtual(t, "a run whose results are lost is applied once", func(t *testing.T) {
+	runVirtual(t, "a batch whose results are lost is applied once", func(t *testing.T) {
 		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		var puts atomic.Int32
 		f.Locked(func() {
@@ -64,7 +65,35 @@ func TestWriteMany(t *testing.T) {
 		for _, r := range f.c.PutMany(t.Context(), numberedEntries(20, 20), IfAbsent()) {
 			require.NoError(t, r.Err, "a retry must not conflict with the first attempt")
 		}
-		require.EqualValues(t, 3, f.c.Stats().WriteRetries)
+		require.EqualValues(t, 3, f.c.Stats().AmbiguousAttempts)
+	})
+	runVirtual(t, "requests", func(t *testing.T) {
+		large := numberedEntries(8, 8)
+		for i := range large {
+			large[i].Value = make([]byte, layout.MaxBatchBytes/5)
+		}
+		for _, c := range []struct {
+			name     string
+			entries  []kvd.Entry
+			requests int32
+		}{
+			{name: "a full batch", entries: numberedEntries(layout.MaxBatchWrites, layout.MaxBatchWrites), requests: 1},
+			{name: "too many writes", entries: numberedEntries(layout.MaxBatchWrites+2, layout.MaxBatchWrites+2), requests: 2},
+			{name: "too many bytes", entries: large, requests: 2},
+			{name: "each key three times", entries: numberedEntries(30, 10), requests: 3},
+		} {
+			f := start(t, clienttest.Options{Shards: 1}, netOptions{sync: true}, nil)
+			var requests atomic.Int32
+			f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+				requests.Add(1)
+				return nil, clienttest.FailWith(codes.InvalidArgument,
+					&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT})
+			})
+			for _, r := range f.c.PutMany(t.Context(), c.entries) {
+				require.ErrorIs(t, r.Err, kvd.ErrInvalid, c.name)
+			}
+			require.Equal(t, c.requests, requests.Load(), c.name)
+		}
 	})
 	runVirtual(t, "an unavailable shard times out once", func(t *testing.T) {
 		f := start(t, clienttest.Options{}, netOptions{sync: true}, func(c *Config) { c.CallTimeout = time.Second })

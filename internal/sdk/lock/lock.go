@@ -67,13 +67,6 @@ func (t *Table) State() State {
 	return State{Handovers: t.handovers, Losses: t.losses}
 }
 
-// HoldsAny reports whether any key is locked, or was until the lease ended.
-func (t *Table) HoldsAny() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return len(t.held) > 0
-}
-
 // Blocker returns the mode of another client's lock that conflicts with the given one, or zero.
 func (t *Table) Blocker(ctx context.Context, key []byte, mode kvdv1.LockMode) (kvdv1.LockMode, error) {
 	t.mu.Lock()

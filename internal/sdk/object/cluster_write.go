@@ -199,7 +199,7 @@ func (d clusterDestination) delete(ctx context.Context, key []byte, opts WriteOp
 	return ns.outcome("delete", resp, &opts)
 }
 
-func (d clusterDestination) writeMany(ctx context.Context, b *write.Batch) []kvd.WriteResult {
+func (d clusterDestination) writeMany(ctx context.Context, b *write.List) []kvd.WriteResult {
 	return d.ns.layers.Writes.WriteMany(ctx, b)
 }
 

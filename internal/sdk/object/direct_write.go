@@ -245,7 +245,7 @@ func (d directDestination) delete(ctx context.Context, key []byte, opts WriteOpt
 }
 
 // writeMany is like write.Sender.WriteMany for a direct namespace.
-func (directDestination) writeMany(_ context.Context, b *write.Batch) []kvd.WriteResult {
+func (directDestination) writeMany(_ context.Context, b *write.List) []kvd.WriteResult {
 	results := make([]kvd.WriteResult, len(b.Entries))
 	// After one write has timed out, the others fail at once instead of waiting for a timeout each.
 	writes, stopped := errgroup.WithContext(context.Background())

@@ -13,7 +13,6 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
@@ -107,7 +106,9 @@ func (d evictableDestination) putGroup(ctx context.Context, entries []kvd.Entry,
 		var m *layout.Manifest
 		if results[i].Err == nil && values[i] != nil {
 			m, results[i].Err = values[i].manifest(layout.Digest(e.Value))
-			e.Value = nil
+		}
+		if m != nil {
+			e.Value = m.Encode()
 		}
 		if results[i].Err == nil {
 			records = append(records, e)
@@ -122,25 +123,22 @@ func (d evictableDestination) putGroup(ctx context.Context, entries []kvd.Entry,
 	return results
 }
 
-// commitMany is like Namespace.commit for each entry and its manifest, which is nil for a small value.
+// commitMany is like Namespace.commit for each entry and its manifest, which is nil for a small value. The
+// entry of a large value holds the encoded manifest.
 func (d evictableDestination) commitMany(
 	ctx context.Context, template put, entries []kvd.Entry, manifests []*layout.Manifest,
 ) []kvd.WriteResult {
 	ns := d.ns
-	opts := &template.WriteOptions
-	batch := &write.Batch{Entries: entries}
-	batch.Write = func(i int) (uint64, error) {
+	list := &write.List{Entries: entries, Template: ns.putTemplate(ctx, &template.WriteOptions, template.lockLosses)}
+	if list.Template != nil {
+		list.Template.IsManifest = func(i int) bool { return manifests[i] != nil }
+	}
+	list.Write = func(i int) (uint64, error) {
 		p := template
 		p.key = entries[i].Key
 		return ns.commit(ctx, &p, entries[i].Value, manifests[i])
 	}
-	if ns.batchesPuts(opts) && ns.layers.Locks.State().Losses == *template.lockLosses {
-		batch.Request = func(i int) *kvdv1.PutRequest {
-			return withManifest(ns.putRequest(entries[i].Key, entries[i].Value, opts), manifests[i])
-		}
-		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, opts) }
-	}
-	return d.writeMany(ctx, batch)
+	return d.writeMany(ctx, list)
 }
 
 // An evictableValue collects the chunks of a large value.

@@ -28,7 +28,7 @@ type destination interface {
 	// put stores a value that is in memory. It and delete return the new version.
 	put(ctx context.Context, p put, value []byte) (uint64, error)
 	delete(ctx context.Context, key []byte, opts WriteOptions) (uint64, error)
-	writeMany(ctx context.Context, b *write.Batch) []kvd.WriteResult
+	writeMany(ctx context.Context, b *write.List) []kvd.WriteResult
 
 	// openSource opens the source of a copy, and copy makes one attempt to store that.
 	openSource(ctx context.Context, c *copyCall) (*Reader, error)
@@ -88,6 +88,21 @@ func (o *WriteOptions) check() error {
 	}
 	if err := o.Attributes.Validate(); err != nil {
 		return fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
+	}
+	return nil
+}
+
+// checkDelete returns kvd.ErrInvalid if the options cannot be used for a delete.
+func (o *WriteOptions) checkDelete() error {
+	switch err := o.check(); {
+	case err != nil:
+		return err
+	case o.IfAbsent:
+		return fmt.Errorf("%w: IfAbsent cannot be used with Delete", kvd.ErrInvalid)
+	case o.TTL != 0:
+		return fmt.Errorf("%w: TTL cannot be used with Delete", kvd.ErrInvalid)
+	case o.setsAttributes() || !o.ModTime.IsZero():
+		return fmt.Errorf("%w: ContentType, Metadata, Headers and ModTime cannot be used with Delete", kvd.ErrInvalid)
 	}
 	return nil
 }
@@ -186,19 +201,7 @@ func (ns *Namespace) putStreamed(ctx context.Context, p put, value []byte) (uint
 
 // Delete removes a key and returns the version of the deletion.
 func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) (uint64, error) {
-	err := opts.check()
-	switch {
-	case err != nil:
-	case opts.IfAbsent:
-		err = fmt.Errorf("%w: IfAbsent cannot be used with Delete", kvd.ErrInvalid)
-	case opts.TTL != 0:
-		err = fmt.Errorf("%w: TTL cannot be used with Delete", kvd.ErrInvalid)
-	case opts.setsAttributes() || !opts.ModTime.IsZero():
-		err = fmt.Errorf("%w: ContentType, Metadata, Headers and ModTime cannot be used with Delete", kvd.ErrInvalid)
-	default:
-		err = ns.checkDelete(key)
-	}
-	if err != nil {
+	if err := cmp.Or(opts.checkDelete(), ns.checkDelete(key)); err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
 	return ns.destination.delete(ctx, key, opts)
@@ -211,28 +214,16 @@ func (ns *Namespace) PutMany(ctx context.Context, entries []kvd.Entry, opts Writ
 	if d, ok := ns.destination.(evictableDestination); ok {
 		return d.putMany(ctx, entries, opts)
 	}
-	batch := &write.Batch{Entries: entries}
-	batch.Write = func(i int) (uint64, error) {
+	list := &write.List{Entries: entries, Template: ns.putTemplate(ctx, &opts, nil)}
+	list.Write = func(i int) (uint64, error) {
 		return ns.putValue(ctx, put{key: entries[i].Key, WriteOptions: opts, bulk: true}, entries[i].Value)
 	}
-	if ns.batchesPuts(&opts) {
-		batch.Request = func(i int) *kvdv1.PutRequest { return ns.putRequest(entries[i].Key, entries[i].Value, &opts) }
-		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, &opts) }
-	}
-	return ns.destination.writeMany(ctx, batch)
-}
-
-// batchesPuts reports whether several puts can share one request. They must be sent one by one if
-// the namespace has an origin, the client holds a lock, or the put has a reservation, because a
-// batch supports none of those. Puts with invalid options also take that path, which reports the
-// error.
-func (ns *Namespace) batchesPuts(opts *WriteOptions) bool {
-	return opts.check() == nil && ns.Info().Origin == "" && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil
+	return ns.destination.writeMany(ctx, list)
 }
 
 // DeleteMany is like PutMany, but deletes the entries' keys.
 func (ns *Namespace) DeleteMany(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
-	batch := &write.Batch{Entries: entries}
-	batch.Write = func(i int) (uint64, error) { return ns.Delete(ctx, entries[i].Key, opts) }
-	return ns.destination.writeMany(ctx, batch)
+	list := &write.List{Entries: entries, Template: ns.deleteTemplate(ctx, &opts)}
+	list.Write = func(i int) (uint64, error) { return ns.Delete(ctx, entries[i].Key, opts) }
+	return ns.destination.writeMany(ctx, list)
 }

@@ -1,146 +1,176 @@
 package write
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A batch keeps at most this many writes and value bytes in flight. That is enough for the nodes to
-// share each log sync among many writes.
+// A call of WriteMany keeps at most this many requests and bytes in flight. That is enough for the
+// nodes to share each log sync among many writes.
 const (
-	maxBatchWrites = 1024
-	maxBatchBytes  = 32 << 20
+	maxCallRequests = 1024
+	maxCallBytes    = 32 << 20
 )
 
-// maxShardWrites limits a batch's writes in flight to one shard. It is well below the 1,024 results
+// maxShardRequests limits a call's requests in flight to one shard. It is well below the 1,024 results
 // that a shard retains per writer, so that newer results cannot evict the one needed to deduplicate
 // a retry.
-const maxShardWrites = 256
+const maxShardRequests = 256
 
-// Small puts to one shard are sent together as a writeRun, which the leader replicates in one Raft
-// append and applies in one batch.
 const (
-	maxRunWrites     = 32
-	maxRunBytes      = 768 << 10 // a run takes no further put once it has this size
-	maxRunValueBytes = 256 << 10
+	// maxBatchedValueBytes is the size of the largest value that joins a batch.
+	maxBatchedValueBytes = 256 << 10
+	// writeCostBytes is what each write of a batch counts for in the congestion window besides its
+	// size. Without it, the smallest window would hold a hundred thousand deletes.
+	writeCostBytes = 256
+	// maxSeparateWrites limits the writes in flight of a batch that is sent again key by key.
+	maxSeparateWrites = 32
 )
 
-// A Batch is a list of writes, and the functions that define what each of them does.
-type Batch struct {
+// A Guard calls send with the value for a request's locked_at field; see lock.Table.Guard.
+type Guard func(send func(lockedAt uint64) (*kvdv1.WriteResponse, error)) (*kvdv1.WriteResponse, error)
+
+// A List is the argument of WriteMany: some writes, and the functions that define what they do.
+type List struct {
 	Entries []kvd.Entry // a delete has no Value
 	// Write performs entry i on its own.
 	Write func(i int) (version uint64, err error)
+	// Template is nil if every entry needs a request of its own.
+	Template *Template
+}
 
-	// Request, if set, returns the put for an entry that is small enough to be sent together with
-	// others. Outcome interprets the response to such a put.
-	Request func(i int) *kvdv1.PutRequest
+// A Template describes how the entries of a List are written in batches.
+type Template struct {
+	// Exactly one of these functions is set. It returns a new request with everything but a key and a value.
+	Put    func() *kvdv1.PutRequest
+	Delete func() *kvdv1.DeleteRequest
+	// AttributeBytes is the size of the attributes that each put stores.
+	AttributeBytes int
+	// IsManifest, if set, reports whether the Value of entry i is the manifest of an evictable value.
+	IsManifest func(i int) bool
+
+	Guard Guard
+	// Outcome interprets the result for one key. It must not retain its argument.
 	Outcome func(*kvdv1.WriteResponse) (version uint64, err error)
 }
 
-// small reports whether an entry can join a writeRun with others.
-func (s *Sender) small(b *Batch, e kvd.Entry) bool {
-	limit := min(maxRunValueBytes, cmp.Or(s.cluster.Namespace().MaxValue, layout.ChunkSize))
-	return b.Request != nil && len(e.Value) <= limit && s.cluster.Namespace().CheckKey(e.Key) == nil
+// A batch is a set of entries with distinct keys in one shard, which are sent in one request.
+type batch struct {
+	sh       *session.Shard
+	position int      // among the batches of the list, which start in this order
+	indexes  []int    // positions in the list
+	bytes    int      // as layout.MaxBatchBytes counts them
+	after    []*batch // earlier batches that write some of these keys and must finish first
+	done     sync.WaitGroup
 }
 
-// writeRun writes the entries of r and sets their results.
-func (s *Sender) writeRun(ctx context.Context, b *Batch, r *writeRun, results []kvd.WriteResult) {
-	if len(r.indexes) == 1 {
-		i := r.indexes[0]
-		results[i].Version, results[i].Err = b.Write(i)
-		return
-	}
-	_ = s.window.Do(ctx, r.bytes, func() error { return s.putRun(ctx, b, r, results) })
+// accepts reports whether the batch can take an entry of the given size. previous is the latest batch that
+// writes the entry's key, or nil. A batch must not wait for one that starts later, which might never be admitted.
+func (b *batch) accepts(size int, previous *batch) bool {
+	inOrder := previous == nil || previous.position < b.position || (previous == b && chaos.Broken(chaos.KeyTwiceInBatch))
+	return inOrder && len(b.indexes) < layout.MaxBatchWrites && b.bytes+size <= layout.MaxBatchBytes
 }
 
-// writeRun is a set of entries with distinct keys in one shard. One goroutine writes them.
-type writeRun struct {
-	sh      *session.Shard
-	indexes []int     // positions in the batch
-	bytes   int       // total size of the values
-	after   *writeRun // an earlier writeRun that writes one of these keys and must finish first
-	done    sync.WaitGroup
+// canJoin reports whether an entry can share a batch with others. An invalid one cannot, because the
+// leader would refuse them all.
+func (s *Sender) canJoin(l *List, e kvd.Entry) bool {
+	ns := s.cluster.Namespace()
+	limit := min(maxBatchedValueBytes, cmp.Or(ns.MaxValue, layout.ChunkSize))
+	return l.Template != nil && len(e.Value) <= limit && ns.CheckKey(e.Key) == nil && !layout.IsReservedKey(e.Key)
 }
 
-func (r *writeRun) full() bool { return len(r.indexes) == maxRunWrites || r.bytes >= maxRunBytes }
-
-// planRuns divides the entries into writeRuns by shard. An entry gets its own writeRun unless it is small,
-// or if an earlier entry has the same key.
-func (s *Sender) planRuns(b *Batch) (runs []*writeRun) {
-	open := map[*session.Shard]*writeRun{}
-	latest := make(map[layout.KeyHash]*writeRun, len(b.Entries))
-	for i, e := range b.Entries {
-		hash, sh := s.cluster.Namespace().HashKey(e.Key)
-		r, after := open[sh], latest[hash]
-		if alone := after != nil || !s.small(b, e); alone || r == nil || r.full() {
-			r = &writeRun{sh: sh, after: after}
-			runs = append(runs, r)
-			if !alone {
-				open[sh] = r
+// plan divides the entries of a list into batches.
+func (s *Sender) plan(l *List) (batches []*batch) {
+	ns := s.cluster.Namespace()
+	open := map[*session.Shard]*batch{}
+	latest := make(map[layout.KeyHash]*batch, len(l.Entries))
+	for i, e := range l.Entries {
+		hash, sh := ns.HashKey(e.Key)
+		size := len(e.Key) + len(e.Value)
+		joins := s.canJoin(l, e)
+		if joins {
+			size += l.Template.AttributeBytes
+		}
+		b, previous := open[sh], latest[hash]
+		if !joins || b == nil || !b.accepts(size, previous) {
+			b = &batch{sh: sh, position: len(batches)}
+			batches = append(batches, b)
+			if joins {
+				open[sh] = b
 			}
 		}
-		r.indexes = append(r.indexes, i)
-		r.bytes += len(e.Value)
-		latest[hash] = r
+		if previous != nil && previous != b && !slices.Contains(b.after, previous) {
+			b.after = append(b.after, previous)
+		}
+		b.indexes = append(b.indexes, i)
+		b.bytes += size
+		latest[hash] = b
 	}
-	return runs
+	return batches
 }
 
-// WriteMany performs the writes of a batch concurrently and returns their results in order. Entries
+// WriteMany performs the writes of a list concurrently and returns their results in order. Entries
 // with the same key are written in order.
-func (s *Sender) WriteMany(ctx context.Context, b *Batch) []kvd.WriteResult {
+func (s *Sender) WriteMany(ctx context.Context, l *List) []kvd.WriteResult {
 	var (
-		results = make([]kvd.WriteResult, len(b.Entries))
-		window  = semaphore.NewWeighted(maxBatchBytes)
+		results = make([]kvd.WriteResult, len(l.Entries))
+		window  = semaphore.NewWeighted(maxCallBytes)
 		shards  = map[*session.Shard]*semaphore.Weighted{}
 		// down holds, for each shard that timed out or is read-only, the error with which its
 		// remaining writes fail immediately instead of waiting for a full CallTimeout each.
 		down sync.Map
 		wg   sync.WaitGroup
 	)
-	for _, r := range s.planRuns(b) {
-		cost := int64(min(max(r.bytes, len(r.indexes)*(maxBatchBytes/maxBatchWrites)), maxBatchBytes/2))
-		if shards[r.sh] == nil {
-			shards[r.sh] = semaphore.NewWeighted(maxShardWrites)
+	for _, b := range s.plan(l) {
+		cost := int64(min(max(b.cost(), maxCallBytes/maxCallRequests), maxCallBytes/2))
+		if shards[b.sh] == nil {
+			shards[b.sh] = semaphore.NewWeighted(maxShardRequests)
 		}
-		shardWindow, writes := shards[r.sh], int64(len(r.indexes))
-		if shardWindow.Acquire(ctx, writes) != nil || window.Acquire(ctx, cost) != nil {
-			failWrites(results, r.indexes, s.cluster.AbortError(ctx, "write", "not started", nil))
+		shardWindow := shards[b.sh]
+		if shardWindow.Acquire(ctx, 1) != nil || window.Acquire(ctx, cost) != nil {
+			failWrites(results, b.indexes, s.cluster.AbortError(ctx, "write", "not started", nil))
 			continue
 		}
-		r.done.Add(1)
+		b.done.Add(1)
 		wg.Go(func() {
-			defer shardWindow.Release(writes)
+			defer shardWindow.Release(1)
 			defer window.Release(cost)
-			defer r.done.Done()
-			if r.after != nil {
-				r.after.done.Wait()
+			defer b.done.Done()
+			for _, earlier := range b.after {
+				earlier.done.Wait()
 			}
-			if err, ok := down.Load(r.sh); ok {
-				failWrites(results, r.indexes, err.(error))
+			if err, ok := down.Load(b.sh); ok {
+				failWrites(results, b.indexes, err.(error))
 				return
 			}
-			s.writeRun(ctx, b, r, results)
-			for _, i := range r.indexes {
+			s.writeBatch(ctx, l, b, results)
+			for _, i := range b.indexes {
 				switch err := results[i].Err; {
+				case err == nil:
 				case errors.Is(err, kvd.ErrDirtyLimit): // the shard answers, and may have room for later writes
 				case errors.Is(err, kvd.ErrReadOnly):
-					down.Store(r.sh, err)
+					down.Store(b.sh, err)
+					return
 				case errors.Is(err, context.DeadlineExceeded), errors.Is(err, kvd.ErrOutcomeUnknown):
 					notSent := fmt.Errorf("%w: not sent because another write to shard %d failed: %v",
-						kvd.ErrUnavailable, r.sh.ID, err)
-					down.Store(r.sh, conn.WithContextError(notSent, err))
+						kvd.ErrUnavailable, b.sh.ID, err)
+					down.Store(b.sh, conn.WithContextError(notSent, err))
+					return
 				}
 			}
 		})
@@ -149,75 +179,113 @@ func (s *Sender) WriteMany(ctx context.Context, b *Batch) []kvd.WriteResult {
 	return results
 }
 
+func (b *batch) cost() int { return b.bytes + len(b.indexes)*writeCostBytes }
+
 func failWrites(results []kvd.WriteResult, indexes []int, err error) {
 	for _, i := range indexes {
 		results[i].Err = err
 	}
 }
 
-// putRun sends all puts of a writeRun together and returns the first error of that attempt. It
-// retries each put that got no result individually, with the same writer ID and sequence number.
-func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []kvd.WriteResult) (err error) {
-	registration, cancel := s.cluster.WithDeadline(ctx)
-	defer cancel()
-	calls := make([]*writeCall, 0, len(r.indexes))
-	for j, i := range r.indexes {
-		w := s.newPut(b.Request(i))
-		w.bulk = true
-		if w.ticket, err = w.nextTicket(registration); err != nil {
-			failWrites(results, r.indexes[j:], err)
-			break
-		}
-		calls = append(calls, w)
+// writeBatch writes the entries of b and sets their results.
+func (s *Sender) writeBatch(ctx context.Context, l *List, b *batch, results []kvd.WriteResult) {
+	if len(b.indexes) == 1 {
+		i := b.indexes[0]
+		results[i].Version, results[i].Err = l.Write(i)
+		return
 	}
-	attempt := func(ctx context.Context, n *session.Node, remote *conn.Remote) (first error) {
-		for _, w := range calls {
-			if err := w.seq.check(remote); err != nil {
-				return err
-			}
-		}
-		pending := make([]Pending, len(calls))
-		for j, w := range calls {
-			*w.stamp = w.seq.Stamp(w.ticket)
-			w.sent = 1
-			pending[j] = s.streams.Start(ctx, remote, &w.frame)
-		}
-		for j, w := range calls {
-			if resp, err := pending[j].Wait(ctx); err != nil {
-				first = cmp.Or(first, err)
-				if conn.MayHaveApplied(err) {
-					w.markAmbiguous()
-				}
-			} else if resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED {
-				w.seq.Release(w.ticket)
-				result := &results[r.indexes[j]]
-				w.finish(resp, n)
-				result.Version, result.Err = b.Outcome(resp)
-				calls[j] = nil
-			}
-		}
-		return first
-	}
-	err = cmp.Or(err, ctx.Err(), s.cluster.Context().Err())
-	if err == nil {
-		err = session.LeaderCall{Cluster: s.cluster, Shard: r.sh, Bulk: true}.Try(ctx, attempt)
-	}
-	if conn.Overloaded(err) {
-		s.cluster.Pause(ctx, conn.RetryAfter(err))
-	}
-	var retries sync.WaitGroup
-	for j, w := range calls {
-		if result := &results[r.indexes[j]]; w != nil {
-			retries.Go(func() {
-				resp, err := w.run(ctx)
-				if err != nil {
-					result.Err = err
-					return
-				}
-				result.Version, result.Err = b.Outcome(resp)
+	slices.SortFunc(b.indexes, func(i, j int) int {
+		return cmp.Or(bytes.Compare(l.Entries[i].Key, l.Entries[j].Key), i-j)
+	})
+	outcomes, err := s.sendBatch(ctx, l, b)
+	switch {
+	case errors.Is(err, kvd.ErrQuotaExceeded):
+		// The batch as a whole does not fit and has had no effect, but some of its writes may fit.
+		var writes errgroup.Group
+		writes.SetLimit(maxSeparateWrites)
+		for _, i := range b.indexes {
+			writes.Go(func() error {
+				results[i].Version, results[i].Err = l.Write(i)
+				return nil
 			})
 		}
+		_ = writes.Wait() // errors are reported per key
+	case err != nil:
+		failWrites(results, b.indexes, err)
+	default:
+		var resp kvdv1.WriteResponse
+		for j, i := range b.indexes {
+			resp.Outcome = outcomes.GetOutcomes()[j]
+			resp.Version = outcomes.GetVersions()[j]
+			results[i].Version, results[i].Err = l.Template.Outcome(&resp)
+		}
 	}
-	retries.Wait()
-	return err
+}
+
+// sendBatch sends the entries of b, which must be in the order of their keys, and returns one outcome for each.
+func (s *Sender) sendBatch(ctx context.Context, l *List, b *batch) (*kvdv1.BatchResult, error) {
+	t := l.Template
+	op := "put"
+	if t.Delete != nil {
+		op = "delete"
+	}
+	// The batch is encoded after this wait, so that the window also bounds the memory for encodings.
+	release, ok := s.window.Acquire(ctx, b.cost())
+	if !ok {
+		return nil, s.cluster.AbortError(ctx, op, "waiting for earlier writes", nil)
+	}
+	req := &kvdv1.BatchRequest{Writes: make([]byte, 0, b.bytes+len(b.indexes)*layout.WriteHeaderSize)}
+	for _, i := range b.indexes {
+		isManifest := t.IsManifest != nil && t.IsManifest(i)
+		e := l.Entries[i]
+		req.Writes = layout.AppendWrite(req.Writes, layout.Write{Key: e.Key, Value: e.Value, Manifest: isManifest})
+	}
+	resp, err := t.Guard(func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
+		w := s.newCall(op, b.sh)
+		if t.Delete != nil {
+			del := t.Delete()
+			del.LockedAt = lockedAt
+			req.Template = &kvdv1.BatchRequest_Delete{Delete: del}
+			w.stamp = &del.Writer
+		} else {
+			put := t.Put()
+			put.LockedAt = lockedAt
+			req.Template = &kvdv1.BatchRequest_Put{Put: put}
+			w.stamp = &put.Writer
+		}
+		w.frame.Op = &kvdv1.WriteFrame_Batch{Batch: req}
+		w.batched = len(b.indexes)
+		w.large = b.bytes > largeValueBytes
+		w.bulk = true
+		return w.run(ctx)
+	})
+	release(err)
+	if err != nil {
+		return nil, err
+	}
+	result := resp.GetBatch()
+	if len(result.GetOutcomes()) != len(b.indexes) || len(result.GetVersions()) != len(b.indexes) {
+		return nil, fmt.Errorf("%s: %w: a batch of %d writes has the outcome %v and %d results",
+			op, kvd.ErrIncompatible, len(b.indexes), resp.GetOutcome(), len(result.GetOutcomes()))
+	}
+	return result, nil
+}
+
+func countApplied(result *kvdv1.BatchResult) (n uint64) {
+	for _, outcome := range result.GetOutcomes() {
+		if outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+			n++
+		}
+	}
+	return n
+}
+
+// DeletePage has a shard's leader delete the next keys with a prefix, and returns its response, whose
+// outcome may be a rejection. It sets req.Writer.
+func (s *Sender) DeletePage(ctx context.Context, req *kvdv1.DeletePageRequest) (*kvdv1.WriteResponse, error) {
+	w := s.newCall("delete", s.cluster.Namespace().Shard(req.GetShard()))
+	w.frame.Op = &kvdv1.WriteFrame_DeletePage{DeletePage: req}
+	w.stamp = &req.Writer
+	w.bulk = true
+	return w.run(ctx)
 }

@@ -71,20 +71,44 @@ func NewStreams(ctx context.Context, tasks *syncutil.Group, jitter func(id uint6
 // Write sends one write to r and waits for its result. It does not retry and does not retain frame.
 // After an error, conn.MayHaveApplied reports whether the write may have taken effect.
 func (w *Streams) Write(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame) (*kvdv1.WriteResponse, error) {
-	return w.start(ctx, r, frame, true).Wait(ctx)
+	s, err := w.open(r)
+	if err != nil {
+		return nil, err
+	}
+	select {
+	case <-s.opened:
+	default:
+		select {
+		case <-s.opened:
+		case <-ctx.Done():
+			return nil, conn.NotSent(conn.FromRPC(s.r.Addr, status.FromContextError(ctx.Err()).Err()))
+		}
+	}
+	call := w.calls.Get().(*streamCall)
+	defer w.calls.Put(call)
+	call.size = frameSize(frame)
+	frame.TimeoutMs = timeoutMs(ctx)
+	if err := s.send(call, frame); err != nil {
+		return nil, err
+	}
+	var a streamResult
+	select {
+	case a = <-call.done:
+	case <-ctx.Done():
+		a = s.abandon(call, ctx.Err())
+	}
+	call.encoded = nil
+	if a.err != nil {
+		return nil, a.err
+	}
+	return s.response(ctx, a.result)
 }
 
-// Start is like Write but does not wait, so that the caller's next frames can share a message with
-// this one.
-func (w *Streams) Start(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame) Pending {
-	return w.start(ctx, r, frame, false)
-}
-
-// Pending is a write that has been started. Wait must be called exactly once.
-type Pending struct {
-	s    *stream
-	call *streamCall
-	err  error // set if the write was not sent
+// frameSize estimates the size of an encoded frame.
+func frameSize(frame *kvdv1.WriteFrame) int {
+	put, page := frame.GetPut(), frame.GetDeletePage()
+	return frameOverhead + len(put.GetKey()) + len(put.GetValue()) + len(frame.GetDelete().GetKey()) +
+		len(frame.GetBatch().GetWrites()) + len(page.GetPrefix()) + len(page.GetStartAfter())
 }
 
 // open returns the stream to r, starting one if necessary. During backoff it returns the error that
@@ -195,53 +219,6 @@ func (s *stream) run() {
 	}
 }
 
-// start sends or queues the frame. The caller sets the alone parameter if it has no further frames
-// that could share a gRPC message with this one.
-func (w *Streams) start(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteFrame, alone bool) Pending {
-	s, err := w.open(r)
-	if err != nil {
-		return Pending{err: err}
-	}
-	select {
-	case <-s.opened:
-	default:
-		select {
-		case <-s.opened:
-		case <-ctx.Done():
-			return Pending{err: conn.NotSent(conn.FromRPC(s.r.Addr, status.FromContextError(ctx.Err()).Err()))}
-		}
-	}
-	call := s.owner.calls.Get().(*streamCall)
-	call.size = len(frame.GetPut().GetKey()) + len(frame.GetPut().GetValue()) +
-		len(frame.GetDelete().GetKey()) + frameOverhead
-	frame.TimeoutMs = timeoutMs(ctx)
-	if err := s.send(call, frame, alone); err != nil {
-		s.owner.calls.Put(call)
-		return Pending{err: err}
-	}
-	return Pending{s: s, call: call}
-}
-
-// Wait blocks until the write completes or ctx is done. Its results are those of Streams.Write.
-func (p Pending) Wait(ctx context.Context) (*kvdv1.WriteResponse, error) {
-	if p.err != nil {
-		return nil, p.err
-	}
-	s, call := p.s, p.call
-	var a streamResult
-	select {
-	case a = <-call.done:
-	case <-ctx.Done():
-		a = s.abandon(call, ctx.Err())
-	}
-	call.encoded = nil
-	s.owner.calls.Put(call)
-	if a.err != nil {
-		return nil, a.err
-	}
-	return s.response(ctx, a.result)
-}
-
 // timeoutMs returns the time until ctx's deadline, rounded up so that the server does not time out
 // first.
 func timeoutMs(ctx context.Context) uint32 {
@@ -274,7 +251,7 @@ func (s *stream) response(ctx context.Context, r *kvdv1.WriteResult) (*kvdv1.Wri
 
 // send sends the frame, or queues it if sending could block or concurrent writes could share its
 // message. If it returns nil, a result will be delivered to call.done.
-func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame, alone bool) error {
+func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame) error {
 	s.mu.Lock()
 	if s.mu.err != nil {
 		defer s.mu.Unlock()
@@ -282,7 +259,7 @@ func (s *stream) send(call *streamCall, frame *kvdv1.WriteFrame, alone bool) err
 	}
 	s.mu.lastID++
 	call.id, frame.Id = s.mu.lastID, s.mu.lastID
-	alone = alone && len(s.mu.queue)+s.mu.waiting == 0
+	alone := len(s.mu.queue)+s.mu.waiting == 0
 	if alone && !s.mu.sending && s.hasCapacityLocked() && s.mu.bytes+call.size <= maxDirectBytes {
 		s.mu.sending = true
 		s.sentLocked(call)

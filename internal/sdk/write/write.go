@@ -5,10 +5,12 @@
 // may have been applied, it fails with kvd.ErrOutcomeUnknown.
 //
 // A [Sequencer] numbers the writes to a shard, [Streams] multiplexes them over one gRPC stream per
-// node, and the [Window] limits the bytes in flight.
+// node, and the [Window] limits the bytes in flight. [Sender.WriteMany] sends the writes to one shard as
+// a batch, which has one sequence number and becomes one log entry.
 package write
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -106,14 +108,14 @@ func (s *Sender) Put(ctx context.Context, req *kvdv1.PutRequest, bulk bool) (*kv
 
 // Delete is like Put for a delete.
 func (s *Sender) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1.WriteResponse, error) {
-	w := s.newCall("delete", req.GetKey())
+	w := s.newKeyCall("delete", req.GetKey())
 	w.frame.Op = &kvdv1.WriteFrame_Delete{Delete: req}
 	w.stamp = &req.Writer
 	return w.run(ctx)
 }
 
 func (s *Sender) newPut(req *kvdv1.PutRequest) *writeCall {
-	w := s.newCall("put", req.GetKey())
+	w := s.newKeyCall("put", req.GetKey())
 	if req.GetIncrement() != nil {
 		w.op = "add"
 	}
@@ -124,7 +126,7 @@ func (s *Sender) newPut(req *kvdv1.PutRequest) *writeCall {
 	return w
 }
 
-// writeCall holds the state of one Put or Delete across all of its attempts.
+// writeCall holds the state of one request across all of its attempts.
 type writeCall struct {
 	*Sender
 	op        string
@@ -133,6 +135,7 @@ type writeCall struct {
 	hash      layout.KeyHash
 	frame     kvdv1.WriteFrame
 	stamp     **kvdv1.WriterStamp // points to the frame's field for the writer ID and sequence number
+	batched   int                 // the number of writes, if the frame is a batch
 	sent      int
 	large     bool // the value exceeds largeValueBytes
 	bulk      bool // see session.LeaderCall.Bulk
@@ -140,10 +143,14 @@ type writeCall struct {
 	ticket    Ticket
 }
 
-func (s *Sender) newCall(op string, key []byte) *writeCall {
-	w := &writeCall{Sender: s, op: op}
-	w.hash, w.sh = s.cluster.Namespace().HashKey(key)
-	w.seq = s.sequencer(w.sh)
+func (s *Sender) newCall(op string, sh *session.Shard) *writeCall {
+	return &writeCall{Sender: s, op: op, sh: sh, seq: s.sequencer(sh)}
+}
+
+func (s *Sender) newKeyCall(op string, key []byte) *writeCall {
+	hash, sh := s.cluster.Namespace().HashKey(key)
+	w := s.newCall(op, sh)
+	w.hash = hash
 	return w
 }
 
@@ -193,7 +200,7 @@ func (w *writeCall) followSuccessor(err error) bool {
 	if !errors.Is(err, conn.ErrWriterLost) || !w.cluster.Namespace().Evicts {
 		return false
 	}
-	underLock := w.frame.GetPut().GetLockedAt() != 0 || w.frame.GetDelete().GetLockedAt() != 0
+	underLock := lockedAt(&w.frame) != 0
 	next := w.sequencer(w.sh)
 	if w.ambiguous || underLock || next == w.seq {
 		return false
@@ -201,6 +208,13 @@ func (w *writeCall) followSuccessor(err error) bool {
 	w.seq = next
 	w.ticket = Ticket{}
 	return true
+}
+
+// lockedAt returns the locked_at field of a frame's request.
+func lockedAt(frame *kvdv1.WriteFrame) uint64 {
+	put := cmp.Or(frame.GetPut(), frame.GetBatch().GetPut())
+	del := cmp.Or(frame.GetDelete(), frame.GetBatch().GetDelete())
+	return cmp.Or(put.GetLockedAt(), del.GetLockedAt(), frame.GetDeletePage().GetLockedAt())
 }
 
 // deliver sends the write with its current writer ID and sequence number until the leader responds.
@@ -247,19 +261,24 @@ func (w *writeCall) finalError(err error) error {
 	if !w.ambiguous {
 		return err
 	}
-	w.count.unknownOutcomes.Add(1)
+	w.count.unknownOutcomes.Add(uint64(max(w.batched, 1)))
 	if errors.Is(err, kvd.ErrOutcomeUnknown) {
 		return err
 	}
 	return conn.WithContextError(fmt.Errorf("%s: %w (%v)", w.op, kvd.ErrOutcomeUnknown, err), err)
 }
 
-// finish records what a response shows about the value's location.
+// finish counts the applied writes, and records what a response shows about the value's location.
 func (w *writeCall) finish(resp *kvdv1.WriteResponse, from *session.Node) {
 	if cause := resp.GetUploadsBlocked(); cause != "" {
 		w.cluster.WarnBlocked(cause)
 	}
-	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+	switch {
+	case resp.GetBatch() != nil:
+		w.count.applied.Add(countApplied(resp.GetBatch()))
+	case resp.GetPage() != nil:
+		w.count.applied.Add(uint64(resp.GetPage().GetKeys()))
+	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED:
 		w.count.applied.Add(1)
 		w.locations.NoteLocation(w.sh, w.hash, from, resp.GetLocation(), resp.GetVersion())
 	}

@@ -284,7 +284,7 @@ func TestBatchSkipsFullShard(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
 		writes := 0
-		results := f.c.WriteMany(t.Context(), &Batch{
+		results := f.c.WriteMany(t.Context(), &List{
 			Entries: []kvd.Entry{{Key: []byte("a")}, {Key: []byte("a")}},
 			Write: func(int) (uint64, error) {
 				writes++

@@ -68,6 +68,8 @@ var allowedCallers = map[string][]string{
 	kvdv1.Blobs_PutChunk_FullMethodName: writers,
 	kvdv1.Blobs_Begin_FullMethodName:    writers,
 	kvdv1.KV_Delete_FullMethodName:      writers,
+	kvdv1.KV_WriteBatch_FullMethodName:  writers,
+	kvdv1.KV_DeletePage_FullMethodName:  {whoAdmin, whoOperates, whoRoot}, // both readers and writers
 	kvdv1.KV_Write_FullMethodName:       writers,
 	kvdv1.KV_Lock_FullMethodName:        writers,
 	kvdv1.KV_WaitKey_FullMethodName:     readers,
@@ -414,6 +416,13 @@ func callMethod(
 		_, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: namespace, Key: []byte("present"), Value: k})
 	case kvdv1.KV_Delete_FullMethodName:
 		_, err = kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: namespace, Key: []byte("absent")})
+	case kvdv1.KV_WriteBatch_FullMethodName:
+		_, err = kv.WriteBatch(ctx, &kvdv1.BatchRequest{
+			Writes:   layout.AppendWrite(nil, layout.Write{Key: []byte("absent")}),
+			Template: &kvdv1.BatchRequest_Delete{Delete: &kvdv1.DeleteRequest{NamespaceId: namespace}},
+		})
+	case kvdv1.KV_DeletePage_FullMethodName:
+		_, err = kv.DeletePage(ctx, &kvdv1.DeletePageRequest{NamespaceId: namespace, Shard: 1, Prefix: []byte("absent")})
 	case kvdv1.KV_Write_FullMethodName:
 		w, werr := writetest.Open(kv.Write(ctx))
 		if werr != nil {

@@ -33,6 +33,14 @@ func (s kvService) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1
 	return s.backend().KV.Delete(ctx, auth.FromContext(ctx), req)
 }
 
+func (s kvService) WriteBatch(ctx context.Context, req *kvdv1.BatchRequest) (*kvdv1.WriteResponse, error) {
+	return s.backend().KV.WriteBatch(ctx, auth.FromContext(ctx), req)
+}
+
+func (s kvService) DeletePage(ctx context.Context, req *kvdv1.DeletePageRequest) (*kvdv1.WriteResponse, error) {
+	return s.backend().KV.DeletePage(ctx, auth.FromContext(ctx), req)
+}
+
 func (s kvService) Lock(ctx context.Context, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
 	return s.backend().KV.Lock(ctx, auth.FromContext(ctx), req)
 }

@@ -58,6 +58,8 @@ var rules = map[string]rule{
 	kvdv1.KV_List_FullMethodName:       {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Put_FullMethodName:        {audience: clients, selfAdmitting: true, sheddable: true},
 	kvdv1.KV_Delete_FullMethodName:     {audience: clients, selfAdmitting: true},
+	kvdv1.KV_WriteBatch_FullMethodName: {audience: clients, selfAdmitting: true, sheddable: true},
+	kvdv1.KV_DeletePage_FullMethodName: {audience: clients, selfAdmitting: true},
 	kvdv1.KV_OpenWriter_FullMethodName: {audience: clients, selfAdmitting: true},
 	kvdv1.KV_Lock_FullMethodName:       {audience: clients, selfAdmitting: true},
 	kvdv1.KV_WaitKey_FullMethodName:    {audience: clients, selfAdmitting: true},

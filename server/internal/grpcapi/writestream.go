@@ -206,11 +206,12 @@ var (
 	// errStreamEnded never reaches a client, because the stream's final gRPC status has already
 	// been set.
 	errStreamEnded = errors.New("write stream has ended")
+	errEmptyFrame  = rpcerr.Invalid("write frame contains no write")
 	errStreamFull  = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
 		"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
 )
 
-// start begins one streamed write, with the same semantics as the unary Put or Delete RPC. It
+// start begins one streamed write, with the same semantics as the unary RPC. It
 // returns the proposal that it added to the Raft batch, or nil if it added none.
 func (w *writeStream) start(
 	sw *streamedWrite, p auth.Principal, frame *kvdv1.WriteFrame, batch *raft.Batch,
@@ -237,12 +238,18 @@ func (w *writeStream) start(
 	}
 	var proposal *raft.Proposal
 	var err error
-	if put := frame.GetPut(); put != nil {
-		proposal, err = w.srv.backend().KV.StartPut(w.ctx, p, put, batch, done)
-		w.srv.auditDenial(w.ctx, p, kvdv1.KV_Put_FullMethodName, put, err)
-	} else {
-		proposal, err = w.srv.backend().KV.StartDelete(w.ctx, p, frame.GetDelete(), batch, done)
-		w.srv.auditDenial(w.ctx, p, kvdv1.KV_Delete_FullMethodName, frame.GetDelete(), err)
+	switch op := frame.GetOp().(type) {
+	case *kvdv1.WriteFrame_Put:
+		proposal, err = w.srv.backend().KV.StartPut(w.ctx, p, op.Put, batch, done)
+		w.srv.auditDenial(w.ctx, p, kvdv1.KV_Put_FullMethodName, op.Put, err)
+	case *kvdv1.WriteFrame_Delete:
+		proposal, err = w.srv.backend().KV.StartDelete(w.ctx, p, op.Delete, batch, done)
+		w.srv.auditDenial(w.ctx, p, kvdv1.KV_Delete_FullMethodName, op.Delete, err)
+	case *kvdv1.WriteFrame_Batch:
+		proposal, err = w.srv.backend().KV.StartBatch(w.ctx, p, op.Batch, batch, done)
+		w.srv.auditDenial(w.ctx, p, kvdv1.KV_WriteBatch_FullMethodName, op.Batch, err)
+	default:
+		err = errEmptyFrame
 	}
 	if err != nil {
 		done(nil, err)
@@ -251,10 +258,15 @@ func (w *writeStream) start(
 }
 
 // mayBlock reports whether a write may have to wait for its namespace or a grant to become known, for a
-// storage quota or for uploads to the origin. It then needs its own goroutine, or it would block the stream.
+// storage quota, for uploads to the origin or for a listing. It then needs its own goroutine, or it would block
+// the stream.
 func (w *writeStream) mayBlock(p auth.Principal, frame *kvdv1.WriteFrame) bool {
-	put := frame.GetPut()
-	ns := w.srv.backend().Meta.Namespaces.ByID(cmp.Or(put.GetNamespaceId(), frame.GetDelete().GetNamespaceId()))
+	if frame.GetDeletePage() != nil {
+		return true
+	}
+	put := cmp.Or(frame.GetPut(), frame.GetBatch().GetPut())
+	del := cmp.Or(frame.GetDelete(), frame.GetBatch().GetDelete())
+	ns := w.srv.backend().Meta.Namespaces.ByID(cmp.Or(put.GetNamespaceId(), del.GetNamespaceId()))
 	if ns == nil || !p.Allows(meta.RightWrite, ns) {
 		return true
 	}
@@ -271,19 +283,31 @@ func (w *writeStream) execute(
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
+	var (
+		method string
+		req    any
+		resp   *kvdv1.WriteResponse
+		err    error
+	)
 	switch op := frame.GetOp().(type) {
 	case *kvdv1.WriteFrame_Put:
-		resp, err := w.srv.backend().KV.Put(ctx, p, op.Put)
-		err = w.srv.cfg.Auth.RecheckDenial(ctx, p, err)
-		w.srv.auditDenial(ctx, p, kvdv1.KV_Put_FullMethodName, op.Put, err)
-		return resp, err
+		method, req = kvdv1.KV_Put_FullMethodName, op.Put
+		resp, err = w.srv.backend().KV.Put(ctx, p, op.Put)
 	case *kvdv1.WriteFrame_Delete:
-		resp, err := w.srv.backend().KV.Delete(ctx, p, op.Delete)
-		err = w.srv.cfg.Auth.RecheckDenial(ctx, p, err)
-		w.srv.auditDenial(ctx, p, kvdv1.KV_Delete_FullMethodName, op.Delete, err)
-		return resp, err
+		method, req = kvdv1.KV_Delete_FullMethodName, op.Delete
+		resp, err = w.srv.backend().KV.Delete(ctx, p, op.Delete)
+	case *kvdv1.WriteFrame_Batch:
+		method, req = kvdv1.KV_WriteBatch_FullMethodName, op.Batch
+		resp, err = w.srv.backend().KV.WriteBatch(ctx, p, op.Batch)
+	case *kvdv1.WriteFrame_DeletePage:
+		method, req = kvdv1.KV_DeletePage_FullMethodName, op.DeletePage
+		resp, err = w.srv.backend().KV.DeletePage(ctx, p, op.DeletePage)
+	default:
+		return nil, errEmptyFrame
 	}
-	return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
+	err = w.srv.cfg.Auth.RecheckDenial(ctx, p, err)
+	w.srv.auditDenial(ctx, p, method, req, err)
+	return resp, err
 }
 
 // complete queues the result of a write. It does not block.

@@ -3,6 +3,7 @@ package evictable
 import (
 	"context"
 	"maps"
+	"math"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
@@ -24,6 +25,22 @@ const (
 
 // A scanFunc is fsm.Shard.ScanEvictable for one namespace.
 type scanFunc func(from uint64, f func(*kvdv1.EvictableRecord) bool) error
+
+// wholeVersions is like calling scan, but once f has returned false, it still gets the remaining records of that
+// version. The records of a batch share a version, and the evictor's cursors are versions, so a list that ended
+// within a batch would either skip its other records or never get past its first ones.
+func (scan scanFunc) wholeVersions(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
+	last := uint64(math.MaxUint64)
+	return scan(from, func(r *kvdv1.EvictableRecord) bool {
+		if r.GetVersion() > last {
+			return false
+		}
+		if !f(r) {
+			last = r.GetVersion()
+		}
+		return true
+	})
+}
 
 // Sample implements kvdv1.EvictableServer.
 func (s *Service) Sample(_ context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
@@ -48,16 +65,16 @@ func (s *Service) Sample(_ context.Context, req *kvdv1.SampleRequest) (*kvdv1.Sa
 	return resp, nil
 }
 
-// readSample returns up to sampleSize records from a version on, continuing with the oldest after the newest.
+// readSample returns about sampleSize records from a version on, continuing with the oldest after the newest.
 func readSample(scan scanFunc, from uint64) (sample []*kvdv1.EvictableRecord, err error) {
 	add := func(r *kvdv1.EvictableRecord) bool {
 		sample = append(sample, r)
 		return len(sample) < sampleSize
 	}
-	if err := scan(from, add); err != nil || len(sample) == sampleSize {
+	if err := scan.wholeVersions(from, add); err != nil || len(sample) >= sampleSize {
 		return sample, err
 	}
-	err = scan(0, func(r *kvdv1.EvictableRecord) bool { return r.GetVersion() < from && add(r) })
+	err = scan.wholeVersions(0, func(r *kvdv1.EvictableRecord) bool { return r.GetVersion() < from && add(r) })
 	return sample, err
 }
 
@@ -68,7 +85,7 @@ func readNewest(scan scanFunc, after, applied uint64) ([]*kvdv1.EvictableRecord,
 	for start := after; ; start = (low + high) / 2 {
 		var page []*kvdv1.EvictableRecord
 		size := 0
-		err := scan(start+1, func(r *kvdv1.EvictableRecord) bool {
+		err := scan.wholeVersions(start+1, func(r *kvdv1.EvictableRecord) bool {
 			page = append(page, r)
 			size += proto.Size(r)
 			return size <= maxWrittenBytes

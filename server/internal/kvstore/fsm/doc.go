@@ -33,6 +33,7 @@
 // build on earlier ones, and use the terms that those define.
 //
 //   - writers.go: write deduplication, which applies a retried write only once.
+//   - batch.go: batches and prefix deletes, whose writes share a log entry.
 //   - blobs.go: large values, which are written as blobs, shared by reference and collected by
 //     package sweeper. references.go and multipart.go add details.
 //   - evictable.go: the records of namespaces that evict.

@@ -20,7 +20,7 @@ import (
 // released.
 
 const (
-	auxEvictable = 'E' // namespace ID | version -> EvictableRecord
+	auxEvictable = 'E' // namespace ID | version | key -> EvictableRecord without its key
 	auxOwned     = 'O' // namespace ID | node ID | key of a value of which the node owns chunks -> empty
 )
 
@@ -29,8 +29,14 @@ func ownedKey(namespace uint32, owner uint64, key []byte) []byte {
 	return append(prefix, key...)
 }
 
-func evictableKey(namespace uint32, version uint64) []byte {
-	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint32(nil, namespace), version)
+// evictablePrefixSize is the length of an evictableKey without the value's key.
+const evictablePrefixSize = 12
+
+// evictableKey includes the value's key, because the values of a batch share their version.
+func evictableKey(namespace uint32, version uint64, key []byte) []byte {
+	b := binary.BigEndian.AppendUint32(make([]byte, 0, evictablePrefixSize+len(key)), namespace)
+	b = binary.BigEndian.AppendUint64(b, version)
+	return append(b, key...)
 }
 
 // putEvictable is like put for the manifest of an evictable value.
@@ -64,8 +70,7 @@ func (s *Shard) addEvictable(b *engine.Batch, now int64, namespace uint32, key [
 			return err
 		}
 	}
-	return putRecord(b, auxEvictable, evictableKey(namespace, v.Version), &kvdv1.EvictableRecord{
-		Key:           key,
+	return putRecord(b, auxEvictable, evictableKey(namespace, v.Version, key), &kvdv1.EvictableRecord{
 		Version:       v.Version,
 		WrittenUnixMs: now,
 		ChargedBytes:  int64(len(key)) + chargedSize(v, len(v.Data)) + m.Size,
@@ -101,7 +106,7 @@ func (s *Shard) removeEvictable(b *engine.Batch, namespace uint32, key []byte, v
 			}
 		}
 	}
-	return b.DeleteAux(auxEvictable, evictableKey(namespace, v.Version))
+	return b.DeleteAux(auxEvictable, evictableKey(namespace, v.Version, key))
 }
 
 // addEvictable adds the chunks of a value to the usage if sign is +1, and subtracts them if sign is -1.
@@ -160,12 +165,12 @@ func (s *Shard) EvictableRecord(namespace uint32, key []byte) (*kvdv1.EvictableR
 	if !ok {
 		return nil, err
 	}
-	encoded, ok, err := s.Store.GetAux(auxEvictable, evictableKey(namespace, v.Version))
+	encoded, ok, err := s.Store.GetAux(auxEvictable, evictableKey(namespace, v.Version, key))
 	if !ok {
 		return nil, err
 	}
-	r := &kvdv1.EvictableRecord{}
-	return r, decodeRecord(encoded, r)
+	_, r, err := decodeEvictable(evictableKey(namespace, v.Version, key), encoded)
+	return r, err
 }
 
 func (t *usageTable) addEvictables(store *engine.Group) error {
@@ -185,11 +190,11 @@ func subtractEvictables(snap *engine.Snapshot, m *engine.Meta) error {
 }
 
 // ScanEvictable calls f for a namespace's records in the order of their versions, beginning at a version, until
-// f returns false.
+// f returns false. The records of a batch have the same version, and are in the order of their keys.
 func (s *Shard) ScanEvictable(namespace uint32, from uint64, f func(*kvdv1.EvictableRecord) bool) error {
 	prefix := binary.BigEndian.AppendUint32(nil, namespace)
 	visit := visitEvictable(func(_ uint32, r *kvdv1.EvictableRecord) bool { return f(r) })
-	return s.Store.ScanAux(auxEvictable, prefix, evictableKey(namespace, from), visit)
+	return s.Store.ScanAux(auxEvictable, prefix, evictableKey(namespace, from, nil), visit)
 }
 
 // visitEvictable adapts f to a scan of auxEvictable.
@@ -201,11 +206,13 @@ func visitEvictable(f func(namespace uint32, r *kvdv1.EvictableRecord) bool) fun
 }
 
 func decodeEvictable(key, value []byte) (namespace uint32, r *kvdv1.EvictableRecord, err error) {
-	if len(key) != len(evictableKey(0, 0)) {
+	if len(key) <= evictablePrefixSize {
 		return 0, nil, fmt.Errorf("%w: malformed key in the list of evictable values", engine.ErrCorrupt)
 	}
 	r = &kvdv1.EvictableRecord{}
-	return binary.BigEndian.Uint32(key), r, decodeRecord(value, r)
+	err = decodeRecord(value, r)
+	r.Key = slices.Clone(key[evictablePrefixSize:])
+	return binary.BigEndian.Uint32(key), r, err
 }
 
 // An ObsoleteValue is an evictable value that was replaced, removed or refused.

@@ -29,6 +29,9 @@ type WriteResult struct {
 	Outcome kvdv1.WriteOutcome
 	Version uint64
 	Sum     int64 // the value after an increment
+	// Batch and Page are set by the entries of those kinds. Retries share them, so they must not be modified.
+	Batch *kvdv1.BatchResult
+	Page  *kvdv1.DeletePageResult
 	// Location is the new object's position in this node's arena. It is valid if Resident is true.
 	Location arena.Location
 	Resident bool
@@ -266,6 +269,10 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		return s.deduplicate(b, index, now, op.Delete, func() (WriteResult, error) {
 			return s.delete(b, index, now, op.Delete)
 		})
+	case *kvdv1.Command_Batch:
+		return s.applyBatch(b, index, now, op.Batch)
+	case *kvdv1.Command_DeletePage:
+		return s.deletePage(b, index, now, op.DeletePage)
 	case *kvdv1.Command_Catalog:
 		return s.replaceCatalog(b, index, now, op.Catalog)
 	case *kvdv1.Command_Blob:
@@ -486,6 +493,11 @@ func (s *Shard) publishDelete(sp *arena.Shard, key []byte, state layout.State) {
 
 func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
 	s.assumeFromArena(b, op.GetNamespaceId(), op.GetKey())
+	return s.deleteKnown(b, index, now, op)
+}
+
+// deleteKnown is like delete for a caller that has already called assumeFromArena.
+func (s *Shard) deleteKnown(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
 	old, _, live, err := currentValue(b, op, now)
 	if err != nil {
 		return WriteResult{}, err

@@ -3,7 +3,10 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+	"math"
 	"sync"
+
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
@@ -21,7 +24,7 @@ import (
 //
 //  1. A client opens a writer (kv.Service.OpenWriter). The leader answers with a unique ID and with
 //     its applied index, the writer's OpenedAt. Nothing enters the log.
-//  2. Each put or delete carries those two, a sequence number, and the number below which the
+//  2. Each write carries those two, a sequence number, and the number below which the
 //     client has received all results. A retry carries the same sequence number. The writer's first
 //     write adds it to the table (writers.register).
 //  3. Shard.deduplicate looks the sequence number up (writers.lookup). If it has a result, that is
@@ -58,6 +61,50 @@ type writerLimits struct {
 }
 
 var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
+
+// maxDetailBytes limits the memory that the batches and pages among a writer's results take. It is
+// enough for 256 batches of the largest size.
+const maxDetailBytes = 3 << 20
+
+// resultHeaderSize is the size of a stored result's outcome, version and sum. For a batch or a page,
+// a kvdv1.WriteResponse with the details follows.
+const resultHeaderSize = 20
+
+func encodeResult(r WriteResult) ([]byte, error) {
+	v := binary.BigEndian.AppendUint32(make([]byte, 0, resultHeaderSize), uint32(r.Outcome))
+	v = binary.BigEndian.AppendUint64(v, r.Version)
+	v = binary.BigEndian.AppendUint64(v, uint64(r.Sum))
+	if !r.hasDetails() {
+		return v, nil
+	}
+	return proto.MarshalOptions{Deterministic: true}.MarshalAppend(v, &kvdv1.WriteResponse{Batch: r.Batch, Page: r.Page})
+}
+
+// decodeResult is the inverse of encodeResult. v must have at least resultHeaderSize bytes.
+func decodeResult(v []byte) (WriteResult, error) {
+	var details kvdv1.WriteResponse
+	if err := decodeRecord(v[resultHeaderSize:], &details); err != nil {
+		return WriteResult{}, err
+	}
+	return WriteResult{
+		Outcome: kvdv1.WriteOutcome(binary.BigEndian.Uint32(v)),
+		Version: binary.BigEndian.Uint64(v[4:]),
+		Sum:     int64(binary.BigEndian.Uint64(v[12:])),
+		Batch:   details.GetBatch(),
+		Page:    details.GetPage(),
+	}, nil
+}
+
+func (r WriteResult) hasDetails() bool { return r.Batch != nil || r.Page != nil }
+
+// detailBytes returns the size that counts toward maxDetailBytes.
+func (wr *writer) detailBytes() (size int) {
+	const perWrite = 12 // an outcome and a version
+	for _, r := range wr.results {
+		size += perWrite*len(r.Batch.GetOutcomes()) + len(r.Page.GetResumeAfter())
+	}
+	return size
+}
 
 // writers retains the results of clients' writes, so that a retried write is not applied twice. It
 // is an in-memory cache of records in the storage engine, and is modified only by applying Raft log
@@ -118,14 +165,11 @@ func (w *writers) load(g *engine.Group) error {
 		if err := checkWriterRecord(engine.Item{Aux: auxResult, Key: key, Value: value}); err != nil {
 			return false, err
 		}
+		r, err := decodeResult(value)
 		if wr := byID[binary.BigEndian.Uint64(key)]; wr != nil {
-			wr.results[binary.BigEndian.Uint64(key[8:])] = WriteResult{
-				Outcome: kvdv1.WriteOutcome(binary.BigEndian.Uint32(value)),
-				Version: binary.BigEndian.Uint64(value[4:]),
-				Sum:     int64(binary.BigEndian.Uint64(value[12:])),
-			}
+			wr.results[binary.BigEndian.Uint64(key[8:])] = r
 		}
-		return true, nil
+		return true, err
 	})
 	if err != nil {
 		return err
@@ -136,7 +180,7 @@ func (w *writers) load(g *engine.Group) error {
 	return nil
 }
 
-// checkWriterRecord validates the size of a write deduplication record.
+// checkWriterRecord validates a write deduplication record.
 func checkWriterRecord(it engine.Item) error {
 	var key, value, more int
 	switch it.Aux {
@@ -144,7 +188,8 @@ func checkWriterRecord(it engine.Item) error {
 		key, value = 8, 24
 		more = maxOwner
 	case auxResult:
-		key, value = 16, 20
+		key, value = 16, resultHeaderSize
+		more = math.MaxUint16
 	case auxRemovedWriters:
 		key, value = len(removedWritersKey), 8
 	}
@@ -152,6 +197,10 @@ func checkWriterRecord(it engine.Item) error {
 		return fmt.Errorf("%w: write deduplication record of kind %q has key size %d and value size %d, "+
 			"want key size %d and value size %d to %d",
 			engine.ErrCorrupt, it.Aux, len(it.Key), len(it.Value), key, value, value+more)
+	}
+	if it.Aux == auxResult {
+		_, err := decodeResult(it.Value)
+		return err
 	}
 	return nil
 }
@@ -169,6 +218,9 @@ func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (WriteResult, bool)
 	}
 	r, ok := wr.results[s.GetSequence()]
 	if r.Sum != 0 && chaos.Broken(chaos.IncrementTwice) {
+		return r, false
+	}
+	if r.hasDetails() && chaos.Broken(chaos.BatchTwice) {
 		return r, false
 	}
 	return r, ok && !chaos.Broken(chaos.RetryTwice)
@@ -238,14 +290,15 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	wr := w.mu.byID[s.GetWriterId()]
 	r.Resident = false // omit the value's location in memory, which may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
-	v := binary.BigEndian.AppendUint32(make([]byte, 0, 20), uint32(r.Outcome))
-	v = binary.BigEndian.AppendUint64(v, r.Version)
-	v = binary.BigEndian.AppendUint64(v, uint64(r.Sum))
+	v, err := encodeResult(r)
+	if err != nil {
+		return err
+	}
 	if err := b.CreateAux(auxResult, resultKey(id, s.GetSequence()), v); err != nil {
 		return err
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))
-	for len(wr.results) > w.limits.results {
+	for len(wr.results) > w.limits.results || (r.hasDetails() && wr.detailBytes() > maxDetailBytes) {
 		// The results of a client's writes are kept for retries until the client confirms that it
 		// has received them. This client has too many unconfirmed results, so discard the oldest as
 		// if it had been confirmed, to bound the memory used.

@@ -22,12 +22,13 @@ func concernsEvictor(ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse) bool {
 	return ns.GetEvict() && resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
 }
 
-// bindManifest replaces the write ID in the manifest of an evictable value by the value's ID.
-func (s *Service) bindManifest(op *kvdv1.PutOp) {
-	m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
+// bindManifest returns the manifest of an evictable value with the value's ID in place of the write ID. op has the
+// options with which w is put.
+func (s *Service) bindManifest(op *kvdv1.PutOp, w layout.Write) []byte {
+	m, _ := layout.DecodeManifest(w.Value) // validated by checkContents
 	scope := layout.CacheScope{Seed: s.spec.GetHashSeed(), Namespace: op.GetNamespaceId()}
-	m.ID = scope.EvictableID(op.GetOwner(), op.GetKey(), m.ID)
-	op.Value = m.Encode()
+	m.ID = scope.EvictableID(op.GetOwner(), w.Key, m.ID)
+	return m.Encode()
 }
 
 // errEvicts refuses a request that would store durable data in a namespace that evicts.

@@ -101,42 +101,21 @@ func (s *Service) checkPut(
 	if err != nil {
 		return nil, nil, err
 	}
-	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
-		return nil, nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
-	}
-	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(ns, req), s.checkQuota(ns, req)); err != nil {
-		return nil, nil, err
-	}
-	attributes, err := checkAttributes(req)
+	op, err := s.newPutOp(p, ns, req)
 	if err != nil {
 		return nil, nil, err
 	}
-	if attributes.ETag != "" {
-		return nil, nil, rpcerr.Invalid("a put cannot set the ETag, which is derived from the value")
+	if err := s.checkContents(ns, req); err != nil {
+		return nil, nil, err
 	}
-	op := &kvdv1.PutOp{
-		NamespaceId:    ns.GetId(),
-		Key:            req.GetKey(),
-		Value:          req.GetValue(),
-		Manifest:       req.GetManifest(),
-		Precondition:   req.GetPrecondition(),
-		Writer:         req.GetWriter(),
-		Immutable:      ns.GetImmutable(),
-		Evictable:      ns.GetEvict(),
-		Owner:          p.Owner(),
-		Attributes:     req.GetAttributes(),
-		ModifiedUnixMs: req.GetModifiedUnixMs(),
+	write := layout.Write{Key: req.GetKey(), Value: req.GetValue(), Manifest: req.GetManifest()}
+	if err := s.checkQuota(ns, []layout.Write{write}, req.GetAttributes()); err != nil {
+		return nil, nil, err
 	}
-	op.LockedAt = req.GetLockedAt()
+	op.Key, op.Value, op.Manifest = write.Key, write.Value, write.Manifest
 	op.ReservedBy = req.GetReservedBy()
 	if op.GetEvictable() && op.GetManifest() {
-		s.bindManifest(op)
-	}
-	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
-		op.ExpiresUnixMs = s.deadlineMs(int64(min(ttl, maxTTLMs)))
-	}
-	if req.GetExpiresUnixMs() != 0 {
-		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
+		op.Value = s.bindManifest(op, write)
 	}
 	if req.GetIncrement() != nil {
 		op.Increment = req.GetIncrement()
@@ -175,6 +154,41 @@ func (s *Service) checkPut(
 		return ns, op, s.checkWriteBackPut(ns, op)
 	}
 	return ns, op, nil
+}
+
+// newPutOp validates the options of a put, and returns a PutOp that has them, but no key or value.
+func (s *Service) newPutOp(p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) (*kvdv1.PutOp, error) {
+	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
+		return nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
+	}
+	if err := checkWriter(req.GetWriter()); err != nil {
+		return nil, err
+	}
+	attributes, err := checkAttributes(req)
+	if err != nil {
+		return nil, err
+	}
+	if attributes.ETag != "" {
+		return nil, rpcerr.Invalid("a put cannot set the ETag, which is derived from the value")
+	}
+	op := &kvdv1.PutOp{
+		NamespaceId:    ns.GetId(),
+		Precondition:   req.GetPrecondition(),
+		Writer:         req.GetWriter(),
+		Immutable:      ns.GetImmutable(),
+		Evictable:      ns.GetEvict(),
+		Owner:          p.Owner(),
+		Attributes:     req.GetAttributes(),
+		ModifiedUnixMs: req.GetModifiedUnixMs(),
+		LockedAt:       req.GetLockedAt(),
+	}
+	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
+		op.ExpiresUnixMs = s.deadlineMs(int64(min(ttl, maxTTLMs)))
+	}
+	if req.GetExpiresUnixMs() != 0 {
+		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
+	}
+	return op, nil
 }
 
 func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
@@ -241,21 +255,11 @@ func (s *Service) checkDelete(
 	if err != nil {
 		return nil, nil, err
 	}
-	if req.GetPrecondition().GetIfAbsent() {
-		return nil, nil, rpcerr.Invalid("a delete cannot be conditional on absence")
-	}
-	if err := checkWriter(req.GetWriter()); err != nil {
+	op, err := newDeleteOp(p, ns, req)
+	if err != nil {
 		return nil, nil, err
 	}
-	op := &kvdv1.DeleteOp{
-		NamespaceId:  ns.GetId(),
-		Key:          req.GetKey(),
-		Precondition: req.GetPrecondition(),
-		Writer:       req.GetWriter(),
-		Immutable:    ns.GetImmutable(),
-		Owner:        p.Owner(),
-	}
-	op.LockedAt = req.GetLockedAt()
+	op.Key = req.GetKey()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
 	if layout.IsWriteBackKey(op.GetKey()) {
 		op.LastRollback = req.GetTimeline().GetLastRollback()
@@ -275,6 +279,24 @@ func (s *Service) checkDelete(
 		op.Directory = req.GetDirectory()
 	}
 	return ns, cmd, nil
+}
+
+// newDeleteOp validates the options of a delete, and returns a DeleteOp that has them, but no key.
+func newDeleteOp(p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1.DeleteRequest) (*kvdv1.DeleteOp, error) {
+	if req.GetPrecondition().GetIfAbsent() {
+		return nil, rpcerr.Invalid("a delete cannot be conditional on absence")
+	}
+	if err := checkWriter(req.GetWriter()); err != nil {
+		return nil, err
+	}
+	return &kvdv1.DeleteOp{
+		NamespaceId:  ns.GetId(),
+		Precondition: req.GetPrecondition(),
+		Writer:       req.GetWriter(),
+		Immutable:    ns.GetImmutable(),
+		Owner:        p.Owner(),
+		LockedAt:     req.GetLockedAt(),
+	}, nil
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal
@@ -317,26 +339,37 @@ func (s *Service) checkIncrement(ctx context.Context, p auth.Principal, req *kvd
 	return nil
 }
 
-// checkQuota applies the storage quota to a put. Only the leader does so, because it knows the size
-// of the value being replaced. Other replicas can skip the check, because they reject the put
-// anyway.
-func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) error {
+// checkQuota applies the storage quota to the puts of one log entry, which have the given attributes.
+// Only the leader does so, because it knows the size of the values being replaced. Other replicas can
+// skip the check, because they reject the puts anyway.
+func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, puts []layout.Write, attributes []byte) error {
 	if ns.GetStorageQuotaBytes() == 0 {
 		return nil
 	}
-	r := s.replicas.Get(s.ShardOf(req.GetKey()))
+	r := s.replicas.Get(s.ShardOf(puts[0].Key))
 	if r == nil || r.ServedTerm() == 0 {
 		return nil
 	}
-	size := int64(len(req.GetValue()) + len(req.GetAttributes()))
-	if req.GetManifest() {
-		m, _ := layout.DecodeManifest(req.GetValue()) // validated by checkContents
-		size += m.OwnBytes()
+	var size int64
+	for _, w := range puts {
+		size += int64(len(w.Key) + len(w.Value) + len(attributes))
+		if w.Manifest {
+			m, _ := layout.DecodeManifest(w.Value) // validated by checkContents
+			size += m.OwnBytes()
+		}
 	}
 	if ns.GetEvict() {
-		return s.cfg.Evictor.CheckPut(ns, int64(len(req.GetKey()))+size)
+		return s.cfg.Evictor.CheckPut(ns, size)
 	}
-	return s.cfg.Quotas.Check(ns, int64(len(req.GetKey()))+size, r.UsageOf(ns.GetId(), req.GetKey()))
+	// Looking up the replaced values reads the disk, and matters only near the quota.
+	if s.cfg.Quotas.Check(ns, size, 0) == nil {
+		return nil
+	}
+	var replaced int64
+	for _, w := range puts {
+		replaced += r.UsageOf(ns.GetId(), w.Key)
+	}
+	return s.cfg.Quotas.Check(ns, size, replaced)
 }
 
 func checkWriter(w *kvdv1.WriterStamp) error {
@@ -375,7 +408,7 @@ func (s *Shards) writeResponse(shard uint32, result any, index uint64, err error
 			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot",
 			shard, index)
 	}
-	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Sum: w.Sum}
+	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Sum: w.Sum, Batch: w.Batch, Page: w.Page}
 	if w.Resident {
 		resp.Location = s.location(w.Location)
 	}
@@ -410,7 +443,7 @@ func (s *Shards) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, e
 	}
 	// When disk space is low, reject only puts, because deletes free space. Those are accepted until
 	// space is critically low.
-	if cmd.GetPut() != nil || s.disk.Critical() {
+	if cmd.GetPut() != nil || cmd.GetBatch().GetPut() != nil || s.disk.Critical() {
 		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
 		// leader, which may have space.
 		if reason := s.disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {

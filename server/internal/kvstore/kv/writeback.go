@@ -40,14 +40,7 @@ func (s *Service) change(
 ) (*kvdv1.WriteResponse, error) {
 	key := op.GetKey()
 	shard := s.ShardOf(key)
-	defer func() {
-		if trace.Elapsed() >= logutil.SlowWrite {
-			s.cfg.Logger.Warn("slow write",
-				slog.String("namespace", ns.GetName()),
-				slog.Any("shard", shard),
-				trace.Attr())
-		}
-	}()
+	defer s.logIfSlow(ns, shard, trace)
 	if !layout.IsWriteBackKey(key) {
 		trace.Enter("raft")
 		return s.writeShard(ctx, shard, cmd)
@@ -72,6 +65,15 @@ func (s *Service) change(
 	done()
 	trace.Enter("lease")
 	return s.acknowledge(ctx, ns, op, resp, err)
+}
+
+func (s *Service) logIfSlow(ns *kvdv1.NamespaceInfo, shard uint32, trace *logutil.Trace) {
+	if trace.Elapsed() >= logutil.SlowWrite {
+		s.cfg.Logger.Warn("slow write",
+			slog.String("namespace", ns.GetName()),
+			slog.Any("shard", shard),
+			trace.Attr())
+	}
 }
 
 // acknowledge returns the response for the client, given the result (resp, err) of proposing its
