@@ -263,6 +263,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control rollback-unbounded,rollback-intransitive,fenced-by-key,resolved-loss-forgotten,append-resolves-loss
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced,increment-twice,token-from-lease
+	$(GO) run ./jepsen --control batch-twice,key-twice-in-batch
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 	$(GO) run ./jepsen --control nested-unordered,siblings-ordered,new-file-unordered,overwrite-unordered
 	$(GO) run ./jepsen --control stale-metadata-contradicts,stale-metadata-outlives-record,evicted-resurfaces

@@ -63,6 +63,13 @@ var controls = []control{
 		transport: "mixed",
 		set:       func(f *flags) { f.rate = 0 },
 	},
+	{
+		variant:   "batch-twice",
+		workload:  "batch",
+		nemesis:   "transfer,kill,client-leader",
+		transport: "mixed",
+	},
+	{variant: "key-twice-in-batch", workload: "batch", nemesis: "none", transport: "mixed"},
 	{variant: "token-from-lease", workload: "coordinate", nemesis: "kill,stop,halves", transport: "mixed"},
 	{variant: "evicted-resurfaces", workload: "evict", nemesis: "kill", transport: "mixed"},
 	{variant: "wait-unchecked", sim: true},

@@ -23,7 +23,8 @@ var essential = map[string][]string{
 	"set": {"add", "list"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
 	"compose": {"append", "copy", "rename"}, "cache": {"snapshot", "epoch", "browse", "unmount"},
 	"checkpoint": {"save", "move", "flush", "load", "survey", "arrive"},
-	"coordinate": {"increment", "count", "wait", "lock"}, "evict": {"add", "many"},
+	"coordinate": {"increment", "count", "wait", "lock"}, "evict": {"add", "many", "batch"},
+	"batch": {"batch", "prefix", "list"},
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.
@@ -38,9 +39,9 @@ func coverage(h *history.History) func(*check.Report) []string {
 		stored, read := 0, 0
 		for what, n := range done {
 			switch what {
-			case "put", "add", "swap", "append", "copy", "rename", "rewrite", "save", "move", "increment":
+			case "put", "add", "swap", "append", "copy", "rename", "rewrite", "save", "move", "increment", "batch":
 				stored += n
-			case "del", "drop", "unmount", "erase", "flush", "arrive", "lock":
+			case "del", "drop", "unmount", "erase", "flush", "arrive", "lock", "prefix":
 			default:
 				read += n
 			}

@@ -54,7 +54,7 @@ func (f *flags) transports() []string { return expandList(f.transport, allTransp
 // membership faults, because a drain must finish between other faults.
 func defaultShards(workload string, kinds []string) int {
 	switch {
-	case workload == "list" || workload == "set" || workload == "coordinate":
+	case workload == "list" || workload == "set" || workload == "coordinate" || workload == "batch":
 		return 4
 	case slices.ContainsFunc(kinds, nemesis.NeedsSpare), slices.ContainsFunc(kinds, nemesis.Damages):
 		return 8

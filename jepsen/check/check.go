@@ -69,6 +69,7 @@ func Analyze(h *history.History, opt Options) *Report {
 	}
 	x := groupByKey(h)
 	x.locks()
+	x.checkBatches(h.Ops)
 	x.checkComposed(h.Ops)
 	otherKeys := x.checkCache(h.Ops) + x.checkWriteBack(h.Ops) + x.checkCoordination(h.Ops)
 	r := &Report{

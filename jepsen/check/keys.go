@@ -35,6 +35,7 @@ type keyedHistory struct {
 	names    []string               // sorted
 	written  map[uint64]*history.Op // the write that stored each value
 	reached  map[uint32][]milestone // by shard, sorted by log index
+	batched  map[string]bool        // the keys that may share versions with each other
 	findings []Finding
 }
 
@@ -46,8 +47,8 @@ type milestone struct {
 }
 
 func groupByKey(h *history.History) *keyedHistory {
-	x := &keyedHistory{keys: map[string]*key{}, written: map[uint64]*history.Op{}}
-	ops := slices.DeleteFunc(asRegisterOps(h.Ops), func(op *history.Op) bool {
+	x := &keyedHistory{keys: map[string]*key{}, written: map[uint64]*history.Op{}, batched: batchedKeys(h.Ops)}
+	ops := slices.DeleteFunc(asRegisterOps(splitWrites(h.Ops)), func(op *history.Op) bool {
 		return op.Kind.Cached() || op.Kind.Coordinates()
 	})
 	for _, op := range ops {

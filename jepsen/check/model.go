@@ -159,6 +159,7 @@ func apply(s state, in input) (state, bool) {
 			if s.value == 0 {
 				return s, false
 			}
+		case history.DeletePrefix: // valid whether or not the key exists
 		}
 		return in.after(s, in.Version)
 	case history.Unknown:

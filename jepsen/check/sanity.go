@@ -21,6 +21,7 @@ const (
 	KindCounter      = "counter"
 	KindWait         = "wait"
 	KindList         = "list"
+	KindBatch        = "batch"       // writes out of order, or a wrong count of deleted keys
 	KindCompose      = "composition" // wrong contents after a copy, rename or append
 	KindWriteBack    = "write-back"  // a reader or the origin missed an acknowledged change
 	KindCheckpoint   = "checkpoint"  // the origin showed an incomplete checkpoint
@@ -47,7 +48,7 @@ func (x *keyedHistory) report(kind string, op *history.Op, key, format string, a
 
 // sanity checks reads of every consistency level against the writes.
 func (x *keyedHistory) sanity() {
-	// A version is a log index, so it identifies one write within a shard.
+	// A version is a log index, so it identifies one write or one batch within a shard.
 	type place struct {
 		shard   uint32
 		version uint64
@@ -59,7 +60,7 @@ func (x *keyedHistory) sanity() {
 		valueOf := map[uint64]uint64{}
 		own := func(op *history.Op, version uint64) {
 			at := place{k.shard, version}
-			if other, ok := owner[at]; ok && other != name {
+			if other, ok := owner[at]; ok && other != name && (!x.batched[name] || !x.batched[other]) {
 				x.report(KindSanity, op, name, "version %d of shard %d also belongs to a write to %s", version, k.shard, other)
 			}
 			owner[at] = name

@@ -27,6 +27,9 @@ const (
 	Many Kind = "many" // GetMany
 	List Kind = "list"
 
+	Batch        Kind = "batch"  // PutMany or DeleteMany of Writes, which all have the Kind Put, Add or Del
+	DeletePrefix Kind = "prefix" // delete the keys with the prefix Key, of which there were Sum
+
 	Append Kind = "append"
 	Copy   Kind = "copy"   // copy Source, which must have version Expect unless that is 0
 	Rename Kind = "rename" // like Copy, and then delete Source
@@ -81,8 +84,12 @@ func (k Kind) Coordinates() bool { return k == Increment || k == Count || k == W
 
 // Writes reports whether the operation can modify a replicated key.
 func (k Kind) Writes() bool {
-	return k.Stores() || k == Del || k == Drop || k == Save || k == Move || k == Erase || k == Increment
+	return k.Stores() || k == Del || k == Drop || k == Save || k == Move || k == Erase || k == Increment ||
+		k.WritesMany()
 }
+
+// WritesMany reports whether the operation can modify several keys.
+func (k Kind) WritesMany() bool { return k == Batch || k == DeletePrefix }
 
 // Stores reports whether the operation stores a value when applied.
 func (k Kind) Stores() bool { return k == Put || k == Add || k == Swap || k.Derives() }
@@ -137,6 +144,9 @@ type Op struct {
 	Limit int      `json:"limit,omitempty"` // List: maximum number of keys, or 0 for all
 	Page  int      `json:"page,omitempty"`  // List: keys per page
 
+	// Writes are the elements of a Batch. Each has only its arguments and its result.
+	Writes []*Op `json:"writes,omitempty"`
+
 	Node     uint64 `json:"node,omitempty"`     // Unmount
 	Revision string `json:"revision,omitempty"` // Epoch: the ID to open
 	Reopens  bool   `json:"reopens,omitempty"`  // Browse: the client counts as opened at the call
@@ -145,7 +155,7 @@ type Op struct {
 	Opened  string            `json:"opened,omitempty"`
 	Listing map[string]uint64 `json:"listing,omitzero"` // nil if the listing failed
 
-	Sum    int64  `json:"sum,omitempty"`    // Increment, Count and Wait
+	Sum    int64  `json:"sum,omitempty"`    // Increment, Count, Wait and DeletePrefix
 	Reread uint64 `json:"reread,omitempty"` // Wait
 	// A Lock got the fencing token Token, and was said to be held from HeldFrom to HeldUntil.
 	Duration  time.Duration `json:"duration,omitempty"`
@@ -349,7 +359,7 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 var (
 	kinds = []Kind{
 		Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Snapshot, Epoch, Browse,
-		Save, Move, Erase, Flush, Load, Survey, Arrive, Increment, Count, Wait, Lock,
+		Save, Move, Erase, Flush, Load, Survey, Arrive, Increment, Count, Wait, Lock, Batch, DeletePrefix,
 	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
 	levels   = []string{"", "stale"} // empty means linearizable
@@ -371,7 +381,9 @@ func (op *Op) validate() error {
 		return fmt.Errorf("%s with consistency %q: that level is for another kind of operation", op.Kind, op.Consistency)
 	case op.Return < op.Call:
 		return fmt.Errorf("return time %d is before call time %d", op.Return, op.Call)
-	case op.Kind.Cached(), op.Kind.Coordinates():
+	case op.Kind == Batch:
+		return op.validateWrites()
+	case op.Kind.Cached(), op.Kind.Coordinates(), op.Kind == DeletePrefix:
 		return nil // these have no shards
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):
 		return fmt.Errorf("outcome %q requires a key and a shard, got key %q of shard %d", op.Outcome, op.Key, op.Shard)
@@ -381,6 +393,21 @@ func (op *Op) validate() error {
 	for i, it := range op.Items {
 		if it.Key == "" || it.Shard == 0 {
 			return fmt.Errorf("item %d has key %q of shard %d: key and shard are required", i, it.Key, it.Shard)
+		}
+	}
+	return nil
+}
+
+func (op *Op) validateWrites() error {
+	for i, w := range op.Writes {
+		if w == nil || (w.Kind != Put && w.Kind != Add && w.Kind != Del) {
+			return fmt.Errorf("write %d of a batch is not a put, an add or a delete", i)
+		}
+		if w.Outcome == "" && op.Outcome == Unknown {
+			continue // the client died before it reported any results
+		}
+		if err := w.validate(); err != nil {
+			return fmt.Errorf("write %d of a batch: %w", i, err)
 		}
 	}
 	return nil

@@ -25,7 +25,7 @@ const (
 	// These timeouts are not whole milliseconds, so they never expire at the same instant as
 	// another timer. The runtime fires simultaneous timers in random order.
 	callTimeout    = 80*time.Millisecond + 137*time.Microsecond // per operation
-	writeTimeout   = 3 * callTimeout                            // a writable namespace takes more requests
+	writeTimeout   = 3 * callTimeout                            // for writes that take several requests
 	connectTimeout = 15*time.Millisecond + 311*time.Microsecond
 )
 
@@ -141,7 +141,7 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 		return
 	}
 	timeout := callTimeout
-	if a.s.run.Writable && op.Kind.Stores() {
+	if op.Kind.WritesMany() || (a.s.run.Writable && op.Kind.Stores()) {
 		timeout = writeTimeout
 		if op.Size == shardSize {
 			timeout = patientTimeout
@@ -150,6 +150,10 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	a.opCtx = ctx
+	if op.Kind.WritesMany() {
+		worker.RunBatch(ctx, a.c, op, payload)
+		return
+	}
 	if op.Composed() {
 		worker.RunComposed(ctx, a.c, op)
 		return

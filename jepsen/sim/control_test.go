@@ -75,7 +75,8 @@ var focusOf = map[chaos.Variant]string{
 // optionsFor returns the kind of run that can expose a deliberate bug.
 func optionsFor(v chaos.Variant) Options {
 	sharesChunks := v == chaos.ReferenceIgnored
-	return Options{Steps: *stepsFlag, Focus: focusOf[v], Large: sharesChunks, Compose: sharesChunks}
+	batches := v == chaos.BatchTwice || v == chaos.KeyTwiceInBatch
+	return Options{Steps: *stepsFlag, Focus: focusOf[v], Large: sharesChunks, Compose: sharesChunks, Batches: batches}
 }
 
 func selectedVariants(t *testing.T) []chaos.Variant {

@@ -116,6 +116,9 @@ func (s *sim) operation() *history.Op {
 	if s.run.Coordinate {
 		return s.coordinationOperation()
 	}
+	if s.run.Batches {
+		return s.batchOperation()
+	}
 	if s.run.Compose {
 		return s.composedOperation()
 	}

@@ -146,6 +146,9 @@ func (n *node) start() {
 	if s.run.ValueLog {
 		cfg.MinPayloadBytes, cfg.SegmentBytes = 64, 4<<10
 	}
+	if s.run.Batches {
+		cfg.MaxInlineBytes = batchInlineBytes
+	}
 	if s.run.Large {
 		cfg.MaxInlineBytes = largeChunkSize
 		cfg.ChunkGrace = largeGrace

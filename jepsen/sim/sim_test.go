@@ -124,8 +124,11 @@ var (
 		return Options{Writable: true, Compose: seed%2 == 0}
 	}}
 	coordinationSuite = suite{"TestCoordination", func(uint64) Options { return Options{Coordinate: true} }}
+	batchSuite        = suite{"TestBatches", func(seed uint64) Options {
+		return Options{Batches: true, ValueLog: seed%4 == 0}
+	}}
 
-	suites = []suite{plainSuite, writableSuite, coordinationSuite}
+	suites = []suite{plainSuite, writableSuite, coordinationSuite, batchSuite}
 )
 
 // run runs n seeds and returns how often each event occurred. A run uses one CPU, so the range is split across

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -45,10 +46,22 @@ func (*writeStream) Trailer() metadata.MD         { return nil }
 func (*writeStream) CloseSend() error             { return nil }
 func (w *writeStream) Context() context.Context   { return w.ctx }
 
-// SendMsg sends one frame as a unary RPC. It may access the actor without locking: an actor has
-// only one write in flight, so the SDK sends it directly on the actor's goroutine.
+// SendMsg sends each frame as a unary RPC. A message is already encoded if its frames were queued.
 func (w *writeStream) SendMsg(m any) error {
-	frame := proto.Clone(m.(proto.Message)).(*kvdv1.WriteFrames).GetFrames()[0]
+	frames := &kvdv1.WriteFrames{}
+	if encoded, ok := m.(mem.BufferSlice); !ok {
+		proto.Merge(frames, m.(proto.Message))
+	} else if err := proto.Unmarshal(encoded.Materialize(), frames); err != nil {
+		return err
+	}
+	for _, frame := range frames.GetFrames() {
+		w.send(frame)
+	}
+	return nil
+}
+
+// send may access the actor without locking, because the actor waits for its operation's writes.
+func (w *writeStream) send(frame *kvdv1.WriteFrame) {
 	// Derive the context from the operation's, because the frame's timeout is rounded up. The
 	// simulator needs the exact deadline to fail the RPC just before it; see deadlineMargin.
 	ctx, cancel := context.WithTimeout(w.conn.actor.opCtx, time.Duration(frame.GetTimeoutMs())*time.Millisecond)
@@ -59,16 +72,21 @@ func (w *writeStream) SendMsg(m any) error {
 		case <-w.ctx.Done():
 		}
 	}()
-	return nil
 }
 
 func (w *writeStream) execute(ctx context.Context, frame *kvdv1.WriteFrame) *kvdv1.WriteResult {
 	result := &kvdv1.WriteResult{Id: frame.GetId()}
 	var err error
-	if kv := kvdv1.NewKVClient(w.conn); frame.GetPut() != nil {
-		result.Response, err = kv.Put(ctx, frame.GetPut())
-	} else {
-		result.Response, err = kv.Delete(ctx, frame.GetDelete())
+	kv := kvdv1.NewKVClient(w.conn)
+	switch op := frame.GetOp().(type) {
+	case *kvdv1.WriteFrame_Put:
+		result.Response, err = kv.Put(ctx, op.Put)
+	case *kvdv1.WriteFrame_Delete:
+		result.Response, err = kv.Delete(ctx, op.Delete)
+	case *kvdv1.WriteFrame_Batch:
+		result.Response, err = kv.WriteBatch(ctx, op.Batch)
+	case *kvdv1.WriteFrame_DeletePage:
+		result.Response, err = kv.DeletePage(ctx, op.DeletePage)
 	}
 	st := status.Convert(err)
 	result.Code = uint32(st.Code())

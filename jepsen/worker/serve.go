@@ -224,6 +224,10 @@ func (s *server) handle(ctx context.Context, req *Request) Response {
 			req.Op.Call = Now()
 			RunCoordination(ctx, s.clients[req.Client], req.Op, maxWait, Now)
 			req.Op.Return = Now()
+		case req.Op.Kind.WritesMany():
+			req.Op.Call = Now()
+			RunBatch(ctx, s.clientFor(req), req.Op, Value)
+			req.Op.Return = Now()
 		case req.Op.Composed():
 			req.Op.Call = Now()
 			RunComposed(ctx, s.clientFor(req), req.Op)

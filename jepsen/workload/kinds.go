@@ -57,7 +57,7 @@ func (w *Workload) onlyReads(p *Process) bool {
 func Names() []string {
 	return []string{
 		"register", "set", "stale", "lock", "once", "list", "large", "compose", "cache", "checkpoint", "coordinate",
-		"evict",
+		"evict", "batch",
 	}
 }
 
@@ -69,7 +69,7 @@ func New(name string, set Settings) (*Workload, error) {
 	case "register", "large":
 		w.next = (*Workload).register
 	case "evict":
-		w.next = (*Workload).register
+		w.next = (*Workload).evict
 		prefix = history.EvictablePrefix
 	case "compose":
 		w.next = (*Workload).compose
@@ -98,6 +98,10 @@ func New(name string, set Settings) (*Workload, error) {
 		w.next = (*Workload).coordinate
 	case "once":
 		w.next = (*Workload).once
+	case "batch":
+		w.next, w.dirs = (*Workload).batch, true
+		// The count of a prefix delete is checked exactly only if no other write overlaps it.
+		set.Keys = max(set.Keys, set.Processes)
 	case "list":
 		w.next, w.dirs = (*Workload).list, true
 		set.Keys = max(1, set.Keys/4)
@@ -142,7 +146,7 @@ func (w *Workload) read(p *Process) *history.Op {
 	switch w.Name {
 	case "set":
 		op.Key = element(op.Key, 1+p.Rng.IntN(setSize))
-	case "list":
+	case "list", "batch":
 		op.Key = entry(op.Key, p.Rng.IntN(dirSize))
 	}
 	return op
@@ -155,6 +159,12 @@ func entry(dir string, n int) string   { return fmt.Sprintf("%s/f%02d", dir, n) 
 func (w *Workload) observe(p *Process, op *history.Op) {
 	if p.key != nil {
 		w.pool.observe(p.key, op)
+		return
+	}
+	for _, write := range op.Writes {
+		if k := w.pool.find(write.Key); k != nil {
+			w.pool.observe(k, write)
+		}
 	}
 }
 

@@ -89,6 +89,18 @@ func (p *Pool) takeSome(rng *rand.Rand, n int) []string {
 	return names
 }
 
+// find returns the active key with the given name, or nil.
+func (p *Pool) find(name string) *Key {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, k := range p.mu.active {
+		if k.Name == name {
+			return k
+		}
+	}
+	return nil
+}
+
 // element allocates the next element of a random set, replacing the set if it is full.
 func (p *Pool) element(rng *rand.Rand, most int) (prefix string, n int) {
 	p.mu.Lock()
