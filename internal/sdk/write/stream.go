@@ -200,7 +200,7 @@ type streamResult struct {
 func (s *stream) run() {
 	ctx, stop := context.WithCancel(s.owner.ctx)
 	defer stop()
-	rpc, err := s.r.KV.Write(ctx, grpc.ForceCodecV2(protoalias.Codec))
+	rpc, err := s.connect(ctx)
 	if err != nil {
 		s.end(err, true)
 		close(s.opened)
@@ -211,12 +211,24 @@ func (s *stream) run() {
 	for {
 		m, err := rpc.Recv()
 		if err != nil {
-			header, _ := rpc.Header() // nil if the server never accepted the stream
-			s.end(err, header == nil)
+			s.end(err, false)
 			return
 		}
 		s.deliver(m.GetResults())
 	}
+}
+
+// connect returns the gRPC stream once the node has accepted it. A write that was sent earlier would have an
+// unknown outcome if the stream then failed, even at a node that is still starting or belongs to another cluster.
+func (s *stream) connect(ctx context.Context) (kvdv1.KV_WriteClient, error) {
+	rpc, err := s.r.KV.Write(ctx, grpc.ForceCodecV2(protoalias.Codec))
+	if err != nil {
+		return nil, err
+	}
+	if header, _ := rpc.Header(); header == nil {
+		_, err = rpc.Recv() // returns the status with which the stream has ended
+	}
+	return rpc, err
 }
 
 // timeoutMs returns the time until ctx's deadline, rounded up so that the server does not time out

@@ -89,6 +89,9 @@ func TestInFlightLimit(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		frames, release := make(chan *kvdv1.WriteFrame, 2*maxStreamWrites), make(chan struct{})
 		f := startStreams(t, func(s *writetest.Server) error {
+			if err := s.SendHeader(nil); err != nil {
+				return err
+			}
 			go func() {
 				defer close(frames)
 				for frame, err := s.Recv(); err == nil; frame, err = s.Recv() {
@@ -138,6 +141,9 @@ func TestInFlightLimit(t *testing.T) {
 func TestServerDoesNotRead(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := startStreams(t, func(s *writetest.Server) error {
+			if err := s.SendHeader(nil); err != nil {
+				return err
+			}
 			<-s.Context().Done()
 			return nil
 		})

@@ -376,6 +376,9 @@ func TestWriteResultsOutOfOrder(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
 		const n = 5
 		f.script(func(node *clienttest.Node, stream *writetest.Server) error {
+			if err := stream.SendHeader(nil); err != nil {
+				return err
+			}
 			var frames []*kvdv1.WriteFrame
 			for range n {
 				frame, err := stream.Recv()
@@ -445,13 +448,7 @@ func TestBrokenStream(t *testing.T) {
 		{name: "graceful shutdown", end: notReady, class: kvd.ErrUnavailable},
 		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: kvd.ErrDenied},
 		{name: "refused: not ready", refuse: true, end: notReady, class: kvd.ErrUnavailable},
-		{
-			name:      "refused by a proxy",
-			refuse:    true,
-			end:       status.Error(codes.Unavailable, "proxy"),
-			ambiguous: true,
-			class:     kvd.ErrUnavailable,
-		},
+		{name: "refused by a proxy", refuse: true, end: status.Error(codes.Unavailable, "proxy"), class: kvd.ErrUnavailable},
 		// These errors end an accepted stream, so they may concern a different frame.
 		{
 			name:      "another frame was malformed",
@@ -477,8 +474,6 @@ func TestBrokenStream(t *testing.T) {
 			f := start(t, clienttest.Options{}, nil)
 			serve := func(n *clienttest.Node, stream *writetest.Server) error {
 				if c.refuse {
-					// Wait for the frame so that the client counts it as sent.
-					_, _ = stream.Recv()
 					return c.end
 				}
 				if err := stream.SendHeader(nil); err != nil {
@@ -520,6 +515,9 @@ func TestCloseWhileWaiting(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
 		read := make(chan struct{})
 		f.script(func(_ *clienttest.Node, stream *writetest.Server) error {
+			if err := stream.SendHeader(nil); err != nil {
+				return err
+			}
 			if _, err := stream.Recv(); err != nil {
 				return err
 			}
@@ -602,6 +600,9 @@ func TestWriteTimeoutIsAmbiguous(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
 		f.script(func(_ *clienttest.Node, stream *writetest.Server) error {
+			if err := stream.SendHeader(nil); err != nil {
+				return err
+			}
 			<-stream.Context().Done()
 			return stream.Context().Err()
 		})

@@ -2,6 +2,8 @@ package integration
 
 import (
 	"bytes"
+	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -53,7 +55,7 @@ func (c *stateCluster) requireMiss(job *core.Client, key string) {
 	require.ErrorIs(c.T, err, kvd.ErrNotFound)
 }
 
-// recoverFrom starts a cluster that is recovered from a data directory, at the address of a stopped one.
+// recoverFrom starts the stopped cluster again, with what it recovers from a data directory.
 func (c *stateCluster) recoverFrom(dir string) {
 	c.Configs[0].DataDir = c.T.TempDir()
 	_, err := server.Recover(c.ctx, []string{dir}, c.Configs[0].DataDir)
@@ -121,7 +123,10 @@ func TestEvictingNamespaceIsSavedBeforeItsChangesAreAcknowledged(t *testing.T) {
 
 func TestCallsThatBeginDuringTheOutageEndInTheSuccessor(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
-		c, job := s.startWithFeatures(1)
+		c := s.start(1)
+		c.create(features)
+		c.cfg.CallTimeout = time.Minute // outlasts the outage
+		job := c.dial(features.Name)
 		newcomer := c.dial(features.Name) // has no writer ID yet
 		var batch []kvd.Entry
 		for i := range 8 {
@@ -139,7 +144,9 @@ func TestCallsThatBeginDuringTheOutageEndInTheSuccessor(t *testing.T) {
 			assert.Zero(t, current, "a wait sees the loss as a delete")
 		})
 		calls.Go(func() {
-			current, err := job.Wait(c.ctx, []byte("small"), 0)
+			ctx, cancel := context.WithTimeout(c.ctx, time.Minute)
+			defer cancel()
+			current, err := job.Wait(ctx, []byte("small"), 0)
 			assert.NoError(t, err)
 			assert.NotZero(t, current)
 		})
@@ -345,12 +352,24 @@ func TestOldChunksOfACacheNodeAreNeverServed(t *testing.T) {
 		c := s.start(1)
 		caches := c.AddCacheNodes(2)
 		c.create(features)
+		c.cfg.CallTimeout = time.Minute // outlasts the outage
 		job := c.dial(features.Name)
 		for i := range values {
 			c.put(job, fmt.Sprint(i), chunked(1))
 			c.requireValue(job, fmt.Sprint(i), chunked(1))
 		}
 		c.killNode(0)
+		time.Sleep(time.Second)
+
+		// These puts store their chunks in the old cluster, and commit their records in the successor.
+		var straddling sync.WaitGroup
+		for i := range values {
+			straddling.Go(func() {
+				_, err := job.Put(c.ctx, fmt.Append(nil, "straddling/", i), chunked(3))
+				assert.NoError(t, err)
+			})
+		}
+		time.Sleep(time.Second)
 		c.Configs[0].DataDir = t.TempDir()
 		c.MustStart(0)
 		for _, i := range []int{caches[1], caches[0]} {
@@ -359,7 +378,13 @@ func TestOldChunksOfACacheNodeAreNeverServed(t *testing.T) {
 			c.StopNode(i)
 			c.MustStart(i)
 		}
+		straddling.Wait()
 		for i := range values {
+			got, err := job.Get(c.ctx, fmt.Append(nil, "straddling/", i))
+			if !errors.Is(err, kvd.ErrNotFound) {
+				require.NoError(t, err)
+				require.True(t, bytes.Equal(chunked(3), got.Data))
+			}
 			c.requireMiss(job, fmt.Sprint(i))
 			c.put(job, fmt.Sprint(i), chunked(2))
 			c.requireValue(job, fmt.Sprint(i), chunked(2))
