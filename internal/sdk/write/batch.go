@@ -69,6 +69,8 @@ type Template struct {
 	Outcome func(*kvdv1.WriteResponse) (version uint64, err error)
 }
 
+func (t *Template) isManifest(i int) bool { return t.IsManifest != nil && t.IsManifest(i) }
+
 // A batch is a set of entries with distinct keys in one shard, which are sent in one request.
 type batch struct {
 	sh       *session.Shard
@@ -86,12 +88,16 @@ func (b *batch) accepts(size int, previous *batch) bool {
 	return inOrder && len(b.indexes) < layout.MaxBatchWrites && b.bytes+size <= layout.MaxBatchBytes
 }
 
-// canJoin reports whether an entry can share a batch with others. An invalid one cannot, because the
+// canJoin reports whether entry i can share a batch with others. An invalid one cannot, because the
 // leader would refuse them all.
-func (s *Sender) canJoin(l *List, e kvd.Entry) bool {
-	ns := s.cluster.Namespace()
-	limit := min(maxBatchedValueBytes, cmp.Or(ns.MaxValue, layout.ChunkSize))
-	return l.Template != nil && len(e.Value) <= limit && ns.CheckKey(e.Key) == nil && !layout.IsReservedKey(e.Key)
+func (s *Sender) canJoin(l *List, i int) bool {
+	if l.Template == nil {
+		return false
+	}
+	ns, e := s.cluster.Namespace(), l.Entries[i]
+	isChunked := len(e.Value) > cmp.Or(ns.MaxValue, layout.ChunkSize) && !l.Template.isManifest(i)
+	isValid := ns.CheckKey(e.Key) == nil && !layout.IsReservedKey(e.Key)
+	return isValid && !isChunked && len(e.Value) <= maxBatchedValueBytes
 }
 
 // plan divides the entries of a list into batches.
@@ -102,7 +108,7 @@ func (s *Sender) plan(l *List) (batches []*batch) {
 	for i, e := range l.Entries {
 		hash, sh := ns.HashKey(e.Key)
 		size := len(e.Key) + len(e.Value)
-		joins := s.canJoin(l, e)
+		joins := s.canJoin(l, i)
 		if joins {
 			size += l.Template.AttributeBytes
 		}
@@ -236,9 +242,8 @@ func (s *Sender) sendBatch(ctx context.Context, l *List, b *batch) (*kvdv1.Batch
 	}
 	req := &kvdv1.BatchRequest{Writes: make([]byte, 0, b.bytes+len(b.indexes)*layout.WriteHeaderSize)}
 	for _, i := range b.indexes {
-		isManifest := t.IsManifest != nil && t.IsManifest(i)
 		e := l.Entries[i]
-		req.Writes = layout.AppendWrite(req.Writes, layout.Write{Key: e.Key, Value: e.Value, Manifest: isManifest})
+		req.Writes = layout.AppendWrite(req.Writes, layout.Write{Key: e.Key, Value: e.Value, Manifest: t.isManifest(i)})
 	}
 	resp, err := t.Guard(func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
 		w := s.newCall(op, b.sh)
