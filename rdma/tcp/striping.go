@@ -4,40 +4,45 @@ import "time"
 
 // # When to stripe
 //
-// Stripes help only if the network limits each flow. If the link itself is the limit, they do harm: many
-// sockets keep the link's queue full, some of them fall behind and delay whole batches, and small stripes
-// cost several times as much CPU time as large frames.
+// Stripes help only if the network limits each flow. If the link itself is the limit, they do harm:
+// many sockets keep the link's queue full, some of them fall behind and delay whole batches, and
+// small stripes cost several times as much CPU time as large frames.
 //
-// Neither a backlog nor a delay tells the two cases apart, so the sender compares rates. It remembers the best
-// rate at which the primary has delivered by itself. A backlog starts a short trial of stripes, which continue
-// only while they clearly exceed that rate. Otherwise the primary works alone until the next trial.
+// Neither a backlog nor a delay tells the two cases apart, so the sender compares rates. It
+// remembers the best rate at which the primary has delivered by itself. A backlog starts a short
+// trial of stripes, which continue only while they clearly exceed that rate. Otherwise the primary
+// works alone until the next trial.
 //
-// The comparison is with the best rate, and not the latest one, because a connection's share of a full link
-// varies. Suppose that a link delivers 30 MB/s, of which this connection gets 10 MB/s before a trial. If another
-// transfer ends and the stripes then deliver 25 MB/s, they have still done nothing that one socket could not.
+// The comparison is with the best rate, and not the latest one, because a connection's share of a
+// full link varies. Suppose that a link delivers 30 MB/s, of which this connection gets 10 MB/s
+// before a trial. If another transfer ends and the stripes then deliver 25 MB/s, they have still
+// done nothing that one socket could not.
 
 const (
-	// backlogTime is how long bulk READs must be outstanding without a break before they are striped. Shorter
-	// transfers would gain less than opening connections costs, and may only be waiting for a CPU. The rate of
-	// stripes is measured over the same time.
+	// backlogTime is how long bulk READs must be outstanding without a break before they are
+	// striped. Shorter transfers would gain less than opening connections costs, and may only be
+	// waiting for a CPU. The rate of stripes is measured over the same time.
 	backlogTime = 200 * time.Millisecond
-	// trialTime is the length of a trial. It allows for two measurements, because the window must first grow.
+	// trialTime is the length of a trial. It allows for two measurements, because the window must
+	// first grow.
 	trialTime = 5 * backlogTime / 2
 	// retryTime is how long after a failed measurement the next trial may begin.
 	retryTime = 2 * time.Second
 	// minSpeedup is how many times the best rate of the primary the stripes must deliver.
 	minSpeedup = 1.5
-	// stripingTime is how long striping continues after it has reached minSpeedup. It may itself have removed
-	// the backlog.
+	// stripingTime is how long striping continues after it has reached minSpeedup. It may itself
+	// have removed the backlog.
 	stripingTime = time.Second
-	// peakTime is the time over which the rate of the primary is measured. It is short, so that it catches the
-	// moments at which the connection has the link to itself.
+	// peakTime is the time over which the rate of the primary is measured. It is short, so that it
+	// catches the moments at which the connection has the link to itself.
 	peakTime = targetDelay
-	// peakLifetime is how long the best rate of the primary takes precedence over later, lower ones.
+	// peakLifetime is how long the best rate of the primary takes precedence over later, lower
+	// ones.
 	peakLifetime = 10 * time.Second
 )
 
-// A stripingPolicy decides when a connection stripes its bulk READs. Its methods take the current time.
+// A stripingPolicy decides when a connection stripes its bulk READs. Its methods take the current
+// time.
 type stripingPolicy struct {
 	short, long rateMeter // over peakTime and backlogTime
 
@@ -100,7 +105,8 @@ type measurement struct {
 	striped bool    // some of the bytes were striped
 }
 
-// add records an arrival. If the current interval has lasted for length, add ends it and returns its measurement.
+// add records an arrival. If the current interval has lasted for length, add ends it and returns
+// its measurement.
 func (r *rateMeter) add(t ticket, now time.Time, length time.Duration) (m measurement, ok bool) {
 	r.bytes += t.bytes
 	r.striped = r.striped || t.striped

@@ -19,8 +19,8 @@ func newBacklog() *backlog {
 	return b
 }
 
-// run receives for d, at one rate in bytes per second while the policy stripes and at another while it does not.
-// It returns the fraction of d for which the policy has striped.
+// run receives for d, at one rate in bytes per second while the policy stripes and at another while
+// it does not. It returns the fraction of d for which the policy has striped.
 func (b *backlog) run(d time.Duration, primaryRate, stripedRate float64) float64 {
 	const interval = 10 * time.Millisecond
 	var stripedTime time.Duration

@@ -66,8 +66,8 @@ func (w *window) stripe(open, capacity int) int {
 	return max(minStripe, w.limit/sockets)
 }
 
-// useOneSocket reduces a window that several sockets have carried to the share of one, or to what one
-// delivers within targetDelay at the given bytes per second if that is more.
+// useOneSocket reduces a window that several sockets have carried to the share of one, or to what
+// one delivers within targetDelay at the given bytes per second if that is more.
 func (w *window) useOneSocket(rate float64) {
 	if w.sockets > 1 {
 		deliverable := int(rate * targetDelay.Seconds())
