@@ -86,10 +86,15 @@ var rules = map[string]rule{
 	kvdv1.Copies_Confirm_FullMethodName: {audience: peers},
 	kvdv1.Copies_Pull_FullMethodName:    {audience: peers},
 
-	kvdv1.Holder_Write_FullMethodName:     {audience: clients, selfAdmitting: true, requestBytes: layout.ChunkSize},
+	kvdv1.Holder_Write_FullMethodName: {
+		audience:      clients,
+		selfAdmitting: true,
+		requestBytes:  layout.ChunkSize,
+		pooled:        true,
+	},
 	kvdv1.Holder_WriteLent_FullMethodName: {audience: clients},
 	kvdv1.Holder_Progress_FullMethodName:  {audience: clients},
-	kvdv1.Holder_Forward_FullMethodName:   {audience: peers},
+	kvdv1.Holder_Forward_FullMethodName:   {audience: peers, pooled: true},
 
 	kvdv1.Cache_Describe_FullMethodName:      {audience: clients, unaryLike: true},
 	kvdv1.Cache_Fetch_FullMethodName:         {audience: clients, unaryLike: true, forwarded: true},

@@ -50,7 +50,8 @@ func (s *Service) logIfSlow(d *incomingBatch) {
 	}
 }
 
-// Write implements kvdv1.HolderServer. It receives a batch whose data is in the writer's request.
+// Write implements kvdv1.HolderServer. It receives a batch whose data is in the writer's request, and
+// does not retain the request's memory.
 func (s *Service) Write(ctx context.Context, req *kvdv1.WriteChunksRequest) (*kvdv1.WriteChunksResponse, error) {
 	release, err := s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(len(req.GetData())))
 	if err != nil {
@@ -143,7 +144,7 @@ func forward(
 }
 
 // Forward implements kvdv1.HolderServer. It receives a batch of chunks from the first holder, the
-// node to which the client sent them.
+// node to which the client sent them. It does not retain the request's memory.
 func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) (*kvdv1.WriteChunksResponse, error) {
 	d, err := s.newIncomingBatch(ctx, req.GetBatch())
 	if err != nil {
