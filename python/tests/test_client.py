@@ -94,6 +94,24 @@ def test_put_many_from_reused_buffer(client, key):
     assert client.get_many([key + "a", key + "b"]) == [b"a", b"b"]
 
 
+def test_large_put_bypasses_the_socket_and_spares_views(client, key, monkeypatch):
+    client.put(key, b"viewed" * 10_000)
+    (view,) = client.get_views([key])
+    sent = []
+    write = Connection._write
+
+    def record(connection, request):
+        sent.append(len(request))
+        write(connection, request)
+
+    monkeypatch.setattr(Connection, "_write", record)
+    data = {f"{key}/{size}": os.urandom(size) for size in (100_000, 0, 1, 3 << 20)}
+    client.put_many(data)
+    assert sum(sent) < 1000
+    assert client.get_many(data) == list(data.values())
+    assert view == b"viewed" * 10_000
+
+
 def test_batch_larger_than_buffer(client, key, monkeypatch):
     monkeypatch.setattr("kvd._batch.MAX_BUFFER", 2 << 20)
     monkeypatch.setattr("kvd._client._PUT_BYTES", 1 << 20)

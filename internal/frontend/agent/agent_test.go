@@ -150,6 +150,18 @@ func TestKeysOfABatchFailOneByOne(t *testing.T) {
 	require.Equal(t, []string{"first", "NotFoundError", "second", "TooSmallError"}, p.get("a", "missing", "b", "large"))
 }
 
+func TestPutFromSharedMemory(t *testing.T) {
+	p := startAgent(t).connect(t, "client")
+	copy(p.shared, "firstsecond")
+	p.mustCall(opPut, `{"sizes":[5,0,6]}`, "a", "empty", "b")
+	require.Equal(t, []string{"first", "", "second"}, p.get("a", "empty", "b"))
+
+	for _, sizes := range []string{"[1]", "[-1,1]", fmt.Sprintf("[1,%d]", bufferSize)} {
+		require.NotNil(t, p.call(opPut, `{"sizes":`+sizes+"}", "c", "d").Error, sizes)
+	}
+	require.Equal(t, []string{"NotFoundError", "NotFoundError"}, p.get("c", "d"))
+}
+
 func TestLongListingArrivesInParts(t *testing.T) {
 	const keySize = 2000
 	p := startAgent(t).connect(t, "client")

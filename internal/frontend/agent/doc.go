@@ -23,8 +23,8 @@
 // All but the last have "more" in their trailer. Any part may be preceded by interim responses, which
 // have "interim" in their trailer and carry only log records, or the cause of an outage.
 //
-// Values are returned, and files are written, in shared memory. A connection has several buffers,
-// each in a numbered slot. The agent uses a buffer only while it executes a request that names the
-// buffer's slot, except that a lock keeps one for its deadline. Tensors are in shared memory that Python
-// creates instead; see segment.go.
+// Values are returned in shared memory, and files and large puts are passed in it too. A connection has
+// several buffers, each in a numbered slot. The agent uses a buffer only while it executes a request
+// that names the buffer's slot, except that a lock keeps one for its deadline. Tensors are in shared
+// memory that Python creates instead; see segment.go.
 package agent

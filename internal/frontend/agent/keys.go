@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
@@ -135,20 +136,52 @@ func (q *request) writeOptions() ([]core.WriteOption, error) {
 	return opts, err
 }
 
-// put stores the request's fields, which alternate between keys and values. The response body holds
-// the new versions.
+// put stores the request's entries. The response body holds the new versions.
 func (c *conn) put(ctx context.Context) error {
 	opts, err := c.req.writeOptions()
 	if err != nil {
 		return err
 	}
-	entries := make([]kvd.Entry, len(c.req.fields)/2)
-	for i := range entries {
-		entries[i] = kvd.Entry{Key: c.req.fields[2*i], Value: c.req.fields[2*i+1]}
+	entries, err := c.putEntries()
+	if err != nil {
+		return err
 	}
 	results := c.backend.client.PutMany(ctx, entries, opts...)
 	c.resp.appendWrites(results)
 	return nil
+}
+
+// putEntries returns the keys and values of a put. If the values are small, the request's fields alternate between
+// keys and values. Otherwise the fields are the keys, the arguments list the sizes of the values, and the values
+// follow each other in the request's buffer.
+func (c *conn) putEntries() ([]kvd.Entry, error) {
+	var args struct{ Sizes []int }
+	if err := c.req.decodeArgs(&args); err != nil {
+		return nil, err
+	}
+	fields := c.req.fields
+	if args.Sizes == nil {
+		entries := make([]kvd.Entry, len(fields)/2)
+		for i := range entries {
+			entries[i] = kvd.Entry{Key: fields[2*i], Value: fields[2*i+1]}
+		}
+		return entries, nil
+	}
+
+	if len(args.Sizes) != len(fields) {
+		return nil, errMalformed
+	}
+	entries := make([]kvd.Entry, len(fields))
+	start := 0
+	for i, size := range args.Sizes {
+		value, ok := c.buffers[c.req.slot].bytes(block{Start: start, Size: size})
+		if !ok {
+			return nil, errMalformed
+		}
+		entries[i] = kvd.Entry{Key: fields[i], Value: slices.Clip(value)}
+		start += size
+	}
+	return entries, nil
 }
 
 // delete removes the requested keys. The response body holds one version per key.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from ._buffer import SharedBuffer
-from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Fields, Op, Pool, Scope
+from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Op, Pool, Response, Scope
 from ._errors import AgentError, ChangedError, Error, NotFoundError, from_failure
 from ._files import Reader, Writer
 
@@ -47,8 +47,9 @@ def put_batch(
 ) -> list[int | Error]:
     """Write one batch. Only its last value may exceed `max_value` bytes, and is then streamed."""
     if not pairs or len(pairs[-1][1]) <= max_value:
-        fields = list(itertools.chain.from_iterable(pairs))
-        return mutate(pool, Op.PUT, [key for key, _ in pairs], fields, options)
+        keys = [key for key, _ in pairs]
+        values = [value for _, value in pairs]
+        return mutate(pool, Connection.put, keys, values, options)
     *small, (key, value) = pairs
     results = put_batch(pool, small, options, max_value)
     try:
@@ -60,11 +61,11 @@ def put_batch(
 
 
 def mutate(
-    pool: Pool, op: int, keys: Sequence[bytes], fields: Fields, options: dict[str, Any]
+    pool: Pool, send: Callable[..., Response], keys: Sequence[bytes], *args: Any
 ) -> list[int | Error]:
     """Send one batch of puts or deletes, and return the version or the error of each key."""
     try:
-        body, trailer = pool.run(Connection.mutate, op, fields, options)
+        body, trailer = pool.run(send, keys, *args)
     except Error as error:
         return [error] * len(keys)
     results: list[int | Error] = list(memoryview(body).cast("Q"))

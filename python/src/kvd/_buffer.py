@@ -1,9 +1,10 @@
-"""Memory that the agent reads values into, and takes the contents of files from."""
+"""Memory that the agent reads values into, and takes values and files from."""
 
 import ctypes
 import mmap
 import os
 import weakref
+from collections.abc import Iterable
 
 # Python lacks memfd_create and its constants if it was built for an old glibc, as conda's is.
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -50,6 +51,12 @@ class SharedBuffer:
         self._array_type = ctypes.c_char * size
         self._lease: weakref.ref[object] | None = None
         self._forks = _forks
+
+    def write(self, values: Iterable[bytes | bytearray | memoryview]) -> None:
+        """Copy values to the start of the buffer, one after the other."""
+        self.memory.seek(0)
+        for value in values:
+            self.memory.write(value)
 
     def lease(self) -> memoryview:
         """Return a view that keeps the buffer leased until nothing refers to its memory.

@@ -942,7 +942,7 @@ class Client:
         return int(trailer["result"])
 
     def _delete(self, keys: Sequence[bytes], options: dict[str, Any]) -> int:
-        results = mutate(self._pool, Op.DELETE, keys, keys, options)
+        results = mutate(self._pool, Connection.delete, keys, options)
         return len([_unwrap(r) for r in results if not isinstance(r, NotFoundError)])
 
 

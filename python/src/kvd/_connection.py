@@ -48,6 +48,7 @@ OUTAGE_LOG_SECONDS = 30
 
 _ATTEMPTS = 3
 _MAX_IDLE = 32
+_MIN_SHARED_PUT = 32 << 10  # in bytes; a smaller batch is not worth mapping a buffer for
 _SPIN_SECONDS = 60e-6
 _CANCEL_WARNING_MS = 10_000
 _HEADER = struct.Struct("II")
@@ -206,13 +207,27 @@ class Connection:
         start, end = SPAN.unpack(body)
         return buffer.memory[start:end], trailer.get("failures")
 
-    def mutate(self, op: int, fields: Fields = (), args: object = None) -> Response:
+    def mutate(self, op: int, fields: Fields = (), args: object = None, slot: int = 0) -> Response:
         """Like `call`, for a request that must not be repeated once it has been sent."""
-        self.send(op, fields, args)
+        self.send(op, fields, args, slot=slot)
         try:
             return self.receive()
         except AgentError as error:
             raise OutcomeUnknownError(f"the write may have been applied: {error}") from error
+
+    def put(self, keys: Fields, values: Fields, options: dict[str, Any]) -> Response:
+        """Store a value under each key. Large batches reach the agent through shared memory."""
+        sizes = list(map(len, values))
+        total = sum(sizes)
+        if total < _MIN_SHARED_PUT:
+            fields = list(itertools.chain.from_iterable(zip(keys, values, strict=True)))
+            return self.mutate(Op.PUT, fields, options)
+        slot, buffer = self.buffer(total)
+        buffer.write(values)
+        return self.mutate(Op.PUT, keys, {**options, "sizes": sizes}, slot)
+
+    def delete(self, keys: Fields, options: dict[str, Any]) -> Response:
+        return self.mutate(Op.DELETE, keys, options)
 
     def proceed(self) -> Response:
         """Tell the agent that this process is running, and return the response's next part."""
