@@ -7,8 +7,9 @@ import (
 
 const (
 	// MaxEvictableInline is the size in bytes of the largest value that stays in its record in a namespace that
-	// evicts. Up to here, a second round trip would cost more than replicating the bytes.
-	MaxEvictableInline = 16 << 10
+	// evicts. A larger value, such as an embedding, goes to an owner, so that cache nodes add room for it. For a
+	// smaller one, that would save the servers little, since its record with a manifest takes a few hundred bytes.
+	MaxEvictableInline = 1 << 10
 	// MaxEvictableChunks limits the chunks of a value in such a namespace, so that its manifest fits in a log entry.
 	MaxEvictableChunks = 33 << 10
 	// MaxPutBytes limits the size of the chunks that one request passes to their owner.

@@ -58,11 +58,14 @@ func (f *fixture) epoch(rng *rand.Rand, n int, value []byte) float64 {
 }
 
 func TestEpochsHitTheShareThatFits(t *testing.T) {
-	const keys = 160
+	const quota = 1600 << 10
 	for name, size := range map[string]int{"inline": layout.MaxEvictableInline, "chunked": 20 << 10} {
 		t.Run(name, func(t *testing.T) {
-			quota := keys / 2 * size
-			withQuota(t, uint64(quota), func(t *testing.T, f *fixture) {
+			if name == "inline" {
+				testutil.Slow(t) // It takes thousands of such values to exceed the smallest quota.
+			}
+			keys := 2 * quota / size
+			withQuota(t, quota, func(t *testing.T, f *fixture) {
 				rng := rand.New(rand.NewPCG(1, 1))
 				f.epoch(rng, keys, valueOf(0, size))
 				for range 2 {
