@@ -1,7 +1,7 @@
 package compat
 
 // protocol is a string so that the upgrade test can link the builds of future releases with -X.
-var protocol = "26-26"
+var protocol = "27-27"
 
 // Protocol has the versions that this build speaks with other processes: as a client, a node, a
 // local cache or a part of the CSI driver.
@@ -21,13 +21,13 @@ var Agent = Range{Min: 5, Max: 5}
 var (
 	// DataDir covers all that a node keeps in its data directory and its write directories.
 	DataDir = Format{
-		Range:   Range{Min: 12, Max: 12},
+		Range:   Range{Min: 13, Max: 13},
 		IfOlder: "flush its writes with the kvd that wrote it, and then start with an empty directory",
 		IfNewer: upgrade,
 	}
 	// State covers the records and snapshots that --state saves in a bucket.
 	State = Format{
-		Range:   Range{Min: 3, Max: 3},
+		Range:   Range{Min: 4, Max: 4},
 		IfOlder: "run the kvd that wrote it, or begin a new state under an empty prefix",
 		IfNewer: upgrade,
 	}
