@@ -130,6 +130,7 @@ type Arena struct {
 
 	registered atomic.Uint64 // total bytes of the regions for objects; grows only up to objectLimit
 	staged     atomic.Uint64 // total bytes of the staging regions; at most cfg.StagingBytes
+	promised   atomic.Uint64 // the sum of Namespace.promised
 	accesses   atomic.Uint32 // number of reads and writes; the clock of the admission policy
 	tables     atomic.Uint64 // number of table IDs issued
 
@@ -248,6 +249,7 @@ func (a *Arena) Tick() {
 		n.enforceQuota(now)
 		n.makeRoomForTable(now)
 		n.rebalance(now, all)
+		n.takeRegionsAhead(now, all)
 		n.shareStaging(now, all)
 	}
 	for _, n := range all {

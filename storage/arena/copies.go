@@ -28,6 +28,7 @@ func (n *Namespace) recordCopyLocked(b block) {
 		n.mu.copies = map[block]*list.Element{}
 	}
 	n.mu.copies[b] = n.mu.pools[b.slab.class].copies.PushBack(b)
+	n.mu.copyBytes += b.footprint()
 }
 
 func (n *Namespace) isCopyLocked(b block) bool { return n.mu.copies[b] != nil }
@@ -37,6 +38,7 @@ func (n *Namespace) forgetCopyLocked(b block) {
 	if e := n.mu.copies[b]; e != nil {
 		n.mu.pools[b.slab.class].copies.Remove(e)
 		delete(n.mu.copies, b)
+		n.mu.copyBytes -= b.footprint()
 	}
 }
 

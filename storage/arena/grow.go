@@ -84,7 +84,7 @@ func (n *Namespace) regionSize(pages, count int) uint64 {
 		size = n.a.spareObjects.size
 	}
 	size = max(size, need)
-	available := remaining(n.a.objectLimit(), n.a.registered.Load())
+	available := n.freeBytes()
 	if quota := n.objectQuota(); quota > 0 {
 		available = min(available, remaining(quota, total))
 	}
@@ -139,6 +139,7 @@ func (n *Namespace) addRegionLocked(pages, count int) *region {
 		return nil
 	}
 	n.registered.Add(size)
+	n.setPromisedLocked(remaining(n.promised.Load(), size))
 	for len(n.mu.regions) < int(c.id) {
 		n.mu.regions = append(n.mu.regions, nil)
 	}

@@ -23,6 +23,8 @@ type Namespace struct {
 	quota      atomic.Uint64 // limit in bytes on the total size of regions, or 0 for none
 	registered atomic.Uint64 // total bytes of the regions for objects
 	staged     atomic.Uint64 // total bytes of the staging regions
+	exclusive  atomic.Bool   // see SetExclusive
+	promised   atomic.Uint64 // bytes that others have given up for this namespace; changed with mu held
 	list       sync.Map      // rdma.RegionID to *rdma.Memory; see Regions
 	growMu     sync.Mutex    // serializes adding and releasing regions; acquired before mu
 	ids        regionIDs     // guarded by growMu
@@ -31,14 +33,15 @@ type Namespace struct {
 
 	mu struct {
 		sync.Mutex
-		regions []*region // indexed by ID-1; nil if released or for staging
-		runs    runTree   // indexed like regions; kept current by indexLocked
-		added   uint64    // number of regions ever added for objects
-		shards  map[uint32]*Shard
-		pools   [layout.MaxClass + 1]*pool
-		copies  map[block]*list.Element // in pool.copies
-		retired []retiredRun            // pages waiting for the reuse delay, oldest first
-		reclaim reclaim
+		regions   []*region // indexed by ID-1; nil if released or for staging
+		runs      runTree   // indexed like regions; kept current by indexLocked
+		added     uint64    // number of regions ever added for objects
+		shards    map[uint32]*Shard
+		pools     [layout.MaxClass + 1]*pool
+		copies    map[block]*list.Element // in pool.copies
+		copyBytes uint64                  // the footprint of the blocks in copies
+		retired   []retiredRun            // pages waiting for the reuse delay, oldest first
+		reclaim   reclaim
 
 		history       *history // nil unless memory has run out recently
 		demand        demand
@@ -52,12 +55,13 @@ type Namespace struct {
 		tableDemand uint64
 		draws       uint64 // state of the random number generator in randomLocked
 
-		freed      uint64 // incremented whenever pages may have become available
-		emptyPages int    // pages in empty slabs
-		slabPages  int
-		heldPages  int       // pages in slabs or index tables, or waiting for the reuse delay
-		growAfter  time.Time // no region is added before this time
-		stats      counters
+		freed        uint64 // incremented whenever pages may have become available
+		emptyPages   int    // pages in empty slabs
+		slabPages    int
+		heldPages    int       // pages in slabs or index tables, or waiting for the reuse delay
+		leavingBytes uint64    // of the regions that were being released at the last Tick
+		growAfter    time.Time // no region is added before this time
+		stats        counters
 	}
 }
 
@@ -270,6 +274,9 @@ func (n *Namespace) tick(now time.Time) {
 		n.mu.Lock()
 	}
 	n.mu.idleTicks++
+	if !n.protectsRegionsLocked() {
+		n.setPromisedLocked(0)
+	}
 	n.mu.spareTicks++
 	if n.mu.spareTicks > inactiveTicks {
 		n.mu.history = nil
@@ -284,6 +291,7 @@ func (n *Namespace) tick(now time.Time) {
 	n.releaseRegions(now)
 	n.releaseStaging(now)
 	n.mu.Lock()
+	n.mu.leavingBytes = n.leavingBytesLocked()
 	n.mu.freed++ // the arena may have room for another region by now
 	n.mu.Unlock()
 }
@@ -292,6 +300,9 @@ func (n *Namespace) tick(now time.Time) {
 func (n *Namespace) markRemoved() bool {
 	n.growMu.Lock()
 	defer n.growMu.Unlock()
+	n.mu.Lock()
+	n.setPromisedLocked(0)
+	n.mu.Unlock()
 	n.removed = len(n.Regions()) == 0
 	return n.removed
 }

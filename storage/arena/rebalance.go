@@ -101,12 +101,11 @@ func (n *Namespace) rebalance(now time.Time, all []*Namespace) {
 // takes recently used regions from larger namespaces, so competing namespaces approach equal
 // shares.
 func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, cold uint32, reread bool) (got uint64) {
-	size := n.registered.Load()
-	limit := n.a.objectLimit()
+	size := n.registered.Load() + n.promised.Load()
 	if quota := n.objectQuota(); quota > 0 {
 		want = min(want, remaining(quota, size))
 	}
-	want = remaining(want, remaining(limit, n.a.registered.Load()))
+	want = remaining(want, n.freeBytes())
 	if want < pageSize {
 		return 0
 	}
@@ -118,11 +117,12 @@ func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, co
 	}
 	slices.SortStableFunc(candidates, colderFirst)
 	for _, c := range candidates {
+		isWarm := c.warm > regionSamples/warmShare
+		if isWarm && !reread && size+got > 0 {
+			break
+		}
 		floor := uint64(0)
-		if c.warm > regionSamples/warmShare {
-			if !reread && size+got > 0 {
-				break
-			}
+		if isWarm || c.protected {
 			floor = size + got + uint64(len(c.region.bytes))
 		}
 		got += c.release(now, floor)
@@ -195,9 +195,10 @@ func (a *Arena) enforceLimit(now time.Time, all []*Namespace) {
 
 // candidate is a region that its namespace could release.
 type candidate struct {
-	owner  *Namespace
-	region *region
-	warm   int // sampled pages that were used recently, out of regionSamples
+	owner     *Namespace
+	region    *region
+	warm      int  // sampled pages that were used recently, out of regionSamples
+	protected bool // only a smaller namespace may take the region, even if it is cold
 }
 
 func colderFirst(a, b candidate) int { return cmp.Compare(a.warm, b.warm) }
@@ -215,7 +216,7 @@ func (n *Namespace) candidates(cold uint32) (all []candidate) {
 		if r == nil || r.leaving() {
 			continue
 		}
-		c := candidate{owner: n, region: r}
+		c := candidate{owner: n, region: r, protected: n.protectsRegionsLocked()}
 		for i := range regionSamples {
 			if s := r.owner[i*r.pages()/regionSamples]; s == tablePages || n.sampleWarmLocked(s, cold) {
 				c.warm++

@@ -26,13 +26,14 @@ type Shard struct {
 	tableMu sync.Mutex
 
 	// Guarded by n.mu.
-	table      *table // nil before the first write
-	frozen     bool   // eviction is disabled, because the table is being used without n.mu
-	hidden     bool   // the table is being replaced or dropped; lookups fail
-	dropped    bool
-	incomplete bool   // a key was left out of memory before the index table existed
-	noGrow     uint64 // n.mu.freed+1 when the table last failed to grow; prevents futile retries
-	stats      counters
+	table                 *table // nil before the first write
+	frozen                bool   // eviction is disabled, because the table is being used without n.mu
+	hidden                bool   // the table is being replaced or dropped; lookups fail
+	dropped               bool
+	incomplete            bool   // a key was left out of memory before the index table existed
+	noGrow                uint64 // n.mu.freed+1 when the table last failed to grow; prevents futile retries
+	stats                 counters
+	footprint, valueBytes uint64 // of the objects, if this is the local shard; see Space
 }
 
 // Item is a key-value pair to publish. The arena copies its slices.

@@ -107,6 +107,10 @@ func (s *Shard) accountLocked(b block, by int) {
 	s.stats.ObjectBytes += size
 	s.n.mu.stats.Objects += delta
 	s.n.mu.stats.ObjectBytes += size
+	if s.id == layout.LocalShard {
+		s.footprint += delta * b.footprint()
+		s.valueBytes += delta * uint64(b.header().ValueLen)
+	}
 }
 
 func (s *Shard) setStateLocked(b block, st layout.State) {
