@@ -13,7 +13,7 @@
 //
 //   - no candidate is left,
 //   - three nodes have returned an error from the origin, or
-//   - the pass's error is from the origin, and only unhealthy nodes are left to confirm it.
+//   - the pass's error is from the origin or [Full], and only unhealthy nodes are left.
 //
 // The pass's error is the first one of the highest [Class]. If time may cure it (NodeFailed, or
 // OriginUnavailable without FailFast), a new pass starts after a backoff. Otherwise it is the outcome
@@ -58,6 +58,9 @@ const (
 	OriginRefused
 	// NodeFailed means that the node did not answer or cannot serve the request now.
 	NodeFailed
+	// Full means that the node has no room for what the request would store. It outranks NodeFailed, so
+	// that a request which all other nodes refuse does not wait for one that is down.
+	Full
 	// OriginUnavailable means that the node may reach the origin later.
 	OriginUnavailable
 	// Changed means that the node has found that the requested version is gone.
@@ -114,7 +117,7 @@ func (p *pass[N]) add(node N, err error, class Class) {
 		class = NodeFailed
 	}
 	p.asked = append(p.asked, node)
-	if class != NodeFailed {
+	if class != NodeFailed && class != Full {
 		p.originErrors++
 	}
 	if class > p.class {

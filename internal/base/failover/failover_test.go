@@ -18,6 +18,7 @@ var (
 	errDeclined = errors.New("declined")
 	errDenied   = errors.New("denied")
 	errFailed   = errors.New("failed")
+	errFull     = errors.New("full")
 	errOutage   = errors.New("outage")
 	errChanged  = errors.New("changed")
 
@@ -27,6 +28,7 @@ var (
 		errDeclined: Declined,
 		errDenied:   OriginRefused,
 		errFailed:   NodeFailed,
+		errFull:     Full,
 		errOutage:   OriginUnavailable,
 		errChanged:  Changed,
 	}
@@ -131,6 +133,15 @@ func TestRun(t *testing.T) {
 		"failed nodes do not count toward maxOwners": {
 			answers:   [][]error{{errFailed}, {errFailed}, {errFailed}, {nil}},
 			wantTrace: "A wait B wait C wait D",
+		},
+		"full nodes do not count toward maxOwners": {
+			answers:   [][]error{{errFull}, {errFull}, {errFull}, {nil}},
+			wantTrace: "A B C D",
+		},
+		"a failed node is not awaited if the others are full": {
+			answers:   [][]error{{errFailed}, {errFull}},
+			wantTrace: "A wait B",
+			wantErr:   errFull,
 		},
 		"health ranks before score": {
 			answers:   [][]error{{errFailed}, {errFailed}, {errFailed, nil}},
