@@ -152,6 +152,7 @@ type shared struct {
 	start     time.Time
 	stop      chan struct{}       // closed by Close
 	capacity  atomic.Int64        // of all drives
+	loads     atomic.Uint64       // see Cache.Loads
 	openFiles *semaphore.Weighted // enforces Config.MaxOpenFiles
 
 	readBytes, evictions, corruptions, abandonedReads, declinedWrites, droppedWrites atomic.Uint64
@@ -228,10 +229,12 @@ func (c *Cache) find(k *hashedKey, toRead bool) (place, bool) {
 
 // choose returns the drive for a new chunk, or nil if none is in use. It uses weighted rendezvous
 // hashing, so drives fill in proportion to their capacity and versions of a chunk share a drive.
-func (c *Cache) choose(k *hashedKey) (chosen *drive) {
+func (c *Cache) choose(k *hashedKey) *drive { return chooseAmong(c.drives, k) }
+
+func chooseAmong(drives []*drive, k *hashedKey) (chosen *drive) {
 	h := layout.KeyHash{Lo: mix(k.fingerprint.lineage())}
 	best := 0.0
-	for _, d := range c.drives {
+	for _, d := range drives {
 		capacity := d.capacity.Load()
 		score := h.Score(d.seed, uint64(capacity))
 		if score > best && capacity > 0 && d.fault.Load() == nil {
@@ -301,33 +304,22 @@ func (c *Cache) Store(ctx context.Context, k Key, data []byte, evicts Eviction) 
 	return d.store(ctx, &h, data, evicts)
 }
 
-// Enqueue is like Store for a new chunk, but waits only until it is queued. It can be read from then on.
-func (c *Cache) Enqueue(ctx context.Context, k Key, data []byte, evicts Eviction) error {
-	h := k.hash()
-	d := c.choose(&h)
-	if d == nil {
-		return ErrNoDrive
+// Flush waits until the chunks that are queued have been written, declined or dropped with their drive. It returns
+// an error only if ctx is done first.
+func (c *Cache) Flush(ctx context.Context) error {
+	for _, d := range c.drives {
+		d.mu.Lock()
+		writes := slices.Collect(maps.Values(d.queue.writes))
+		d.mu.Unlock()
+		for _, w := range writes {
+			select {
+			case <-w.done:
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		}
 	}
-	_, _, err := d.awaitQueued(ctx, &h, data, evicts)
-	return err
-}
-
-// Incomplete reports whether a chunk that is not found may still appear, because a drive has yet to load its index,
-// or has been out of use for less than grace.
-func (c *Cache) Incomplete(grace time.Duration) bool {
-	return slices.ContainsFunc(c.drives, func(d *drive) bool {
-		if d.fault.Load() != nil {
-			d.mu.Lock()
-			defer d.mu.Unlock()
-			return time.Since(d.faultySince) < grace
-		}
-		select {
-		case <-d.opened:
-			return false
-		default:
-			return true
-		}
-	})
+	return nil
 }
 
 // Release makes a chunk one of the first to be evicted, until it is next used.

@@ -42,8 +42,9 @@ type namespace struct {
 	warmUntil time.Time // zero unless the namespace is warm; see fairshare.go
 	claim     float64   // as a part of the drive, when a victim was last chosen
 
-	exclusive bool  // see Cache.MarkExclusive
-	withheld  int64 // if exclusive, the bytes of the drive's capacity that are beyond its fair share
+	exclusive bool    // see exclusive.go
+	withheld  float64 // if exclusive, the part of the drive that is beyond its fair share
+	written   writeTotals
 }
 
 // A drive stores chunks in one directory. Only its writer goroutine changes files and adds or
@@ -54,16 +55,15 @@ type drive struct {
 	seed  uint64
 	log   *slog.Logger
 
-	capacity    atomic.Int64
-	fault       atomic.Pointer[Fault] // nil while the drive is in use; set with mu held
-	faultySince time.Time             // guarded by mu
-	monitor     monitor
-	readSlots   chan struct{} // a semaphore
-	wake        chan struct{} // tells the writer that there is work
-	erasures    chan erasure
-	linger      *time.Timer   // does the same, later
-	opened      chan struct{} // closed after the first attempt to load the index
-	closed      chan struct{} // closed when the writer has exited
+	capacity  atomic.Int64
+	fault     atomic.Pointer[Fault] // nil while the drive is in use; set with mu held
+	monitor   monitor
+	readSlots chan struct{} // a semaphore
+	wake      chan struct{} // tells the writer that there is work
+	erasures  chan erasure
+	linger    *time.Timer   // does the same, later
+	opened    chan struct{} // closed after the first attempt to load the index
+	closed    chan struct{} // closed when the writer has exited
 
 	// These fields belong to the writer.
 	limit       int64 // the capacity, less what the volume lacks of Config.MinFree
@@ -79,6 +79,7 @@ type drive struct {
 	index      hashIndex
 	namespaces map[uint32]*namespace
 	queue      queue
+	usable     int64 // the limit as of the last tidy; zero until the index is loaded
 }
 
 func newDrive(cache *shared, dir string) *drive {
@@ -313,6 +314,9 @@ func (d *drive) loadSegment(s *segment, accessed instant) error {
 
 // unload empties the index and closes the files.
 func (d *drive) unload() {
+	d.mu.Lock()
+	d.usable = 0
+	d.mu.Unlock()
 	for _, s := range d.segments() {
 		d.detach(s)
 		_ = d.monitor.call(s.data.Close)
@@ -343,11 +347,12 @@ func (d *drive) detach(s *segment) (chunks int) {
 // wait long.
 func (d *drive) visit(s *segment, f func(slot int)) {
 	const step = 256
-	for start := 0; start < len(s.entries); start += step {
+	for start, more := 0, true; more; start += step {
 		d.mu.Lock()
 		for slot := start; slot < min(start+step, len(s.entries)); slot++ {
 			f(slot)
 		}
+		more = start+step < len(s.entries)
 		d.mu.Unlock()
 	}
 }

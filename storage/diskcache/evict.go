@@ -23,7 +23,8 @@ import (
 // read. Keeping what is stored makes the share that hits equal to the share that fits.
 //
 // Steps 2 to 4 skip the segments that a fair share protects (fairshare.go). A namespace that has
-// reached its quota evicts only its own chunks.
+// reached its quota evicts only its own chunks. Before any step takes chunks of an exclusive namespace,
+// the space of deleted ones is reclaimed, even at a higher cost than step 1 accepts (exclusive.go).
 //
 // The methods in this file run on the drive's writer goroutine.
 
@@ -112,7 +113,12 @@ func (d *drive) reclaim(want demand, scope *namespace) error {
 		if s == nil {
 			return ErrFull
 		}
-		if keep != keepNone {
+		if compactable := d.compactableInstead(s, keep, scope); compactable != nil {
+			s = compactable
+			if err := d.copyForward(s, d.survey(s, owned), unused); err != nil {
+				return err
+			}
+		} else if keep != keepNone {
 			classes := d.survey(s, owned)
 			if s.garbage[keep-1] < minGarbage[keep-1] {
 				continue // the earlier survey was out of date

@@ -140,7 +140,7 @@ func TestExclusiveChunksAreNoDuplicates(t *testing.T) {
 
 		c.MarkExclusive(3)
 		time.Sleep(2 * tidyInterval)
-		require.InEpsilon(t, c.Drives()[0].Capacity*3/4, c.FairShare(3), 0.1)
+		require.InEpsilon(t, float64(c.Drives()[0].Capacity)*3/4*maxExclusiveFill, c.Space(3).Capacity, 0.1)
 	})
 }
 

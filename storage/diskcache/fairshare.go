@@ -24,34 +24,6 @@ func (c *Cache) MarkWarm(id uint32) {
 	}
 }
 
-// MarkExclusive records that no other node has the namespace's chunks, so none of them counts as a duplicate,
-// whatever Config.Owned says. The mark is not stored on disk.
-func (c *Cache) MarkExclusive(id uint32) {
-	for _, d := range c.drives {
-		d.updateNamespace(id, func(ns *namespace) { ns.exclusive = true })
-	}
-}
-
-// FairShare returns the bytes that are due to an exclusive namespace, as of about a second ago.
-func (c *Cache) FairShare(id uint32) (bytes int64) {
-	for _, d := range c.drives {
-		d.updateNamespace(id, func(ns *namespace) { bytes += max(d.capacity.Load()-ns.withheld, 0) })
-	}
-	return bytes
-}
-
-// updateFairShares computes the results of FairShare. It runs on the writer goroutine.
-func (d *drive) updateFairShares() {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for _, ns := range d.namespaces {
-		if ns.exclusive {
-			share := d.fairShareLocked(demand{ns: ns}, d.cache.now())
-			ns.withheld = d.capacity.Load() - int64(share*float64(d.limit))
-		}
-	}
-}
-
 func (ns *namespace) markWarm() { ns.warmUntil = time.Now().Add(warmPeriod) }
 
 func (ns *namespace) isWarm() bool { return !ns.warmUntil.IsZero() }
@@ -66,8 +38,17 @@ func (ns *namespace) observe(f fingerprint, now instant) {
 
 // isClaimed reports whether the segment is part of its namespace's claim.
 func (s *segment) isClaimed(now instant) bool {
-	isRecent := now.since(s.accessed) < int32(warmPeriod/tick)
+	isRecent := s.ns.exclusive || now.since(s.accessed) < int32(warmPeriod/tick)
 	return s.ns.reuse.inUse(s.accessed, now) || (s.ns.isWarm() && isRecent)
+}
+
+// claimed returns the bytes and the entries that a segment adds to its namespace's claim. The deleted chunks of an
+// exclusive namespace do not count, or its past writes would keep the others' shares small.
+func (s *segment) claimed() (size int64, entries int) {
+	if s.ns.exclusive {
+		return int64(float64(s.liveBytes) / maxExclusiveFill), s.live
+	}
+	return s.footprint(), len(s.entries)
 }
 
 // unprotectedLocked updates the claims, and returns a filter for the segments that are not protected.
@@ -92,7 +73,7 @@ func (d *drive) fairShareLocked(want demand, now instant) float64 {
 	}
 	for s := range d.index.all() {
 		if s.isClaimed(now) {
-			s.ns.claim += partOfDrive(s.footprint(), len(s.entries))
+			s.ns.claim += partOfDrive(s.claimed())
 		}
 	}
 	var others []float64

@@ -194,6 +194,7 @@ func (x *hashIndex) extend(s *segment, entries []entry, dataSize int64) {
 		x.push(s.ref(slot))
 		s.accessed = later(s.accessed, e.accessed)
 		s.live++
+		s.liveBytes += s.recordSize(slot)
 		s.ns.usage.Entries++
 		s.ns.usage.Bytes += s.recordSize(slot)
 	}
@@ -213,6 +214,7 @@ func (x *hashIndex) delete(s *segment, slot int) bool {
 	e.fingerprint = fingerprint{}
 	s.saved = min(s.saved, slot)
 	s.live--
+	s.liveBytes -= s.recordSize(slot)
 	s.ns.usage.Entries--
 	s.ns.usage.Bytes -= s.recordSize(slot)
 	return true

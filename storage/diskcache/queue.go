@@ -80,6 +80,7 @@ type queue struct {
 	limit   int
 	bytes   int                     // of the buffers that have unfinished writes, plus overhead
 	writes  map[identity]*write     // all unfinished writes
+	records map[uint32]int64        // by namespace, the size of the records of those writes
 	waiting []*writeBuffer          // those that the writer has not taken yet
 	open    map[uint32]*writeBuffer // by namespace, the waiting buffer that takes further records
 	fresh   int                     // the bytes queued since the writer last took buffers
@@ -87,7 +88,12 @@ type queue struct {
 }
 
 func newQueue(limit int) queue {
-	return queue{limit: limit, writes: map[identity]*write{}, open: map[uint32]*writeBuffer{}}
+	return queue{
+		limit:   limit,
+		writes:  map[identity]*write{},
+		records: map[uint32]int64{},
+		open:    map[uint32]*writeBuffer{},
+	}
 }
 
 // add reserves the record of a chunk. It returns nil if the queue is full.
@@ -114,6 +120,7 @@ func (q *queue) add(k *hashedKey, recordSize int) *write {
 	b.writes = append(b.writes, w)
 	b.unfinished++
 	q.writes[k.identity] = w
+	q.records[k.Namespace] += int64(recordSize)
 	q.bytes += cost
 	q.fresh += recordSize
 	return w
@@ -136,6 +143,10 @@ func (q *queue) finish(w *write, err error) {
 		return
 	}
 	delete(q.writes, w.key.identity)
+	q.records[w.key.Namespace] -= int64(len(w.record))
+	if q.records[w.key.Namespace] == 0 {
+		delete(q.records, w.key.Namespace)
+	}
 	q.bytes -= writeOverhead
 	w.buffer.unfinished--
 	if w.buffer.unfinished == 0 {

@@ -68,13 +68,14 @@ type segment struct {
 	data   dataFile
 
 	// The remaining fields are protected by drive.mu.
-	position int     // in index.segments
-	entries  []entry // in the order of their offsets
-	live     int     // entries that are not deleted
-	saved    int     // the number of leading entries that match the index file
-	dataSize int64
-	accessed instant // the latest access to an entry
-	garbage  garbage // as of the last survey
+	position  int     // in index.segments
+	entries   []entry // in the order of their offsets
+	live      int     // entries that are not deleted
+	liveBytes int64   // of the records of those entries
+	saved     int     // the number of leading entries that match the index file
+	dataSize  int64
+	accessed  instant // the latest access to an entry
+	garbage   garbage // as of the last survey
 }
 
 func (s *segment) ref(slot int) ref { return ref(s.position<<slotBits | slot) }

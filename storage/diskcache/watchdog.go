@@ -167,9 +167,6 @@ func (d *drive) takeOutOfUse(cause error) {
 	f := classify(cause)
 	d.mu.Lock()
 	previous := d.fault.Swap(f)
-	if previous == nil {
-		d.faultySince = time.Now()
-	}
 	d.cache.droppedWrites.Add(uint64(len(d.queue.writes)))
 	for _, w := range d.queue.writes {
 		d.queue.finish(w, ErrNoDrive)

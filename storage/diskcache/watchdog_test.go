@@ -141,7 +141,6 @@ func TestFaultyDrive(t *testing.T) {
 			runFaulty(t, func(t *testing.T, c *fixture, fs *faultFS, hang driveFault, heal func()) {
 				all := keys(1, 0, 200)
 				c.store(all[:100]...)
-				require.False(t, c.Incomplete(time.Minute))
 				tc.inject(fs, hang)
 				start := time.Now()
 				for c.Drives()[0].Fault == nil {
@@ -150,7 +149,6 @@ func TestFaultyDrive(t *testing.T) {
 				}
 				require.Equal(t, tc.want, c.Drives()[0].Fault.Kind)
 				require.Nil(t, c.Drives()[1].Fault)
-				require.True(t, c.Incomplete(time.Minute))
 
 				start = time.Now()
 				c.epoch(all)
@@ -158,7 +156,6 @@ func TestFaultyDrive(t *testing.T) {
 				require.Equal(t, 400*tick, time.Since(start), "no read waits")
 				time.Sleep(5 * time.Minute)
 				require.Equal(t, tc.want, c.Drives()[0].Fault.Kind, "probes fail")
-				require.False(t, c.Incomplete(time.Minute), "a failed probe does not restart the grace")
 
 				heal()
 				time.Sleep(maxProbeDelay + 5*time.Second)

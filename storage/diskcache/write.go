@@ -47,6 +47,7 @@ func (d *drive) runWriter() {
 	delay := backoff.Backoff{Min: minProbeDelay, Max: maxProbeDelay}
 	for {
 		if err == nil {
+			d.cache.loads.Add(1)
 			start := time.Now()
 			err = d.serve()
 			if time.Since(start) > maxProbeDelay {
@@ -294,6 +295,7 @@ func (d *drive) writeTogether(ns *namespace, writes []*write) error {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	ns.written.add(writes, want.size, d.limit)
 	for _, w := range writes {
 		// The chunk may have been deleted and queued again since it was indexed, which is harmless.
 		d.queue.finish(w, nil)

@@ -137,9 +137,10 @@ func (x *PutChunksRequest) GetData() []byte {
 type PutChunksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Nonces        []uint64               `protobuf:"fixed64,2,rep,packed,name=nonces,proto3" json:"nonces,omitempty"`                   // For each chunk, that of its layout.Receipt, or zero if its value could never fit.
-	Refusal       string                 `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`                          // Explains a zero.
+	Nonces        []uint64               `protobuf:"fixed64,2,rep,packed,name=nonces,proto3" json:"nonces,omitempty"`                   // For each chunk, that of its layout.Receipt, or zero if it was refused.
+	Refusal       string                 `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`                          // Explains a zero of a value that the namespace could never hold.
 	NearlyFull    bool                   `protobuf:"varint,4,opt,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"` // The client should prefer other nodes for a while, such as those that have just joined.
+	NoRoom        []uint32               `protobuf:"varint,5,rep,packed,name=no_room,json=noRoom,proto3" json:"no_room,omitempty"`      // The positions of the chunks that this node cannot keep, but another may.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -200,6 +201,13 @@ func (x *PutChunksResponse) GetNearlyFull() bool {
 		return x.NearlyFull
 	}
 	return false
+}
+
+func (x *PutChunksResponse) GetNoRoom() []uint32 {
+	if x != nil {
+		return x.NoRoom
+	}
+	return nil
 }
 
 type RenewChunksRequest struct {
@@ -515,6 +523,126 @@ func (*ReleaseChunksResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{8}
 }
 
+type ListChunksRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Owner         uint64                 `protobuf:"varint,3,opt,name=owner,proto3" json:"owner,omitempty"`
+	After         []byte                 `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"` // The last_key of the previous page, or empty for the first page.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListChunksRequest) Reset() {
+	*x = ListChunksRequest{}
+	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListChunksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListChunksRequest) ProtoMessage() {}
+
+func (x *ListChunksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListChunksRequest.ProtoReflect.Descriptor instead.
+func (*ListChunksRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ListChunksRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ListChunksRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ListChunksRequest) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
+}
+
+func (x *ListChunksRequest) GetAfter() []byte {
+	if x != nil {
+		return x.After
+	}
+	return nil
+}
+
+type ListChunksResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Fingerprints  []uint64               `protobuf:"fixed64,1,rep,packed,name=fingerprints,proto3" json:"fingerprints,omitempty"` // By which the owner's disk tier knows the chunks.
+	LastKey       []byte                 `protobuf:"bytes,2,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`     // Empty on the last page.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListChunksResponse) Reset() {
+	*x = ListChunksResponse{}
+	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListChunksResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListChunksResponse) ProtoMessage() {}
+
+func (x *ListChunksResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListChunksResponse.ProtoReflect.Descriptor instead.
+func (*ListChunksResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListChunksResponse) GetFingerprints() []uint64 {
+	if x != nil {
+		return x.Fingerprints
+	}
+	return nil
+}
+
+func (x *ListChunksResponse) GetLastKey() []byte {
+	if x != nil {
+		return x.LastKey
+	}
+	return nil
+}
+
 // EvictableRecord describes the record of a key in a namespace that evicts.
 type EvictableRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -531,7 +659,7 @@ type EvictableRecord struct {
 
 func (x *EvictableRecord) Reset() {
 	*x = EvictableRecord{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -543,7 +671,7 @@ func (x *EvictableRecord) String() string {
 func (*EvictableRecord) ProtoMessage() {}
 
 func (x *EvictableRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[9]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -556,7 +684,7 @@ func (x *EvictableRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictableRecord.ProtoReflect.Descriptor instead.
 func (*EvictableRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *EvictableRecord) GetKey() []byte {
@@ -619,7 +747,7 @@ type OwnerShare struct {
 
 func (x *OwnerShare) Reset() {
 	*x = OwnerShare{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -631,7 +759,7 @@ func (x *OwnerShare) String() string {
 func (*OwnerShare) ProtoMessage() {}
 
 func (x *OwnerShare) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[10]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -644,7 +772,7 @@ func (x *OwnerShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnerShare.ProtoReflect.Descriptor instead.
 func (*OwnerShare) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *OwnerShare) GetNodeId() uint64 {
@@ -673,7 +801,7 @@ type SampleRequest struct {
 
 func (x *SampleRequest) Reset() {
 	*x = SampleRequest{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -685,7 +813,7 @@ func (x *SampleRequest) String() string {
 func (*SampleRequest) ProtoMessage() {}
 
 func (x *SampleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[11]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -698,7 +826,7 @@ func (x *SampleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SampleRequest.ProtoReflect.Descriptor instead.
 func (*SampleRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SampleRequest) GetNamespaceId() uint32 {
@@ -745,7 +873,7 @@ type SampleResponse struct {
 
 func (x *SampleResponse) Reset() {
 	*x = SampleResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -757,7 +885,7 @@ func (x *SampleResponse) String() string {
 func (*SampleResponse) ProtoMessage() {}
 
 func (x *SampleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[12]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -770,7 +898,7 @@ func (x *SampleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SampleResponse.ProtoReflect.Descriptor instead.
 func (*SampleResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SampleResponse) GetKeys() int64 {
@@ -826,7 +954,7 @@ type ListOwnedRequest struct {
 
 func (x *ListOwnedRequest) Reset() {
 	*x = ListOwnedRequest{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +966,7 @@ func (x *ListOwnedRequest) String() string {
 func (*ListOwnedRequest) ProtoMessage() {}
 
 func (x *ListOwnedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[13]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +979,7 @@ func (x *ListOwnedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOwnedRequest.ProtoReflect.Descriptor instead.
 func (*ListOwnedRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListOwnedRequest) GetNamespaceId() uint32 {
@@ -884,7 +1012,7 @@ type ListOwnedResponse struct {
 
 func (x *ListOwnedResponse) Reset() {
 	*x = ListOwnedResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -896,7 +1024,7 @@ func (x *ListOwnedResponse) String() string {
 func (*ListOwnedResponse) ProtoMessage() {}
 
 func (x *ListOwnedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[14]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +1037,7 @@ func (x *ListOwnedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOwnedResponse.ProtoReflect.Descriptor instead.
 func (*ListOwnedResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListOwnedResponse) GetRecords() []*EvictableRecord {
@@ -930,7 +1058,7 @@ type RemoveRecordsRequest struct {
 
 func (x *RemoveRecordsRequest) Reset() {
 	*x = RemoveRecordsRequest{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -942,7 +1070,7 @@ func (x *RemoveRecordsRequest) String() string {
 func (*RemoveRecordsRequest) ProtoMessage() {}
 
 func (x *RemoveRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[15]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -955,7 +1083,7 @@ func (x *RemoveRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRecordsRequest.ProtoReflect.Descriptor instead.
 func (*RemoveRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RemoveRecordsRequest) GetNamespaceId() uint32 {
@@ -987,7 +1115,7 @@ type RemoveRecordsResponse struct {
 
 func (x *RemoveRecordsResponse) Reset() {
 	*x = RemoveRecordsResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1127,7 @@ func (x *RemoveRecordsResponse) String() string {
 func (*RemoveRecordsResponse) ProtoMessage() {}
 
 func (x *RemoveRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[16]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,13 +1140,14 @@ func (x *RemoveRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRecordsResponse.ProtoReflect.Descriptor instead.
 func (*RemoveRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{18}
 }
 
 type EvictorReport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	RefusedBytes  int64                  `protobuf:"varint,15,opt,name=refused_bytes,json=refusedBytes,proto3" json:"refused_bytes,omitempty"`   // The size of the largest value for which the node had no room since its last report.
 	CapacityBytes int64                  `protobuf:"varint,3,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"` // The namespace's share of the node's cache, or zero if that is not known yet.
 	Reads         []*KeyRead             `protobuf:"bytes,4,rep,name=reads,proto3" json:"reads,omitempty"`                                       // Since the last report.
 	LastWrite     uint64                 `protobuf:"fixed64,5,opt,name=last_write,json=lastWrite,proto3" json:"last_write,omitempty"`            // The layout.KeyTag of the last key that was written since then, or zero.
@@ -1029,7 +1158,7 @@ type EvictorReport struct {
 
 func (x *EvictorReport) Reset() {
 	*x = EvictorReport{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1041,7 +1170,7 @@ func (x *EvictorReport) String() string {
 func (*EvictorReport) ProtoMessage() {}
 
 func (x *EvictorReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[17]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1054,7 +1183,7 @@ func (x *EvictorReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictorReport.ProtoReflect.Descriptor instead.
 func (*EvictorReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *EvictorReport) GetNamespaceId() uint32 {
@@ -1067,6 +1196,13 @@ func (x *EvictorReport) GetNamespaceId() uint32 {
 func (x *EvictorReport) GetNodeId() uint64 {
 	if x != nil {
 		return x.NodeId
+	}
+	return 0
+}
+
+func (x *EvictorReport) GetRefusedBytes() int64 {
+	if x != nil {
+		return x.RefusedBytes
 	}
 	return 0
 }
@@ -1108,7 +1244,7 @@ type EvictorResponse struct {
 
 func (x *EvictorResponse) Reset() {
 	*x = EvictorResponse{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1120,7 +1256,7 @@ func (x *EvictorResponse) String() string {
 func (*EvictorResponse) ProtoMessage() {}
 
 func (x *EvictorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[18]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1133,7 +1269,7 @@ func (x *EvictorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictorResponse.ProtoReflect.Descriptor instead.
 func (*EvictorResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_evictable_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *EvictorResponse) GetCapacityLimitBytes() int64 {
@@ -1156,7 +1292,7 @@ type PutChunksRequest_Chunk struct {
 
 func (x *PutChunksRequest_Chunk) Reset() {
 	*x = PutChunksRequest_Chunk{}
-	mi := &file_kvd_v1_evictable_proto_msgTypes[19]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1168,7 +1304,7 @@ func (x *PutChunksRequest_Chunk) String() string {
 func (*PutChunksRequest_Chunk) ProtoMessage() {}
 
 func (x *PutChunksRequest_Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_evictable_proto_msgTypes[19]
+	mi := &file_kvd_v1_evictable_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1236,13 +1372,14 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\x05index\x18\x02 \x01(\x03R\x05index\x12\x12\n" +
 	"\x04size\x18\x03 \x01(\rR\x04size\x12\x1a\n" +
 	"\bchecksum\x18\x04 \x01(\x06R\bchecksum\x12$\n" +
-	"\x0emin_value_size\x18\x05 \x01(\x03R\fminValueSize\"\x7f\n" +
+	"\x0emin_value_size\x18\x05 \x01(\x03R\fminValueSize\"\x98\x01\n" +
 	"\x11PutChunksResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
 	"\x06nonces\x18\x02 \x03(\x06R\x06nonces\x12\x18\n" +
 	"\arefusal\x18\x03 \x01(\tR\arefusal\x12\x1f\n" +
 	"\vnearly_full\x18\x04 \x01(\bR\n" +
-	"nearlyFull\"\x7f\n" +
+	"nearlyFull\x12\x17\n" +
+	"\ano_room\x18\x05 \x03(\rR\x06noRoom\"\x7f\n" +
 	"\x12RenewChunksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x120\n" +
 	"\x06values\x18\x02 \x03(\v2\x18.kvd.v1.UncommittedValueR\x06values\x12\x14\n" +
@@ -1260,7 +1397,15 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\x06chunks\x18\x02 \x03(\v2\x16.kvd.v1.EvictableChunkR\x06chunks\",\n" +
 	"\x0eChunkSelection\x12\x1a\n" +
 	"\bselected\x18\x01 \x03(\bR\bselected\"\x17\n" +
-	"\x15ReleaseChunksResponse\"\xfa\x01\n" +
+	"\x15ReleaseChunksResponse\"x\n" +
+	"\x11ListChunksRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05owner\x18\x03 \x01(\x04R\x05owner\x12\x14\n" +
+	"\x05after\x18\x04 \x01(\fR\x05after\"S\n" +
+	"\x12ListChunksResponse\x12\"\n" +
+	"\ffingerprints\x18\x01 \x03(\x06R\ffingerprints\x12\x19\n" +
+	"\blast_key\x18\x02 \x01(\fR\alastKey\"\xfa\x01\n" +
 	"\x0fEvictableRecord\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12&\n" +
@@ -1301,10 +1446,11 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x121\n" +
 	"\arecords\x18\x03 \x03(\v2\x17.kvd.v1.EvictableRecordR\arecords\"\x17\n" +
-	"\x15RemoveRecordsResponse\"\xd7\x01\n" +
+	"\x15RemoveRecordsResponse\"\xfc\x01\n" +
 	"\rEvictorReport\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
-	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12%\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12#\n" +
+	"\rrefused_bytes\x18\x0f \x01(\x03R\frefusedBytes\x12%\n" +
 	"\x0ecapacity_bytes\x18\x03 \x01(\x03R\rcapacityBytes\x12%\n" +
 	"\x05reads\x18\x04 \x03(\v2\x0f.kvd.v1.KeyReadR\x05reads\x12\x1d\n" +
 	"\n" +
@@ -1312,14 +1458,16 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\n" +
 	"over_limit\x18\x06 \x01(\bR\toverLimit\"C\n" +
 	"\x0fEvictorResponse\x120\n" +
-	"\x14capacity_limit_bytes\x18\x01 \x01(\x03R\x12capacityLimitBytes2\xfb\x04\n" +
+	"\x14capacity_limit_bytes\x18\x01 \x01(\x03R\x12capacityLimitBytes2\xc0\x05\n" +
 	"\tEvictable\x12@\n" +
 	"\tPutChunks\x12\x18.kvd.v1.PutChunksRequest\x1a\x19.kvd.v1.PutChunksResponse\x12F\n" +
 	"\vRenewChunks\x12\x1a.kvd.v1.RenewChunksRequest\x1a\x1b.kvd.v1.RenewChunksResponse\x129\n" +
 	"\rReportMissing\x12\x10.kvd.v1.ChunkSet\x1a\x16.kvd.v1.ChunkSelection\x126\n" +
 	"\n" +
 	"FindStored\x12\x10.kvd.v1.ChunkSet\x1a\x16.kvd.v1.ChunkSelection\x12:\n" +
-	"\aRelease\x12\x10.kvd.v1.ChunkSet\x1a\x1d.kvd.v1.ReleaseChunksResponse\x129\n" +
+	"\aRelease\x12\x10.kvd.v1.ChunkSet\x1a\x1d.kvd.v1.ReleaseChunksResponse\x12C\n" +
+	"\n" +
+	"ListChunks\x12\x19.kvd.v1.ListChunksRequest\x1a\x1a.kvd.v1.ListChunksResponse\x129\n" +
 	"\rFindCommitted\x12\x10.kvd.v1.ChunkSet\x1a\x16.kvd.v1.ChunkSelection\x127\n" +
 	"\x06Sample\x12\x15.kvd.v1.SampleRequest\x1a\x16.kvd.v1.SampleResponse\x12@\n" +
 	"\tListOwned\x12\x18.kvd.v1.ListOwnedRequest\x1a\x19.kvd.v1.ListOwnedResponse\x12E\n" +
@@ -1338,7 +1486,7 @@ func file_kvd_v1_evictable_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_evictable_proto_rawDescData
 }
 
-var file_kvd_v1_evictable_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_kvd_v1_evictable_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_kvd_v1_evictable_proto_goTypes = []any{
 	(*UncommittedValue)(nil),       // 0: kvd.v1.UncommittedValue
 	(*PutChunksRequest)(nil),       // 1: kvd.v1.PutChunksRequest
@@ -1349,54 +1497,58 @@ var file_kvd_v1_evictable_proto_goTypes = []any{
 	(*ChunkSet)(nil),               // 6: kvd.v1.ChunkSet
 	(*ChunkSelection)(nil),         // 7: kvd.v1.ChunkSelection
 	(*ReleaseChunksResponse)(nil),  // 8: kvd.v1.ReleaseChunksResponse
-	(*EvictableRecord)(nil),        // 9: kvd.v1.EvictableRecord
-	(*OwnerShare)(nil),             // 10: kvd.v1.OwnerShare
-	(*SampleRequest)(nil),          // 11: kvd.v1.SampleRequest
-	(*SampleResponse)(nil),         // 12: kvd.v1.SampleResponse
-	(*ListOwnedRequest)(nil),       // 13: kvd.v1.ListOwnedRequest
-	(*ListOwnedResponse)(nil),      // 14: kvd.v1.ListOwnedResponse
-	(*RemoveRecordsRequest)(nil),   // 15: kvd.v1.RemoveRecordsRequest
-	(*RemoveRecordsResponse)(nil),  // 16: kvd.v1.RemoveRecordsResponse
-	(*EvictorReport)(nil),          // 17: kvd.v1.EvictorReport
-	(*EvictorResponse)(nil),        // 18: kvd.v1.EvictorResponse
-	(*PutChunksRequest_Chunk)(nil), // 19: kvd.v1.PutChunksRequest.Chunk
-	nil,                            // 20: kvd.v1.SampleResponse.OwnedBytesEntry
-	(*KeyRead)(nil),                // 21: kvd.v1.KeyRead
+	(*ListChunksRequest)(nil),      // 9: kvd.v1.ListChunksRequest
+	(*ListChunksResponse)(nil),     // 10: kvd.v1.ListChunksResponse
+	(*EvictableRecord)(nil),        // 11: kvd.v1.EvictableRecord
+	(*OwnerShare)(nil),             // 12: kvd.v1.OwnerShare
+	(*SampleRequest)(nil),          // 13: kvd.v1.SampleRequest
+	(*SampleResponse)(nil),         // 14: kvd.v1.SampleResponse
+	(*ListOwnedRequest)(nil),       // 15: kvd.v1.ListOwnedRequest
+	(*ListOwnedResponse)(nil),      // 16: kvd.v1.ListOwnedResponse
+	(*RemoveRecordsRequest)(nil),   // 17: kvd.v1.RemoveRecordsRequest
+	(*RemoveRecordsResponse)(nil),  // 18: kvd.v1.RemoveRecordsResponse
+	(*EvictorReport)(nil),          // 19: kvd.v1.EvictorReport
+	(*EvictorResponse)(nil),        // 20: kvd.v1.EvictorResponse
+	(*PutChunksRequest_Chunk)(nil), // 21: kvd.v1.PutChunksRequest.Chunk
+	nil,                            // 22: kvd.v1.SampleResponse.OwnedBytesEntry
+	(*KeyRead)(nil),                // 23: kvd.v1.KeyRead
 }
 var file_kvd_v1_evictable_proto_depIdxs = []int32{
-	19, // 0: kvd.v1.PutChunksRequest.chunks:type_name -> kvd.v1.PutChunksRequest.Chunk
+	21, // 0: kvd.v1.PutChunksRequest.chunks:type_name -> kvd.v1.PutChunksRequest.Chunk
 	0,  // 1: kvd.v1.RenewChunksRequest.values:type_name -> kvd.v1.UncommittedValue
 	5,  // 2: kvd.v1.ChunkSet.chunks:type_name -> kvd.v1.EvictableChunk
-	10, // 3: kvd.v1.EvictableRecord.shares:type_name -> kvd.v1.OwnerShare
-	9,  // 4: kvd.v1.SampleResponse.written:type_name -> kvd.v1.EvictableRecord
-	9,  // 5: kvd.v1.SampleResponse.sample:type_name -> kvd.v1.EvictableRecord
-	20, // 6: kvd.v1.SampleResponse.owned_bytes:type_name -> kvd.v1.SampleResponse.OwnedBytesEntry
-	9,  // 7: kvd.v1.ListOwnedResponse.records:type_name -> kvd.v1.EvictableRecord
-	9,  // 8: kvd.v1.RemoveRecordsRequest.records:type_name -> kvd.v1.EvictableRecord
-	21, // 9: kvd.v1.EvictorReport.reads:type_name -> kvd.v1.KeyRead
+	12, // 3: kvd.v1.EvictableRecord.shares:type_name -> kvd.v1.OwnerShare
+	11, // 4: kvd.v1.SampleResponse.written:type_name -> kvd.v1.EvictableRecord
+	11, // 5: kvd.v1.SampleResponse.sample:type_name -> kvd.v1.EvictableRecord
+	22, // 6: kvd.v1.SampleResponse.owned_bytes:type_name -> kvd.v1.SampleResponse.OwnedBytesEntry
+	11, // 7: kvd.v1.ListOwnedResponse.records:type_name -> kvd.v1.EvictableRecord
+	11, // 8: kvd.v1.RemoveRecordsRequest.records:type_name -> kvd.v1.EvictableRecord
+	23, // 9: kvd.v1.EvictorReport.reads:type_name -> kvd.v1.KeyRead
 	0,  // 10: kvd.v1.PutChunksRequest.Chunk.value:type_name -> kvd.v1.UncommittedValue
 	1,  // 11: kvd.v1.Evictable.PutChunks:input_type -> kvd.v1.PutChunksRequest
 	3,  // 12: kvd.v1.Evictable.RenewChunks:input_type -> kvd.v1.RenewChunksRequest
 	6,  // 13: kvd.v1.Evictable.ReportMissing:input_type -> kvd.v1.ChunkSet
 	6,  // 14: kvd.v1.Evictable.FindStored:input_type -> kvd.v1.ChunkSet
 	6,  // 15: kvd.v1.Evictable.Release:input_type -> kvd.v1.ChunkSet
-	6,  // 16: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
-	11, // 17: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
-	13, // 18: kvd.v1.Evictable.ListOwned:input_type -> kvd.v1.ListOwnedRequest
-	15, // 19: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
-	17, // 20: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
-	2,  // 21: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
-	4,  // 22: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
-	7,  // 23: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ChunkSelection
-	7,  // 24: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
-	8,  // 25: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
-	7,  // 26: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
-	12, // 27: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
-	14, // 28: kvd.v1.Evictable.ListOwned:output_type -> kvd.v1.ListOwnedResponse
-	16, // 29: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
-	18, // 30: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
-	21, // [21:31] is the sub-list for method output_type
-	11, // [11:21] is the sub-list for method input_type
+	9,  // 16: kvd.v1.Evictable.ListChunks:input_type -> kvd.v1.ListChunksRequest
+	6,  // 17: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
+	13, // 18: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
+	15, // 19: kvd.v1.Evictable.ListOwned:input_type -> kvd.v1.ListOwnedRequest
+	17, // 20: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
+	19, // 21: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
+	2,  // 22: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
+	4,  // 23: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
+	7,  // 24: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ChunkSelection
+	7,  // 25: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
+	8,  // 26: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
+	10, // 27: kvd.v1.Evictable.ListChunks:output_type -> kvd.v1.ListChunksResponse
+	7,  // 28: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
+	14, // 29: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
+	16, // 30: kvd.v1.Evictable.ListOwned:output_type -> kvd.v1.ListOwnedResponse
+	18, // 31: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
+	20, // 32: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
+	22, // [22:33] is the sub-list for method output_type
+	11, // [11:22] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
 	11, // [11:11] is the sub-list for extension extendee
 	0,  // [0:11] is the sub-list for field type_name
@@ -1414,7 +1566,7 @@ func file_kvd_v1_evictable_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_evictable_proto_rawDesc), len(file_kvd_v1_evictable_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	Evictable_ReportMissing_FullMethodName = "/kvd.v1.Evictable/ReportMissing"
 	Evictable_FindStored_FullMethodName    = "/kvd.v1.Evictable/FindStored"
 	Evictable_Release_FullMethodName       = "/kvd.v1.Evictable/Release"
+	Evictable_ListChunks_FullMethodName    = "/kvd.v1.Evictable/ListChunks"
 	Evictable_FindCommitted_FullMethodName = "/kvd.v1.Evictable/FindCommitted"
 	Evictable_Sample_FullMethodName        = "/kvd.v1.Evictable/Sample"
 	Evictable_ListOwned_FullMethodName     = "/kvd.v1.Evictable/ListOwned"
@@ -51,6 +52,8 @@ type EvictableClient interface {
 	FindStored(ctx context.Context, in *ChunkSet, opts ...grpc.CallOption) (*ChunkSelection, error)
 	// Release removes chunks from their owner.
 	Release(ctx context.Context, in *ChunkSet, opts ...grpc.CallOption) (*ReleaseChunksResponse, error)
+	// ListChunks lists the chunks that the records of one shard name on one owner. The shard's leader serves it.
+	ListChunks(ctx context.Context, in *ListChunksRequest, opts ...grpc.CallOption) (*ListChunksResponse, error)
 	// FindCommitted selects the chunks that the current records of their keys name. The keys must belong to one
 	// shard, whose leader serves this method and the next three.
 	FindCommitted(ctx context.Context, in *ChunkSet, opts ...grpc.CallOption) (*ChunkSelection, error)
@@ -116,6 +119,16 @@ func (c *evictableClient) Release(ctx context.Context, in *ChunkSet, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReleaseChunksResponse)
 	err := c.cc.Invoke(ctx, Evictable_Release_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *evictableClient) ListChunks(ctx context.Context, in *ListChunksRequest, opts ...grpc.CallOption) (*ListChunksResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListChunksResponse)
+	err := c.cc.Invoke(ctx, Evictable_ListChunks_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -192,6 +205,8 @@ type EvictableServer interface {
 	FindStored(context.Context, *ChunkSet) (*ChunkSelection, error)
 	// Release removes chunks from their owner.
 	Release(context.Context, *ChunkSet) (*ReleaseChunksResponse, error)
+	// ListChunks lists the chunks that the records of one shard name on one owner. The shard's leader serves it.
+	ListChunks(context.Context, *ListChunksRequest) (*ListChunksResponse, error)
 	// FindCommitted selects the chunks that the current records of their keys name. The keys must belong to one
 	// shard, whose leader serves this method and the next three.
 	FindCommitted(context.Context, *ChunkSet) (*ChunkSelection, error)
@@ -227,6 +242,9 @@ func (UnimplementedEvictableServer) FindStored(context.Context, *ChunkSet) (*Chu
 }
 func (UnimplementedEvictableServer) Release(context.Context, *ChunkSet) (*ReleaseChunksResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
+}
+func (UnimplementedEvictableServer) ListChunks(context.Context, *ListChunksRequest) (*ListChunksResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListChunks not implemented")
 }
 func (UnimplementedEvictableServer) FindCommitted(context.Context, *ChunkSet) (*ChunkSelection, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindCommitted not implemented")
@@ -354,6 +372,24 @@ func _Evictable_Release_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Evictable_ListChunks_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListChunksRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EvictableServer).ListChunks(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Evictable_ListChunks_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EvictableServer).ListChunks(ctx, req.(*ListChunksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Evictable_FindCommitted_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ChunkSet)
 	if err := dec(in); err != nil {
@@ -470,6 +506,10 @@ var Evictable_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Release",
 			Handler:    _Evictable_Release_Handler,
+		},
+		{
+			MethodName: "ListChunks",
+			Handler:    _Evictable_ListChunks_Handler,
 		},
 		{
 			MethodName: "FindCommitted",

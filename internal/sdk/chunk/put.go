@@ -3,6 +3,7 @@ package chunk
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -49,7 +50,17 @@ type Put struct {
 
 	// Receipts has an element for each chunk.
 	Receipts []layout.Receipt
+
+	firstRefusal time.Time // when a node first had no room for the chunks
 }
+
+// roomTimeout is how long a put looks and waits for room after a node has refused it. A node that refuses a put
+// has values evicted, and their chunks are released within about a second.
+const roomTimeout = 2 * time.Second
+
+func (p *Put) refused() bool { return errors.Is(p.Err, owner.ErrNoRoom) }
+
+func (p *Put) givesUp() bool { return p.refused() && time.Since(p.firstRefusal) >= roomTimeout }
 
 // group numbers the parts of a value that each go to one owner.
 func (p *Put) group() int64 { return p.Index / layout.OwnerChunks }
@@ -92,6 +103,9 @@ func NewOwners(cluster *session.Cluster, window *write.Window) *Owners {
 // alone would overfill the old nodes while the new ones have room.
 func (o *Owners) score(put *Put, n *session.Node) float64 {
 	const penalty = 1e-30
+	if put.givesUp() {
+		return 0
+	}
 	if previous, _ := put.Value.owners.Load(put.group()); previous == n {
 		return math.MaxFloat64
 	}
@@ -171,11 +185,32 @@ func (p *Putter) renew(ctx context.Context, timeout time.Duration, abort bool) {
 
 // Put stores the chunks of each put on the best node that takes all of them, and sets its outcome. It does not
 // retain their data.
+//
+// If no node has room for a put, its outcome is owner.ErrNoRoom. Put waits for room only if it has stored no
+// value whole. Otherwise the caller should commit those values first, because only committed ones can be evicted.
 func (p *Putter) Put(ctx context.Context, puts []*Put) {
 	for _, put := range puts {
 		put.Receipts = make([]layout.Receipt, len(put.Chunks))
 	}
-	_ = owner.Run(ctx, p.cluster, "put", owner.Wait, slices.Clone(puts), p.score, p.sendAll)
+	for pending := slices.Clone(puts); ; {
+		_ = owner.Run(ctx, p.cluster, "put", owner.Wait, slices.Clone(pending), p.score, p.sendAll)
+		pending = slices.DeleteFunc(pending, func(put *Put) bool { return !put.refused() || put.givesUp() })
+		if len(pending) == 0 || storedAnyValue(puts) || !p.cluster.Pause(ctx, roomTimeout/8) {
+			return
+		}
+		for _, put := range pending {
+			put.State = owner.State{}
+		}
+	}
+}
+
+// storedAnyValue reports whether all puts of some value have succeeded.
+func storedAnyValue(puts []*Put) bool {
+	failed := map[*Value]bool{}
+	for _, put := range puts {
+		failed[put.Value] = failed[put.Value] || put.Err != nil
+	}
+	return slices.ContainsFunc(puts, func(put *Put) bool { return !failed[put.Value] })
 }
 
 // A putBatch holds the chunks of one request, and its outcome.
@@ -219,6 +254,9 @@ func (b *putBatch) applyOutcome() {
 		switch {
 		case b.err != nil:
 			c.Err = cmp.Or(c.Err, b.err)
+		case slices.Contains(b.resp.GetNoRoom(), uint32(i)):
+			c.Err = cmp.Or(c.Err, fmt.Errorf("put: %w", owner.ErrNoRoom))
+			c.firstRefusal = cmp.Or(c.firstRefusal, time.Now())
 		case b.resp.GetNonces()[i] == 0:
 			c.Err = fmt.Errorf("put: %w: %s", kvd.ErrQuotaExceeded, b.resp.GetRefusal())
 		default:

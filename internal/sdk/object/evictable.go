@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -120,7 +121,33 @@ func (d evictableDestination) putGroup(ctx context.Context, entries []kvd.Entry,
 	for j, result := range d.commitMany(ctx, template, records, manifests) {
 		results[positions[j]] = result
 	}
+	if slices.ContainsFunc(manifests, func(m *layout.Manifest) bool { return m != nil }) {
+		d.putRefused(ctx, entries, opts, results)
+	}
 	return results
+}
+
+// putRefused puts the entries of a group again for which no node had room, and updates their results. The rest of
+// the group may have taken that room, and can be evicted now that it is committed.
+func (d evictableDestination) putRefused(
+	ctx context.Context, entries []kvd.Entry, opts WriteOptions, results []kvd.WriteResult,
+) {
+	var refused []kvd.Entry
+	var positions []int
+	for i, e := range entries {
+		// An entry must not overwrite a later one.
+		hasSameKey := func(later kvd.Entry) bool { return bytes.Equal(later.Key, e.Key) }
+		if errors.Is(results[i].Err, owner.ErrNoRoom) && !slices.ContainsFunc(entries[i+1:], hasSameKey) {
+			refused = append(refused, e)
+			positions = append(positions, i)
+		}
+	}
+	if len(refused) == 0 {
+		return
+	}
+	for j, result := range d.putGroup(ctx, refused, opts) {
+		results[positions[j]] = result
+	}
 }
 
 // commitMany is like Namespace.commit for each entry and its manifest, which is nil for a small value. The

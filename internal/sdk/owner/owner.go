@@ -20,6 +20,10 @@ import (
 // State is embedded in a request. It holds the node to ask and the outcome.
 type State = failover.State[*session.Node]
 
+// ErrNoRoom is the error of a put that a node cannot keep. The put goes on to the other nodes.
+var ErrNoRoom = fmt.Errorf("%w: no node has room for the value; check their drives with kvctl cluster health, "+
+	"or add cache nodes or drives", kvd.ErrQuotaExceeded)
+
 var errBusyReplica = errors.New("the replica is busy")
 
 // FromReplica returns the outcome of a request for data that other nodes have too. Backpressure then
@@ -136,6 +140,8 @@ func (p *policy) classify(err error) failover.Class {
 		return failover.Changed
 	case errors.Is(err, kvd.ErrOriginUnavailable):
 		return failover.OriginUnavailable
+	case errors.Is(err, ErrNoRoom):
+		return failover.Full
 	case awaited: // the node does not know that its credentials have worked before
 		return failover.NodeFailed
 	case errors.Is(err, kvd.ErrOrigin):

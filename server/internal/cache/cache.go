@@ -148,6 +148,7 @@ func Open(cfg Config) *Cache {
 	c.Evictable = evictable.New(evictable.Config{
 		NodeID:     members.NodeID(),
 		Spec:       members.Spec(),
+		NewMember:  members.IsNew(),
 		ChunkGrace: cfg.ChunkGrace,
 		HeapBytes:  cfg.Memory.Heap,
 		Namespaces: cfg.Cluster.Namespaces,

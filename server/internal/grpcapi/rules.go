@@ -112,6 +112,7 @@ var rules = map[string]rule{
 	kvdv1.Evictable_ReportMissing_FullMethodName: {audience: clients},
 	kvdv1.Evictable_FindStored_FullMethodName:    {audience: peers},
 	kvdv1.Evictable_Release_FullMethodName:       {audience: peers},
+	kvdv1.Evictable_ListChunks_FullMethodName:    {audience: peers},
 	kvdv1.Evictable_FindCommitted_FullMethodName: {audience: peers},
 	kvdv1.Evictable_ListOwned_FullMethodName:     {audience: peers},
 	kvdv1.Evictable_Sample_FullMethodName:        {audience: peers},

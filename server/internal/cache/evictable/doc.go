@@ -14,6 +14,9 @@
 //     before the put is acknowledged (report.go, evictor.go, policy.go, duel.go).
 //  4. The leaders tell the owners to release the chunks of the replaced and removed values (release.go).
 //
+// A node refuses a value that it could not keep, and the client goes on to the next node. Each owner also removes
+// the chunks that no record names, which crashes and absences leave behind (reconcile.go).
+//
 // # A get
 //
 // The client reads the record, and then the chunks like any cached ones, except that the receipts name the owners.
@@ -35,5 +38,5 @@
 //     the name, so it gets the bytes for which the receipt was issued, or none.
 //  3. Chunks never move, so a change of the members loses none.
 //  4. Everything but the records is advisory. A node that restarts forgets which values were in use, and which
-//     chunks it had yet to release. That costs hits, or space until the tiers evict those chunks.
+//     chunks it had yet to release. That costs hits, or space until their owners next reconcile.
 package evictable

@@ -69,7 +69,7 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 	for _, read := range req.GetReads() {
 		e.policy.noteRead(read)
 	}
-	again := req.GetOverLimit() || req.GetLastWrite() != 0
+	again := req.GetOverLimit() || req.GetLastWrite() != 0 || req.GetRefusedBytes() > 0
 	for start := time.Now(); again && time.Since(start) < interval; {
 		again, err = s.runRound(ctx, e, ns, req)
 		if err != nil {
@@ -109,7 +109,7 @@ func (s *Service) runRound(
 	// left, so that durable namespaces always have some.
 	recordExcess := recordBytes - max(s.cfg.Usage.Room(), minRecordLimit)
 	excess := max(total.bytes-limitOf(ns, unlimited), recordExcess)
-	room := s.roomOf(e.owners)
+	room := s.roomOf(e.owners).leaving(req.GetRefusedBytes())
 	if excess > 0 {
 		freed, err := s.removeAbsent(ctx, ns.GetId(), e.owners, room.absent, excess+total.bytes/headroomShare)
 		if freed > 0 || err != nil {

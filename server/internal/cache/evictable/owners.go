@@ -74,6 +74,13 @@ type room struct {
 	absent []uint64
 }
 
+// leaving returns the room with a limit that leaves each node space for a value of the given size, but at least
+// half of the limit. Evictions are spread over all nodes, so they cannot free space on just one.
+func (r room) leaving(size int64) room {
+	r.limit = max(r.limit-size*int64(len(r.counted)), r.limit/2)
+	return r
+}
+
 // room returns the namespace's room, given the cluster's nodes.
 func (t *ownerTable) room(nodes []*kvdv1.NodeRecord, isAbsent func(node uint64) bool) room {
 	// A node that returns may have lost drives, so it must report again.
@@ -82,9 +89,8 @@ func (t *ownerTable) room(nodes []*kvdv1.NodeRecord, isAbsent func(node uint64) 
 	for node, capacity := range t.capacities {
 		if capacity > 0 {
 			r.counted = append(r.counted, node)
-			// An eighth is left for uneven hashing, and for the released chunks whose space the disk tier has
-			// yet to reclaim.
-			r.limit += capacity - capacity/8
+			// A sixteenth is left for the puts in progress and the values that await their release.
+			r.limit += capacity - capacity/16
 		}
 	}
 

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"time"
 
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -45,10 +46,13 @@ func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*
 		if err != nil {
 			return nil, err
 		}
+		if resp.Nonces[i] == 0 {
+			resp.NoRoom = append(resp.NoRoom, uint32(i))
+		}
 	}
-	// The threshold is above the mean that limitOf allows, so some node is below it.
-	capacity := s.cfg.Tiers.Capacity(ns)
-	resp.NearlyFull = s.cfg.Tiers.CachedBytes()[ns.GetId()] > capacity-capacity/10
+	// The threshold is above the mean that the namespace's limit allows, so some node is below it.
+	capacity, room := s.cfg.Tiers.Space(ns)
+	resp.NearlyFull = len(resp.NoRoom) > 0 || room <= capacity/32
 	return resp, nil
 }
 
@@ -71,7 +75,7 @@ func checkChunks(req *kvdv1.PutChunksRequest) error {
 	return nil
 }
 
-// putChunk stores one chunk, and returns the nonce of its receipt.
+// putChunk stores one chunk, and returns the nonce of its receipt, or zero if this node cannot keep it.
 func (s *Service) putChunk(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, put *kvdv1.PutChunksRequest_Chunk, data []byte,
 ) (uint64, error) {
@@ -99,20 +103,53 @@ func (s *Service) putChunk(
 		Size:    len(data),
 		Receipt: layout.Receipt{Owner: s.cfg.NodeID, Nonce: newNonce()},
 	}
-	uncommitted := s.stateOf(ns).uncommitted
-	if uncommitted.full() {
+	if s.stateOf(ns).uncommitted.full() {
 		return 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, interval/4,
 			"put chunks: node %d has too many uncommitted ones in namespace %s; retry later", s.cfg.NodeID, ns.GetName())
 	}
 	trace.Enter("cache")
-	if err := s.cfg.Tiers.PutChunk(ctx, ns, c, data); err != nil {
-		s.cfg.Tiers.DropChunk(ns, c)
-		return 0, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"put chunks on node %d: %v; run kvctl cluster health", s.cfg.NodeID, err)
+	stored, err := s.store(ctx, ns, c, put.GetMinValueSize(), data)
+	if !stored {
+		return 0, err
 	}
-	uncommitted.add(c, time.Now().Add(s.cfg.ChunkGrace))
 	s.cfg.Traffic.AddWritten(ns, len(data))
 	return c.Nonce, nil
+}
+
+// store stores a chunk if this node can keep it along with the rest of its value, and reports whether it has.
+func (s *Service) store(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, valueSize int64, data []byte,
+) (stored bool, err error) {
+	state := s.stateOf(ns)
+	if valueSize > layout.OwnerChunks*layout.ChunkSize {
+		valueSize = 0 // The rest of the value may go to other nodes.
+	}
+	room := func() int64 {
+		_, room := s.cfg.Tiers.Space(ns)
+		return room
+	}
+	needed, ok := state.uncommitted.reserve(c, valueSize, room)
+	if !ok {
+		s.makeRoom(ns, needed)
+		return false, nil
+	}
+	s.markIfReconciling(ns, c)
+	stored, err = s.cfg.Tiers.PutChunk(ctx, ns, c, data)
+	if !stored {
+		s.drop(ns, c)
+		return false, status.FromContextError(err).Err()
+	}
+	state.uncommitted.noteStored(c, time.Now().Add(s.cfg.ChunkGrace))
+	return true, nil
+}
+
+// makeRoom tells the evictor of a value that this node has refused. The namespace may be within its limit although
+// no node has room for a large value, and nothing else would then be evicted.
+func (s *Service) makeRoom(ns *kvdv1.NamespaceInfo, size int64) {
+	if capacity, _ := s.cfg.Tiers.Space(ns); size <= capacity {
+		s.stateOf(ns).reporter.noteRefusal(size)
+		s.requestReport(ns)
+	}
 }
 
 // newNonce returns a random number other than zero.
@@ -149,6 +186,7 @@ func (s *Service) RenewChunks(ctx context.Context, req *kvdv1.RenewChunksRequest
 			return nil, err
 		}
 		s.stateOf(ns).uncommitted.setDeadline(id, deadline)
+		s.stateOf(ns).reconciler.noteRenewal(id, deadline)
 	}
 	return &kvdv1.RenewChunksResponse{}, nil
 }

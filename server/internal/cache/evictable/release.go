@@ -17,7 +17,8 @@ const (
 	// A leader keeps obsolete values for an interval, so that the gets in progress need not start over, unless
 	// they exceed this part of their namespace's limit.
 	obsoleteShare = 128
-	// maxBacklog limits the chunks that wait for an owner that does not answer. Its tiers evict any others.
+	// maxBacklog limits the chunks that wait for an owner that does not answer. It releases any others when it
+	// next reconciles.
 	maxBacklog = 1 << 16
 )
 
@@ -132,7 +133,8 @@ func (s *Service) collectObsolete(queues map[uint32]*obsoleteQueue) {
 	}
 }
 
-// dueChunks takes the chunks to release from a namespace's queue. It leaves out those whose owners are no members.
+// dueChunks takes the chunks to release from a namespace's queue. It leaves out those whose owners are no members,
+// because a node reconciles when it returns.
 func (s *Service) dueChunks(namespace uint32, q *obsoleteQueue) []layout.EvictableChunk {
 	ns := s.cfg.Namespaces.ByID(namespace)
 	if ns == nil {

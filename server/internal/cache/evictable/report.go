@@ -40,7 +40,8 @@ type reporter struct {
 	mu        sync.Mutex
 	reads     []*kvdv1.KeyRead
 	lastWrite layout.KeyTag
-	overLimit bool // as of lastWrite, whose put then waits for the report
+	overLimit bool  // as of lastWrite, whose put then waits for the report
+	refused   int64 // see kvdv1.EvictorReport.RefusedBytes
 	sent      time.Time
 	sending   bool
 	// requested is closed when the next report has ended. It is nil unless somebody has asked for one.
@@ -66,6 +67,12 @@ func (r *reporter) noteWrite(tag layout.KeyTag, overLimit bool) {
 	defer r.mu.Unlock()
 	r.lastWrite = tag
 	r.overLimit = overLimit
+}
+
+func (r *reporter) noteRefusal(size int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.refused = max(r.refused, size)
 }
 
 func (r *reporter) due() bool {
@@ -95,6 +102,8 @@ func (r *reporter) next() (report *kvdv1.EvictorReport, ended chan<- struct{}) {
 		return nil, nil
 	}
 	report = &kvdv1.EvictorReport{Reads: r.reads, LastWrite: uint64(r.lastWrite), OverLimit: r.overLimit}
+	report.RefusedBytes = r.refused
+	r.refused = 0
 	ended = r.requested
 	r.reads = nil
 	r.lastWrite = 0
@@ -203,7 +212,7 @@ func (s *Service) requestReport(ns *kvdv1.NamespaceInfo) <-chan struct{} {
 func (s *Service) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, report *kvdv1.EvictorReport) {
 	report.NamespaceId = ns.GetId()
 	report.NodeId = s.cfg.NodeID
-	report.CapacityBytes = s.cfg.Tiers.Capacity(ns)
+	report.CapacityBytes, _ = s.cfg.Tiers.Space(ns)
 	if report.GetLastWrite() == 0 {
 		report.OverLimit = s.seesExcess(ns)
 	}

@@ -42,11 +42,14 @@ const (
 
 // Tiers stores chunks in this node's memory and on its drives. readthrough.Service implements and documents it.
 type Tiers interface {
-	PutChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, data []byte) error
+	PutChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, data []byte) (bool, error)
 	HasChunk(*kvdv1.NamespaceInfo, layout.EvictableChunk) bool
 	DropChunk(*kvdv1.NamespaceInfo, layout.EvictableChunk)
-	Capacity(*kvdv1.NamespaceInfo) int64
-	CachedBytes() map[uint32]int64
+	Space(*kvdv1.NamespaceInfo) (capacity, room int64)
+	CountChunks(*kvdv1.NamespaceInfo) int
+	Fingerprint(*kvdv1.NamespaceInfo, layout.EvictableChunk) uint64
+	RetainChunks(ns *kvdv1.NamespaceInfo, keep func(fingerprint uint64) bool) (removed int)
+	DriveLoads() uint64
 }
 
 // Replicas lists this node's replicas. replica.Manager implements it.
@@ -91,6 +94,8 @@ type Transport interface {
 type Config struct {
 	NodeID uint64
 	Spec   *kvdv1.ClusterSpec
+	// NewMember means that no earlier process has had NodeID, and so none has issued receipts with it.
+	NewMember bool
 	// ChunkGrace is how long an uncommitted value is kept without being renewed.
 	ChunkGrace time.Duration
 	HeapBytes  uint64
@@ -125,6 +130,7 @@ type Service struct {
 // A namespace is this node's state for one namespace that evicts.
 type namespace struct {
 	uncommitted *uncommittedValues
+	reconciler  *reconciler
 	reporter    *reporter
 	evictor     *evictor // idle unless this node leads the namespace's evictorShard
 }
@@ -143,6 +149,7 @@ func New(cfg Config) *Service {
 func (s *Service) Start() {
 	s.cfg.Life.Go(s.runReleases)
 	s.everyInterval(s.sweep)
+	s.everyInterval(s.reconcileIfDue)
 	s.everyInterval(s.reportIfDue)
 }
 
@@ -176,6 +183,7 @@ func (s *Service) stateOf(ns *kvdv1.NamespaceInfo) *namespace {
 	if s.namespaces[id] == nil {
 		s.namespaces[id] = &namespace{
 			uncommitted: newUncommittedValues(int(s.cfg.HeapBytes / uncommittedShare)),
+			reconciler:  newReconciler(s.cfg.ChunkGrace, s.cfg.NewMember),
 			reporter:    newReporter(),
 			evictor:     newEvictor(newPolicy(int(s.cfg.HeapBytes/lastUseShare)), s.cfg.Spec.GetShards()),
 		}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -28,15 +27,22 @@ const chunkOverhead = 256
 type uncommittedValues struct {
 	maxBytes int
 
-	mu     sync.Mutex
-	values map[layout.ValueID]*uncommittedValue
-	bytes  int
+	mu       sync.Mutex
+	values   map[layout.ValueID]*uncommittedValue
+	bytes    int   // of memory
+	reserved int64 // the sum of the values' reservations
 }
 
 type uncommittedValue struct {
-	chunks   map[layout.EvictableChunk]struct{}
+	// chunks says of each chunk whether it is in the tiers yet.
+	chunks   map[layout.EvictableChunk]bool
 	deadline time.Time
+	// These are the bytes of the value that this node has promised to take, has begun to store, and has stored.
+	promised, received, stored int64
 }
+
+// reservation returns the room that the value has been promised, but does not yet take up in the tiers.
+func (v *uncommittedValue) reservation() int64 { return v.promised - v.stored }
 
 func newUncommittedValues(maxBytes int) *uncommittedValues {
 	return &uncommittedValues{maxBytes: maxBytes, values: map[layout.ValueID]*uncommittedValue{}}
@@ -48,18 +54,42 @@ func (u *uncommittedValues) full() bool {
 	return u.bytes >= u.maxBytes
 }
 
-// add adds a chunk, and sets the deadline of its value.
-func (u *uncommittedValues) add(c layout.EvictableChunk, deadline time.Time) {
+// reserve adds a chunk that is about to be stored, and reserves room for at least valueSize bytes of its value. A
+// node that took the first chunks of a value and refused the last would waste its room on them. reserve returns the
+// bytes that the value needs on this node, and fails if the tiers' room, less all other reservations, is too small.
+// The caller must follow a success with noteStored or remove.
+func (u *uncommittedValues) reserve(
+	c layout.EvictableChunk, valueSize int64, room func() int64,
+) (needed int64, ok bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	v := u.values[c.Value]
 	if v == nil {
-		v = &uncommittedValue{chunks: map[layout.EvictableChunk]struct{}{}}
-		u.values[c.Value] = v
+		v = &uncommittedValue{chunks: map[layout.EvictableChunk]bool{}}
 	}
-	v.chunks[c] = struct{}{}
-	v.deadline = deadline
+	needed = max(v.promised, v.received+int64(c.Size), valueSize)
+	more := needed - v.promised
+	if more > 0 && u.reserved+more > room() {
+		return needed, false
+	}
+	u.values[c.Value] = v
+	u.reserved += more
 	u.bytes += len(c.Key) + chunkOverhead
+	v.promised = needed
+	v.received += int64(c.Size)
+	v.chunks[c] = false
+	return needed, true
+}
+
+// noteStored records that a chunk is in the tiers, and sets the deadline of its value.
+func (u *uncommittedValues) noteStored(c layout.EvictableChunk, deadline time.Time) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	v := u.values[c.Value] // Nobody else removes the chunk, because nobody else knows its nonce yet.
+	v.chunks[c] = true
+	v.stored += int64(c.Size)
+	v.deadline = deadline
+	u.reserved -= int64(c.Size)
 }
 
 func (u *uncommittedValues) setDeadline(id layout.ValueID, deadline time.Time) {
@@ -91,23 +121,32 @@ func (u *uncommittedValues) remove(c layout.EvictableChunk) {
 	}
 	if len(v.chunks) == 0 {
 		delete(u.values, c.Value)
+		u.reserved -= v.reservation()
 	}
 }
 
-// chunks returns all chunks. Those of one value are adjacent.
-func (u *uncommittedValues) chunks() (all []layout.EvictableChunk) {
+// chunks returns the chunks that are in the tiers, of which those of one value are adjacent, and the chunks that
+// are still being stored.
+func (u *uncommittedValues) chunks() (stored, storing []layout.EvictableChunk) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for _, v := range u.values {
-		all = slices.AppendSeq(all, maps.Keys(v.chunks))
+		for c, isStored := range v.chunks {
+			if isStored {
+				stored = append(stored, c)
+			} else {
+				storing = append(storing, c)
+			}
+		}
 	}
-	return all
+	return stored, storing
 }
 
 // sweep forgets the chunks that have been committed, and drops those that have expired.
 func (s *Service) sweep(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	byShard := map[uint32][]layout.EvictableChunk{}
-	for _, c := range s.stateOf(ns).uncommitted.chunks() {
+	stored, _ := s.stateOf(ns).uncommitted.chunks()
+	for _, c := range stored {
 		shard := s.cfg.Shards.ShardOf([]byte(c.Key))
 		byShard[shard] = append(byShard[shard], c)
 	}

@@ -2,11 +2,9 @@ package readthrough
 
 import (
 	"context"
-	"errors"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
-	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -64,23 +62,6 @@ func (s *Service) evictableStore(ns *kvdv1.NamespaceInfo) *store {
 	return s.addStoreLocked(ns, nil)
 }
 
-// PutChunk stores a new evictable chunk in memory and on a drive, or in one of them if the other has no room. It
-// waits for a drive that is behind, because memory may drop the chunk at any time. It does not retain data.
-func (s *Service) PutChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, data []byte) error {
-	st := s.evictableStore(ns)
-	key := st.scope.EvictableKey(c)
-	diskKey := st.evictableDiskKey(key, c.Size)
-	st.disk.MarkWarm(st.namespace) // claims the fair share, although nobody has read the chunk yet
-	if _, resident := st.memory.Put(arena.Item{Key: key[:], Value: data, Flags: layout.FlagLocal}); !resident {
-		return st.disk.Store(ctx, diskKey, data, diskcache.EvictAny)
-	}
-	err := st.disk.Enqueue(ctx, diskKey, data, diskcache.EvictAny)
-	if errors.Is(err, diskcache.ErrNoDrive) {
-		return nil
-	}
-	return err
-}
-
 // HasChunk reports whether this node can serve an evictable chunk now. A drive that has failed or is still loading
 // has no chunks.
 func (s *Service) HasChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) bool {
@@ -96,21 +77,7 @@ func (s *Service) DropChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) {
 	st.drop(&chunk{key: st.scope.EvictableKey(c), size: c.Size, receipt: c.Receipt})
 }
 
-// Capacity returns the bytes of chunks that this node can keep for a namespace that evicts. The tiers hold the
-// same chunks, so the larger one counts. It returns zero while a drive is being loaded, whose size is not known yet.
-func (s *Service) Capacity(ns *kvdv1.NamespaceInfo) int64 {
-	memory := s.cfg.ArenaBytes - min(s.cfg.Arena.StagingBytes(), s.cfg.ArenaBytes)
-	if quota := ns.GetMemoryQuotaBytes(); quota != 0 {
-		memory = min(memory, quota)
-	}
-	s.cfg.Disk.MarkExclusive(ns.GetId())
-	if s.cfg.Disk.Incomplete(0) {
-		return 0
-	}
-	return max(int64(memory), s.cfg.Disk.FairShare(ns.GetId()))
-}
-
 // evictableDiskQuota returns a node's limit in the disk tier, given its share of the namespace's quota. The evictor
-// enforces that quota, and removes whole values. This limit is for the chunks that no record names, and leaves room
-// for uneven hashing, fallback owners and puts in progress.
+// enforces that quota, and removes whole values. This limit is for the chunks that are uncommitted or deleted, and
+// leaves room for uneven hashing and fallback owners.
 func evictableDiskQuota(share float64) float64 { return 4*share + 256<<20 }

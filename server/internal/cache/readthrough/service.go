@@ -286,6 +286,7 @@ func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	}
 	if ns.GetEvict() {
 		s.cfg.Disk.MarkExclusive(ns.GetId())
+		s.claimMemory(ns)
 		quota = evictableDiskQuota(quota)
 	}
 	s.cfg.Disk.SetQuota(ns.GetId(), int64(math.Ceil(min(quota, math.MaxInt64/2))))

@@ -91,6 +91,7 @@ type Manager struct {
 
 	identityMu        sync.Mutex // serializes changes to identity and its file
 	identity          atomic.Pointer[datadir.Identity]
+	isNew             atomic.Bool                     // see IsNew
 	candidate         atomic.Pointer[kvdv1.Candidate] // this node's offer to found a cluster, or nil
 	lastServerRequest atomic.Pointer[serverRequest]   // latest contact by a server before this node joined
 	started           time.Time
@@ -258,8 +259,12 @@ func (m *Manager) MarkOpened() error {
 func (m *Manager) saveIdentity(id *datadir.Identity) error {
 	m.identityMu.Lock()
 	defer m.identityMu.Unlock()
+	m.isNew.Store(true)
 	return m.saveIdentityLocked(id)
 }
+
+// IsNew reports whether this process is the first that has the node's ID.
+func (m *Manager) IsNew() bool { return m.isNew.Load() }
 
 // saveIdentityLocked writes the identity to disk, and only then makes it visible to other
 // goroutines.
