@@ -157,8 +157,8 @@ func (s *Service) findStoredAt(ctx context.Context, owner uint64, req *kvdv1.Chu
 	defer stop()
 	go func() {
 		defer cancel()
-		for syncutil.Sleep(call, pingInterval) {
-			if s.isSilent(owner) {
+		for !s.isSilent(owner) {
+			if !syncutil.Sleep(call, pingInterval) {
 				return
 			}
 		}

@@ -63,11 +63,12 @@ func (f *fixture) addHangingNode() (node int, hangs *atomic.Bool) {
 	return added[0], hangs
 }
 
-// storeValues stores n values, and returns the keys of those that the node at an index owns, and of the others.
+// storeValues stores at least n values, and returns the keys of those that the node at an index owns, and of the
+// others. It goes on until the node owns ten, because the hash seed is random.
 func (f *fixture) storeValues(n, size, node int) (owned, others []string) {
 	time.Sleep(5 * time.Second) // The client and the evictor learn of a node that has just joined.
 	id := f.Nodes[node].Cluster.Members.NodeID()
-	for i := range n {
+	for i := 0; i < n || len(owned) < 10; i++ {
 		key := fmt.Sprintf("%03d", i)
 		f.Store(key, valueOf(0, size))
 		if f.manifest(key).Receipts[0].Owner == id {
@@ -76,7 +77,6 @@ func (f *fixture) storeValues(n, size, node int) (owned, others []string) {
 			others = append(others, key)
 		}
 	}
-	require.Greater(f.T, len(owned), 3)
 	return owned, others
 }
 
@@ -146,12 +146,25 @@ func TestSilentOwnerMissesWithinSeconds(t *testing.T) {
 		time.Sleep(time.Minute) // The client forgets the pause.
 
 		hangs.Store(true)
-		missed, took := f.getBatch(slices.Concat(owned[1:], others))
-		require.Equal(t, owned[1:], missed)
+		var first, later []string // The first keys include one of each shard.
+		asked := map[uint32]bool{}
+		for _, key := range owned {
+			shard := f.ShardOf([]byte(key))
+			if asked[shard] {
+				later = append(later, key)
+			} else {
+				first = append(first, key)
+			}
+			asked[shard] = true
+		}
+		missed, took := f.getBatch(slices.Concat(first, others))
+		require.Equal(t, first, missed)
 		require.Less(t, took, 5*time.Second)
-		missed, took = f.getBatch(owned[:1])
-		require.Equal(t, owned[:1], missed)
-		require.Less(t, took, time.Second, "the leader already knows that the owner is silent")
+		for _, key := range later {
+			missed, took = f.getBatch([]string{key})
+			require.Equal(t, []string{key}, missed)
+			require.Less(t, took, 40*time.Millisecond, "the leader already knows that the owner is silent")
+		}
 	})
 }
 
