@@ -105,23 +105,19 @@ func (s *Service) runRound(
 		}
 	}
 	sortWrites(written, req)
-	// Records take the servers' disks, however large the caches are. Like garbage, they may take only as much as is
-	// left, so that durable namespaces always have some.
-	recordExcess := recordBytes - max(s.cfg.Usage.Room(), minRecordLimit)
-	excess := max(total.bytes-limitOf(ns, unlimited), recordExcess)
+	storageLimit := s.storageLimit(ns, total.bytes, recordBytes)
+	excess := total.bytes - storageLimit
 	room := s.roomOf(e.owners).leaving(req.GetRefusedBytes())
+	total.limit = min(storageLimit, room.limit)
 	if excess > 0 {
-		freed, err := s.removeAbsent(ctx, ns.GetId(), e.owners, room.absent, excess+total.bytes/headroomShare)
+		freed, err := s.removeAbsent(ctx, ns.GetId(), e.owners, room.absent, excess+storageLimit/headroomShare)
 		if freed > 0 || err != nil {
-			e.policy.choose(usage{keys: total.keys, bytes: total.bytes - freed, limit: total.bytes}, written, nil)
+			// The policy must learn of the new records, but should evict nothing before the next round.
+			total.bytes = min(total.bytes, total.limit)
+			e.policy.choose(total, written, nil)
 			return true, err
 		}
 	}
-	total.limit = room.limit
-	if excess > 0 {
-		total.limit = min(room.limit, total.bytes-excess)
-	}
-	total.limit = limitOf(ns, total.limit)
 	// If only the caches are full, it does not help to evict a value that takes no room in them.
 	spared := func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
 	candidates := slices.DeleteFunc(slices.Concat(samples...), spared)
@@ -134,6 +130,22 @@ func (s *Service) runRound(
 	}
 	again := len(victims) > 0 || e.policy.isSearching()
 	return again, s.removeFromShards(ctx, req.GetNamespaceId(), slices.DeleteFunc(victims, spared))
+}
+
+// storageLimit returns the bytes that a namespace may hold however large the caches are, given its size and the
+// part of that size that is records. The limit is the quota, unless the records would then take too much of the
+// servers' disks. Like garbage, they may take only as much as is left, so that durable namespaces always have some.
+func (s *Service) storageLimit(ns *kvdv1.NamespaceInfo, bytes, recordBytes int64) int64 {
+	quota := limitOf(ns, unlimited)
+	if recordBytes == 0 {
+		return quota
+	}
+	recordRoom := max(s.cfg.Usage.Room(), minRecordLimit)
+	bytesPerRecordByte := float64(bytes) / float64(recordBytes)
+	if limit := float64(recordRoom) * bytesPerRecordByte; limit < float64(quota) {
+		return int64(limit)
+	}
+	return quota
 }
 
 // sortWrites orders the records of different shards by time. Clocks differ, so a put that waits for the report
