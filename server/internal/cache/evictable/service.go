@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -133,6 +134,8 @@ type namespace struct {
 	reconciler  *reconciler
 	reporter    *reporter
 	evictor     *evictor // idle unless this node leads the namespace's evictorShard
+	// oldest has, by shard, a version below which this node's replica has no record.
+	oldest []atomic.Uint64
 }
 
 // New returns a Service, which does nothing in the background until Start is called.
@@ -186,6 +189,7 @@ func (s *Service) stateOf(ns *kvdv1.NamespaceInfo) *namespace {
 			reconciler:  newReconciler(s.cfg.ChunkGrace, s.cfg.NewMember),
 			reporter:    newReporter(),
 			evictor:     newEvictor(newPolicy(int(s.cfg.HeapBytes/lastUseShare)), s.cfg.Spec.GetShards()),
+			oldest:      make([]atomic.Uint64, s.cfg.Spec.GetShards()+1),
 		}
 	}
 	return s.namespaces[id]

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
 
@@ -42,15 +43,40 @@ func (scan scanFunc) wholeVersions(from uint64, f func(*kvdv1.EvictableRecord) b
 	})
 }
 
+// fromOldest returns a scan that never begins below the version in oldest, and that keeps oldest at the version of
+// the shard's first record. Evictions mostly remove the first records, and the engine must step over each deleted
+// one until it compacts them. New records have higher versions than all others, so the scan misses none.
+func (scan scanFunc) fromOldest(oldest *atomic.Uint64) scanFunc {
+	return func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
+		start := oldest.Load()
+		if from > start {
+			return scan(from, f)
+		}
+		isFirst := true
+		return scan(start, func(r *kvdv1.EvictableRecord) bool {
+			if isFirst {
+				oldest.Store(r.GetVersion())
+				isFirst = false
+			}
+			return f(r)
+		})
+	}
+}
+
 // Sample implements kvdv1.EvictableServer.
-func (s *Service) Sample(_ context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
+func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
 	r, err := s.leading(req.GetShard())
 	if err != nil {
 		return nil, err
 	}
-	scan := func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
+	ns, err := s.lookUp(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	var scan scanFunc = func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
 		return r.ScanEvictable(req.GetNamespaceId(), from, f)
 	}
+	scan = scan.fromOldest(&s.stateOf(ns).oldest[r.Number])
 	u := r.Usage(req.GetNamespaceId())
 	resp := &kvdv1.SampleResponse{Keys: u.Keys, ChargedBytes: u.Bytes, RecordBytes: u.Bytes - u.EvictableBytes}
 	resp.OwnedBytes = r.OwnedBytes(req.GetNamespaceId())

@@ -1,6 +1,7 @@
 package evictable
 
 import (
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -29,4 +30,29 @@ func TestListsOfRecordsEndBetweenBatches(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, written, perBatch)
 	require.EqualValues(t, versions, written[0].GetVersion())
+}
+
+func TestSamplesDoNotScanTheEvictedRecordsAgain(t *testing.T) {
+	const versions = 100 * sampleSize
+	evicted := uint64(0) // the last version that has been evicted
+	skipped := uint64(0)
+	var scan scanFunc = func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
+		for version := max(from, 1); version <= versions; version++ {
+			if version <= evicted {
+				skipped++
+			} else if !f(&kvdv1.EvictableRecord{Version: version}) {
+				break
+			}
+		}
+		return nil
+	}
+	scan = scan.fromOldest(new(atomic.Uint64))
+	for evicted < versions {
+		sample, err := readSample(scan, 0)
+		require.NoError(t, err)
+		require.Len(t, sample, sampleSize)
+		require.Equal(t, evicted+1, sample[0].GetVersion())
+		evicted += sampleSize
+	}
+	require.Less(t, skipped, uint64(versions))
 }
