@@ -90,7 +90,8 @@ func (s *Service) runRound(
 	var recordBytes int64
 	var written []record
 	samples := make([][]record, len(e.cursors))
-	for shard, resp := range s.sampleShards(ctx, req.GetNamespaceId(), e.cursors) {
+	responses := s.sampleShards(ctx, req.GetNamespaceId(), e.cursors)
+	for shard, resp := range responses {
 		if resp == nil {
 			continue
 		}
@@ -110,7 +111,7 @@ func (s *Service) runRound(
 	room := s.roomOf(e.owners).leaving(req.GetRefusedBytes())
 	total.limit = min(storageLimit, room.limit)
 	if excess > 0 {
-		freed, err := s.removeAbsent(ctx, ns.GetId(), e.owners, room.absent, excess+storageLimit/headroomShare)
+		freed, err := s.removeAbsent(ctx, ns.GetId(), responses, room.absent, excess+storageLimit/headroomShare)
 		if freed > 0 || err != nil {
 			// The policy must learn of the new records, but should evict nothing before the next round.
 			total.bytes = min(total.bytes, total.limit)

@@ -66,7 +66,8 @@ func (t *ownerTable) setUsage(shard uint32, sample *kvdv1.SampleResponse) {
 // A room describes how much the caches let a namespace hold.
 type room struct {
 	// limit is the size of the namespace at which the caches are full. It includes the bytes that do not count
-	// against their capacity, which are the records and the chunks of all owners but the counted ones.
+	// against their capacity, which are the records, and the chunks by which an owner exceeds its own capacity.
+	// Such an owner is absent, is loading its drives, or has lost the chunks with a drive.
 	limit int64
 	// counted lists the nodes that are present and have a known capacity.
 	counted []uint64
@@ -102,9 +103,7 @@ func (t *ownerTable) room(nodes []*kvdv1.NodeRecord, isAbsent func(node uint64) 
 		}
 	}
 	for node, bytes := range owned {
-		if t.capacities[node] == 0 {
-			r.limit += bytes
-		}
+		r.limit += max(bytes-t.capacities[node], 0)
 		if isAbsent(node) {
 			r.absent = append(r.absent, node)
 		}
@@ -121,16 +120,6 @@ func (t *ownerTable) room(nodes []*kvdv1.NodeRecord, isAbsent func(node uint64) 
 	return r
 }
 
-// shardsOf returns the shards that have records that name any of the owners.
-func (t *ownerTable) shardsOf(owners []uint64) (shards []uint32) {
-	for shard, usage := range t.shards {
-		if slices.ContainsFunc(owners, func(node uint64) bool { return usage.owned[node] > 0 }) {
-			shards = append(shards, shard)
-		}
-	}
-	return shards
-}
-
 func (s *Service) roomOf(owners *ownerTable) room {
 	nodes, _ := s.cfg.Members.Nodes()
 	return owners.room(nodes, s.isAbsent)
@@ -143,17 +132,18 @@ func namesAny(r *kvdv1.EvictableRecord, owners []uint64) bool {
 }
 
 // removeAbsent removes values of the absent owners until it has freed the wanted bytes, but at most one page from
-// each shard. It returns the bytes that it has freed.
+// each shard. It returns the bytes that it has freed. It leaves out the shards that have not answered with a sample.
 func (s *Service) removeAbsent(
-	ctx context.Context, namespace uint32, owners *ownerTable, absent []uint64, wanted int64,
+	ctx context.Context, namespace uint32, samples []*kvdv1.SampleResponse, absent []uint64, wanted int64,
 ) (freed int64, err error) {
 	var victims []*kvdv1.EvictableRecord
-	for _, shard := range owners.shardsOf(absent) {
-		if freed >= wanted {
-			break
+	for shard, sample := range samples {
+		ownsAny := func(node uint64) bool { return sample.GetOwnedBytes()[node] > 0 }
+		if freed >= wanted || !slices.ContainsFunc(absent, ownsAny) {
+			continue
 		}
-		req := &kvdv1.ListOwnedRequest{NamespaceId: namespace, Shard: shard, Owners: absent}
-		resp, err := router.Call(ctx, s.cfg.Router, routeTo(shard),
+		req := &kvdv1.ListOwnedRequest{NamespaceId: namespace, Shard: uint32(shard), Owners: absent}
+		resp, err := router.Call(ctx, s.cfg.Router, routeTo(req.GetShard()),
 			kvdv1.Evictable_ListOwned_FullMethodName, req, s.ListOwned)
 		if err != nil {
 			return 0, err
