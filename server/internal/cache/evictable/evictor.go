@@ -120,17 +120,16 @@ func (s *Service) runRound(
 		}
 	}
 	// If only the caches are full, it does not help to evict a value that takes no room in them.
-	spared := func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
-	candidates := slices.DeleteFunc(slices.Concat(samples...), spared)
-	victims := e.policy.choose(total, written, candidates)
+	total.spared = func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
+	victims := e.policy.choose(total, written, slices.Concat(samples...))
 	if total.bytes <= total.limit {
 		return false, nil
 	}
 	for shard, sample := range samples {
-		e.cursors[shard].sampleFrom = e.policy.nextSample(sample, spared)
+		e.cursors[shard].sampleFrom = e.policy.nextSample(sample)
 	}
 	again := len(victims) > 0 || e.policy.isSearching()
-	return again, s.removeFromShards(ctx, req.GetNamespaceId(), slices.DeleteFunc(victims, spared))
+	return again, s.removeFromShards(ctx, req.GetNamespaceId(), victims)
 }
 
 // storageLimit returns the bytes that a namespace may hold however large the caches are, given its size and the

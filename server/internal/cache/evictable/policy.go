@@ -52,7 +52,13 @@ type record struct {
 }
 
 // usage describes a namespace at the start of a round.
-type usage struct{ keys, bytes, limit int64 }
+type usage struct {
+	keys, bytes, limit int64
+	// spared, if it is set, selects the records whose eviction would not help to meet the limit.
+	spared func(record) bool
+}
+
+func (u usage) spares(r record) bool { return u.spared != nil && u.spared(r) }
 
 // target returns the size down to which a round evicts.
 func (u usage) target() int64 { return u.limit - u.limit/headroomShare }
@@ -126,6 +132,7 @@ func (p *policy) choose(u usage, written, sample []record) []record {
 		return nil
 	}
 	p.cutoff = p.duel.cutoff(p.clock.now)
+	sample = slices.DeleteFunc(sample, u.spares)
 	searched := p.searched + int64(len(sample))
 	p.searched = 0
 
@@ -152,9 +159,9 @@ func (p *policy) isSearching() bool { return p.searched > 0 }
 
 // nextSample returns the version at which a shard's next sample should begin, given the sample that
 // the shard has contributed to the latest call of choose, including the records that were spared.
-func (p *policy) nextSample(sample []record, spared func(record) bool) uint64 {
+func (p *policy) nextSample(sample []record) uint64 {
 	for _, r := range sample {
-		if p.isCold(r) && !p.victims[r.tag] && !spared(r) {
+		if p.isCold(r) && !p.victims[r.tag] && !p.usage.spares(r) {
 			return r.GetVersion()
 		}
 	}
@@ -219,6 +226,10 @@ func (p *policy) promote() {
 
 func (p *policy) evictOverflow() (victims []record) {
 	for r, ok := p.overflow(); ok && p.needsRoomOf(r); r, ok = p.overflow() {
+		if p.usage.spares(r) {
+			p.probation.remove(r.tag)
+			continue
+		}
 		p.evict(r)
 		victims = append(victims, r)
 	}

@@ -114,7 +114,7 @@ func (s *simulation) runRound(written []record) (again bool) {
 	}
 	victims := s.policy.choose(s.usage, written, slices.Concat(samples[:]...))
 	for shard, sample := range samples {
-		s.cursors[shard] = s.policy.nextSample(sample, func(record) bool { return false })
+		s.cursors[shard] = s.policy.nextSample(sample)
 	}
 	for _, r := range victims {
 		s.remove(r.tag)
@@ -315,4 +315,18 @@ func TestOnlyAWaitingPutOverridesTheClocks(t *testing.T) {
 		sortWrites(written, &kvdv1.EvictorReport{LastWrite: uint64(early.tag), OverLimit: waits})
 		require.Equal(t, want.tag, written[1].tag)
 	}
+}
+
+func TestPolicyNeverChoosesASparedRecord(t *testing.T) {
+	const records, size = 100, 1000
+	var written []record
+	for i := range uint64(records) {
+		r := &kvdv1.EvictableRecord{Version: i + 1, ChargedBytes: size}
+		written = append(written, record{r, layout.HashKey(0, []byte{byte(i)}).Tag(1)})
+	}
+	isOdd := func(r record) bool { return r.GetVersion()%2 == 1 }
+	u := usage{keys: records, bytes: records * size, limit: records * size / 2, spared: isOdd}
+	victims := newPolicy(1<<20).choose(u, written, nil)
+	require.NotEmpty(t, victims)
+	require.False(t, slices.ContainsFunc(victims, isOdd))
 }
