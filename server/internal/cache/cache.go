@@ -159,7 +159,6 @@ func Open(cfg Config) *Cache {
 		Shards:     cfg.Store.Shards,
 		Usage:      cfg.Store.Quotas,
 		Router:     cfg.Cluster.Router,
-		Peers:      c.Chunks,
 		Transport:  cfg.Cluster.Peers,
 		Limiter:    cfg.Limiter,
 		Life:       cfg.Life,

@@ -22,9 +22,9 @@ import (
 const (
 	// maxSilence is how long an owner may leave a ping unanswered before its values count as lost.
 	maxSilence = 3 * time.Second
-	// maxAbsentSilence replaces maxSilence for an absent owner, whose heartbeats have already been missing for that
+	// confirmSilence replaces maxSilence for an owner whose heartbeats have already been missing for that
 	// long. It matters if the reader had to wait for an election, because the silent host also led the key's shard.
-	maxAbsentSilence = time.Second
+	confirmSilence = time.Second
 	// pingInterval is how often the leader checks on an owner whose response is late.
 	pingInterval = 50 * time.Millisecond
 	// maxBusyTime is how long the leader waits for an owner that answers pings. The reader then tries again.
@@ -134,7 +134,7 @@ func (s *Service) askOwner(ctx context.Context, namespace uint32, owner uint64, 
 	for _, c := range chunks {
 		req.Chunks = append(req.Chunks, encodeChunk(c.EvictableChunk))
 	}
-	resp, err := s.findStoredAt(ctx, owner, req)
+	resp, err := callOwner(ctx, s, owner, kvdv1.Evictable_FindStored_FullMethodName, req, s.FindStored)
 	if ctx.Err() != nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_EXHAUSTED {
 		return // The owner is busy, or the reader has given up.
 	}
@@ -145,10 +145,13 @@ func (s *Service) askOwner(ctx context.Context, namespace uint32, owner uint64, 
 	}
 }
 
-// findStoredAt calls FindStored on an owner, and fails once the owner is silent.
-func (s *Service) findStoredAt(ctx context.Context, owner uint64, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
+// callOwner is like router.Call for a request to one node. It fails once that node is silent.
+func callOwner[Resp any](
+	ctx context.Context, s *Service, owner uint64,
+	method string, req *kvdv1.ChunkSet, handler func(context.Context, *kvdv1.ChunkSet) (*Resp, error),
+) (*Resp, error) {
 	if owner == s.cfg.NodeID {
-		return s.FindStored(ctx, req)
+		return handler(ctx, req)
 	}
 	// The call is canceled here, and so has no deadline that the owner could reach before this node does.
 	call, cancel := context.WithCancel(context.WithoutCancel(ctx))
@@ -163,15 +166,16 @@ func (s *Service) findStoredAt(ctx context.Context, owner uint64, req *kvdv1.Chu
 			}
 		}
 	}()
-	return kvdv1.NewEvictableClient(s.cfg.Transport.ConnTo(owner)).FindStored(call, req)
+	resp := new(Resp)
+	return resp, s.cfg.Transport.ConnTo(owner).Invoke(call, method, req, resp)
 }
 
 // isSilent pings an owner, and reports whether the owner has given no sign of life for too long. A ping stays
 // outstanding until it is answered, so only the first request to a silent owner has to wait.
 func (s *Service) isSilent(owner uint64) bool {
 	limit := maxSilence
-	if s.isAbsent(owner) {
-		limit = maxAbsentSilence
+	if s.lacksHeartbeats(owner) {
+		limit = confirmSilence
 	}
 	return s.cfg.Transport.Unresponsive(raft.NodeID(owner), limit)
 }

@@ -26,17 +26,18 @@ const heartbeatInterval = time.Second
 
 func isMember(node *kvdv1.NodeRecord) bool { return node != nil && node.GetState() != meta.Removed }
 
-// isAbsent reports whether a node is no member, has no connection to this server, or has sent no heartbeat for
-// maxSilence since one was due.
+// isAbsent reports whether a node is no member, has no connection to this server, or lacks heartbeats.
 func (s *Service) isAbsent(id uint64) bool {
 	if id == s.cfg.NodeID {
 		return false
 	}
-	if !isMember(s.cfg.Members.Node(id)) || !s.cfg.Members.Connected(id) {
-		return true
-	}
-	silence, _ := s.cfg.Members.SinceLastSeen(id)
-	return silence >= heartbeatInterval+maxSilence
+	return !isMember(s.cfg.Members.Node(id)) || !s.cfg.Members.Connected(id) || s.lacksHeartbeats(id)
+}
+
+// lacksHeartbeats reports whether a node's next heartbeat to this server is overdue by maxSilence.
+func (s *Service) lacksHeartbeats(id uint64) bool {
+	silence, seen := s.cfg.Members.SinceLastSeen(id)
+	return seen && silence >= heartbeatInterval+maxSilence
 }
 
 // An ownerTable holds what an evictor knows about the owners of its namespace's chunks. It is not safe for

@@ -8,8 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
@@ -80,11 +78,6 @@ type Members interface {
 	SinceLastSeen(id uint64) (time.Duration, bool)
 }
 
-// Peers sends a request to another node, and ends it if that node hangs. chunks.Reader implements it.
-type Peers interface {
-	Call(ctx context.Context, node uint64, request func(context.Context, grpc.ClientConnInterface) error) error
-}
-
 // Transport connects to other nodes, and pings them. peer.Transport implements and documents it.
 type Transport interface {
 	peer.Dialer
@@ -109,7 +102,6 @@ type Config struct {
 	Shards     Shards
 	Usage      Usage
 	Router     *router.Router
-	Peers      Peers
 	Transport  Transport
 	Limiter    *admission.Limiter
 	Life       *lifecycle.State
@@ -231,20 +223,6 @@ func (s *Service) tagOf(key []byte) layout.KeyTag {
 }
 
 func routeTo(shard uint32) router.Route { return router.Route{Shard: shard, Timeout: callTimeout} }
-
-// callOwner is like router.Call for a request to one node.
-func callOwner[Resp any](
-	ctx context.Context, s *Service, owner uint64,
-	method string, req *kvdv1.ChunkSet, handler func(context.Context, *kvdv1.ChunkSet) (*Resp, error),
-) (*Resp, error) {
-	if owner == s.cfg.NodeID {
-		return handler(ctx, req)
-	}
-	resp := new(Resp)
-	return resp, s.cfg.Peers.Call(ctx, owner, func(ctx context.Context, conn grpc.ClientConnInterface) error {
-		return conn.Invoke(ctx, method, req, resp)
-	})
-}
 
 func newChunkSet(namespace uint32, chunks ...layout.EvictableChunk) *kvdv1.ChunkSet {
 	set := &kvdv1.ChunkSet{NamespaceId: namespace}
