@@ -183,6 +183,7 @@ class Fetcher:
     def resolve(self, keys: list[Any], values: list[Any], failures: list[Any]) -> list[Any]:
         """Replace the placeholders for failed keys in `values`, or raise the first error."""
         max_bytes = self._max_bytes or MAX_BUFFER
+        max_batched = min(max_bytes // 2, MAX_BUFFER // 8)  # a larger value is streamed
         space = sum(map(self._size, values))
         overflow: dict[int, int] = {}  # sizes of the values that did not fit, by key index
         for failure in failures:
@@ -191,7 +192,7 @@ class Fetcher:
                 values[index] = self._default
             elif failure["class"] != "TooSmallError":
                 raise from_failure(failure, self._key(keys[index], values[index]))
-            elif failure["size"] > max_bytes // 8 and self._can_stream:
+            elif failure["size"] > max_batched and self._can_stream:
                 values[index] = self._stream(keys[index])
             else:
                 overflow[index] = failure["size"]
