@@ -74,7 +74,7 @@ type putChunk struct {
 func (c putChunk) data() []byte { return c.Chunks[c.i] }
 
 // unsent returns the chunks that the put's node does not have. After a change of node, those are all of them. The
-// previous node drops its chunks when their grace period ends.
+// previous node keeps its chunks until they are aborted or their grace period ends.
 func (p *Put) unsent() (chunks []putChunk) {
 	for i, receipt := range p.Receipts {
 		if receipt.Owner != p.Node.ID {
@@ -161,6 +161,35 @@ func (p *Putter) Abort() {
 	p.renew(p.cluster.Context(), session.AttemptTimeout, true)
 }
 
+// AbortUnused tells the nodes to drop the chunks that no commit will name, given all puts of the Putter's values.
+// Those are the chunks of a value that has failed, and those that a put has left on a node before it moved on. A node
+// would otherwise reserve the room of the whole value until the grace period ends.
+func (p *Putter) AbortUnused(puts []*Put) {
+	failed := failedValues(puts)
+	type storedValue struct {
+		node  *session.Node
+		value *Value
+	}
+	used := map[storedValue]bool{}
+	for _, put := range puts {
+		used[storedValue{put.Node, put.Value}] = !failed[put.Value]
+	}
+	unused := &Putter{Owners: p.Owners, values: map[*session.Node]map[*Value]struct{}{}}
+	p.mu.Lock()
+	for n, values := range p.values {
+		for v := range values {
+			if !used[storedValue{n, v}] {
+				delete(values, v)
+				unused.trackLocked(n, v)
+			}
+		}
+	}
+	p.mu.Unlock()
+	if len(unused.values) > 0 {
+		p.cluster.Go(func() { unused.renew(p.cluster.Context(), session.AttemptTimeout, true) })
+	}
+}
+
 // renew makes one attempt at each owner. If all attempts within the grace period fail, the value is lost, as it
 // may be at any time.
 func (p *Putter) renew(ctx context.Context, timeout time.Duration, abort bool) {
@@ -204,12 +233,18 @@ func (p *Putter) Put(ctx context.Context, puts []*Put) {
 	}
 }
 
-// storedAnyValue reports whether all puts of some value have succeeded.
-func storedAnyValue(puts []*Put) bool {
+// failedValues returns whether any put of each value has failed.
+func failedValues(puts []*Put) map[*Value]bool {
 	failed := map[*Value]bool{}
 	for _, put := range puts {
 		failed[put.Value] = failed[put.Value] || put.Err != nil
 	}
+	return failed
+}
+
+// storedAnyValue reports whether all puts of some value have succeeded.
+func storedAnyValue(puts []*Put) bool {
+	failed := failedValues(puts)
 	return slices.ContainsFunc(puts, func(put *Put) bool { return !failed[put.Value] })
 }
 
@@ -327,12 +362,16 @@ func (p *Putter) send(ctx context.Context, b *putBatch) error {
 func (p *Putter) track(b *putBatch) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.values[b.node] == nil {
-		p.values[b.node] = map[*Value]struct{}{}
-	}
 	for _, c := range b.chunks {
-		p.values[b.node][c.Value] = struct{}{}
+		p.trackLocked(b.node, c.Value)
 	}
+}
+
+func (p *Putter) trackLocked(n *session.Node, v *Value) {
+	if p.values[n] == nil {
+		p.values[n] = map[*Value]struct{}{}
+	}
+	p.values[n][v] = struct{}{}
 }
 
 // encode returns the batch's request, and a reference to its data. That is a copy, because gRPC may go on reading

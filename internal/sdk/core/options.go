@@ -159,8 +159,8 @@ func AttributesOf(info kvd.Info) WriteOption {
 // ModTime sets the value's modification time, truncated to a millisecond.
 func ModTime(t time.Time) WriteOption { return WriteOption{modTime: t} }
 
-// ExpectedSize says that a Writer will probably get the given number of bytes. Only a direct Client needs to
-// know that beforehand; see origin.StreamOptions.
+// ExpectedSize says that a Writer will probably get the given number of bytes. A direct Client needs to know
+// that beforehand (see origin.StreamOptions), and the owner of an evictable value reserves that much room.
 func ExpectedSize(size int64) WriteOption { return WriteOption{expectedSize: size} }
 
 // Rewindable says that the caller may rewind a Writer and then read or change any byte. Only a direct Client

@@ -99,6 +99,7 @@ func (d evictableDestination) putGroup(ctx context.Context, entries []kvd.Entry,
 	putter := d.ns.layers.Owners.NewPutter(ctx)
 	defer putter.Close()
 	putter.Put(ctx, puts)
+	putter.AbortUnused(puts)
 
 	var records []kvd.Entry
 	var manifests []*layout.Manifest
@@ -171,10 +172,11 @@ func (d evictableDestination) commitMany(
 // An evictableValue collects the chunks of a large value.
 type evictableValue struct {
 	chunk.Value
-	chunkSize int
-	size      int64
-	chunks    int64
-	puts      []*chunk.Put
+	chunkSize    int
+	size         int64
+	expectedSize int64 // of a value that is streamed, or zero
+	chunks       int64
+	puts         []*chunk.Put
 }
 
 // extend appends data, which must be whole chunks unless it ends the value, and returns its puts.
@@ -184,10 +186,11 @@ func (v *evictableValue) extend(data []byte) ([]*chunk.Put, error) {
 		return nil, fmt.Errorf("put: %w: a namespace that evicts takes at most %d bytes; split the value",
 			kvd.ErrValueTooLarge, limit)
 	}
+	finalSize := max(v.size, v.expectedSize)
 	first := len(v.puts)
 	for part := range slices.Chunk(data, v.chunkSize) {
 		if len(v.puts) == first || v.chunks%layout.OwnerChunks == 0 {
-			v.puts = append(v.puts, &chunk.Put{Value: &v.Value, Index: v.chunks, MinValueSize: v.size})
+			v.puts = append(v.puts, &chunk.Put{Value: &v.Value, Index: v.chunks, MinValueSize: finalSize})
 		}
 		put := v.puts[len(v.puts)-1]
 		put.Chunks = append(put.Chunks, part)
@@ -228,6 +231,7 @@ func (d evictableDestination) create(ctx context.Context, p *put) (draft, error)
 	p.bulk = true
 	p.lockLosses = new(d.ns.layers.Locks.State().Losses)
 	dr := &evictableDraft{dest: d, put: p, value: d.newValue(p.key), digest: xxh3.New()}
+	dr.value.expectedSize = p.ExpectedSize
 	dr.putter = d.ns.layers.Owners.NewPutter(ctx)
 	dr.ctx, dr.fail = context.WithCancelCause(ctx)
 	dr.sends.SetLimit(maxDraftRuns)
@@ -315,6 +319,7 @@ func (d *evictableDraft) finish(digest [16]byte) (*layout.Manifest, error) {
 	if err := d.sends.Wait(); err != nil {
 		return nil, err
 	}
+	d.putter.AbortUnused(d.value.puts)
 	return d.value.manifest(digest)
 }
 

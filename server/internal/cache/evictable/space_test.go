@@ -13,8 +13,11 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -127,5 +130,41 @@ func TestPutThatAllNodesRefuse(t *testing.T) {
 		require.Less(t, time.Since(start), 3*time.Second)
 		after, _ := f.listed()
 		require.Equal(t, before, after, "nothing is evicted for a value that fits on no node")
+	})
+}
+
+// A stream that states its size is refused by a node that could take only its first chunks.
+func TestStreamGoesToANodeWithRoomForAllOfIt(t *testing.T) {
+	const size = 3 * layout.RunChunks * layout.ChunkSize
+	servertest.Virtual(t, func(t *testing.T) {
+		f := startFullSize(t, ample, withSizes(4<<20, 8<<20), func(cfg *server.Config) {
+			if servertest.FounderID(cfg) == 1 {
+				cfg.DiskCacheBytes = 128 << 20
+			}
+		})
+		for i := range 6 {
+			time.Sleep(15 * time.Second) // The client forgets which nodes were full.
+			key := fmt.Sprint(i)
+			w, err := f.Client.Create(f.ctx, []byte(key), core.ExpectedSize(size))
+			require.NoError(t, err)
+			_, err = w.Write(valueOf(i, size))
+			require.NoError(t, err)
+			require.NoError(t, w.Close())
+			for _, receipt := range f.manifest(key).Receipts {
+				require.EqualValues(t, 1, receipt.Owner)
+			}
+		}
+	})
+}
+
+func TestChunksOfARefusedValueDoNotAwaitTheGracePeriod(t *testing.T) {
+	testutil.Slow(t)
+	// The value is within the namespace's limit. Each node takes its first chunks, and then runs out of room.
+	const size = (layout.OwnerChunks + 1) * layout.ChunkSize
+	servertest.Virtual(t, func(t *testing.T) {
+		f := startFullSize(t, ample, withSizes(4<<20, 32<<20), func(cfg *server.Config) { cfg.ChunkGrace = time.Hour })
+		_, err := f.Client.Put(f.ctx, []byte("key"), make([]byte, size))
+		require.ErrorIs(t, err, owner.ErrNoRoom)
+		require.Zero(t, f.chunks())
 	})
 }
