@@ -101,6 +101,21 @@ func TestEachPutOfABatchMeetsTheQuotaOnItsOwn(t *testing.T) {
 	})
 }
 
+func TestConflictingPutMakesNoRoomForItsBatch(t *testing.T) {
+	withQuotas(t, 3, func(t *testing.T, ctx context.Context, c *servertest.LargeValueFixture) {
+		c.UseNamespace(admin.NamespaceSpec{Name: "a", StorageQuota: testQuota})
+		old := entriesUnder("old", 20, twentieth)
+		requireWritten(t, c.Client.PutMany(ctx, old))
+		time.Sleep(2 * quota.Interval)
+
+		shrunk := entriesUnder("old", 20, 0)
+		results := c.Client.PutMany(ctx, append(shrunk, entriesUnder("new", 3, twentieth)...), core.IfAbsent())
+		for _, r := range results[len(old):] {
+			require.ErrorIs(t, r.Err, kvd.ErrQuotaExceeded)
+		}
+	})
+}
+
 func TestDeletePrefix(t *testing.T) {
 	servertest.WithLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *servertest.LargeValueFixture) {
 		const prefix = "directory/"

@@ -352,11 +352,7 @@ func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, puts []layout.Write, attri
 	}
 	var size int64
 	for _, w := range puts {
-		size += int64(len(w.Key) + len(w.Value) + len(attributes))
-		if w.Manifest {
-			m, _ := layout.DecodeManifest(w.Value) // validated by checkContents
-			size += m.OwnBytes()
-		}
+		size += chargedSize(w, attributes)
 	}
 	if ns.GetEvict() {
 		return s.cfg.Evictor.CheckPut(ns, size)
@@ -367,9 +363,20 @@ func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, puts []layout.Write, attri
 	}
 	var replaced int64
 	for _, w := range puts {
-		replaced += r.UsageOf(ns.GetId(), w.Key)
+		// A put may conflict and free nothing, so what it replaces must not make room for the others.
+		replaced += min(r.UsageOf(ns.GetId(), w.Key), chargedSize(w, attributes))
 	}
 	return s.cfg.Quotas.Check(ns, size, replaced)
+}
+
+// chargedSize returns the bytes that a put counts for against the storage quota.
+func chargedSize(w layout.Write, attributes []byte) int64 {
+	size := int64(len(w.Key) + len(w.Value) + len(attributes))
+	if w.Manifest {
+		m, _ := layout.DecodeManifest(w.Value) // validated by checkContents
+		size += m.OwnBytes()
+	}
+	return size
 }
 
 func checkWriter(w *kvdv1.WriterStamp) error {
