@@ -142,3 +142,23 @@ func TestResultsOfBatchesAreBounded(t *testing.T) {
 		require.Equal(t, expired, got.Outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, fmt.Sprint(sequence))
 	}
 }
+
+func TestResultsOfAllWritersAreBounded(t *testing.T) {
+	result := WriteResult{Batch: &kvdv1.BatchResult{Outcomes: make([]kvdv1.WriteOutcome, layout.MaxBatchWrites)}}
+	limits := defaultWriterLimits
+	limits.detailBytes = 2 * result.detailBytes()
+	r := newFixture(t, limits, 16<<20)
+	b := r.shard.Store.NewBatch()
+	defer b.Discard()
+	stampOf := func(id uint64) *kvdv1.WriterStamp { return &kvdv1.WriterStamp{WriterId: id, OpenedAt: 1, Sequence: 1} }
+	// The oldest writer has made only a single write, so removing it would free nothing.
+	for i, result := range []WriteResult{{}, result, result, result} {
+		stamp := stampOf(uint64(i + 1))
+		require.NoError(t, r.shard.writers.register(b, 2, int64(i), stamp, ""))
+		require.NoError(t, r.shard.writers.record(b, stamp, int64(i), result))
+	}
+	for id, expired := range map[uint64]bool{1: false, 2: true, 3: false, 4: false} {
+		got, _ := r.shard.writers.lookup(stampOf(id), "")
+		require.Equal(t, expired, got.Outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, fmt.Sprint(id))
+	}
+}

@@ -371,7 +371,7 @@ func (r *fixture) requireModelAux(s *generator, expiries int) {
 	}
 }
 
-var smallLimits = writerLimits{writers: 4, results: 3}
+var smallLimits = writerLimits{writers: 4, results: 3, detailBytes: 1 << 20}
 
 // TestShardMatchesModel applies a random log in random batches, with crashes and replays. Replicas
 // that use different batches or install a snapshot must reach byte-identical state.

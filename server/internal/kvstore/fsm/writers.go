@@ -58,9 +58,12 @@ import (
 type writerLimits struct {
 	writers int // maximum number of writer IDs per shard
 	results int // unacknowledged results per writer
+	// detailBytes limits the memory that the results of batches and pages take for all writers of a
+	// shard together.
+	detailBytes int
 }
 
-var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
+var defaultWriterLimits = writerLimits{writers: 16384, results: 1024, detailBytes: 32 << 20}
 
 // maxDetailBytes limits the memory that the batches and pages among a writer's results take. It is
 // enough for 256 batches of the largest size.
@@ -97,13 +100,10 @@ func decodeResult(v []byte) (WriteResult, error) {
 
 func (r WriteResult) hasDetails() bool { return r.Batch != nil || r.Page != nil }
 
-// detailBytes returns the size that counts toward maxDetailBytes.
-func (wr *writer) detailBytes() (size int) {
+// detailBytes returns about the memory that the details of a batch or a page take.
+func (r WriteResult) detailBytes() int {
 	const perWrite = 12 // an outcome and a version
-	for _, r := range wr.results {
-		size += perWrite*len(r.Batch.GetOutcomes()) + len(r.Page.GetResumeAfter())
-	}
-	return size
+	return perWrite*len(r.Batch.GetOutcomes()) + len(r.Page.GetResumeAfter())
 }
 
 // writers retains the results of clients' writes, so that a retried write is not applied twice. It
@@ -112,16 +112,18 @@ func (wr *writer) detailBytes() (size int) {
 type writers struct {
 	limits writerLimits
 	mu     struct {
-		sync.Mutex // needed because writers.idle runs concurrently with applying log entries
-		byID       map[uint64]*writer
+		sync.Mutex  // needed because writers.idle runs concurrently with applying log entries
+		byID        map[uint64]*writer
+		detailBytes int // of all writers
 	}
 }
 
 type writer struct {
-	lastUse    int64 // leader's timestamp of this writer's latest log entry, in Unix milliseconds
-	ackedBelow uint64
-	openedAt   uint64
-	results    map[uint64]WriteResult
+	lastUse     int64 // leader's timestamp of this writer's latest log entry, in Unix milliseconds
+	ackedBelow  uint64
+	openedAt    uint64
+	results     map[uint64]WriteResult
+	detailBytes int // of all results
 	// owner identifies the client that registered this writer ID, if it has a token. Only that
 	// client may use the ID. Writer IDs are guessable, so one client could otherwise make another
 	// client's next write look like a duplicate.
@@ -145,6 +147,7 @@ func resultKey(id, sequence uint64) []byte {
 
 func (w *writers) load(g *engine.Group) error {
 	byID := map[uint64]*writer{}
+	detailBytes := 0
 	err := g.ScanAux(auxWriter, nil, nil, func(key, value []byte) (bool, error) {
 		if err := checkWriterRecord(engine.Item{Aux: auxWriter, Key: key, Value: value}); err != nil {
 			return false, err
@@ -168,6 +171,8 @@ func (w *writers) load(g *engine.Group) error {
 		r, err := decodeResult(value)
 		if wr := byID[binary.BigEndian.Uint64(key)]; wr != nil {
 			wr.results[binary.BigEndian.Uint64(key[8:])] = r
+			wr.detailBytes += r.detailBytes()
+			detailBytes += r.detailBytes()
 		}
 		return true, err
 	})
@@ -176,6 +181,7 @@ func (w *writers) load(g *engine.Group) error {
 	}
 	w.mu.Lock()
 	w.mu.byID = byID
+	w.mu.detailBytes = detailBytes
 	w.mu.Unlock()
 	return nil
 }
@@ -242,7 +248,7 @@ func (w *writers) register(b *engine.Batch, index uint64, now int64, s *kvdv1.Wr
 		return nil
 	}
 	if len(w.mu.byID) >= w.limits.writers {
-		if err := w.removeLocked(b, w.oldestLocked()); err != nil {
+		if err := w.removeLocked(b, w.oldestLocked(0)); err != nil {
 			return err
 		}
 	}
@@ -263,9 +269,13 @@ func newestRemovedWriter(b *engine.Batch) (uint64, error) {
 	return binary.BigEndian.Uint64(value), nil
 }
 
-func (w *writers) oldestLocked() uint64 {
+// oldestLocked returns the least recently used writer among those with at least the given detailBytes.
+func (w *writers) oldestLocked(minDetailBytes int) uint64 {
 	var oldest uint64
 	for id, wr := range w.mu.byID {
+		if wr.detailBytes < minDetailBytes {
+			continue
+		}
 		o := w.mu.byID[oldest]
 		if o == nil || wr.lastUse < o.lastUse || (wr.lastUse == o.lastUse && id < oldest) {
 			oldest = id
@@ -290,6 +300,7 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	wr := w.mu.byID[s.GetWriterId()]
 	r.Resident = false // omit the value's location in memory, which may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
+	w.addDetailsLocked(wr, r.detailBytes())
 	v, err := encodeResult(r)
 	if err != nil {
 		return err
@@ -298,7 +309,7 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 		return err
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))
-	for len(wr.results) > w.limits.results || (r.hasDetails() && wr.detailBytes() > maxDetailBytes) {
+	for len(wr.results) > w.limits.results || wr.detailBytes > maxDetailBytes {
 		// The results of a client's writes are kept for retries until the client confirms that it
 		// has received them. This client has too many unconfirmed results, so discard the oldest as
 		// if it had been confirmed, to bound the memory used.
@@ -318,12 +329,26 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	}
 	wr.ackedBelow = below
 	wr.lastUse = max(wr.lastUse, now)
-	return w.save(b, id, wr)
+	if err := w.save(b, id, wr); err != nil {
+		return err
+	}
+	for w.mu.detailBytes > w.limits.detailBytes {
+		if err := w.removeLocked(b, w.oldestLocked(1)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (w *writers) addDetailsLocked(wr *writer, bytes int) {
+	wr.detailBytes += bytes
+	w.mu.detailBytes += bytes
 }
 
 func (w *writers) dropBelowLocked(b *engine.Batch, id uint64, wr *writer, below uint64) error {
-	for seq := range wr.results {
+	for seq, r := range wr.results {
 		if seq < below {
+			w.addDetailsLocked(wr, -r.detailBytes())
 			delete(wr.results, seq)
 			if err := b.DeleteAux(auxResult, resultKey(id, seq)); err != nil {
 				return err
@@ -362,6 +387,7 @@ func (w *writers) removeLocked(b *engine.Batch, id uint64) error {
 	if err := b.PutAux(auxRemovedWriters, removedWritersKey, binary.BigEndian.AppendUint64(nil, removed)); err != nil {
 		return err
 	}
+	w.mu.detailBytes -= w.mu.byID[id].detailBytes
 	delete(w.mu.byID, id)
 	return b.DeleteAux(auxWriter, writerKey(id))
 }
