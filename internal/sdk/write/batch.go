@@ -291,6 +291,5 @@ func (s *Sender) DeletePage(ctx context.Context, req *kvdv1.DeletePageRequest) (
 	w := s.newCall("delete", s.cluster.Namespace().Shard(req.GetShard()))
 	w.frame.Op = &kvdv1.WriteFrame_DeletePage{DeletePage: req}
 	w.stamp = &req.Writer
-	w.bulk = true
 	return w.run(ctx)
 }
