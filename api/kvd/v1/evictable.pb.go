@@ -867,6 +867,7 @@ type SampleResponse struct {
 	Sample        []*EvictableRecord `protobuf:"bytes,4,rep,name=sample,proto3" json:"sample,omitempty"`
 	RecordBytes   int64              `protobuf:"varint,5,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"`                                                                         // The part of charged_bytes that the shard itself stores.
 	OwnedBytes    map[uint64]int64   `protobuf:"bytes,6,rep,name=owned_bytes,json=ownedBytes,proto3" json:"owned_bytes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The rest of charged_bytes, by the node ID of the owner.
+	Reads         []*KeyRead         `protobuf:"bytes,7,rep,name=reads,proto3" json:"reads,omitempty"`                                                                                                         // Those that the leader has not reported yet, of any shard.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -939,6 +940,13 @@ func (x *SampleResponse) GetRecordBytes() int64 {
 func (x *SampleResponse) GetOwnedBytes() map[uint64]int64 {
 	if x != nil {
 		return x.OwnedBytes
+	}
+	return nil
+}
+
+func (x *SampleResponse) GetReads() []*KeyRead {
+	if x != nil {
+		return x.Reads
 	}
 	return nil
 }
@@ -1424,7 +1432,7 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12#\n" +
 	"\rwritten_after\x18\x03 \x01(\x04R\fwrittenAfter\x12\x1f\n" +
 	"\vsample_from\x18\x04 \x01(\x04R\n" +
-	"sampleFrom\"\xd8\x02\n" +
+	"sampleFrom\"\xff\x02\n" +
 	"\x0eSampleResponse\x12\x12\n" +
 	"\x04keys\x18\x01 \x01(\x03R\x04keys\x12#\n" +
 	"\rcharged_bytes\x18\x02 \x01(\x03R\fchargedBytes\x121\n" +
@@ -1432,7 +1440,8 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\x06sample\x18\x04 \x03(\v2\x17.kvd.v1.EvictableRecordR\x06sample\x12!\n" +
 	"\frecord_bytes\x18\x05 \x01(\x03R\vrecordBytes\x12G\n" +
 	"\vowned_bytes\x18\x06 \x03(\v2&.kvd.v1.SampleResponse.OwnedBytesEntryR\n" +
-	"ownedBytes\x1a=\n" +
+	"ownedBytes\x12%\n" +
+	"\x05reads\x18\a \x03(\v2\x0f.kvd.v1.KeyReadR\x05reads\x1a=\n" +
 	"\x0fOwnedBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"c\n" +
@@ -1521,37 +1530,38 @@ var file_kvd_v1_evictable_proto_depIdxs = []int32{
 	11, // 4: kvd.v1.SampleResponse.written:type_name -> kvd.v1.EvictableRecord
 	11, // 5: kvd.v1.SampleResponse.sample:type_name -> kvd.v1.EvictableRecord
 	22, // 6: kvd.v1.SampleResponse.owned_bytes:type_name -> kvd.v1.SampleResponse.OwnedBytesEntry
-	11, // 7: kvd.v1.ListOwnedResponse.records:type_name -> kvd.v1.EvictableRecord
-	11, // 8: kvd.v1.RemoveRecordsRequest.records:type_name -> kvd.v1.EvictableRecord
-	23, // 9: kvd.v1.EvictorReport.reads:type_name -> kvd.v1.KeyRead
-	0,  // 10: kvd.v1.PutChunksRequest.Chunk.value:type_name -> kvd.v1.UncommittedValue
-	1,  // 11: kvd.v1.Evictable.PutChunks:input_type -> kvd.v1.PutChunksRequest
-	3,  // 12: kvd.v1.Evictable.RenewChunks:input_type -> kvd.v1.RenewChunksRequest
-	6,  // 13: kvd.v1.Evictable.ReportMissing:input_type -> kvd.v1.ChunkSet
-	6,  // 14: kvd.v1.Evictable.FindStored:input_type -> kvd.v1.ChunkSet
-	6,  // 15: kvd.v1.Evictable.Release:input_type -> kvd.v1.ChunkSet
-	9,  // 16: kvd.v1.Evictable.ListChunks:input_type -> kvd.v1.ListChunksRequest
-	6,  // 17: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
-	13, // 18: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
-	15, // 19: kvd.v1.Evictable.ListOwned:input_type -> kvd.v1.ListOwnedRequest
-	17, // 20: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
-	19, // 21: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
-	2,  // 22: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
-	4,  // 23: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
-	7,  // 24: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ChunkSelection
-	7,  // 25: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
-	8,  // 26: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
-	10, // 27: kvd.v1.Evictable.ListChunks:output_type -> kvd.v1.ListChunksResponse
-	7,  // 28: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
-	14, // 29: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
-	16, // 30: kvd.v1.Evictable.ListOwned:output_type -> kvd.v1.ListOwnedResponse
-	18, // 31: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
-	20, // 32: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
-	22, // [22:33] is the sub-list for method output_type
-	11, // [11:22] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	23, // 7: kvd.v1.SampleResponse.reads:type_name -> kvd.v1.KeyRead
+	11, // 8: kvd.v1.ListOwnedResponse.records:type_name -> kvd.v1.EvictableRecord
+	11, // 9: kvd.v1.RemoveRecordsRequest.records:type_name -> kvd.v1.EvictableRecord
+	23, // 10: kvd.v1.EvictorReport.reads:type_name -> kvd.v1.KeyRead
+	0,  // 11: kvd.v1.PutChunksRequest.Chunk.value:type_name -> kvd.v1.UncommittedValue
+	1,  // 12: kvd.v1.Evictable.PutChunks:input_type -> kvd.v1.PutChunksRequest
+	3,  // 13: kvd.v1.Evictable.RenewChunks:input_type -> kvd.v1.RenewChunksRequest
+	6,  // 14: kvd.v1.Evictable.ReportMissing:input_type -> kvd.v1.ChunkSet
+	6,  // 15: kvd.v1.Evictable.FindStored:input_type -> kvd.v1.ChunkSet
+	6,  // 16: kvd.v1.Evictable.Release:input_type -> kvd.v1.ChunkSet
+	9,  // 17: kvd.v1.Evictable.ListChunks:input_type -> kvd.v1.ListChunksRequest
+	6,  // 18: kvd.v1.Evictable.FindCommitted:input_type -> kvd.v1.ChunkSet
+	13, // 19: kvd.v1.Evictable.Sample:input_type -> kvd.v1.SampleRequest
+	15, // 20: kvd.v1.Evictable.ListOwned:input_type -> kvd.v1.ListOwnedRequest
+	17, // 21: kvd.v1.Evictable.Remove:input_type -> kvd.v1.RemoveRecordsRequest
+	19, // 22: kvd.v1.Evictable.Report:input_type -> kvd.v1.EvictorReport
+	2,  // 23: kvd.v1.Evictable.PutChunks:output_type -> kvd.v1.PutChunksResponse
+	4,  // 24: kvd.v1.Evictable.RenewChunks:output_type -> kvd.v1.RenewChunksResponse
+	7,  // 25: kvd.v1.Evictable.ReportMissing:output_type -> kvd.v1.ChunkSelection
+	7,  // 26: kvd.v1.Evictable.FindStored:output_type -> kvd.v1.ChunkSelection
+	8,  // 27: kvd.v1.Evictable.Release:output_type -> kvd.v1.ReleaseChunksResponse
+	10, // 28: kvd.v1.Evictable.ListChunks:output_type -> kvd.v1.ListChunksResponse
+	7,  // 29: kvd.v1.Evictable.FindCommitted:output_type -> kvd.v1.ChunkSelection
+	14, // 30: kvd.v1.Evictable.Sample:output_type -> kvd.v1.SampleResponse
+	16, // 31: kvd.v1.Evictable.ListOwned:output_type -> kvd.v1.ListOwnedResponse
+	18, // 32: kvd.v1.Evictable.Remove:output_type -> kvd.v1.RemoveRecordsResponse
+	20, // 33: kvd.v1.Evictable.Report:output_type -> kvd.v1.EvictorResponse
+	23, // [23:34] is the sub-list for method output_type
+	12, // [12:23] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_evictable_proto_init() }

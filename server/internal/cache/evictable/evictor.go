@@ -35,6 +35,16 @@ type evictor struct {
 	policy  *policy
 	cursors []cursor // by shard; element 0 is unused
 	owners  *ownerTable
+	// reads have arrived, but wait for the round to tell the policy of the puts that preceded them. The policy would
+	// otherwise date a read to the previous round, and consider its value older than all that were put since.
+	reads []*kvdv1.KeyRead
+}
+
+func (e *evictor) noteReads() {
+	for _, read := range e.reads {
+		e.policy.noteRead(read)
+	}
+	e.reads = nil
 }
 
 // A cursor holds the versions at which the next kvdv1.SampleRequest to a shard continues.
@@ -66,9 +76,7 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 		return nil, ctx.Err()
 	}
 	e.owners.setCapacity(req.GetNodeId(), req.GetCapacityBytes())
-	for _, read := range req.GetReads() {
-		e.policy.noteRead(read)
-	}
+	e.reads = req.GetReads()
 	again := req.GetOverLimit() || req.GetLastWrite() != 0 || req.GetRefusedBytes() > 0
 	for start := time.Now(); again && time.Since(start) < interval; {
 		again, err = s.runRound(ctx, e, ns, req)
@@ -76,6 +84,7 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 			return nil, err
 		}
 	}
+	e.noteReads()
 	if keys := e.policy.takeRequestedAgain(); keys > 0 {
 		s.cfg.Traffic.AddEvictedMisses(ns, keys)
 	}
@@ -96,6 +105,7 @@ func (s *Service) runRound(
 			continue
 		}
 		e.owners.setUsage(uint32(shard), resp)
+		e.reads = append(e.reads, resp.GetReads()...)
 		total.keys += resp.GetKeys()
 		total.bytes += resp.GetChargedBytes()
 		recordBytes += resp.GetRecordBytes()
@@ -110,18 +120,18 @@ func (s *Service) runRound(
 	excess := total.bytes - storageLimit
 	room := s.roomOf(e.owners).leaving(req.GetRefusedBytes())
 	total.limit = min(storageLimit, room.limit)
+	// If only the caches are full, it does not help to evict a value that takes no room in them.
+	total.spared = func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
+	e.policy.beginRound(total, written)
+	e.noteReads()
+
 	if excess > 0 {
 		freed, err := s.removeAbsent(ctx, ns.GetId(), responses, room.absent, excess+storageLimit/headroomShare)
 		if freed > 0 || err != nil {
-			// The policy must learn of the new records, but should evict nothing before the next round.
-			total.bytes = min(total.bytes, total.limit)
-			e.policy.choose(total, written, nil)
 			return true, err
 		}
 	}
-	// If only the caches are full, it does not help to evict a value that takes no room in them.
-	total.spared = func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
-	victims := e.policy.choose(total, written, slices.Concat(samples...))
+	victims := e.policy.choose(slices.Concat(samples...))
 	if total.bytes <= total.limit {
 		return false, nil
 	}

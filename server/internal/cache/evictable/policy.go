@@ -117,10 +117,8 @@ func (p *policy) noteWrite(r record) {
 	p.duel.noteWrite(r, p.clock.now)
 }
 
-// choose takes note of the new records, oldest first, and returns the ones to evict. It takes only
-// one of the three steps, because the next sample may have better candidates than the following
-// step. It modifies the sample.
-func (p *policy) choose(u usage, written, sample []record) []record {
+// beginRound takes note of the namespace's usage and of its new records, oldest first.
+func (p *policy) beginRound(u usage, written []record) {
 	p.usage = u
 	p.victims = map[layout.KeyTag]bool{}
 	p.duel.resize(u)
@@ -128,6 +126,12 @@ func (p *policy) choose(u usage, written, sample []record) []record {
 		p.noteWrite(r)
 	}
 	p.promote()
+}
+
+// choose returns the records to evict in this round. It takes only one of the three steps, because
+// the next sample may have better candidates than the following step. It modifies the sample.
+func (p *policy) choose(sample []record) []record {
+	u := p.usage
 	if u.bytes <= u.limit {
 		return nil
 	}

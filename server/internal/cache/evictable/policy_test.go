@@ -101,8 +101,8 @@ func (s *simulation) Put(keys []Key) {
 }
 
 func (s *simulation) runRound(written []record) (again bool) {
+	s.policy.beginRound(s.usage, written)
 	if s.usage.bytes <= s.usage.limit {
-		s.policy.choose(s.usage, written, nil)
 		return false
 	}
 	var samples [simulatedShards + 1][]record
@@ -112,7 +112,7 @@ func (s *simulation) runRound(written []record) (again bool) {
 			samples[shard] = append(samples[shard], records[(start+i)%len(records)])
 		}
 	}
-	victims := s.policy.choose(s.usage, written, slices.Concat(samples[:]...))
+	victims := s.policy.choose(slices.Concat(samples[:]...))
 	for shard, sample := range samples {
 		s.cursors[shard] = s.policy.nextSample(sample)
 	}
@@ -326,7 +326,9 @@ func TestPolicyNeverChoosesASparedRecord(t *testing.T) {
 	}
 	isOdd := func(r record) bool { return r.GetVersion()%2 == 1 }
 	u := usage{keys: records, bytes: records * size, limit: records * size / 2, spared: isOdd}
-	victims := newPolicy(1<<20).choose(u, written, nil)
+	p := newPolicy(ampleMemory)
+	p.beginRound(u, written)
+	victims := p.choose(nil)
 	require.NotEmpty(t, victims)
 	require.False(t, slices.ContainsFunc(victims, isOdd))
 }

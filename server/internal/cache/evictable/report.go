@@ -19,7 +19,8 @@ import (
 // Each node reports to a namespace's evictor which keys it has seen read and written, and how much
 // it can store. It does so every interval, and at once when a put takes the namespace over its
 // limit. While values are being evicted, the reports therefore keep pace with the puts, however
-// short an epoch is.
+// short an epoch is. A leader also adds its reads to each sample, so that a put on one node does not
+// evict a value that is being read on another.
 
 const (
 	// idleInterval is the time between the reports of a node that has seen no reads or writes.
@@ -60,6 +61,15 @@ func (r *reporter) noteReads(reads []*kvdv1.KeyRead) (halfFull bool) {
 	room := maxReportedReads - len(r.reads)
 	r.reads = append(r.reads, reads[:min(len(reads), room)]...)
 	return len(r.reads) >= maxReportedReads/2
+}
+
+// takeReads removes the reads from the next report, and returns them.
+func (r *reporter) takeReads() []*kvdv1.KeyRead {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	reads := r.reads
+	r.reads = nil
+	return reads
 }
 
 func (r *reporter) noteWrite(tag layout.KeyTag, overLimit bool) {

@@ -88,6 +88,7 @@ func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
+	resp.Reads = s.stateOf(ns).reporter.takeReads()
 	return resp, nil
 }
 
