@@ -112,6 +112,24 @@ def test_large_put_bypasses_the_socket_and_spares_views(client, key, monkeypatch
     assert view == b"viewed" * 10_000
 
 
+def test_interrupted_put_does_not_overtake_the_next(client, key, monkeypatch):
+    receive = Connection.receive
+
+    def interrupt(connection):
+        monkeypatch.setattr(Connection, "receive", receive)
+        raise KeyboardInterrupt
+
+    old = os.urandom(8 << 20)
+    for _ in range(3):
+        client.put(key, old)  # maps the buffer, which takes a response too
+        monkeypatch.setattr(Connection, "receive", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            client.put(key, old)
+        version = client.put(key, b"new")
+        with pytest.raises(kvd.TimedOutError):
+            client.wait(key, version, timeout=0.5)
+
+
 def test_batch_larger_than_buffer(client, key, monkeypatch):
     monkeypatch.setattr("kvd._batch.MAX_BUFFER", 2 << 20)
     monkeypatch.setattr("kvd._client._PUT_BYTES", 1 << 20)

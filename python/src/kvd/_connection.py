@@ -25,6 +25,7 @@ from ._buffer import SharedBuffer
 from ._compat import AGENT_PROTOCOL
 from ._errors import (
     AgentError,
+    Error,
     ExhaustedError,
     InvalidError,
     LockLostError,
@@ -50,6 +51,7 @@ _ATTEMPTS = 3
 _MAX_IDLE = 32
 _MIN_SHARED_PUT = 32 << 10  # in bytes; a smaller batch is not worth mapping a buffer for
 _SPIN_SECONDS = 60e-6
+_ABANDON_MS = 3_000
 _CANCEL_WARNING_MS = 10_000
 _HEADER = struct.Struct("II")
 SPAN = struct.Struct("QQ")
@@ -209,11 +211,30 @@ class Connection:
 
     def mutate(self, op: int, fields: Fields = (), args: object = None, slot: int = 0) -> Response:
         """Like `call`, for a request that must not be repeated once it has been sent."""
-        self.send(op, fields, args, slot=slot)
+        try:
+            self.send(op, fields, args, slot=slot)
+            return self._receive_outcome()
+        except BaseException as error:
+            if not self.ready and not isinstance(error, Error):
+                self._await_abandoned()
+            raise
+
+    def _receive_outcome(self) -> Response:
         try:
             return self.receive()
         except AgentError as error:
             raise OutcomeUnknownError(f"the write may have been applied: {error}") from error
+
+    def _await_abandoned(self) -> None:
+        """Wait until the agent has finished or canceled an interrupted write.
+
+        Otherwise that write could overtake the next one, such as a cleanup after Ctrl-C. Another
+        interrupt ends the wait, and so does `_ABANDON_MS` if the agent hangs.
+        """
+        if not self.closed:
+            self.shut_down()
+            self._poller.modify(self._socket, select.POLLHUP)
+            self._poller.poll(_ABANDON_MS)
 
     def put(self, keys: Fields, values: Fields, options: dict[str, Any]) -> Response:
         """Store a value under each key. Large batches reach the agent through shared memory."""
