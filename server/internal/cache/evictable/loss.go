@@ -24,7 +24,7 @@ const (
 	maxSilence = 3 * time.Second
 	// confirmSilence replaces maxSilence for an owner whose heartbeats have already been missing for that
 	// long. It matters if the reader had to wait for an election, because the silent host also led the key's shard.
-	confirmSilence = time.Second
+	confirmSilence = 300 * time.Millisecond
 	// pingInterval is how often the leader checks on an owner whose response is late.
 	pingInterval = 50 * time.Millisecond
 	// maxBusyTime is how long the leader waits for an owner that answers pings. The reader then tries again.
