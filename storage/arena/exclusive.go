@@ -22,6 +22,9 @@ func (s *Shard) Space() (capacity, room int64) {
 	defer s.n.mu.Unlock()
 	usable := s.n.usableBytesLocked()
 	forBlocks := usable - usable/16 // The rest is for tables, free blocks and the ends of regions.
+	if full := s.n.mu.full; full.usable == usable && s.n.a.cfg.Clock.Now().Before(full.until) {
+		forBlocks = min(forBlocks, max(full.blockBytes, forBlocks/4*3))
+	}
 	free := remaining(forBlocks, s.blockBytesLocked())
 	// Headers and rounding add up to an eighth to a value. New values are taken to be like the present ones.
 	valueShare := 7.0 / 8
@@ -29,6 +32,26 @@ func (s *Shard) Space() (capacity, room int64) {
 		valueShare = float64(s.valueBytes) / float64(s.footprint)
 	}
 	return int64(float64(forBlocks) * valueShare), int64(float64(free) * valueShare)
+}
+
+// A fullness says how much of its memory the local shard had when an allocation last found none. Space's
+// estimate can be too high, for example if the other shards have much of the memory, or if it is
+// fragmented. Each new item would then evict another, so Space uses the measured size for a while.
+type fullness struct {
+	blockBytes, usable uint64
+	until              time.Time
+}
+
+const fullnessTTL = time.Minute
+
+func (n *Namespace) recordFullnessLocked() {
+	if local := n.mu.shards[layout.LocalShard]; local != nil && n.exclusive.Load() {
+		n.mu.full = fullness{
+			blockBytes: local.blockBytesLocked(),
+			usable:     n.usableBytesLocked(),
+			until:      n.a.cfg.Clock.Now().Add(fullnessTTL),
+		}
+	}
 }
 
 // blockBytesLocked returns the footprint of the local shard's items, other than copies.

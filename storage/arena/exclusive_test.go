@@ -35,6 +35,23 @@ func TestItemsThatHaveRoomEvictNone(t *testing.T) {
 	}
 }
 
+func TestSpaceLearnsThatOtherShardsHaveTheMemory(t *testing.T) {
+	const limit, size = 32 << 20, 128 << 10
+	f := newFixture(t, Config{LimitBytes: limit})
+	f.n.SetExclusive(true)
+	s := f.n.OpenLocal()
+	for i := range limit / 8 / (size / 2) {
+		f.shards[0].Put(Item{Key: fmt.Append(nil, i), Value: make([]byte, size/2), Version: 1})
+	}
+	n := 0
+	for _, room := s.Space(); room >= size && n < 2*limit/size; _, room = s.Space() {
+		s.Put(localItem("owned", n, size))
+		n++
+	}
+	require.LessOrEqual(t, s.Stats().Evictions, uint64(1))
+	require.Less(t, n, limit/size)
+}
+
 func TestExclusiveNamespacesApproachEqualShares(t *testing.T) {
 	const limit, size = 32 << 20, 128 << 10
 	f := newFixture(t, Config{LimitBytes: limit})

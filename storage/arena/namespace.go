@@ -40,6 +40,7 @@ type Namespace struct {
 		pools     [layout.MaxClass + 1]*pool
 		copies    map[block]*list.Element // in pool.copies
 		copyBytes uint64                  // the footprint of the blocks in copies
+		full      fullness                // of an exclusive namespace
 		retired   []retiredRun            // pages waiting for the reuse delay, oldest first
 		reclaim   reclaim
 

@@ -56,6 +56,7 @@ func (n *Namespace) recordShortageLocked(req request) {
 	d.run = max(d.run, pagesFor(req.class))
 	d.missed = d.missed || req.miss
 	n.mu.spareTicks = 0
+	n.recordFullnessLocked()
 }
 
 // rebalance evicts long-unused objects for a namespace that is out of memory, first from other

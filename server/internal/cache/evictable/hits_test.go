@@ -129,7 +129,7 @@ func TestCountsSurviveOutage(t *testing.T) {
 		time.Sleep(reportDelay)
 		require.True(t, f.hits("key", []byte("x")))
 		for i, n := range f.Nodes {
-			n.Kill()
+			_ = n.Kill()
 			f.StopNode(i)
 		}
 		time.Sleep(time.Minute)

@@ -46,6 +46,9 @@ type ownerTable struct {
 	// capacities has each node's latest report by its ID. A node reports zero while it loads its drives.
 	capacities map[uint64]int64
 	shards     map[uint32]shardUsage // as last sampled
+	// lost has, by node ID, an upper bound on the bytes that the node has lost since its capacity last fell. Without
+	// the bound, a node that accepted more than it has reported would raise the limit with each put.
+	lost map[uint64]int64
 }
 
 // A shardUsage says where the bytes of a namespace's values in one shard are.
@@ -55,10 +58,28 @@ type shardUsage struct {
 }
 
 func newOwnerTable() *ownerTable {
-	return &ownerTable{capacities: map[uint64]int64{}, shards: map[uint32]shardUsage{}}
+	return &ownerTable{capacities: map[uint64]int64{}, shards: map[uint32]shardUsage{}, lost: map[uint64]int64{}}
 }
 
-func (t *ownerTable) setCapacity(node uint64, bytes int64) { t.capacities[node] = bytes }
+func (t *ownerTable) setCapacity(node uint64, bytes int64) {
+	if before := t.capacities[node]; before == 0 {
+		t.lost[node] = unlimited
+	} else if bytes < before {
+		t.lost[node] += before - bytes
+	}
+	t.capacities[node] = bytes
+}
+
+// uncounted returns the bytes of an owner that do not count against the capacity, given all of its bytes.
+func (t *ownerTable) uncounted(node uint64, owned int64) int64 {
+	capacity := t.capacities[node]
+	if capacity == 0 {
+		delete(t.lost, node)
+		return owned
+	}
+	t.lost[node] = min(t.lost[node], max(owned-capacity, 0))
+	return t.lost[node]
+}
 
 func (t *ownerTable) setUsage(shard uint32, sample *kvdv1.SampleResponse) {
 	t.shards[shard] = shardUsage{records: sample.GetRecordBytes(), owned: sample.GetOwnedBytes()}
@@ -104,7 +125,7 @@ func (t *ownerTable) room(nodes []*kvdv1.NodeRecord, isAbsent func(node uint64) 
 		}
 	}
 	for node, bytes := range owned {
-		r.limit += max(bytes-t.capacities[node], 0)
+		r.limit += t.uncounted(node, bytes)
 		if isAbsent(node) {
 			r.absent = append(r.absent, node)
 		}

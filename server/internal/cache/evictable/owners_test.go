@@ -33,3 +33,19 @@ func TestOneOwnersTroubleEvictsNothingFromTheOthers(t *testing.T) {
 		require.Equal(t, tc.absent, len(r.absent) == 1, name)
 	}
 }
+
+func TestOwnerThatAcceptsTooMuchDoesNotRaiseTheLimit(t *testing.T) {
+	nodes := []*kvdv1.NodeRecord{{NodeId: 1}}
+	table := newOwnerTable()
+	limitWith := func(capacity, owned int64) int64 {
+		table.setCapacity(1, capacity)
+		table.setUsage(1, &kvdv1.SampleResponse{OwnedBytes: map[uint64]int64{1: owned}})
+		return table.room(nodes, func(uint64) bool { return false }).limit
+	}
+	require.EqualValues(t, 3000, limitWith(3200, 3000))
+	require.EqualValues(t, 3000, limitWith(3200, 4000))
+	require.EqualValues(t, 3000, limitWith(3200, 3000))
+	require.EqualValues(t, 1500+1400, limitWith(1600, 3000), "the node has lost what exceeds its new capacity")
+	require.EqualValues(t, 1500+400, limitWith(1600, 2000), "readers have found most of those values lost")
+	require.EqualValues(t, 1500+400, limitWith(1600, 3000))
+}

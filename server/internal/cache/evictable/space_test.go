@@ -93,12 +93,17 @@ func TestNamespacesShareMemoryThatExceedsTheDrives(t *testing.T) {
 		rng := rand.New(rand.NewPCG(1, 1))
 		value := valueOf(0, size)
 		// The first namespace has all memory when the second begins.
-		var hits [2]float64
-		for range 16 {
-			hits = [2]float64{first.epoch(rng, keys, value), second.epoch(rng, keys, value)}
+		// Memory changes hands a region at a time, and each step costs hits for an epoch or two.
+		goodEpochs := 0
+		for epoch := 0; goodEpochs < 3; epoch++ {
+			require.Less(t, epoch, 32, "the namespaces do not reach equal shares")
+			hits := [2]float64{first.epoch(rng, keys, value), second.epoch(rng, keys, value)}
 			t.Logf("hits: %.2f", hits)
+			goodEpochs++
+			if min(hits[0], hits[1]) <= 0.3 {
+				goodEpochs = 0
+			}
 		}
-		require.Greater(t, min(hits[0], hits[1]), 0.3)
 		first.requireListedValuesHit(value)
 		second.requireListedValuesHit(value)
 	})
