@@ -436,7 +436,9 @@ def test_outage_is_shared_with_workers_and_ends(nodes, job, caplog):
         assert client.stats().bypassed == 5
         nodes.start("server")
         await_probes()
+        misses = client.stats().misses
         assert [is_hit(client, ["new"]) for _ in range(2)] == [False, True]
+        assert client.stats().misses == misses + 5 + 1, "the skipped gets count as misses"
         assert len(warnings_of(caplog)) == 1
 
 

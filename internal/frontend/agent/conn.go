@@ -98,6 +98,7 @@ var handlers = [...]handler{
 	opMeter:        (*conn).meter,
 	opFill:         (*conn).fill,
 	opFillRanges:   (*conn).fillRanges,
+	opCountMisses:  (*conn).countMisses,
 }
 
 // bounded applies the request's timeout to all of h.

@@ -97,6 +97,7 @@ func seedRequests(listed kvd.Item, revision string) [][]byte {
 		slices.Concat(encodeRequest(opWarm, "", `{"measure_only":true,"wait":1000000000}`, "d/"),
 			encodeRequest(opRevisions, "", ""), encodeRequest(opReopen, "", "")),
 		encodeRequest(opFill, "", `{"handle":1,"size":2}`, "d/a"),
+		encodeRequest(opCountMisses, "", "3"),
 		encodeRequest(opFillRanges, "", "{}", "", "", ""),
 		encodeRequest(opWarm, "", `{"bytes_per_second":1000000}`, "d/"),
 	}

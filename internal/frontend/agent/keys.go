@@ -184,6 +184,16 @@ func (c *conn) putEntries() ([]kvd.Entry, error) {
 	return entries, nil
 }
 
+// countMisses counts the gets that Python has skipped during an outage. Their number is the argument.
+func (c *conn) countMisses(context.Context) error {
+	var misses uint64
+	if err := c.req.decodeArgs(&misses); err != nil {
+		return err
+	}
+	c.backend.client.CountMisses(misses)
+	return nil
+}
+
 // delete removes the requested keys. The response body holds one version per key.
 func (c *conn) delete(ctx context.Context) error {
 	opts, err := c.req.writeOptions()

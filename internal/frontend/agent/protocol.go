@@ -59,6 +59,7 @@ const (
 	opReopen
 	opFill
 	opFillRanges
+	opCountMisses
 )
 
 const (

@@ -50,6 +50,13 @@ func (c *Client) countGets(results []kvd.Result, opts []ReadOption) []kvd.Result
 	return results
 }
 
+// CountMisses counts gets that the caller has treated as misses without an answer, because the cluster was down.
+func (c *Client) CountMisses(misses uint64) {
+	if c.Evicts() {
+		c.noteGets(getTally{misses: misses})
+	}
+}
+
 func (c *Client) noteGets(tally getTally) {
 	if layers, err := c.backend.layers(); err == nil { // only a cluster has namespaces that evict
 		layers.Cluster.NoteGets(tally.hits, tally.misses)

@@ -16,7 +16,7 @@ from typing import Any
 
 from ._batch import Fetcher, batched, put_batch
 from ._breaker import OUTAGE_ERRORS, Breaker, SharedNumbers
-from ._connection import Pool, Scope, StallLimit
+from ._connection import Connection, Op, Pool, Scope, StallLimit
 from ._encoding import decode, encode
 from ._errors import ConflictError, Error, ExhaustedError, InvalidError
 from ._log import counted, log
@@ -31,7 +31,7 @@ _PUT_BYTES = 4 << 20
 _SAME_OUTAGE_NS = 60 * 10**9  # failures that follow each other within this time get one warning
 
 # These are indexes of the shared numbers.
-_SKIP_GETS, _SKIP_PUTS, _BYPASSED, _LAST_FAILURE_NS = range(4)
+_SKIP_GETS, _SKIP_PUTS, _BYPASSED, _LAST_FAILURE_NS, _UNCOUNTED_MISSES = range(5)
 
 
 class ComputeCache:
@@ -105,15 +105,31 @@ class ComputeCache:
         self, scope: Scope, keys: list[bytes], limit: StallLimit
     ) -> Iterator[tuple[bytes, memoryview]]:
         """Yield the keys that the cluster has, with their values, until it fails."""
+        unanswered = len(keys)
         for batch in batched(keys, _REQUEST_KEYS):
             if not self._gets.is_open:
                 try:
+                    self._count_skipped(limit)
                     yield from self._get(scope, batch, limit)
+                    unanswered -= len(batch)
                     continue
                 except (*OUTAGE_ERRORS, ExhaustedError) as error:
                     self._open(self._gets, error)
+            self._numbers.add(_UNCOUNTED_MISSES, unanswered)
             self._gets.probe(functools.partial(self._probe_gets, scope, batch))
             return
+
+    def _count_skipped(self, limit: StallLimit) -> None:
+        """Report the gets of an outage as misses, so that the hit rate is the one that jobs see."""
+        if not self._numbers.get(_UNCOUNTED_MISSES):
+            return
+        misses = self._numbers.swap(_UNCOUNTED_MISSES, 0)
+        try:
+            with limit.apply():
+                self._pool.run(Connection.call, Op.COUNT_MISSES, (), misses)
+        except Error:
+            self._numbers.add(_UNCOUNTED_MISSES, misses)
+            raise
 
     def _put_or_skip(
         self, scope: Scope, pairs: list[tuple[bytes, bytes]], limit: StallLimit

@@ -92,7 +92,7 @@ class Op:
     GET_RANGES, PREFETCH, RUN_OWNERS, WRITE_ORDER = range(29, 33)
     WAIT, ADD, LOCK, UNLOCK = range(33, 37)
     SAVE_REVISION, REOPEN = range(37, 39)
-    FILL, FILL_RANGES = range(39, 41)
+    FILL, FILL_RANGES, COUNT_MISSES = range(39, 42)
 
 
 class Scope(NamedTuple):

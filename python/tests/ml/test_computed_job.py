@@ -131,7 +131,7 @@ def train_with_kvd(encoder, options, progress):
         bypassed = client.stats().bypassed - bypassed
         hits = len(keys) - len(computed)
         fault = progress.fault.value.decode()
-        steps.append(Step(fault, wait, hits, len(computed) - bypassed, bypassed))
+        steps.append(Step(fault, wait, hits, len(computed), bypassed))
         if dist.get_rank() == 0:
             progress.steps.value += 1
         progress.hits[dist.get_rank()].value += hits
