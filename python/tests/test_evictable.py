@@ -153,6 +153,16 @@ def assert_decoded(got, want):
         assert type(got) is bytes and got == want
 
 
+def test_compute_must_not_reorder_its_keys(evicting):
+    def compute(keys):
+        keys.sort()
+        return [key.encode() for key in keys]
+
+    with pytest.raises(kvd.InvalidError, match="changed its list"):
+        evicting.get_or_compute(["unsorted/b", "unsorted/a"], compute)
+    assert evicting.get("unsorted/a", None) is None
+
+
 def test_hits_and_misses_return_the_same(evicting):
     matrix = np.arange(12).reshape(3, 4)
     dtypes = [

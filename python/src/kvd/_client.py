@@ -276,8 +276,8 @@ class Client:
         Args:
             keys: The keys, each of which must name all that its value depends on.
             compute: Is called at most once, with a list of the missing keys in order, without
-                duplicates. It returns or yields one value for each. An array or tensor counts as
-                the list of its rows.
+                duplicates. It must not change the list, and returns or yields one value for each
+                key. An array or tensor counts as the list of its rows.
             device: The PyTorch device of the returned tensors.
 
         Raises:
@@ -291,7 +291,14 @@ class Client:
         given = list(keys)
 
         def compute_at(positions: builtins.list[int]) -> Iterable[object]:
-            return compute([given[position] for position in positions])
+            missing = [given[position] for position in positions]
+            argument = missing.copy()
+            values = compute(argument)
+            if argument != missing:  # the values would be stored under the wrong keys
+                raise InvalidError(
+                    "compute has changed its list of keys; return the values in the given order"
+                )
+            return values
 
         encoded = [_encode_new_key(key) for key in given]
         return self._computed.get_or_compute(self._scope, encoded, compute_at, device)
