@@ -25,6 +25,7 @@ func TestCollector(t *testing.T) {
 				Fallbacks:          map[string]uint64{"no_transport": 15},
 				TransportFallbacks: []kvd.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
 				Writes:             16, WriteRetries: 17, UnknownOutcomes: 18,
+				Hits: 30, Misses: 31,
 				Chunks: kvd.ChunkStats{Resident: 24, Memory: 25, Disk: 26, Peer: 40, Origin: 27},
 				Peers: []kvd.PeerStats{
 					{NodeID: 1, Address: "a:1", Transport: "shm", Reason: "any text", Connected: true},
@@ -52,6 +53,7 @@ func TestCollector(t *testing.T) {
 			"writes_total": 16, "write_retries_total": 17, "unknown_outcomes_total": 18,
 			"read_bytes_total tcp": 50, "chunk_reads_total memory": 24 + 25, "chunk_reads_total disk": 26,
 			"chunk_reads_total peer": 40, "chunk_reads_total origin": 27,
+			"hits_total": 30, "misses_total": 31,
 			"peer_connected 1": 1, "peer_connected 2": 0, "peer_connected 3": 0,
 			"peer_transport a:1 1 shm": 1, "peer_transport b:2 2 grpc": 1,
 		}, got)
