@@ -47,16 +47,23 @@ def test_batches_conditions_and_streams(evicting):
         assert file.read() == streamed
 
 
-def test_each_get_counts_once(evicting, monkeypatch):
+@pytest.fixture
+def writer(evicting, key):
+    """Another client, because a reader that has put a value has a buffer that fits it."""
+    with kvd.Client(key) as client:
+        yield client
+
+
+def test_each_get_counts_once(evicting, writer, monkeypatch):
     monkeypatch.setattr(_batch, "MAX_BUFFER", 16 * MIB)  # so that a value above 2 MiB is streamed
     values = {"small": b"x", "overflows": bytes(3 * MIB // 2), "streamed": bytes(3 * MIB)}
-    evicting.put_many(values)
+    writer.put_many(values)
     assert evicting.get_many([*values, "absent"], None) == [*values.values(), None]
     stats = evicting.stats()
     assert (stats.hits, stats.misses) == (3, 1)
 
 
-def test_get_misses_if_a_streamed_value_vanishes(evicting, monkeypatch):
+def test_get_misses_if_a_streamed_value_vanishes(evicting, writer, monkeypatch):
     class VanishingReader(_batch.Reader):
         def read(self, *_):
             evicting.delete("key")
@@ -66,11 +73,11 @@ def test_get_misses_if_a_streamed_value_vanishes(evicting, monkeypatch):
 
     monkeypatch.setattr(_batch, "MAX_BUFFER", MIB)  # so that a smaller value is streamed
     monkeypatch.setattr(_batch, "Reader", VanishingReader)
-    evicting.put("key", bytes(7 * MIB))
+    writer.put("key", bytes(7 * MIB))
     assert evicting.get("key", None) is None
     stats = evicting.stats()
     assert stats.hits + stats.misses == 1, "the get has opened its key twice"
-    evicting.put("key", bytes(7 * MIB))
+    writer.put("key", bytes(7 * MIB))
     with pytest.raises(kvd.NotFoundError):
         evicting.get_into("key", bytearray(7 * MIB))
     evicting.put_many({"key": bytes(7 * MIB), "next": b"x"})
