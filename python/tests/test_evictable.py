@@ -80,7 +80,7 @@ def test_get_misses_if_a_streamed_value_vanishes(evicting, writer, monkeypatch):
     writer.put("key", bytes(7 * MIB))
     with pytest.raises(kvd.NotFoundError):
         evicting.get_into("key", bytearray(7 * MIB))
-    evicting.put_many({"key": bytes(7 * MIB), "next": b"x"})
+    writer.put_many({"key": bytes(7 * MIB), "next": b"x"})
     out = bytearray(7 * MIB)
     assert evicting.get_many_into(["key", "next"], out, None) == [None, 1]
     assert out[:1] == b"x"
