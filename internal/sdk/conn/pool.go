@@ -234,7 +234,7 @@ func (p *Pool) newClient(addr string, dial func(context.Context, string) (net.Co
 			Time: time.Minute, Timeout: 20 * time.Second, PermitWithoutStream: true,
 		}),
 		grpc.WithInitialWindowSize(flowWindow), grpc.WithInitialConnWindowSize(flowWindow),
-		grpc.WithWriteBufferSize(128 << 10), // fewer system calls for large values
+		grpc.WithWriteBufferSize(256 << 10), // fewer system calls for large values
 		grpc.WithReadBufferSize(256 << 10), experimental.WithBufferPool(protoalias.Buffers),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{

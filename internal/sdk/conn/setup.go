@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/rawconn"
 )
 
 // A setupObserver records why the latest connection to one address could not be set up, and attaches that to
@@ -72,7 +73,7 @@ func (o *setupObserver) dial(ctx context.Context, addr string) (net.Conn, error)
 func (o *setupObserver) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, raw)
+	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, rawconn.Wrap(raw))
 	switch {
 	case err != nil:
 		o.failure.Store(&setupFailure{stepHandshake, err})

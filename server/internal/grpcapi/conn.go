@@ -13,6 +13,7 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/internal/base/connlimit"
+	"github.com/kvd-io/kvd/internal/base/rawconn"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
@@ -59,9 +60,10 @@ type connCredentials struct {
 }
 
 func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	socket := rawconn.Wrap(raw)
 	c := &conn{
-		Conn:            raw,
-		in:              readBuffer{source: raw},
+		Conn:            socket,
+		in:              readBuffer{source: socket},
 		unauthenticated: cc.srv.unauthenticated,
 		closed:          make(chan struct{}),
 		budget:          rate.NewLimiter(unauthenticatedBytesPerSecond, unauthenticatedBurstBytes),
@@ -139,7 +141,7 @@ func (c *conn) Read(p []byte) (int, error) {
 
 // CloseWrite lets a failed TLS handshake deliver its alert before the connection is closed.
 func (c *conn) CloseWrite() error {
-	if tcp, ok := c.Conn.(*net.TCPConn); ok {
+	if tcp, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return tcp.CloseWrite()
 	}
 	return errors.ErrUnsupported
