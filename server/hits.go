@@ -10,10 +10,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 )
 
-// A node keeps its counts of hits, misses and evictions when it restarts. The cluster's hit rate would
-// otherwise be that of an arbitrary part of the gets. For example, it would rise to 100% if the server
-// that had counted a job's first epoch restarted. The counts are only statistics, so a failure to read
-// or write them does not stop the node.
+// A node keeps its counts of hits, misses and evictions when it restarts. The cluster's hit rate
+// would otherwise cover only an arbitrary part of the gets. For example, it would rise to 100% if
+// the server that had counted a job's first epoch restarted. The counts are only statistics, so a
+// failure to read or write them does not stop the node.
 
 const (
 	hitsFile = "hits.json"

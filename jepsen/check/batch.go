@@ -22,7 +22,9 @@ func splitWrites(ops []*history.Op) (out []*history.Op) {
 		}
 		for _, w := range op.Writes {
 			one := *w
-			one.ID, one.Process, one.Client = op.ID, op.Process, op.Client
+			one.ID = op.ID
+			one.Process = op.Process
+			one.Client = op.Client
 			one.Call, one.Return = op.Call, op.Return
 			one.Outcome = cmp.Or(w.Outcome, history.Unknown)
 			out = append(out, &one)
@@ -51,7 +53,7 @@ func splitWrites(ops []*history.Op) (out []*history.Op) {
 	return out
 }
 
-// withPrefix returns those of the sorted keys that have a prefix.
+// withPrefix returns the keys that have a prefix. The keys must be sorted.
 func withPrefix(keys []string, prefix string) []string {
 	start, _ := slices.BinarySearch(keys, prefix)
 	end := start

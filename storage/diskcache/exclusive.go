@@ -26,8 +26,8 @@ func (c *Cache) MarkExclusive(id uint32) {
 	}
 }
 
-// Space describes what the drives that are in use can keep of an exclusive namespace. Sizes are
-// those of the chunks' data, in bytes. They follow the volumes' free space and the claims of other
+// Space describes what the drives that are in use can keep of an exclusive namespace. Sizes
+// count the bytes of the chunks' data. They follow the volumes' free space and the claims of other
 // namespaces within about a second.
 type Space struct {
 	Capacity int64

@@ -87,5 +87,5 @@ func cutWrite(batch []byte) (w Write, rest []byte, ok bool) {
 	return w, batch[end:], true
 }
 
-// IsReservedKey reports whether key is that of a chunk or a write-back key. A batch may contain neither.
+// IsReservedKey reports whether key is a chunk key or a write-back key. A batch may contain neither.
 func IsReservedKey(key []byte) bool { return IsChunkKey(key) || IsWriteBackKey(key) }

@@ -31,7 +31,7 @@ _BYTES, _ARRAY, _TENSOR = "bytes", "ndarray", "tensor"
 _ONLY_NAME = "value"
 _ALIGNMENT = 8
 
-# These map a library's names of element types to those of safetensors.
+# These map a library's names of element types to the names that safetensors uses.
 _TORCH_DTYPES = {
     dtype.torch_name: name for name, dtype in DTYPES.items() if dtype.torch_name and dtype.bits >= 8
 }

@@ -400,7 +400,7 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 	return snapshot, nil
 }
 
-// withCatalogs returns those of the namespaces that have catalogs, which are the ones with origins.
+// withCatalogs returns the namespaces that have catalogs, which are the ones with origins.
 func withCatalogs(namespaces []*kvdv1.NamespaceInfo) []*kvdv1.NamespaceInfo {
 	return slices.DeleteFunc(slices.Clone(namespaces), func(ns *kvdv1.NamespaceInfo) bool { return ns.GetOrigin() == "" })
 }

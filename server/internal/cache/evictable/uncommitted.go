@@ -125,8 +125,8 @@ func (u *uncommittedValues) remove(c layout.EvictableChunk) {
 	}
 }
 
-// chunks returns the chunks that are in the tiers, of which those of one value are adjacent, and the chunks that
-// are still being stored.
+// chunks returns the chunks that are in the tiers, grouped by value, and the chunks that are still
+// being stored.
 func (u *uncommittedValues) chunks() (stored, storing []layout.EvictableChunk) {
 	u.mu.Lock()
 	defer u.mu.Unlock()

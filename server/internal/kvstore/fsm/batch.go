@@ -11,7 +11,7 @@ import (
 
 // Batches and prefix deletes
 //
-// Most of the cost of a small write is that of its log entry. A client therefore sends its writes to
+// Most of the cost of a small write lies in its log entry. A client therefore sends its writes to
 // the keys of one shard as a batch, which is one entry with one sequence number and one stored result
 // (writers.go). Each write is applied by the code that applies a single one, and has its own outcome.
 //
@@ -49,7 +49,9 @@ func (s *Shard) applyBatch(b *engine.Batch, index uint64, now int64, op *kvdv1.B
 	case put != nil:
 		template = put
 		apply = func(w layout.Write) (WriteResult, error) {
-			put.Key, put.Value, put.Manifest = w.Key, w.Value, w.Manifest
+			put.Key = w.Key
+			put.Value = w.Value
+			put.Manifest = w.Manifest
 			return s.applyPut(b, index, now, put)
 		}
 	case del != nil:

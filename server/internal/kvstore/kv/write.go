@@ -112,7 +112,9 @@ func (s *Service) checkPut(
 	if err := s.checkQuota(ns, []layout.Write{write}, req.GetAttributes()); err != nil {
 		return nil, nil, err
 	}
-	op.Key, op.Value, op.Manifest = write.Key, write.Value, write.Manifest
+	op.Key = write.Key
+	op.Value = write.Value
+	op.Manifest = write.Manifest
 	op.ReservedBy = req.GetReservedBy()
 	if op.GetEvictable() && op.GetManifest() {
 		op.Value = s.bindManifest(op, write)

@@ -7,7 +7,7 @@ import (
 )
 
 // CacheCounts counts what has happened in a namespace that evicts. Each event is counted by one
-// node, so the sums over the nodes are those of the cluster.
+// node, so the sums over the nodes are the cluster's counts.
 type CacheCounts struct {
 	// Hits and Misses count the gets that clients have reported.
 	Hits   uint64 `json:"hits"`
