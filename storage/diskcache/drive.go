@@ -67,6 +67,7 @@ type drive struct {
 
 	// These fields belong to the writer.
 	limit       int64 // the capacity, less what the volume lacks of Config.MinFree
+	volumeSize  int64 // in bytes
 	nextSegment uint64
 	buf         []byte // holds a batch that is not a whole writeBuffer
 	writeSize   int    // what the drive writes in targetWriteTime, judging by its latest write
@@ -196,7 +197,8 @@ func (d *drive) checkSpace() error {
 		if err != nil {
 			return fmt.Errorf("check free space: %w", err)
 		}
-		capacity := cfg.Capacity(int64(min(volume.TotalBytes, math.MaxInt64/2)))
+		d.volumeSize = int64(min(volume.TotalBytes, math.MaxInt64/2))
+		capacity := cfg.Capacity(d.volumeSize)
 		if capacity > maxCapacity && d.capacity.Load() != maxCapacity {
 			d.log.Warn("a cache directory holds at most 64 TiB; name several directories to use more of its volume")
 		}

@@ -39,7 +39,7 @@ type FaultKind string
 const (
 	Stalled FaultKind = "stalled" // calls do not return
 	Slow    FaultKind = "slow"    // calls return late
-	Full    FaultKind = "full"    // other files have taken the volume's space
+	Full    FaultKind = "full"    // the volume has no space beyond Config.MinFree
 	Corrupt FaultKind = "corrupt" // reads return wrong data
 	Failing FaultKind = "failing" // calls return errors
 )
@@ -55,7 +55,7 @@ func (f *Fault) Error() string { return f.Err.Error() }
 var (
 	errStalled = errors.New("a read or write has not returned for several seconds")
 	errSlow    = fmt.Errorf("reads or writes take more than %v", slowCall)
-	errNoSpace = errors.New("other files have left no space on the volume")
+	errNoSpace = errors.New("there is too little free space")
 )
 
 func classify(err error) *Fault {

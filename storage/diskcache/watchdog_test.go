@@ -169,6 +169,21 @@ func TestFaultyDrive(t *testing.T) {
 	}
 }
 
+func TestEmptyVolumeBelowMinFree(t *testing.T) {
+	const mib = 1 << 20
+	cfg := Config{
+		Dirs:       []string{"a"},
+		FS:         &faultFS{FS: vfs.NewMem(), sizes: map[string]int64{"a": 512 * mib}},
+		Capacity:   chunks(500),
+		MinFree:    1024 * mib,
+		QueueBytes: 40 * footprint,
+	}
+	run(t, cfg, func(t *testing.T, c *fixture) {
+		time.Sleep(time.Minute)
+		require.ErrorContains(t, c.Drives()[0].Fault, "has 512 MiB in all, and the cache must leave 1024 MiB free")
+	})
+}
+
 // onFirstDrive returns n keys that the first drive would store.
 func (c *fixture) onFirstDrive(n int) (ks []Key) {
 	for i := 0; len(ks) < n; i++ {

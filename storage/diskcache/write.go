@@ -157,7 +157,9 @@ func (d *drive) tidy() error {
 		}
 	}
 	if d.limit <= 0 && d.capacity.Load() > 0 {
-		return errNoSpace
+		const mib = 1 << 20
+		return fmt.Errorf("%w: the volume has %d MiB in all, and the cache must leave %d MiB free",
+			errNoSpace, d.volumeSize/mib, d.cache.cfg.MinFree/mib)
 	}
 	return d.saveGaps()
 }

@@ -17,7 +17,7 @@ const replaceDrive = "check the kernel log and replace the drive, or remove its 
 var driveRemedies = map[string]string{
 	"stalled": "thaw or remount its file system, or " + replaceDrive,
 	"slow":    "stop other work on the drive, or move --disk-cache-dir to a faster one",
-	"full":    "delete other files from its volume, or move --disk-cache-dir to a volume of its own",
+	"full":    "free some space on its volume, move --disk-cache-dir to a larger one, or lower --min-free-disk",
 	"failing": "make sure that the directory is writable and that ulimit -n is high enough, or " + replaceDrive,
 }
 
