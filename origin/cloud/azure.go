@@ -288,8 +288,7 @@ func convertAzureError(err error) error {
 func azureError(status int, code string) error {
 	switch code {
 	case "ContainerNotFound", "FilesystemNotFound":
-		return fmt.Errorf("%w: the container does not exist; check its spelling and the account",
-			origin.ErrMisconfigured)
+		return explain(errMissing, "the container does not exist; check its spelling and the account")
 	case "BlobArchived", "BlobBeingRehydrated":
 		return fmt.Errorf("%w: rehydrate the blob to an online tier, and wait for that to finish",
 			origin.ErrArchived)

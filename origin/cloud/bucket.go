@@ -80,7 +80,8 @@ func (b *bucket) HasSnapshots() bool {
 }
 
 func (b *bucket) CurrentSnapshot(ctx context.Context) (name string, err error) {
-	err = b.authorized(ctx, func() (err error) {
+	root := readRequest{kind: listRequest, key: b.prefix, shallow: true} // which needs the same permission
+	err = b.authorizedRead(ctx, root, func() (err error) {
 		name, err = b.api.(origin.Snapshotter).CurrentSnapshot(ctx)
 		return err
 	})
@@ -148,13 +149,28 @@ func checkObject(obj origin.Object) error {
 func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 	var obj origin.Object
 	err := b.authorizedRead(ctx, readRequest{kind: headRequest, key: b.prefix + key}, func() (err error) {
-		obj, _, err = b.head(ctx, key)
+		obj, err = b.describe(ctx, key)
 		return err
 	})
 	if err != nil {
 		return origin.Object{}, err
 	}
 	return b.withTags(ctx, obj)
+}
+
+// describe is like head, but does not take a missing bucket for a missing key. The response to a HEAD
+// request has no body, which would tell the two apart, so describe repeats the request as a GET.
+func (b *bucket) describe(ctx context.Context, key string) (origin.Object, error) {
+	obj, _, err := b.head(ctx, key)
+	if !errors.Is(err, errNoKeyOrBucket) {
+		return obj, err
+	}
+	err = b.repeat(ctx, readRequest{kind: getRequest, key: b.prefix + key})
+	if errors.Is(err, errMissing) || errors.Is(err, origin.ErrNotFound) {
+		return origin.Object{}, err
+	}
+	obj, _, err = b.head(ctx, key) // the bucket or the key may have appeared in the meantime
+	return obj, err
 }
 
 func (b *bucket) inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
@@ -254,6 +270,15 @@ func (b *bucket) List(ctx context.Context, q origin.Query) (origin.Page, error) 
 	return b.listPage(ctx, q, cursor{})
 }
 
+// list is like api.list. A listing names no key, so only its bucket can be missing.
+func (b *bucket) list(ctx context.Context, q origin.Query, token string, limit int) ([]origin.Object, string, error) {
+	objects, next, err := b.api.list(ctx, q, token, limit)
+	if errors.Is(err, origin.ErrNotFound) {
+		return nil, "", errNoBucket
+	}
+	return objects, next, err
+}
+
 // A cursor is a position in a listing. It detects a store whose tokens repeat, with Brent's algorithm.
 type cursor struct {
 	token string
@@ -282,12 +307,10 @@ func (b *bucket) listPage(ctx context.Context, q origin.Query, at cursor) (origi
 	var token string
 	request := readRequest{kind: listRequest, key: absolute.Prefix, shallow: q.Shallow}
 	err := b.authorizedRead(ctx, request, func() (err error) {
-		listed, token, err = b.api.list(ctx, absolute, at.token, listPageSize)
+		listed, token, err = b.list(ctx, absolute, at.token, listPageSize)
 		return err
 	})
 	switch {
-	case errors.Is(err, origin.ErrNotFound):
-		return origin.Page{}, errNoBucket
 	case errors.Is(err, origin.ErrChanged):
 		return origin.Page{}, malformed("the response is not a listing")
 	case err != nil:

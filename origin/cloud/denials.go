@@ -20,6 +20,10 @@ import (
 //
 // A walk reaches directories that nobody has listed yet. So if the denied request is new, the driver repeats the
 // latest one that succeeded. If that still succeeds, the denial concerns only the new request, and is final.
+//
+// The answer that the bucket does not exist counts as a denial too. A gateway can give that answer for
+// some seconds after a restart, but the bucket may also be misspelled, or have been deleted. The
+// Classifier cannot decide this case, because all buckets of a store share it.
 
 const (
 	// denialGrace is how long denials count as an outage. It also delays the error after a revocation.
@@ -50,7 +54,7 @@ type readRequest struct {
 // request that r describes.
 func (b *bucket) authorizedRead(ctx context.Context, r readRequest, send func() error) error {
 	err := b.authorized(ctx, send)
-	if errors.Is(err, origin.ErrDenied) {
+	if isDenial(err) {
 		err = b.explainDenial(ctx, r, send, err)
 	}
 	if err == nil {
@@ -58,6 +62,8 @@ func (b *bucket) authorizedRead(ctx context.Context, r readRequest, send func() 
 	}
 	return err
 }
+
+func isDenial(err error) bool { return errors.Is(err, origin.ErrDenied) || errors.Is(err, errMissing) }
 
 // explainDenial returns the outcome of a request that was denied.
 func (b *bucket) explainDenial(ctx context.Context, r readRequest, send func() error, denial error) error {
@@ -70,7 +76,7 @@ func (b *bucket) explainDenial(ctx context.Context, r readRequest, send func() e
 		if errors.Is(err, origin.ErrUnavailable) {
 			return err
 		}
-		if !errors.Is(err, origin.ErrDenied) {
+		if !isDenial(err) {
 			return b.classifier.Classify(send()) // the denials may have ended in the meantime
 		}
 	}
@@ -85,6 +91,9 @@ func (b *bucket) repeat(ctx context.Context, r readRequest) error {
 	switch r.kind {
 	case headRequest:
 		_, _, err := b.api.head(ctx, r.key, r.versionID)
+		if errors.Is(err, errNoKeyOrBucket) {
+			return b.repeat(ctx, readRequest{kind: getRequest, key: r.key, versionID: r.versionID})
+		}
 		return err
 	case getRequest:
 		d, err := b.api.get(ctx, origin.Range{Key: r.key, VersionID: r.versionID, Length: 1})
@@ -93,7 +102,7 @@ func (b *bucket) repeat(ctx context.Context, r readRequest) error {
 		}
 		return err
 	default:
-		_, _, err := b.api.list(ctx, origin.Query{Prefix: r.key, Shallow: r.shallow}, "", 1)
+		_, _, err := b.list(ctx, origin.Query{Prefix: r.key, Shallow: r.shallow}, "", 1)
 		return err
 	}
 }

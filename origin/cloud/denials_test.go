@@ -12,6 +12,7 @@ import (
 
 func TestDenialOfWhatHasWorked(t *testing.T) {
 	everything := s3test.Faults{Failure: s3test.Denied}
+	noBucket := s3test.Faults{Failure: s3test.NoBucket}
 	onlyA := s3test.Faults{DenyPrefix: "a/"}
 	for name, test := range map[string]struct {
 		served []string
@@ -22,6 +23,10 @@ func TestDenialOfWhatHasWorked(t *testing.T) {
 		"the same request has worked": {served: []string{"a/", "b/"}, faults: onlyA, want: origin.ErrUnavailable},
 		"another no longer works":     {served: []string{"b/"}, faults: everything, want: origin.ErrUnavailable},
 		"another still works":         {served: []string{"b/"}, faults: onlyA, want: origin.ErrDenied},
+
+		"a bucket has never existed":   {faults: noBucket, want: origin.ErrMisconfigured},
+		"a bucket has served the same": {served: []string{"a/"}, faults: noBucket, want: origin.ErrUnavailable},
+		"a bucket has served another":  {served: []string{"b/"}, faults: noBucket, want: origin.ErrUnavailable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := startS3(t, "a/key", "b/key")
@@ -47,6 +52,34 @@ func TestDenialOfWhatHasWorked(t *testing.T) {
 		})
 	}
 }
+
+func TestEachDriverWaitsForAMissingBucket(t *testing.T) {
+	for _, test := range []struct {
+		scheme string
+		reply  reply
+	}{
+		{scheme: "s3", reply: reply{404, "NoSuchBucket"}},
+		{scheme: "gs", reply: reply{404, "The specified bucket does not exist."}},
+		{scheme: "az", reply: reply{404, "ContainerNotFound"}},
+		{scheme: "hf", reply: reply{404, "RepoNotFound"}},
+		{scheme: "hf", reply: reply{404, "RevisionNotFound"}},
+	} {
+		t.Run(test.scheme+" "+test.reply.code, func(t *testing.T) {
+			s := startScriptedStore(t, test.scheme)
+			s.reply.Store(&test.reply)
+			d := driverAt(t, s.url)
+			// The scripted store has only errors, so the test records an earlier success itself.
+			served := d.(interface{ servedSoFar() *servedRequests }).servedSoFar()
+			served.add(readRequest{kind: headRequest, key: "other"})
+			errs := requestErrors(t, d)
+			for _, request := range []string{"stat", "read", "list"} {
+				requireClass(t, origin.ErrUnavailable, errs[request], request)
+			}
+		})
+	}
+}
+
+func (b *bucket) servedSoFar() *servedRequests { return &b.served }
 
 func TestGraceForDenialsIsBounded(t *testing.T) {
 	denied, other := readRequest{key: "denied"}, readRequest{key: "other"}

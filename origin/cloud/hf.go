@@ -63,9 +63,9 @@ var (
 	errHubPath = errors.New("no repository is named; write it in full, as in hf://ORG/MODEL or " +
 		"hf://datasets/ORG/NAME@REVISION/PATH")
 	errNoRepository = fmt.Errorf("%w: the repository does not exist or is private; check its spelling, and that "+
-		"a dataset's starts with datasets/; for a private one, %s", origin.ErrMisconfigured, hubLogin)
+		"a dataset's starts with datasets/; for a private one, %s", errMissing, hubLogin)
 	errNoRevision = fmt.Errorf("%w: the repository has no such branch, tag or commit; check what follows the @, "+
-		"and write a slash in it as %%2F", origin.ErrMisconfigured)
+		"and write a slash in it as %%2F", errMissing)
 	errGated = fmt.Errorf("%w: the repository is gated; request access on its page, and with a token of that "+
 		"account, %s", origin.ErrDenied, hubLogin)
 )

@@ -210,9 +210,12 @@ func (r *reloadable[T]) Reload() {
 }
 
 var (
-	errNoBucket = fmt.Errorf(
-		"%w: the bucket does not exist; check its spelling, and the endpoint",
-		origin.ErrMisconfigured)
+	// errMissing is the case of origin.ErrMisconfigured in which the service does not know the bucket,
+	// container, repository or branch. See bucket.authorizedRead.
+	errMissing  = fmt.Errorf("%w", origin.ErrMisconfigured)
+	errNoBucket = explain(errMissing, "the bucket does not exist; check its spelling, and the endpoint")
+	// errNoKeyOrBucket is the case of origin.ErrNotFound in which the response does not say what is missing.
+	errNoKeyOrBucket = fmt.Errorf("%w", origin.ErrNotFound)
 	// errNotPermitted is the case of origin.ErrDenied in which nothing is wrong with the credentials.
 	errNotPermitted = fmt.Errorf("%w", origin.ErrDenied)
 	// errBadSignature is the case of origin.ErrDenied that is due either to the secret, or to something

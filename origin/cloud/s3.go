@@ -23,6 +23,7 @@ func newS3(query url.Values, a Access) (func(bucket string) api, error) {
 	}
 	return func(bucket string) api {
 		b := &s3Bucket{name: bucket, options: options, keys: a.Credentials, http: a.newHTTPClient()}
+		b.hasEndpoint = a.Endpoint != ""
 		b.checksums = a.S3.Checksums != aws.RequestChecksumCalculationWhenRequired
 		b.client.Store(s3.New(s3.Options{}, func(o *s3.Options) {
 			o.BaseEndpoint = optional(a.Endpoint)
@@ -59,8 +60,9 @@ type s3Bucket struct {
 	client  atomic.Pointer[s3.Client]
 	getter  atomic.Pointer[s3Getter] // of the latest client that was used to read
 
-	checksums  bool // whether writes have them
-	conditions conditionForms
+	hasEndpoint bool // the service need not be AWS
+	checksums   bool // whether writes have them
+	conditions  conditionForms
 }
 
 func (b *s3Bucket) close()             { b.http.close() }

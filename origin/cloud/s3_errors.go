@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net/http"
@@ -60,7 +61,23 @@ func (b *s3Bucket) convertError(err error) error {
 	if resp.message == "UnknownError" || resp.message == http.StatusText(resp.StatusCode) {
 		resp.message = ""
 	}
-	return b.http.report(resp, b.options.causeOf(resp))
+	return b.http.report(resp, b.causeOf(resp))
+}
+
+// minioCodeHeader has the error's code in MinIO's response to a HEAD request.
+const minioCodeHeader = "X-Minio-Error-Code"
+
+// causeOf is like s3Options.causeOf, but tells whether "not found" may refer to the bucket. AWS itself
+// gives that answer only once a bucket has been deleted, which is not worth a request for each miss.
+func (b *s3Bucket) causeOf(resp errorResponse) error {
+	if resp.StatusCode == http.StatusNotFound {
+		resp.code = cmp.Or(resp.code, resp.Header.Get(minioCodeHeader))
+	}
+	cause := b.options.causeOf(resp)
+	if errors.Is(cause, origin.ErrNotFound) && resp.code == "" && b.hasEndpoint {
+		return errNoKeyOrBucket
+	}
+	return cause
 }
 
 // causeOf returns the error that a response stands for.

@@ -83,7 +83,7 @@ func TestSearchesOutlastFaults(t *testing.T) {
 	check := func(t *testing.T, m *mounted, server *s3test.Server, _ kvctlFunc) {
 		for _, failure := range s3test.ReadFailures {
 			duration := time.Second
-			if failure == s3test.Denied {
+			if failure == s3test.Denied || failure == s3test.NoBucket {
 				duration = 7 * time.Second // longer than a node's own retries
 			}
 			server.SetFaults(s3test.Faults{Failure: failure})

@@ -93,6 +93,7 @@ const (
 	UnknownKey     Failure = "unknown-key"     // 403 InvalidAccessKeyId
 	NotImplemented Failure = "not-implemented" // 501 NotImplemented, which no client retries
 	NoRoute        Failure = "no-route"        // 404 from a reverse proxy that has lost the store
+	NoBucket       Failure = "no-bucket"       // 404 NoSuchBucket
 	Reset          Failure = "reset"           // the connection is reset instead of a response
 	Stall          Failure = "stall"           // no response until the faults are replaced
 	Trickle        Failure = "trickle"         // the body arrives at one byte in three seconds
@@ -110,7 +111,7 @@ const (
 )
 
 // ReadFailures has one failure of each kind that keeps a reader from getting an answer.
-var ReadFailures = []Failure{Unavailable, Denied, Expired, NoRoute, Reset, Stall, Malformed}
+var ReadFailures = []Failure{Unavailable, Denied, Expired, NoRoute, NoBucket, Reset, Stall, Malformed}
 
 const afterEffect = "-after"
 
@@ -279,6 +280,8 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		writeError(w, http.StatusNotImplemented, "NotImplemented")
 	case NoRoute:
 		http.NotFound(w, r)
+	case NoBucket:
+		writeError(w, http.StatusNotFound, "NoSuchBucket")
 	case Malformed:
 		fmt.Fprint(w, "<html><body>Please sign in</body></html>")
 	case Reset:

@@ -225,6 +225,8 @@ func writeError(w http.ResponseWriter, status int, code string) {
 func serveObject(w http.ResponseWriter, r *http.Request, bucket Bucket, key string) int64 {
 	obj, ok := getVersion(bucket, key, r.URL.Query().Get("versionId"))
 	if !ok {
+		// With this header, a miss costs kvd one request, as it does in AWS and MinIO.
+		w.Header().Set("X-Minio-Error-Code", "NoSuchKey")
 		writeError(w, http.StatusNotFound, "NoSuchKey")
 		return 0
 	}
