@@ -117,6 +117,14 @@ func (fs *FS) Admit(in *fuse.InHeader, changesFiles bool) fuse.Status {
 	return fuse.OK
 }
 
+// InodeNumber implements [fuseconn.FileSystem].
+func (fs *FS) InodeNumber(id uint64) uint64 {
+	if n := fs.inodes.get(id); n != nil {
+		return n.number
+	}
+	return 0
+}
+
 // status converts the result of the operation op on n to a FUSE status. A program sees only the
 // error number, so status also logs the cause of any error that a local file system would not have
 // had.

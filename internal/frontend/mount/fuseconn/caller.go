@@ -136,16 +136,58 @@ func (s Status) dying() bool {
 	if s.fields.get("VmSize") == "" {
 		return s.Killed()
 	}
-	mask := func(name string) uint64 {
-		bits, _ := strconv.ParseUint(s.fields.get(name), 16, 64)
-		return bits
-	}
-	pending := mask("SigPnd") | mask("ShdPnd")
+	pending := s.signals("SigPnd") | s.signals("ShdPnd")
 	if pending == 0 {
 		return false
 	}
-	survivable := mask("SigBlk") | mask("SigIgn") | mask("SigCgt") | harmlessSignals
+	survivable := s.signals("SigBlk") | s.signals("SigIgn") | s.signals("SigCgt") | harmlessSignals
 	return pending&^survivable != 0
+}
+
+// signals returns the mask in a field of the status, in which the lowest bit stands for signal 1.
+func (s Status) signals(name string) uint64 {
+	bits, _ := strconv.ParseUint(s.fields.get(name), 16, 64)
+	return bits
+}
+
+// hasSIGINT reports whether the thread will handle SIGINT as soon as its system call returns. signaled
+// means that the kernel has reported some signal for the thread.
+//
+// The kernel gives a signal for the whole process to the main thread if it can. The other threads then
+// see it as pending too, but would get an error without running the handler.
+func (s Status) hasSIGINT(signaled bool) bool {
+	const sigint = 1 << (syscall.SIGINT - 1)
+	pending := s.signals("SigPnd")
+	if signaled || s.thread == s.Process().MainThread() {
+		pending |= s.signals("ShdPnd")
+	}
+	return pending&^s.signals("SigBlk")&sigint != 0
+}
+
+// hasExited reports whether the thread is known not to exist. Unlike a missing entry in /proc, that
+// cannot be due to a lack of permission.
+func (t Thread) hasExited() bool {
+	return t != UnknownThread && errors.Is(unix.Kill(int(t), 0), unix.ESRCH)
+}
+
+// mayMap reports whether the thread's process has mapped a file with the given inode number, or /proc
+// does not tell. It can block for as long as the process waits for a page.
+//
+// /proc/PID/syscall would show directly whether the thread is in a page fault, but distributions such
+// as Ubuntu let only root read that file.
+func (t Thread) mayMap(number uint64) bool {
+	mappings, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", t))
+	if err != nil || len(mappings) == 0 {
+		return true
+	}
+	const inodeField = 4 // See proc_pid_maps(5).
+	inode := strconv.FormatUint(number, 10)
+	for line := range strings.Lines(string(mappings)) {
+		if fields := strings.Fields(line); len(fields) > inodeField && fields[inodeField] == inode {
+			return true
+		}
+	}
+	return false
 }
 
 // harmlessSignals is the mask of the signals that do not end a process by default. See signal(7).

@@ -100,3 +100,34 @@ func TestShortageIsNotTakenForAnExit(t *testing.T) {
 	require.ErrorIs(t, status.Err(), unix.EMFILE)
 	require.ErrorIs(t, err, unix.EMFILE)
 }
+
+func TestHasSIGINT(t *testing.T) {
+	const mainThread, otherThread = 10, 11
+	for _, test := range []struct {
+		name     string
+		thread   Thread
+		fields   procFields
+		signaled bool
+		want     bool
+	}{
+		{name: "for the process", thread: mainThread, fields: "ShdPnd:\t2", want: true},
+		{name: "for the thread", thread: otherThread, fields: "SigPnd:\t2", want: true},
+		{name: "left to the main thread", thread: otherThread, fields: "ShdPnd:\t2"},
+		{name: "given to another thread", thread: otherThread, fields: "ShdPnd:\t2", signaled: true, want: true},
+		{name: "blocked", thread: mainThread, fields: "ShdPnd:\t2\nSigBlk:\t2", signaled: true},
+		{name: "all other signals", thread: mainThread, fields: "ShdPnd:\tfffffffffffffffd", signaled: true},
+	} {
+		status := Status{thread: test.thread, fields: "Tgid:\t10\n" + test.fields}
+		require.Equal(t, test.want, status.hasSIGINT(test.signaled), test.name)
+	}
+}
+
+func TestMayMap(t *testing.T) {
+	self := Thread(os.Getpid())
+	var executable unix.Stat_t
+	require.NoError(t, unix.Stat("/proc/self/exe", &executable))
+	require.True(t, self.mayMap(executable.Ino))
+	const otherFile = 1 << 62
+	require.False(t, self.mayMap(otherFile))
+	require.True(t, UnknownThread.mayMap(otherFile))
+}

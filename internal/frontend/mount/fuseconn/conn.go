@@ -36,6 +36,8 @@ type handler interface {
 	// undo releases the resources, such as a file handle, that a reply refers to. It is called when
 	// the kernel has rejected the reply because the request is no longer pending.
 	undo(opcode uint32, reply []byte)
+	// inodeNumber is like FileSystem.InodeNumber.
+	inodeNumber(id uint64) uint64
 }
 
 // A call tracks one request of the kernel within this process. The request itself is in slot,
@@ -47,6 +49,8 @@ type call struct {
 	running     bool
 	interrupted bool // the caller has received a signal, which need not be fatal
 	failedEarly bool // the kernel was sent an error before the handler finished
+	read        readKind
+	inspected   bool // Conn.interruptRead has begun to look at the caller's mappings
 
 	// interruptErrno is the error with which the request fails if a signal ends the caller's wait.
 	interruptErrno syscall.Errno
@@ -246,6 +250,7 @@ func (c *Conn) begin(r *call) {
 func (c *Conn) addLocked(r *call) {
 	*r = call{slot: r.slot, header: r.slot.header, arrived: time.Now()}
 	r.interruptErrno = interruptErrnoOf(r.slot.buffer())
+	r.read = readKindOf(r.slot.buffer())
 	c.active[r] = struct{}{}
 	if metered(r.header.Opcode) {
 		c.meter.begin(Thread(r.header.Pid), r.arrived, r.header.Opcode == opRead)
@@ -366,8 +371,9 @@ func (c *Conn) waiting() (calls []call) {
 
 // EndWaits fails the requests of callers that have received a fatal signal, so that those callers
 // can exit. The handlers of the requests keep running, so code that waits for the cluster or for a
-// lock needs no cancellation. EndWaits also fails the requests that have been queued for longer
-// than timeout. The Conn's owner must call it periodically.
+// lock needs no cancellation. EndWaits also fails the reads of callers that have received SIGINT, and
+// the requests that have been queued for longer than timeout. The Conn's owner must call it
+// periodically.
 //
 // FUSE's INTERRUPT requests cannot replace this polling. The kernel sends only one for a call, and
 // does so for any signal, even a harmless one. Answering them all with EINTR would make functions
@@ -389,8 +395,44 @@ func (c *Conn) EndWaits(timeout time.Duration) {
 			c.failEarly(r.header.Unique, r.interruptErrno)
 		case !r.running && age >= timeout:
 			c.failEarly(r.header.Unique, syscall.EIO)
+		case r.read != notARead && caller.hasSIGINT(r.interrupted):
+			c.interruptRead(r.header)
+		case r.read == cachedRead && caller.thread.hasExited():
+			// This is read-ahead that has outlived its caller. Other programs may be waiting for its
+			// pages, and have no request that a signal could end. They now send their own.
+			c.failEarly(r.header.Unique, r.interruptErrno)
 		}
 	}
+}
+
+// interruptRead fails a read with EINTR, unless it may be for a page fault. The kernel answers a failed
+// fault with SIGBUS, which would kill a program that handles SIGINT in order to save its work.
+func (c *Conn) interruptRead(header fuse.InHeader) {
+	h := c.beginInspection(header.Unique)
+	if h == nil {
+		return
+	}
+	// Reading the mappings can block, which must not delay the other callers of the mount.
+	go func() {
+		number := h.inodeNumber(header.NodeId)
+		if number != 0 && !Thread(header.Pid).mayMap(number) {
+			c.failEarly(header.Unique, syscall.EINTR)
+		}
+	}()
+}
+
+// beginInspection returns the current handler. It returns nil if there is none, if the request with the
+// given ID has been answered, or if beginInspection has already returned a handler for that request.
+func (c *Conn) beginInspection(unique uint64) handler {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for r := range c.active {
+		if r.header.Unique == unique && !r.inspected && c.handler != nil {
+			r.inspected = true
+			return c.handler
+		}
+	}
+	return nil
 }
 
 // FailWaiting answers the requests that programs are blocked on with ESTALE. The kernel then

@@ -99,6 +99,8 @@ func (f handlerFunc) handle(request, buf []byte) (int, fuse.ReadResult) {
 
 func (handlerFunc) undo(uint32, []byte) {}
 
+func (handlerFunc) inodeNumber(id uint64) uint64 { return id }
+
 func TestSlowRequestsDelayNoOther(t *testing.T) {
 	k := attach(t, newMemory(t))
 	outageEnds := make(chan struct{})
@@ -183,6 +185,7 @@ func TestEndWaits(t *testing.T) {
 	const timeout = time.Hour
 	self := Thread(os.Getpid())
 	killed := endedProcess(t, "kill -KILL $$")
+	const exited Thread = 1 << 30 // above the largest ID that Linux assigns
 	for _, test := range []struct {
 		name        string
 		caller      Thread
@@ -196,6 +199,7 @@ func TestEndWaits(t *testing.T) {
 		{name: "killed in read", caller: killed, opcode: opRead, age: signalCheckAge, want: syscall.EINTR},
 		{name: "killed in mkdir", caller: killed, opcode: opMkdir, age: signalCheckAge, want: syscall.EIO},
 		{name: "killed in close", caller: killed, opcode: opFlush, age: signalCheckAge, want: syscall.EIO},
+		{name: "abandoned read-ahead", caller: exited, opcode: opRead, age: signalCheckAge, want: syscall.EINTR},
 		{name: "hidden", opcode: opRead, age: hiddenCallerTimeout},
 		{name: "hidden, any signal", opcode: opRead, age: hiddenCallerTimeout, interrupted: true, want: syscall.EINTR},
 	} {
@@ -250,6 +254,8 @@ func (readOnlyFS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 }
 
 func (fs readOnlyFS) AbortOpen(handle uint64) { fs.aborted <- handle }
+
+func (readOnlyFS) InodeNumber(id uint64) uint64 { return id }
 
 // readFS answers reads with a function.
 type readFS struct {

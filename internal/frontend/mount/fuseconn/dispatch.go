@@ -24,6 +24,9 @@ type FileSystem interface {
 	// been answered with an error, for example because its caller was killed. The kernel never
 	// learns of such a handle and would never release it.
 	AbortOpen(handle uint64)
+	// InodeNumber returns the value of st_ino for a node ID, or zero if the ID is unknown. It must not
+	// block.
+	InodeNumber(id uint64) uint64
 }
 
 // Options selects the optional FUSE features of a mount.
@@ -127,6 +130,8 @@ func (d *Dispatcher) undo(opcode uint32, reply []byte) {
 	}
 }
 
+func (d *Dispatcher) inodeNumber(id uint64) uint64 { return d.fs.InodeNumber(id) }
+
 // disconnected is the handler of a mount that has stopped. It fails every request with ENOTCONN, as
 // the kernel itself will once the mount's processes have exited.
 type disconnected struct{}
@@ -136,3 +141,5 @@ func (disconnected) handle(request, buf []byte) (int, fuse.ReadResult) {
 }
 
 func (disconnected) undo(uint32, []byte) {}
+
+func (disconnected) inodeNumber(uint64) uint64 { return 0 }

@@ -14,6 +14,14 @@
 // the handlers instead would need a context at every mutex, and would stop the rename of a
 // directory halfway.
 //
+// One signal that is not fatal also ends a wait: SIGINT fails a read with EINTR, so that Ctrl-C works
+// in a program that handles it, as Python does. No program takes a failed read for a missing file,
+// so only reads are interrupted. Other signals are not a user's request to stop. Runtimes send
+// themselves SIGURG, SIGALRM and SIGCHLD all the time, and their libraries may not repeat a read
+// after EINTR. An interrupted read takes two steps. The caller first waits for the pages of the
+// kernel's read-ahead. When that request fails, the kernel sends another for just one page, and
+// returns the error of the second request.
+//
 // /proc does not show a caller in another PID namespace, so its signals cannot be told apart. Any
 // signal ends the wait of such a caller once its request is five seconds old, because a spurious
 // EINTR is a lesser harm than a container that cannot be deleted.

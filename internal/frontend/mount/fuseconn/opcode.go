@@ -94,6 +94,34 @@ func interruptErrnoOf(request []byte) syscall.Errno {
 	return syscall.EIO
 }
 
+// A readKind says how a request serves the reading of an open file.
+type readKind uint8
+
+const (
+	notARead readKind = iota
+	// A cachedRead fills the page cache, for read(2), a page fault or read-ahead. The request does not
+	// say which.
+	cachedRead
+	// An uncachedRead is a read with direct I/O, or the check of a file's size that precedes a read.
+	uncachedRead
+)
+
+func readKindOf(request []byte) readKind {
+	switch View[fuse.InHeader](request).Opcode {
+	case opRead:
+		if View[fuse.ReadIn](request).ReadFlags&fuse.READ_LOCKOWNER == 0 {
+			return cachedRead
+		}
+		return uncachedRead
+	case opGetAttr:
+		// The requests for stat(2) name no handle.
+		if View[fuse.GetAttrIn](request).Flags()&fuse.FUSE_GETATTR_FH != 0 {
+			return uncachedRead
+		}
+	}
+	return notARead
+}
+
 // hasCaller reports whether a program waits for the answer to a request.
 func hasCaller(opcode uint32) bool {
 	switch opcode {
