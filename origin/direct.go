@@ -72,6 +72,9 @@ type DirectConfig struct {
 	Window int64
 	// SpoolDir is a local directory for the parts that exceed that budget.
 	SpoolDir string
+	// RewriteSize is the size in bytes up to which a Stream keeps a copy of its sent parts in SpoolDir, so
+	// that all of it can be read and changed after [Stream.Rewind]. It may be zero.
+	RewriteSize int64
 	// Changed is called after each attempt to change a key, whatever its outcome.
 	Changed func(key string)
 	Logger  *slog.Logger

@@ -90,13 +90,23 @@ func newSegment(size int) []byte {
 
 // openSpool creates the spool file, unless it exists.
 func (b *partBuffer) openSpool() (err error) {
-	if b.spool != nil {
-		return nil
+	if b.spool == nil {
+		b.spool, err = createSpoolFile(b.spoolDir)
 	}
-	if b.spool, err = os.CreateTemp(b.spoolDir, "kvd-spool-"); err != nil {
-		return err
+	return err
+}
+
+// createSpoolFile returns a file that is already unlinked, so that a crash leaves nothing to clean up.
+func createSpoolFile(dir string) (*os.File, error) {
+	f, err := os.CreateTemp(dir, "kvd-spool-")
+	if err != nil {
+		return nil, err
 	}
-	return os.Remove(b.spool.Name()) // a crash then leaves nothing to clean up
+	if err := os.Remove(f.Name()); err != nil {
+		_ = f.Close()
+		return nil, err
+	}
+	return f, nil
 }
 
 func (b *partBuffer) writeSpool(data []byte) error {

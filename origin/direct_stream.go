@@ -22,7 +22,8 @@ var (
 	// ErrSent means that bytes can be neither read nor changed, because they are in a part of an
 	// unfinished upload.
 	ErrSent = errors.New("that part of the file has already been sent to the bucket; " +
-		`to seek back in a large file, open it for both reading and writing, as with mode "w+b"`)
+		"to seek back in a large file, mount with a --rewrite-size above the file's size and enough free space " +
+		`in --spool-dir, or open it for both reading and writing, as with mode "w+b"`)
 	// ErrTooLarge means that an object would exceed the limit of the stores.
 	ErrTooLarge = fmt.Errorf("an object can have at most %d TiB, or about 1 TiB if its size is not known in advance; "+
 		"split the file", layout.MaxWriteBackSize>>40)
@@ -84,6 +85,9 @@ type streamPart struct {
 	// source, if set, has the part's bytes at the same offset. The store copies them only when the upload
 	// is completed, so until then they can be read and changed. A Stream's parts have one source.
 	source *Object
+	// spooled, if set, has the part's bytes at the same offset. They were sent to an upload that Rewind has
+	// aborted.
+	spooled *sentSpool
 }
 
 // partAt returns the part that has the byte at off, or nil.
@@ -118,6 +122,7 @@ type Stream struct {
 
 	upload    *directUpload // nil until a part is sent
 	sentParts map[int]bool  // the numbers of the parts in upload
+	spool     *sentSpool    // of the parts in upload; nil if the Stream keeps none
 	window    *semaphore.Weighted
 	sending   sync.WaitGroup
 	tempKeys  []string // of the temporary objects that may exist
@@ -148,6 +153,9 @@ func (d *Direct) Create(ctx context.Context, w Write, opts StreamOptions) *Strea
 		window:     semaphore.NewWeighted(d.cfg.Window),
 	}
 	s.ctx, s.fail = context.WithCancelCause(ctx)
+	if d.inBucket() && !opts.Rewindable {
+		s.spool = &sentSpool{dir: d.cfg.SpoolDir, limit: d.cfg.RewriteSize}
+	}
 	return s
 }
 
@@ -274,6 +282,8 @@ func (s *Stream) send(p *streamPart) error {
 		defer p.buffer.free()
 		if err := s.transfer(p); err != nil {
 			s.fail(err)
+		} else if s.spool != nil {
+			s.spool.add(p)
 		}
 	})
 	return context.Cause(s.ctx)
@@ -396,6 +406,7 @@ func (s *Stream) Commit() (version string, err error) {
 		return s.direct.put(s.ctx, s.write, contentOf(s.parts...))
 	}
 	s.rewindable = false // an upload that begins now needs no temporary object
+	s.spool.discard()
 	obj, err := s.complete()
 	if err != nil || obj.Key == s.write.Key {
 		return obj.Version, err
@@ -407,8 +418,10 @@ func (s *Stream) Commit() (version string, err error) {
 func (s *Stream) Abort() {
 	s.fail(context.Canceled)
 	s.sending.Wait()
+	s.spool.discard()
 	for _, p := range slices.Concat(s.parts, s.rewound) {
 		p.buffer.free()
+		p.spooled.discard()
 	}
 	s.rewound = nil
 	s.parts = nil
@@ -423,12 +436,16 @@ func (s *Stream) Abort() {
 }
 
 // Rewind empties the Stream and returns what it held, which is valid until Abort. Unless the Stream
-// was rewindable, the parts that it has sent can only be passed to CopyRange, for the same offsets.
-// A bucket's Stream is not rewindable afterwards.
+// was rewindable or is within DirectConfig.RewriteSize, the parts that it has sent can only be passed
+// to CopyRange, for the same offsets. A bucket's Stream is not rewindable afterwards.
 func (s *Stream) Rewind() (*Contents, error) {
 	if err := s.wait(); err != nil {
 		return nil, err
 	}
+	if s.spool.isComplete() {
+		s.abortUpload()
+	}
+	s.spool = nil
 	held := &Contents{direct: s.direct, parts: s.parts, stream: s}
 	if s.hasSent() && !s.direct.inBucket() {
 		s.upload.write = s.direct.prepare(s.newTemp())
@@ -453,6 +470,20 @@ func (s *Stream) Rewind() (*Contents, error) {
 	s.hash = xxh3.New()
 	s.hashOffset = 0
 	return held, nil
+}
+
+// abortUpload leaves the sent parts to s.spool, which must have them all. The next upload sends them
+// again. Replacing them in this upload would be unsafe, because a late request could restore them.
+func (s *Stream) abortUpload() {
+	for _, p := range s.parts {
+		if p.sent {
+			p.sent = false
+			p.spooled = s.spool
+		}
+	}
+	s.upload.abort()
+	s.upload = nil
+	clear(s.sentParts)
 }
 
 // CopyRange appends the n bytes at offset off of source. If the Stream begins with all of a large object,
@@ -565,6 +596,9 @@ func (c *Contents) readPart(ctx context.Context, buf []byte, off int64) (int, er
 	case p.source != nil:
 		n := min(int64(len(buf)), p.Offset+p.size-off)
 		return int(n), c.direct.Open(*p.source).download(ctx, buf[:n], off)
+	case p.spooled != nil:
+		n := min(int64(len(buf)), p.Offset+p.size-off)
+		return int(n), p.spooled.readAt(buf[:n], off)
 	case p.sent:
 		return 0, ErrSent
 	}

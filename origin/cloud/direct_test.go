@@ -26,13 +26,18 @@ import (
 )
 
 func openDirect(t *testing.T, url string, timeout time.Duration) *origin.Direct {
+	return openRewriting(t, url, timeout, 0)
+}
+
+func openRewriting(t *testing.T, url string, timeout time.Duration, rewriteSize int64) *origin.Direct {
 	store := storeAt(t, url)
 	d, err := origin.OpenDirect(store, origin.DirectConfig{
-		Timeout:  timeout,
-		Window:   origin.PartSize(0) * 3 / 2, // so that some parts are spooled
-		SpoolDir: t.TempDir(),
-		Changed:  func(string) {},
-		Logger:   slog.New(slog.DiscardHandler),
+		Timeout:     timeout,
+		Window:      origin.PartSize(0) * 3 / 2, // so that some parts are spooled
+		SpoolDir:    t.TempDir(),
+		RewriteSize: rewriteSize,
+		Changed:     func(string) {},
+		Logger:      slog.New(slog.DiscardHandler),
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, d.Close()) })
@@ -148,7 +153,7 @@ func TestDirectRewind(t *testing.T) {
 		return err
 	}
 	sent := origin.PartSize(0) + 1
-	d, _, bucket := startDirect(t, time.Minute)
+	d, server, bucket := startDirect(t, time.Minute)
 	for _, off := range []int64{5, size - 5} {
 		require.NoError(t, edit(d, false, off))
 		requireOnly(t, bucket, data)
@@ -156,6 +161,14 @@ func TestDirectRewind(t *testing.T) {
 	require.ErrorIs(t, edit(d, false, sent), origin.ErrSent)
 	requireOnly(t, bucket, data)
 	require.NoError(t, edit(d, true, sent))
+	requireOnly(t, bucket, data)
+
+	url := server.BucketURL("bucket")
+	for _, off := range []int64{5, sent} {
+		require.NoError(t, edit(openRewriting(t, url, time.Minute, size), false, off))
+		requireOnly(t, bucket, data)
+	}
+	require.ErrorIs(t, edit(openRewriting(t, url, time.Minute, size/2), false, sent), origin.ErrSent)
 	requireOnly(t, bucket, data)
 
 	dir := t.TempDir()

@@ -108,10 +108,11 @@ func (d *DirectBackend) Dial(ctx context.Context, cfg core.Config) (*core.Client
 	direct.Namespace = d.store.URL
 	location := LocationOf(d.url)
 	direct.Direct = &core.DirectConfig{
-		Store:     d.store,
-		SpoolDir:  cmp.Or(d.opts.SpoolDir, DefaultSpoolDir()),
-		Check:     d.opts.CheckWritable,
-		DialCache: func(ctx context.Context) (*core.Client, error) { return d.dialCache(ctx, cfg) },
+		Store:       d.store,
+		SpoolDir:    cmp.Or(d.opts.SpoolDir, DefaultSpoolDir()),
+		RewriteSize: d.opts.RewriteSize,
+		Check:       d.opts.CheckWritable,
+		DialCache:   func(ctx context.Context) (*core.Client, error) { return d.dialCache(ctx, cfg) },
 		Changed: func(key string) {
 			if err := invalidate(location, key); err != nil {
 				direct.Logger.Warn("other programs on this host may not see a change until their cached metadata expires",

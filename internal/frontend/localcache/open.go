@@ -52,6 +52,8 @@ type Options struct {
 	CheckWritable bool
 	// SpoolDir takes the direct writes that exceed the memory budget. The default is [DefaultSpoolDir].
 	SpoolDir string
+	// RewriteSize is as in origin.DirectConfig. Only a caller that rewinds its writers needs it.
+	RewriteSize int64
 }
 
 // A Handle is a process's registration with a cache, which it keeps running for one URL. It is safe for

@@ -26,9 +26,10 @@ import (
 type DirectConfig struct {
 	// Store has the client's URL.
 	Store origin.Store
-	// SpoolDir and Changed are as in origin.DirectConfig.
-	SpoolDir string
-	Changed  func(key string)
+	// SpoolDir, RewriteSize and Changed are as in origin.DirectConfig.
+	SpoolDir    string
+	RewriteSize int64
+	Changed     func(key string)
 	// Check makes Dial fail unless it can write a test object.
 	Check bool
 	// DialCache returns a Client that reads the URL through
@@ -58,11 +59,12 @@ type directBackend struct {
 func dialDirect(ctx context.Context, cfg Config) (*Client, error) {
 	params := cfg.Direct
 	o, err := origin.OpenDirect(params.Store, origin.DirectConfig{
-		Timeout:  cfg.CallTimeout,
-		Window:   int64(cfg.Machine.ClientBytes()),
-		SpoolDir: params.SpoolDir,
-		Changed:  params.Changed,
-		Logger:   cfg.Logger,
+		Timeout:     cfg.CallTimeout,
+		Window:      int64(cfg.Machine.ClientBytes()),
+		SpoolDir:    params.SpoolDir,
+		RewriteSize: params.RewriteSize,
+		Changed:     params.Changed,
+		Logger:      cfg.Logger,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
