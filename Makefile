@@ -250,7 +250,7 @@ test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against k
 mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./test/mount ./cmd/kvd-csi
 
-test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
+test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo, rsync, ffmpeg)
 	@$(call with_programs,fsx pjdfstest) $(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
 		./test/mount ./cmd/kvd-csi
 

@@ -30,15 +30,16 @@ import (
 
 // mountSettings holds the settings of "kvd mount".
 type mountSettings struct {
-	fs          mount.Config
-	revision    string
-	snapshot    bool
-	writable    bool
-	spoolBytes  uint64
-	background  bool
-	logFile     string
-	stopTimeout time.Duration
-	ignoreTerm  ignoreSIGTERM
+	fs           mount.Config
+	revision     string
+	snapshot     bool
+	writable     bool
+	spoolBytes   uint64
+	rewriteBytes uint64
+	background   bool
+	logFile      string
+	stopTimeout  time.Duration
+	ignoreTerm   ignoreSIGTERM
 
 	cluster     core.Config
 	credentials cliflags.Credentials
@@ -79,6 +80,7 @@ a file always checks for a newer version. Without a cluster, closing one waits u
 			}
 			s.ignoreTerm.apply()
 			s.local = s.isLocal(cmd.Flags(), args[0])
+			s.fs.SpoolDir = cmp.Or(s.fs.SpoolDir, localcache.DefaultSpoolDir())
 			if mount.IsServing() {
 				return s.serve(cmd.Context(), args[0], args[1])
 			}
@@ -90,7 +92,7 @@ a file always checks for a newer version. Without a cluster, closing one waits u
 				}
 				return err
 			}
-			err := supervise(cmd.Context(), func() { parent.report(nil) })
+			err := s.supervise(cmd.Context(), func() { parent.report(nil) })
 			parent.report(err)
 			return err
 		},
@@ -120,6 +122,8 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "",
 			"directory for writes that are not sequential, or do not fit in memory (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space for writes that are not sequential")
+		fs.Var(newBytes(&s.rewriteBytes, 256<<20), "rewrite-size",
+			"without a cluster, the largest write-only file in which programs can go back; it is copied to --spool-dir")
 		fs.DurationVar(&s.fs.Timeout, "timeout", 0,
 			"fail a call that has waited this long for the cluster or the bucket (default: wait indefinitely)")
 	})
@@ -223,7 +227,6 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	cfg := s.fs
 	cfg.Logger = p.log
-	cfg.SpoolDir = cmp.Or(cfg.SpoolDir, localcache.DefaultSpoolDir())
 	cfg.SpoolBytes = int64(min(s.spoolBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
 	cfg.Snapshot = s.snapshot
@@ -271,7 +274,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	files := revisionfile.Store{Config: dial, Local: s.local}
 	if kept := p.keptRevision(point, cfg); kept != "" {
-		cfg.Client, err = s.reopenRevision(ctx, files, c, kept, cfg.Prefix)
+		cfg.Client, err = s.reopenRevision(ctx, files, p.withSavedSnapshot(ctx, c), kept, cfg.Prefix)
 		err = p.reportKept(err, kept, point)
 	} else {
 		cfg.Client, err = s.view(ctx, files, c, cfg.Source, cfg.Prefix)
@@ -279,6 +282,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	if err != nil {
 		return err
+	}
+	if isNew {
+		cfg.Client = p.saveSnapshot(ctx, cfg.Client, cfg.Prefix)
 	}
 	// A path without objects is probably misspelled, whereas a misspelled bucket cannot be opened. But a writable
 	// one may start empty, and a mount that is in use must come back whatever has happened to its objects.

@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"math"
 	"os"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -59,6 +60,7 @@ func (s *mountSettings) openLocal(
 	var handle localcache.Backend
 	var err error
 	if s.writable {
+		opts.RewriteSize = int64(min(s.rewriteBytes, math.MaxInt64))
 		opts.CheckWritable = isNew // a mount that is in use must come back whatever the bucket does
 		handle, err = localcache.OpenDirect(url, opts)
 	} else {

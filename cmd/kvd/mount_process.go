@@ -19,7 +19,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/logutil"
-	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
@@ -32,6 +31,9 @@ import (
 const (
 	// reconnectInterval is the time between a restarted process's attempts to reach its source.
 	reconnectInterval = time.Second
+	// findInterval replaces reconnectInterval while the mount's revision is unknown, because each attempt
+	// lists the bucket.
+	findInterval = 5 * time.Minute
 	// revisionTimeout bounds an attempt to open a revision.
 	revisionTimeout = time.Minute
 	// startPatience is how long a new mount waits for its source before it says so.
@@ -49,7 +51,7 @@ func notifyHangup(c chan<- os.Signal) {
 }
 
 // supervise keeps a mount alive until it ends. It calls ready once programs can use it.
-func supervise(ctx context.Context, ready func()) error {
+func (s *mountSettings) supervise(ctx context.Context, ready func()) error {
 	self, err := os.Executable()
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
@@ -63,6 +65,7 @@ func supervise(ctx context.Context, ready func()) error {
 	signal.Notify(signals, stopSignals()...)
 	log := mountLogger()
 	supervisor := mount.Supervisor{
+		Snapshot:   s.newSnapshotFile(log),
 		Executable: self,
 		Args:       os.Args,
 		State:      state,
@@ -115,7 +118,7 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		if errors.Is(err, localcache.ErrLocked) {
 			p.session.Unblock()
 		}
-		if !p.pause(ctx) {
+		if !p.pause(ctx, err) {
 			break
 		}
 		err = s.run(ctx, p, source, dir)
@@ -131,15 +134,13 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 	return nil
 }
 
-// isPermanent reports whether waiting would not cure a failure to start.
+// isPermanent reports whether a mount that is in use should end after a failure to start. It waits for
+// a namespace or revision that is gone, because programs would take its end for an empty dataset.
 func isPermanent(err error) bool {
 	if errors.Is(err, kvd.ErrUnauthenticated) || errors.Is(err, kvd.ErrOriginCredentials) {
 		return false
 	}
-	for _, class := range []error{
-		kvd.ErrDenied, kvd.ErrOriginDenied, kvd.ErrUnknownNamespace, kvd.ErrUnknownRevision,
-		kvd.ErrWrongCluster, kvd.ErrIncompatible,
-	} {
+	for _, class := range []error{kvd.ErrDenied, kvd.ErrOriginDenied, kvd.ErrWrongCluster, kvd.ErrIncompatible} {
 		if errors.Is(err, class) {
 			return true
 		}
@@ -147,13 +148,20 @@ func isPermanent(err error) bool {
 	return exitCode(err) != exitFailed
 }
 
-// pause waits for the next attempt to start. It returns false if the mount has ended or should.
-func (p *servingProcess) pause(ctx context.Context) bool {
+// pause waits for the next attempt to start after a failure. It returns false if the mount has ended or
+// should.
+func (p *servingProcess) pause(ctx context.Context, failure error) bool {
+	interval := reconnectInterval
+	if errors.Is(failure, kvd.ErrUnknownRevision) {
+		interval = findInterval
+	}
 	select {
 	case <-p.session.Done():
 		return false
-	default:
-		return syncutil.Sleep(ctx, reconnectInterval)
+	case <-ctx.Done():
+		return false
+	case <-time.After(interval):
+		return true
 	}
 }
 
@@ -174,7 +182,7 @@ func (s *mountSettings) reopenRevision(
 		view, err := files.At(ctx, c, s.revision)
 		if err == nil {
 			c = view
-		} else if !isPermanent(err) {
+		} else if !isPermanent(err) && !errors.Is(err, kvd.ErrUnknownRevision) {
 			return nil, err
 		}
 	}

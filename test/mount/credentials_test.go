@@ -107,6 +107,74 @@ func TestMountOutlastsItsNamespace(t *testing.T) {
 	}
 }
 
+// The bucket changes after each snapshot, so that no new listing can reproduce its revision.
+func TestSnapshotKeepsItsListingWithoutItsNamespace(t *testing.T) {
+	b := bucketWith40Bytes(t)
+	c := ownCluster(t, 1, "--store="+b.url(""))
+	endpoints := "--endpoints=" + c.Endpoints()[0]
+	const url = "s3://bucket/"
+
+	t.Run("URL", func(t *testing.T) {
+		m := start(t, tempDir(t), nil, url, "--snapshot", endpoints)
+		b.Put("data/0/later", []byte("x"))
+		old := m.server()
+		require.NoError(t, c.admin(t).DropNamespace(t.Context(), url))
+		require.Contains(t, startCounting(t, m).finish(), "40")
+		m.awaitServerAfter(old)
+		require.NoFileExists(t, m.path("data/0/later"))
+		require.Zero(t, m.stop(syscall.SIGTERM))
+		require.NoError(t, c.admin(t).DropNamespace(t.Context(), url))
+	})
+	t.Run("name", func(t *testing.T) {
+		ns := c.namespace(t, admin.NamespaceSpec{Origin: url})
+		m := start(t, tempDir(t), nil, ns.name+"/data", "--snapshot", endpoints)
+		b.Put("data/0/latest", []byte("x"))
+		require.NoError(t, c.admin(t).DropNamespace(t.Context(), ns.name))
+		require.Equal(t, "41\n", shell(t, m.dir, "find . -type f | wc -l"))
+
+		reader := startJob(t, m.dir, "sh", "-c", "cat */* | wc -c")
+		m.awaitLog("the namespace was dropped")
+		_, err := c.admin(t).CreateNamespace(t.Context(), admin.NamespaceSpec{Name: ns.name, Origin: url})
+		require.NoError(t, err)
+		require.Equal(t, "41", reader.finish())
+	})
+	t.Run("local cache", func(t *testing.T) {
+		m := b.mount("", "--snapshot")
+		b.Put("data/0/last", []byte("x"))
+		pid := cachePIDs(t)[0]
+		require.NoError(t, os.RemoveAll(os.Getenv("KVD_CACHE_DIR")))
+		awaitExit(t, pid)
+		require.Contains(t, startCounting(t, m).finish(), "42")
+	})
+}
+
+// These mounts have no listing of their own, so a walk must wait.
+func TestMountWaitsForADroppedNamespace(t *testing.T) {
+	b := bucketWith40Bytes(t)
+	c := ownCluster(t, 1, "--store="+b.url(""))
+	endpoints := "--endpoints=" + c.Endpoints()[0]
+	operator := c.admin(t)
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
+	_, err := ns.Tag(t.Context(), "first", "")
+	require.NoError(t, err)
+	live := start(t, tempDir(t), nil, ns.name, endpoints)
+	tagged := start(t, tempDir(t), nil, ns.name, "--revision=first", endpoints)
+	liveWalk := startCounting(t, live)
+	taggedWalk := startCounting(t, tagged)
+
+	require.NoError(t, operator.DropNamespace(t.Context(), ns.name))
+	liveWalk.resume()
+	live.awaitLog("the namespace was dropped")
+	require.NoError(t, syscall.Kill(tagged.server(), syscall.SIGKILL))
+	taggedWalk.resume()
+	tagged.awaitLog(waitingToResume)
+
+	_, err = operator.CreateNamespace(t.Context(), admin.NamespaceSpec{Name: ns.name, Origin: "s3://bucket"})
+	require.NoError(t, err)
+	require.Contains(t, liveWalk.finish(), "40")
+	require.Contains(t, taggedWalk.finish(), "40")
+}
+
 func TestMountWaitsForNewBucketKeys(t *testing.T) {
 	requireWait := func(t *testing.T, b *bucket, m *mounted, forget func()) {
 		walk := startCounting(t, m)

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
@@ -190,11 +191,92 @@ func TestDirectMountNeedsNoDisk(t *testing.T) {
 	check(save(os.O_RDWR), nil)
 	check(save(os.O_RDWR, 12*mib), nil)
 	check(save(os.O_WRONLY, 13*mib), syscall.EPERM)
+	m.awaitLog("--rewrite-size")
 	m.awaitLog("open it for both reading and writing")
 	for o := range b.List("") {
 		require.Equal(t, "file", o.Key)
 	}
 	require.Empty(t, b.Uploads())
+}
+
+// ffmpeg opens its output only for writing. To put the index first, it then reads the file through another
+// descriptor, and moves all of the video.
+func TestDirectMountStoresAVideoWithFastStart(t *testing.T) {
+	testutil.Slow(t)
+	const encode = `ffmpeg -v error -f lavfi -i testsrc=size=640x480 -frames:v 48 -c:v rawvideo -pix_fmt uyvy422 \
+		-movflags +faststart video.mov`
+	local := tempDir(t)
+	shell(t, local, encode)
+	b := newBucket(t)
+	shell(t, b.mount("", "--writable").dir, encode)
+	requireSame(t, readFile(t, local+"/video.mov"), b.objects()["video.mov"])
+	require.Empty(t, b.Uploads())
+
+	limited := b.mount("/limited", "--writable", "--rewrite-size=16MiB")
+	shell(t, limited.dir, encode+" || true") // only some versions of ffmpeg exit with an error
+	limited.awaitLog("--rewrite-size")
+	require.NotContains(t, b.objects(), "limited/video.mov")
+}
+
+func TestDirectMountGoesBackToSentParts(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	m := b.mount("", "--writable")
+	data := random(26 * mib)
+	const sent = 12 * mib // an offset in the second part
+	// Each function returns the contents that the file should have.
+	for name, goBack := range map[string]func(f *os.File) string{
+		"overwrite": func(f *os.File) string {
+			_, err := f.WriteAt([]byte("x"), sent)
+			require.NoError(t, err)
+			return data[:sent] + "x" + data[sent+1:]
+		},
+		"truncate": func(f *os.File) string {
+			require.NoError(t, f.Truncate(sent))
+			return data[:sent]
+		},
+		"read": func(f *os.File) string {
+			require.NoError(t, unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED))
+			requireSame(t, data, readFile(t, f.Name()))
+			_, err := f.WriteString("more")
+			require.NoError(t, err)
+			return data + "more"
+		},
+	} {
+		f := m.open(name, os.O_WRONLY|os.O_CREATE|os.O_TRUNC)
+		_, err := f.WriteString(data)
+		require.NoError(t, err)
+		want := goBack(f)
+		require.NotContains(t, b.objects(), name)
+		require.NoError(t, f.Close())
+		requireSame(t, want, b.objects()[name])
+	}
+	require.Zero(t, b.server.Counts().Copies)
+	require.Empty(t, b.Uploads())
+}
+
+func TestFailedReadOfSentPartsFailsOnlyTheWritersOwnFile(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	m := b.mount("", "--writable", "--rewrite-size=16MiB")
+	data := random(26 * mib)
+	write := func(name string) *os.File {
+		f := m.open(name, os.O_WRONLY|os.O_CREATE|os.O_TRUNC)
+		_, err := f.WriteString(data)
+		require.NoError(t, err)
+		require.NoError(t, unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED))
+		return f
+	}
+	watched := write("watched")
+	shell(t, m.dir, "if cat watched >/dev/null; then exit 1; fi")
+	require.NoError(t, watched.Close())
+	requireSame(t, data, b.objects()["watched"])
+
+	reread := write("reread")
+	_, err := os.ReadFile(reread.Name())
+	require.ErrorIs(t, err, syscall.EPERM)
+	require.ErrorIs(t, reread.Close(), syscall.EPERM)
+	require.NotContains(t, b.objects(), "reread")
 }
 
 // Neither host has read what it appends to, and the bucket keeps only the latest version.

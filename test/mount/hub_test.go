@@ -58,6 +58,15 @@ func TestHubURL(t *testing.T) {
 	require.Contains(t, string(out), "can only read")
 }
 
+func TestHubSnapshotStaysAtItsCommit(t *testing.T) {
+	hub, _ := startHub(t, "org/model")
+	hub.Commit("main", map[string][]byte{"config.json": []byte("old")})
+	m := start(t, tempDir(t), nil, "hf://org/model", "--snapshot")
+	hub.Commit("main", map[string][]byte{"config.json": []byte("newer")})
+	m.crash()
+	require.Equal(t, "old", readFile(t, m.path("config.json")))
+}
+
 func TestHubCommitIsListedWithItsReadersToken(t *testing.T) {
 	hub, _ := startHub(t, "org/model")
 	url := "hf://org/model@" + hub.Commit("main", map[string][]byte{"config.json": []byte("text")})

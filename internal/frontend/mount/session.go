@@ -26,6 +26,7 @@ import (
 type Session struct {
 	control   *net.UnixConn
 	state     *state
+	snapshot  *os.File // may be nil
 	conn      *fuseconn.Conn
 	hasDevice bool
 	resumed   bool
@@ -54,6 +55,10 @@ func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 		conn:      fuseconn.New(state.requests(), log),
 		hasDevice: os.Getenv(servingEnv) == withDevice,
 		resumed:   state.point[0] != 0,
+	}
+	if os.Getenv(snapshotEnv) != "" {
+		syscall.CloseOnExec(snapshotFD)
+		s.snapshot = os.NewFile(snapshotFD, "snapshot")
 	}
 	if s.hasDevice {
 		syscall.CloseOnExec(deviceFD)
@@ -106,6 +111,9 @@ func (s *Session) Resumed() bool { return s.resumed }
 // Revision returns the ID of the revision that the mount has shown since it was created, or "" if
 // the mount is new or does not show a revision.
 func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revision[:]) }
+
+// Snapshot returns the file that is [Supervisor.Snapshot], which may be nil. The caller must not close it.
+func (s *Session) Snapshot() *os.File { return s.snapshot }
 
 // Timeline returns the timeline of the mount's first client, or "" if the mount is new. A later
 // client must be dialed with it, or a restart would let a running job write on after a loss.

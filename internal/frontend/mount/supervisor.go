@@ -86,11 +86,16 @@ const (
 	withDevice    = "device"
 	withoutDevice = "new"
 
-	// A serving process inherits the socket to its supervisor, the state file and /dev/fuse under
-	// these descriptor numbers.
-	controlFD = 3
-	stateFD   = 4
-	deviceFD  = 5
+	// snapshotEnv is the environment variable that is not empty if the process inherits
+	// Supervisor.Snapshot.
+	snapshotEnv = "_KVD_SNAPSHOT"
+
+	// A serving process inherits the socket to its supervisor, the state file, /dev/fuse and the
+	// snapshot's file under these descriptor numbers.
+	controlFD  = 3
+	stateFD    = 4
+	deviceFD   = 5
+	snapshotFD = 6
 
 	heartbeatInterval = time.Second
 	// maxMissedHeartbeats is the number of consecutive missed heartbeats after which a serving
@@ -143,6 +148,9 @@ type Supervisor struct {
 	// State is the shared memory file in which each process that serves the mount leaves the open
 	// requests and inodes for the next one. [NewState] creates it.
 	State *os.File
+	// Snapshot, if not nil, is a file in which the first serving process leaves the mount's revision
+	// for the later ones. See [Session.Snapshot].
+	Snapshot *os.File
 	// Resumed is set if another Supervisor has served the mount before this one.
 	Resumed bool
 
@@ -319,19 +327,21 @@ func (s *Supervisor) start(executable string) (*exec.Cmd, *net.UnixConn, error) 
 	}
 	defer func() { _ = theirs.Close() }()
 	inherits := withoutDevice
-	files := []*os.File{theirs, s.State}
 	if s.Device != nil {
 		inherits = withDevice
-		files = append(files, s.Device)
+	}
+	env := append(os.Environ(), servingEnv+"="+inherits)
+	if s.Snapshot != nil {
+		env = append(env, snapshotEnv+"=1")
 	}
 	cmd := &exec.Cmd{
 		Path:       executable,
 		Args:       s.Args,
-		Env:        append(os.Environ(), servingEnv+"="+inherits),
+		Env:        env,
 		Stdin:      os.Stdin,
 		Stdout:     os.Stdout,
 		Stderr:     os.Stderr,
-		ExtraFiles: files,
+		ExtraFiles: []*os.File{theirs, s.State, s.Device, s.Snapshot}, // a nil file leaves its descriptor closed
 		// Setsid keeps the terminal's signals from reaching the serving process except through the
 		// supervisor. Pdeathsig kills the serving process if the supervisor dies.
 		SysProcAttr: &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL},

@@ -81,12 +81,22 @@ func (r *Renewal) Awaits(err error) bool {
 	return true
 }
 
-// AwaitsGrant is like Awaits for the denial of a client whose token no longer grants what it has opened.
-func (r *Renewal) AwaitsGrant(denial error) bool {
-	if !r.enabled.Load() {
+// AwaitsAccess is like Awaits for the denial of a client whose namespace is gone, or whose token no longer
+// grants what it has opened.
+func (r *Renewal) AwaitsAccess(denial error) bool {
+	switch {
+	case !r.enabled.Load():
+		return false
+	case errors.Is(denial, kvd.ErrDenied):
+		r.warn("restore the grant, or put a token that has it in the token file", denial)
+	case errors.Is(denial, kvd.ErrUnknownNamespace):
+		r.warning.Do(func() {
+			r.log.Warn("waiting because the namespace was dropped; create it again with the same origin, or end the job",
+				"cause", denial.Error())
+		})
+	default:
 		return false
 	}
-	r.warn("restore the grant, or put a token that has it in the token file", denial)
 	return true
 }
 

@@ -18,7 +18,7 @@ import (
 
 // WatchDrop is for a front end that dials the next Client itself. The result is done once only another namespace can
 // serve the Client's URL, and calls then wait until the Client is closed. With [Client.AwaitCredentials], they also
-// wait while its token does not grant what it has opened.
+// wait while its named namespace is gone, or its token does not grant what it has opened.
 func (c *Client) WatchDrop() context.Context {
 	layers, err := c.backend.layers()
 	if err != nil {

@@ -91,7 +91,7 @@ func (w *dropWatcher) judge(ctx context.Context, addr string, denial error) conn
 	case found == accessSameNamespace, !watched:
 		return conn.Fail
 	case found == accessNone:
-		if !errors.Is(denial, kvd.ErrDenied) || !w.c.pool.Renewal.AwaitsGrant(denial) {
+		if !w.c.pool.Renewal.AwaitsAccess(denial) {
 			return conn.Fail
 		}
 	default:

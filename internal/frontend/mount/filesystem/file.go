@@ -436,6 +436,12 @@ func (f *file) failure() error {
 	return f.err
 }
 
+// isOpener reports whether the thread's process has opened the file for writing, and not yet closed it.
+func (f *file) isOpener(t fuseconn.Thread) bool {
+	_, ok := f.openers.get(t.Status().Process())
+	return ok
+}
+
 // identity returns what identifies the file among the descriptors of processes.
 func (f *file) identity() fuseconn.File {
 	n := f.inodes.copyOf(f.node)

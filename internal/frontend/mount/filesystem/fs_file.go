@@ -157,6 +157,12 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 	}
 	f := fs.files.acquire(n)
 	result, err := f.read(buf[:in.Size], int64(in.Offset))
+	if fs.cfg.Direct && errors.Is(err, kvd.ErrInvalid) && f.isOpener(fuseconn.Thread(in.Pid)) {
+		// The file's writer cannot read back bytes that have been sent. ffmpeg takes that error for the
+		// end of the file, and would commit a video of which it has moved only the start. The failed
+		// read of any other process must not cost the writer its file.
+		err = cmp.Or(f.discard(err), err)
+	}
 	switch current := fs.inodes.copyOf(n); {
 	case fs.immutable && int64(result.Size()) < current.size:
 		// This read returned only part of the file, so more reads are likely to follow. Keep the
