@@ -305,7 +305,11 @@ type SessionOpened struct {
 	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"` // Of the keys under the request's URL, if it has one.
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"` // See NamespaceInfo.origin.
 	// If the request has a URL, the directories inside the origin that other namespaces serve, as sorted URLs.
-	NestedUrls   []string    `protobuf:"bytes,32,rep,name=nested_urls,json=nestedUrls,proto3" json:"nested_urls,omitempty"`
+	NestedUrls []string `protobuf:"bytes,32,rep,name=nested_urls,json=nestedUrls,proto3" json:"nested_urls,omitempty"`
+	// The widest URL that contains the origin and that the caller's grants cover. It is empty if the
+	// caller may open any URL, or if there is no origin. A client that looks for files above its own
+	// URL stops here, because the node would log a request for a wider URL as unauthorized.
+	GrantedUrl   string      `protobuf:"bytes,33,opt,name=granted_url,json=grantedUrl,proto3" json:"granted_url,omitempty"`
 	Writable     bool        `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // The request or NamespaceInfo has writable set, and there is an origin.
 	MaxNameBytes uint32      `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
 	Unconfined   bool        `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
@@ -492,6 +496,13 @@ func (x *SessionOpened) GetNestedUrls() []string {
 		return x.NestedUrls
 	}
 	return nil
+}
+
+func (x *SessionOpened) GetGrantedUrl() string {
+	if x != nil {
+		return x.GrantedUrl
+	}
+	return ""
 }
 
 func (x *SessionOpened) GetWritable() bool {
@@ -2102,7 +2113,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\x9f\b\n" +
+	"\x05event\"\xc0\b\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -2129,7 +2140,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06prefix\x18\x13 \x01(\tR\x06prefix\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1f\n" +
 	"\vnested_urls\x18  \x03(\tR\n" +
-	"nestedUrls\x12\x1a\n" +
+	"nestedUrls\x12\x1f\n" +
+	"\vgranted_url\x18! \x01(\tR\n" +
+	"grantedUrl\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
 	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12\x1e\n" +
 	"\n" +

@@ -278,6 +278,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"url":         c.client.Origin() + c.client.Prefix(),
 		"nested_urls": c.client.NestedURLs(),
+		"granted_url": c.client.GrantedURL(),
 		"writes_back": c.client.WritesBack(), "timeline": c.client.Timeline(),
 	}
 	return nil

@@ -81,6 +81,10 @@ func hasNoKey(it kvd.Item) bool { return len(it.Key) == 0 }
 // The caller must not modify the result.
 func (c *Client) NestedURLs() []string { return c.objects.Info().NestedURLs }
 
+// GrantedURL returns the widest URL that contains the Client's URL and that its token could open when the Client
+// was dialed. It returns "" if the token could open any URL.
+func (c *Client) GrantedURL() string { return c.objects.Info().GrantedURL }
+
 // CheckBoundary returns [kvd.ErrDenied] if key lies inside one of [Client.NestedURLs]. A node would refuse to change
 // it, which is too late for a caller that buffers writes or makes several changes. It sends no request.
 func (c *Client) CheckBoundary(key []byte) error {
@@ -113,9 +117,10 @@ func errBoundary(url string) error {
 }
 
 // SameLocation reports whether two Clients were opened in one namespace of one cluster, and have the same
-// [Client.Prefix] and [Client.NestedURLs].
+// [Client.Prefix], [Client.GrantedURL] and [Client.NestedURLs].
 func (c *Client) SameLocation(other *Client) bool {
 	a, b := c.objects.Info(), other.objects.Info()
 	sameNamespace := c.ClusterID() == other.ClusterID() && a.ID == b.ID
-	return sameNamespace && a.Prefix == b.Prefix && slices.Equal(a.NestedURLs, b.NestedURLs)
+	return sameNamespace && a.Prefix == b.Prefix && a.GrantedURL == b.GrantedURL &&
+		slices.Equal(a.NestedURLs, b.NestedURLs)
 }

@@ -202,6 +202,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		Shards:     o.GetShards(),
 		Origin:     o.GetOrigin(),
 		NestedURLs: o.GetNestedUrls(),
+		GrantedURL: o.GetGrantedUrl(),
 		WritesBack: o.GetWritable(),
 		Unconfined: o.GetUnconfined(),
 		Timeline:   o.GetTimeline(),

@@ -22,6 +22,7 @@ type Namespace struct {
 	targets    [][]byte        // the TargetPrefix of each of Config.Targets
 	Origin     string          // empty for a replicated namespace
 	NestedURLs []string        // see core.Client.NestedURLs
+	GrantedURL string          // see core.Client.GrantedURL
 	WritesBack bool            // has an origin, to which this client writes
 	Unconfined bool            // reads follow symbolic links that leave the origin
 	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush

@@ -332,3 +332,15 @@ func TestNestedURLs(t *testing.T) {
 		require.Equal(t, []string{u.URL("out/a"), u.URL("out/b")}, u.MustOpen("out").NestedURLs())
 	})
 }
+
+func TestGrantedURL(t *testing.T) {
+	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
+		require.Equal(t, u.URL("out/a"), u.OpenAsTeam("out/a", "out/a/1", true).GrantedURL())
+		require.Empty(t, u.MustOpen("out/a").GrantedURL(), "an operator may open any URL")
+
+		require.NoError(t, u.Define("train", "data/train", false))
+		byName, err := u.Open("data/train/cats", false, "train")
+		require.NoError(t, err)
+		require.Equal(t, u.URL("data/train"), byName.GrantedURL())
+	})
+}

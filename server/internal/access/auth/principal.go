@@ -109,6 +109,15 @@ func (p Principal) RequireWriteBack(ns *kvdv1.NamespaceInfo) error {
 	return denied("%v may not write to %s; %s", p, ns.GetOrigin(), remedy)
 }
 
+// GrantedURL returns the widest URL that p may open around the origin of a namespace to which p has access. A
+// grant on the namespace's name covers only the origin itself. The result is "" if p may open any URL.
+func (p Principal) GrantedURL(ns *kvdv1.NamespaceInfo) string {
+	if p.IsOperator() {
+		return ""
+	}
+	return cmp.Or(p.Token.GrantContaining(ns.GetOrigin()), ns.GetOrigin())
+}
+
 // allowsOn is like Allows for a name or meta.AnyNamespace.
 func (p Principal) allowsOn(want meta.Right, scope string) bool {
 	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.Allows(want, scope))

@@ -345,6 +345,7 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	}
 	opened.Timeline = timeline
 	opened.NestedUrls = nested
+	opened.GrantedUrl = p.GrantedURL(ns)
 	opened.Unconfined = origin.IsUnconfined(m.cfg.Stores, ns.GetOrigin())
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()

@@ -151,6 +151,16 @@ func (t *Token) GrantsURL(want Right, url string) bool {
 	return slices.ContainsFunc(t.grantedURLs(want), func(granted string) bool { return containsURL(granted, url) })
 }
 
+// GrantContaining returns the URL of the token's grant to read that contains url, or "" if there is none.
+func (t *Token) GrantContaining(url string) string {
+	for _, granted := range t.grantedURLs(RightRead) {
+		if containsURL(granted, url) {
+			return granted
+		}
+	}
+	return ""
+}
+
 // GrantedInside returns the URLs of the token's grants that lie inside url, and differ from it. The token may be nil.
 func (t *Token) GrantedInside(url string) []string {
 	isOutside := func(granted string) bool { return granted == url || !containsURL(url, granted) }
