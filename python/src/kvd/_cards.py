@@ -10,7 +10,7 @@ from __future__ import annotations
 import importlib
 import posixpath
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from ._errors import InvalidError
@@ -30,6 +30,8 @@ class Subset(NamedTuple):
     directory: str
     """The URL of the card's directory, with a slash at its end."""
     globs: list[str]
+    named_configurations: Sequence[str] = ()
+    """All configurations of the card, if it gives this one only a name and no files."""
 
     @property
     def name(self) -> str:
@@ -43,7 +45,22 @@ class Subset(NamedTuple):
         """Return the names of the subset's files, among some that follow `url`."""
         alternatives = "|".join(_GLOB_TOKEN.sub(_translate, glob) for glob in self.globs)
         expression = re.compile(f"{re.escape(self.directory)}(?:{alternatives})")
-        return [name for name in names if expression.fullmatch(url + name)]
+        matching = [name for name in names if expression.fullmatch(url + name)]
+        if not self.named_configurations:
+            return matching
+        return [name for name in matching if self._owns((url + name)[len(self.directory) :])]
+
+    def _owns(self, path: str) -> bool:
+        """Report whether a path has this configuration's name, and not just a part of another's.
+
+        The outermost and longest name counts, so neither de/en/0.jsonl nor en.noclean.jsonl belongs
+        to "en" if the card also names "de" and "en.noclean".
+        """
+        *directories, file = path.split("/")
+        names = sorted(self.named_configurations, key=len, reverse=True)
+        owners = [directory for directory in directories if directory in names]
+        owners += [name for name in names if file.startswith(f"{name}.")]
+        return owners[:1] == [self.configuration]
 
 
 def _translate(token: re.Match[str]) -> str:
@@ -66,7 +83,7 @@ def parse(directory: str, card: bytes) -> list[Subset]:
     try:
         # This loader leaves all values strings, including "no" for Norwegian.
         metadata = yaml.load(front_matter[1], yaml.BaseLoader)
-        return [subset for each in _configs(metadata) for subset in _subsets(directory, each)]
+        return list(_all_subsets(directory, metadata))
     except (yaml.YAMLError, AttributeError, KeyError, TypeError) as error:
         raise InvalidError(
             f"cannot read the configurations in {directory}{NAME}: {error!r}; correct its YAML, "
@@ -74,15 +91,17 @@ def parse(directory: str, card: bytes) -> list[Subset]:
         ) from None
 
 
-def _configs(metadata: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the configurations. Older cards have only names, those of directories or files."""
+def _all_subsets(directory: str, metadata: dict[str, Any]) -> Iterator[Subset]:
+    """Yield the subsets. Older cards only name their configurations, after directories or files."""
     infos = _as_list(metadata.get("dataset_info") or [])
-    names = [info["config_name"] for info in infos if "config_name" in info]
-    for config in _as_list(metadata.get("configs") or names):
+    described = [info["config_name"] for info in infos if "config_name" in info]
+    configs = _as_list(metadata.get("configs") or described)
+    names = [config for config in configs if isinstance(config, str)]
+    for config in configs:
         if isinstance(config, str):
-            yield {"config_name": config, "data_files": [f"**/{config}/**", f"**/{config}.*"]}
+            yield Subset(config, "", directory, [f"**/{config}/**", f"**/{config}.*"], names)
         else:
-            yield config
+            yield from _subsets(directory, config)
 
 
 def _subsets(directory: str, config: dict[str, Any]) -> Iterator[Subset]:

@@ -17,6 +17,7 @@ from ._compute import ComputeCache
 from ._connection import MAX_KEYS, Connection, Op, Pool, Scope
 from ._errors import (
     AgentError,
+    DeniedError,
     Error,
     InvalidError,
     NotFoundError,
@@ -921,6 +922,16 @@ class Client:
         other._computed = ComputeCache(other._pool, namespace)
         other._pool.connect()
         return other
+
+    def _open_above(self, directory: str) -> Client:
+        """Like `_sibling`, for a URL that ends in a slash and that the user has not named.
+
+        If the token does not cover it, the call raises `DeniedError` without asking a node, which
+        would log the request as unauthorized.
+        """
+        if not self._pool.is_granted(directory):
+            raise DeniedError(f"the token has no grant on {directory}")
+        return self._sibling(directory)
 
     def _skipped(self, prefix: str) -> dict[str, Any]:
         """List a prefix, and return the count and an example of the names that this omits."""

@@ -551,6 +551,10 @@ class Pool:
     def nested_urls(self) -> list[str]:
         return list(self._described("nested_urls") or ())
 
+    def is_granted(self, url: str) -> bool:
+        """Report whether the token may open a directory above `self.url`, given with its slash."""
+        return url.startswith(self._described("granted_url"))
+
     @property
     def writes_back(self) -> bool:
         return bool(self._described("writes_back"))

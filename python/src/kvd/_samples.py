@@ -50,6 +50,7 @@ from ._ranges import RUN_SIZE, EncodedRange, RangeFetcher
 from ._selection import (
     Pattern,
     as_patterns,
+    check_one_configuration,
     check_one_split,
     check_only_metadata,
     check_outside_jobs,
@@ -194,6 +195,7 @@ class Selection(NamedTuple):
 
     kind: Format
     pattern: Pattern | None
+    mix_splits: bool
     columns: Sequence[str] | None
     arrays: bool
     revision: str | None
@@ -207,7 +209,7 @@ class IndexedSamples(FileSamples):
 
     def __init__(self, source: Source, selection: Selection, client: Client) -> None:
         kind = selection.kind
-        files = _find_files(source, kind.suffixes, selection.pattern)
+        files = _find_files(source, kind.suffixes, selection.pattern, selection.mix_splits)
         _check_surroundings(source, selection)
         self.has_copies = has_copies = _need_copies(kind, files)
         if has_copies:
@@ -360,7 +362,9 @@ def open_indexes(source: Source, selection: Selection, url: str) -> Client:
     except OriginError as error:
         if type(error) is not OriginError:  # a subclass names another cause
             raise
-        files = _find_files(source, selection.kind.suffixes, selection.pattern)
+        files = _find_files(
+            source, selection.kind.suffixes, selection.pattern, selection.mix_splits
+        )
         _check_surroundings(source, selection)
         unpack = _need_copies(selection.kind, files)
         raise NotFoundError(
@@ -409,12 +413,13 @@ class TokenSamples(FileSamples):
         self,
         source: Source,
         pattern: Pattern | None,
+        mix_splits: bool,
         length: int,
         stride: int,
         dtype: DTypeLike | None,
         header: int | None,
     ) -> None:
-        files = _find_files(source, _tokens.SUFFIXES, pattern)
+        files = _find_files(source, _tokens.SUFFIXES, pattern, mix_splits)
         for file in files:
             check_uncompressed(file.key)
         headers = _tokens.read_npy_headers(source.client, files) if header is None else {}
@@ -481,7 +486,9 @@ class TokenSamples(FileSamples):
             yield np.clip(-(-distances // self._stride), 0, count)
 
 
-def _find_files(source: Source, suffixes: Suffixes, pattern: Pattern | None) -> list[Info]:
+def _find_files(
+    source: Source, suffixes: Suffixes, pattern: Pattern | None, mix_splits: bool
+) -> list[Info]:
     client = source.client
     if source and not source.revision:
         raise InvalidError(
@@ -493,7 +500,10 @@ def _find_files(source: Source, suffixes: Suffixes, pattern: Pattern | None) -> 
         files, others = list_files(client, prefix, suffixes, pattern)
         if pattern is None:
             check_only_metadata(prefix, files, others, suffixes)
-        check_one_split(client, prefix, files, others, find_card(client, prefix, files))
+        card = find_card(client, prefix, files)
+        check_one_configuration(client, prefix, files, others, card)
+        if not mix_splits:
+            check_one_split(client, prefix, files, others, card)
         where = f"under {prefix!r} in {client.namespace!r}"
     elif pattern is None:
         files = list(map(client.stat, source.keys()))

@@ -13,7 +13,7 @@ import fnmatch
 import itertools
 import posixpath
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from . import _cards, _splits
 from ._client import Client
@@ -32,7 +32,7 @@ from ._types import Info
 
 # The names of files that describe a dataset of any format, in lowercase.
 _DESCRIPTION = re.compile(
-    r"(^|/)(readme|license)[^/]*$|\.(md|yaml|yml|py|idx|index|crc|md5|sha256)$"
+    r"(^|/)(readme|license)(\.txt|\.rst)?$|\.(md|yaml|yml|py|idx|index|crc|md5|sha256)$"
     rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}(\.v[0-9]+)?(-[-0-9a-f]+|\.rows)$"
 )
 # The files that Spark and the Hub keep for themselves. Not even a pattern selects them.
@@ -173,7 +173,7 @@ def _check_above(client: Client, root: str, prefixes: Iterable[str], suspicion: 
     if not client.origin:
         return
     try:
-        with client._sibling(root) as parent:
+        with client._open_above(root) as parent:
             view = parent._view(timeout_ns=client._scope.timeout_ns)
             listings = [view.list(each, limit=_PAGE_SIZE) for each in prefixes]
             metadata = list(itertools.chain.from_iterable(listings))
@@ -257,7 +257,7 @@ def _current_card(client: Client, directory: str) -> bytes | None:
     is_chosen = bool(client._revision_name)
     view = client._limited(_CARD_TIMEOUT_NS) if is_chosen else client
     try:
-        with view._sibling(directory) as parent:
+        with view._open_above(directory) as parent:
             return parent._view(timeout_ns=view._scope.timeout_ns).get(_cards.NAME, b"")
     except UnavailableError as error:
         if not is_chosen:
@@ -276,6 +276,14 @@ def _declared_files(
     return [(subset, files) for subset in card if (files := subset.select(url, names))]
 
 
+def _declared_choices(declared: list[tuple[_cards.Subset, list[str]]]) -> dict[str, _splits.Choice]:
+    """Return the files of each subset. A card may declare one subset in several entries."""
+    files_by_label = collections.defaultdict[str, set[str]](set)
+    for subset, files in declared:
+        files_by_label[subset.name].update(files)
+    return {label: _splits.Choice(sorted(files)) for label, files in files_by_label.items()}
+
+
 def check_one_configuration(
     client: Client, prefix: str, selected: list[Info], others: list[Info], card: list[_cards.Subset]
 ) -> None:
@@ -287,43 +295,41 @@ def check_one_configuration(
         configurations[subset.configuration].update(files)
     if not declared or any(len(files) == len(selected) for files in configurations.values()):
         return
-    choices = {subset.name: files for subset, files in declared}
     raise InvalidError(
         f"the files under {url} are not one of the configurations in {card[0].directory}"
         f"{_cards.NAME}; give the dataset one of these patterns, and the indexer the same as "
         "--pattern. To read several, add their datasets:\n"
-        + _splits.describe_choices(choices, _names(selected + others, prefix))
+        + _splits.describe_choices(_declared_choices(declared), _names(selected + others, prefix))
     )
 
 
 def describe_splits(
     url: str, names: list[str], all_names: list[str], card: list[_cards.Subset]
 ) -> str:
-    """Return the choices if the files mix splits. Those that a card declares override names."""
+    """Return the choices if the files mix splits. The splits in a card override their names."""
     declared = _declared_files(url, names, card)
-    complete = [subset for subset, files in declared if len(files) == len(names)]
+    choices = _declared_choices(declared)
+    complete = [subset for subset, _ in declared if len(choices[subset.name].names) == len(names)]
     if any(subset.split for subset in complete):
         return ""
-    if declared and not complete:
-        choices = {subset.name: files for subset, files in declared}
-        return _splits.describe_choices(choices, all_names)
-    groups = _splits.group_files(url, names)
-    if len(groups) == 1:
-        return ""
-    return _splits.describe_choices(_splits.choices_of(groups), all_names)
+    if complete or not declared:
+        if len(_splits.group_files(url, names)) <= 1:
+            return ""
+        choices = _splits.choices_of(url, names)
+    everything = {"all files": _splits.Choice(names, mixes_splits=True)}
+    return "\n".join(_splits.describe_choices(each, all_names) for each in (choices, everything))
 
 
 def check_one_split(
     client: Client, prefix: str, selected: list[Info], others: list[Info], card: list[_cards.Subset]
 ) -> None:
-    """Raise `InvalidError`, with the choices, unless the files are one configuration's split."""
-    check_one_configuration(client, prefix, selected, others, card)
+    """Raise `InvalidError`, with the choices, unless the files belong to one split."""
     url = url_of(client) + prefix
     all_names = _names(selected + others, prefix)
     if choices := describe_splits(url, _names(selected, prefix), all_names, card):
         raise InvalidError(
-            f"the files under {url} mix splits; choose one of these, or pass a list of keys to "
-            f"read several:\n{choices}"
+            f"the files under {url} may mix splits; give the dataset the arguments of one of these "
+            f"choices:\n{choices}"
         )
 
 
@@ -332,38 +338,75 @@ def _names(files: Iterable[Info], prefix: str) -> list[str]:
 
 
 def check_directories(
-    client: Client, prefix: str, is_sample: Callable[[str], bool], remedy: str
+    client: Client,
+    prefix: str,
+    is_sample: Callable[[str], bool],
+    remedy: str,
+    *,
+    has_classes: bool,
+    mix_splits: bool,
 ) -> None:
     """Raise `InvalidError` if a prefix with one file for each sample is more than one dataset.
 
     There may be a billion files, so it looks only at the directories that are nearest to the
-    prefix, which is where datasets keep their splits.
+    prefix, which is where datasets keep their splits. If the prefix `has_classes`, each directory
+    directly under it is a class, which may well be named "train".
     """
     _check_no_configurations(client, prefix, remedy)
-    queue = collections.deque([prefix])
+    directories = list(_nearest_directories(client, prefix, is_sample))
+    if mix_splits:
+        return
+    problem = f"the files under {url_of(client)}{prefix} may mix splits"
+    all_files = "pass mix_splits=True to read all files"
     has_branched = False  # whether there may be samples outside the current directory
+    examples: dict[str, str] = {}  # a key of each split, and one of none
+    for directory, names in directories:
+        if splits := _splits.sibling_splits(names):
+            keys = [directory + prefixes[0] for prefixes in splits]
+            # The start of a file's name may also select other files, as "val" does valley.png.
+            are_directories = all(len(each) == 1 and each[0].endswith("/") for each in splits)
+            if are_directories and not has_branched:
+                raise InvalidError(f"{problem}; choose one of {_quote(keys)}, or {all_files}")
+            raise InvalidError(f"{problem}, such as {_quote(keys)}; {remedy}, or {all_files}")
+        has_branched = has_branched or len(names) > 1
+        for key in (directory + name for name in names):
+            path = key[prefix.rfind("/") + 1 :]
+            split = _splits.split_of_directories(path.partition("/")[2] if has_classes else path)
+            if split or not key.endswith("/"):
+                examples.setdefault(split, key)
+    if len(examples) > 1:
+        keys = sorted(examples.values())
+        raise InvalidError(f"{problem}, such as {_quote(keys)}; {remedy}, or {all_files}")
+
+
+def _quote(keys: Iterable[str]) -> str:
+    return ", ".join(map(repr, keys))
+
+
+def _nearest_directories(
+    client: Client, prefix: str, is_sample: Callable[[str], bool]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the first directories, breadth first, with names of their samples and subdirectories.
+
+    It raises `InvalidError` if one of them belongs to a table or to an unfinished job.
+    """
+    queue = collections.deque([prefix])
     for _ in range(_MAX_DIRECTORIES):
         if not queue:
             return
-        directory = queue.popleft()
-        start = directory.rfind("/") + 1
+        listed = queue.popleft()
+        directory = listed[: listed.rfind("/") + 1]
         names = []
-        for entry in _browse(client, directory):
+        for entry in _browse(client, listed):
             _check_plain_directory(client, prefix, entry.key)
-            name = entry.key[start:]
+            name = entry.key[len(directory) :]
             if not name or name.startswith("."):
                 continue
             if entry.is_prefix:
                 queue.append(entry.key)
             if entry.is_prefix or (is_sample(entry.key) and not _DESCRIPTION.search(name.lower())):
                 names.append(name)
-        if splits := _splits.sibling_splits(names):
-            listed = ", ".join(repr(directory[:start] + prefixes[0]) for prefixes in splits)
-            problem = f"the files under {url_of(client)}{prefix} mix splits"
-            if has_branched or any(len(prefixes) > 1 for prefixes in splits):
-                raise InvalidError(f"{problem}, of which {listed} may be only parts; {remedy}")
-            raise InvalidError(f"{problem}; choose one of {listed}, or {remedy}")
-        has_branched = has_branched or len(names) > 1
+        yield directory, names
 
 
 def _check_no_configurations(client: Client, prefix: str, remedy: str) -> None:

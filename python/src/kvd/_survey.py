@@ -64,19 +64,26 @@ def _intern(schema: bytes) -> bytes:
 
 
 def report(
-    url: str, prefix: str, files: list[File], left_out: list[Info], card: list[Subset]
+    url: str,
+    prefix: str,
+    files: list[File],
+    left_out: list[Info],
+    others: list[Info],
+    card: list[Subset],
 ) -> Iterator[str]:
-    """Yield the lines of a summary."""
+    """Yield the lines of a summary. `others` are all unselected files, including metadata."""
     by_name = {file.key[len(prefix) :]: file for file in files}
-    groups = _splits.group_files(url + prefix, list(by_name))
-    splits = {split: [by_name[name] for name in names] for split, names in groups.items()}
+    splits = {"": files}
+    if len(_splits.group_files(url + prefix, list(by_name))) > 1:
+        by_label = _splits.choices_of(url + prefix, list(by_name))
+        splits = {label: [by_name[name] for name in by_label[label].names] for label in by_label}
     yield f"selected {_totals(files)} under {url}{prefix}"
     yield from _directories(splits)
     if left_out:
         yield f"left out {counted(len(left_out), 'file')}, such as {left_out[0].key!r}"
-    all_names = [*by_name, *(file.key[len(prefix) :] for file in left_out)]
+    all_names = [*by_name, *(file.key[len(prefix) :] for file in others)]
     if choices := describe_splits(url + prefix, list(by_name), all_names, card):
-        yield "a dataset reads only one of the splits:"
+        yield "the files may mix splits, so give a dataset the arguments of one of these choices:"
         yield choices
 
 
@@ -124,7 +131,7 @@ def merge_schemas(url: str, prefix: str, files: list[File]) -> dict[str, Schema]
     by_name = {file.key[len(prefix) :]: file for file in files}
     directory = prefix[: prefix.rfind("/") + 1]
     merged: dict[str, Schema] = {}
-    for names in _splits.group_files(url + prefix, list(by_name)).values():
+    for names in _splits.group_files(url + prefix, list(by_name)):
         if with_rows := [by_name[name] for name in names if by_name[name].rows]:
             from . import _schema
 

@@ -153,9 +153,13 @@ def _index_files(build: Callable[[File], Index], files: list[File], jobs: int) -
     return built
 
 
+def _suffixes(args: argparse.Namespace) -> Suffixes:
+    return _WITH_PARQUET if args.unpack else _IN_PLACE
+
+
 def _select_files(data: Client, args: argparse.Namespace) -> tuple[list[File], list[Info]]:
-    """Return the files of all parts, and those that are left out although they may hold samples."""
-    suffixes = _WITH_PARQUET if args.unpack else _IN_PLACE
+    """Return the files of all parts, and the other files under the prefix."""
+    suffixes = _suffixes(args)
     listed, others = list_files(data, args.prefix, suffixes, args.pattern)
     columns = sorted(set(args.columns)) if args.columns else None
     files = []
@@ -173,7 +177,7 @@ def _select_files(data: Client, args: argparse.Namespace) -> tuple[list[File], l
         rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(suffixes.data)}"
         remedy = "name them with --pattern" + ("" if args.unpack else ", or --unpack Parquet files")
         raise NotFoundError(f"found no files that {rule} in {where}; {remedy}")
-    return files, [info for info in others if not is_metadata(info, suffixes)]
+    return files, others
 
 
 def _check_flags(files: list[File], args: argparse.Namespace) -> None:
@@ -199,16 +203,17 @@ def _read_each(data: Client, read: Callable[[Client, T], R], files: list[T]) -> 
 
 def _plan(data: Client, args: argparse.Namespace) -> list[File]:
     """Print a summary, check all that needs no unpacking, and return the files of this part."""
-    files, left_out = _select_files(data, args)
+    files, others = _select_files(data, args)
+    left_out = [info for info in others if not is_metadata(info, _suffixes(args))]
     kinds = {file.kind for file in files}
     check_outside_tables(data, args.prefix, kinds)
     check_outside_jobs(data, args.prefix, kinds)
     selected = [file.info for file in files]
     card = find_card(data, args.prefix, selected)
-    check_one_configuration(data, args.prefix, selected, left_out, card)
+    check_one_configuration(data, args.prefix, selected, others, card)
     _check_flags(files, args)
     files = _read_each(data, _survey.read_footer, files)
-    for line in _survey.report(url_of(data), args.prefix, files, left_out, card):
+    for line in _survey.report(url_of(data), args.prefix, files, left_out, others, card):
         print(line, file=sys.stderr)
     schemas = _survey.merge_schemas(url_of(data), args.prefix, files)
     for schema in dict.fromkeys(schemas.values()):

@@ -116,7 +116,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             it raises an exception, the dataset raises a `BadSampleError` that names the key.
             Errors of kvd, a system call, a GPU or a bucket's client are raised as they are.
         revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
-            client's, or else what the bucket has now, which lacks writes that await their upload.
+            client's, or else what the bucket has once the earlier writes have been uploaded.
         timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
             retries, and logs the reason to the logger "kvd". The default is ten minutes. Unless the
             client has a timeout, there is then no limit for a bucket that has worked.
@@ -124,6 +124,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             See `Client.get_views`. Views that remain in the sample are copied to `bytes`.
         skip_invalid: Start even if the origin has names under the prefix that kvd cannot serve,
             such as broken links. The dataset then lacks them, and logs a warning.
+        mix_splits: Read all selected files, even if their names suggest several splits. For
+            example, a corpus may have books-0.jsonl beside code-train-0.jsonl.
 
     Raises:
         NotFoundError: No key has the prefix.
@@ -145,6 +147,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         timeout: Duration | None = None,
         views: bool = False,
         skip_invalid: bool = False,
+        mix_splits: bool = False,
     ) -> None:
         if not isinstance(url, str | Client):
             raise TypeError(f"url must be a string or a kvd.Client, not {type(url).__name__}")
@@ -154,6 +157,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         client = Client(url, timeout=client_timeout) if isinstance(url, str) else url
         self._transform = transform
         self._views = views
+        self._mix_splits = mix_splits
         self._parent_placement = 0, 1
         self._outages = OutagePolicy(client, timeout)
         client = client._view(timeout_ns=self._outages.attempt_ns)
@@ -185,7 +189,10 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
 
     def _check_prefix(self, client: Client, prefix: str) -> None:
         """Raise `InvalidError` if the files under a prefix are not one split of a dataset."""
-        check_directories(client, prefix, lambda _: True, "choose the files with a list of keys")
+        remedy = "choose the files with a list of keys"
+        check_directories(
+            client, prefix, lambda _: True, remedy, has_classes=False, mix_splits=self._mix_splits
+        )
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
@@ -424,7 +431,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         allow_empty: Accept classes that have no valid file.
         all_files: Take every file in the class directories as an image. In a cache namespace, no
             key is then read in advance, and the images of a class are in the order of their keys.
-        revision, timeout, skip_invalid: As for `Dataset`.
+        revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
         FileNotFoundError: There are no classes, or a class has no valid file.
@@ -451,6 +458,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
         skip_invalid: bool = False,
+        mix_splits: bool = False,
     ) -> None:
         if all_files and is_valid_file:
             raise InvalidError("all_files and is_valid_file are mutually exclusive")
@@ -468,7 +476,12 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         self._samples: tuple[tuple[str, int], ...] | None = None
         self.classes = []
         super().__init__(
-            url, self._prefix, revision=revision, timeout=timeout, skip_invalid=skip_invalid
+            url,
+            self._prefix,
+            revision=revision,
+            timeout=timeout,
+            skip_invalid=skip_invalid,
+            mix_splits=mix_splits,
         )
 
     def __getstate__(self) -> dict[str, Any]:
@@ -488,7 +501,10 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
             return "/" in key[len(prefix) :] and self._has_extension(key)
 
         if not self._is_valid_file:
-            check_directories(client, prefix, is_image, "choose the files with is_valid_file")
+            remedy = "choose the files with is_valid_file"
+            check_directories(
+                client, prefix, is_image, remedy, has_classes=True, mix_splits=self._mix_splits
+            )
 
     def _select(self, source: Source) -> Source:
         is_valid_file = self._is_valid_file or self._has_extension
@@ -618,17 +634,18 @@ class _IndexedDataset(_FileDataset[T]):
         timeout: Duration | None = None,
         views: bool = False,
         skip_invalid: bool = False,
+        mix_splits: bool = False,
     ) -> None:
         self._index = index
         self._pattern = pattern
         options = {"revision": revision, "timeout": timeout, "skip_invalid": skip_invalid}
-        super().__init__(url, keys, transform, views=views, **options)
+        super().__init__(url, keys, transform, views=views, mix_splits=mix_splits, **options)
 
     def _select(self, source: Source) -> Source:
         with contextlib.ExitStack() as on_error:
             revision = source.client._revision_name if self._has_fixed_revision else None
             selection = Selection(
-                self._format, self._pattern, self._columns, self._arrays, revision
+                self._format, self._pattern, self._mix_splits, self._columns, self._arrays, revision
             )
             index = self._index
             if not isinstance(index, Client):
@@ -671,7 +688,7 @@ class TarDataset(_IndexedDataset[T]):
         pattern: Selects the files by what follows the prefix, such as "train-*.tar". As in
             `fnmatch`, a star also matches slashes. A list selects the files that match any.
         views: Give `transform` the members as `memoryview`; see `Dataset`.
-        revision, timeout, skip_invalid: As for `Dataset`.
+        revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
         InvalidError: There is no pattern, and a file with another suffix may hold samples. Or the
@@ -719,7 +736,8 @@ class ParquetDataset(_IndexedDataset[T]):
         columns: The top-level columns that were unpacked with `--columns`. The default is all.
         arrays: Return each list of numbers as a NumPy array of the column's type, which is much
             faster for long ones. Reading a list that has a null is then an error.
-        keys, transform, index, pattern, revision, timeout, skip_invalid: As for `TarDataset`.
+        keys, transform, index, pattern: As for `TarDataset`.
+        revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
         NotFoundError: There are no such files, or one has no copy with exactly these columns.
@@ -743,6 +761,7 @@ class ParquetDataset(_IndexedDataset[T]):
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
         skip_invalid: bool = False,
+        mix_splits: bool = False,
     ) -> None:
         if isinstance(columns, str | bytes):
             raise TypeError("columns must be a list of names; pass a prefix as keys=")
@@ -760,6 +779,7 @@ class ParquetDataset(_IndexedDataset[T]):
             revision=revision,
             timeout=timeout,
             skip_invalid=skip_invalid,
+            mix_splits=mix_splits,
         )
 
     def _decode(self, where: EncodedRange, view: memoryview) -> Any:
@@ -785,7 +805,7 @@ class TokenDataset(_FileDataset[T]):
         vocab_size: The number of distinct tokens. Reading one outside `range(vocab_size)` is an
             error, which usually reveals a wrong `dtype` or `header`.
         pattern: As for `TarDataset`.
-        revision, timeout, skip_invalid: As for `Dataset`.
+        revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
         NotFoundError: There are no such files.
@@ -812,6 +832,7 @@ class TokenDataset(_FileDataset[T]):
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
         skip_invalid: bool = False,
+        mix_splits: bool = False,
     ) -> None:
         self._length = operator.index(length)
         self._stride = self._length if stride is None else operator.index(stride)
@@ -825,12 +846,24 @@ class TokenDataset(_FileDataset[T]):
         if header is not None and operator.index(header) < 0:
             raise InvalidError(f"header must not be negative, got {header}")
         super().__init__(
-            url, keys, transform, revision=revision, timeout=timeout, skip_invalid=skip_invalid
+            url,
+            keys,
+            transform,
+            revision=revision,
+            timeout=timeout,
+            skip_invalid=skip_invalid,
+            mix_splits=mix_splits,
         )
 
     def _select(self, source: Source) -> Source:
         return TokenSamples(
-            source, self._pattern, self._length, self._stride, self._dtype, self._header
+            source,
+            self._pattern,
+            self._mix_splits,
+            self._length,
+            self._stride,
+            self._dtype,
+            self._header,
         )
 
     def _read(self, indices: Sequence[int]) -> list[Sample]:

@@ -5,10 +5,12 @@ import contextlib
 import datetime
 import fnmatch
 import gzip
+import itertools
 import json
 import random
 import re
 import shlex
+import string
 import uuid
 
 import datasets
@@ -49,8 +51,24 @@ def open_rows(directory, **options):
     return ParquetDataset(f"file://{directory}", index=f"file://{directory}-index", **options)
 
 
+def advised_choices(error):
+    """Return the number of files and the dataset's arguments that an error gives for each label."""
+    lines = re.findall(r"^  (.+?): ([0-9]+) files?.*?, (pattern=.*)$", str(error), re.MULTILINE)
+    return {label: (int(count), eval(f"dict({arguments})")) for label, count, arguments in lines}
+
+
+def advised_splits(error):
+    """Return the dataset's arguments for each choice of an error, except that for all files."""
+    choices = advised_choices(error)
+    return [arguments for label, (_, arguments) in choices.items() if label != "all files"]
+
+
 def advised_patterns(error):
-    return list(map(ast.literal_eval, re.findall(r"pattern=('.*'|\[.*\])", str(error))))
+    return [arguments["pattern"] for arguments in advised_splits(error)]
+
+
+def pattern_at_end(error):
+    return ast.literal_eval(str(error).rpartition("pattern=")[2])
 
 
 def splits_of_the_hub(directory):
@@ -219,14 +237,19 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
         if omitted := set(names).difference(*expected):
             expected.append(sorted(omitted))
         groups = _splits.group_files("s3://bucket/", names)
-        assert sorted(map(sorted, groups.values())) == sorted(expected), f"KVD_SEED={SEED}"
+        assert sorted(map(sorted, groups)) == sorted(expected), f"KVD_SEED={SEED}"
 
 
 @pytest.mark.parametrize(
     ("names", "is_mixed"),
     [
-        (["books-0.x", "stack-train-0.x"], False),
-        (["books/0.x", "stack/train/0.x"], False),
+        (["books-0.x", "stack-train-0.x"], True),
+        (["chat-train.x", "mmlu_2024.x"], True),
+        (["data/train/0.x", "benchmarks/0.x"], True),
+        (["training_data/chat-train.x", "training_data/mmlu.x"], True),
+        (["train/0.x", "train/mmlu_test.x"], True),
+        (["set=main/a", "set=test/a"], True),
+        (["chat-train.x", "code/train/0.x"], False),
         (["books-0.x", "stack-test-0.x"], True),
         (["books-0.x", "stack/train/0.x", "stack/train/test.x"], True),
         (["holdout-0.x", "wiki_train-0.x"], True),
@@ -240,11 +263,11 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
         (["a/train/0", "a/train/test/0"], True),
         (["all/dev-00000-of-00001.x", "all/validation-00000-of-00001.x"], True),
         (["en/a-00000-of-00001.x", "en/b-00000-of-00001.x"], False),
-        (["env=dev/a", "env=prod/a"], False),
+        (["env=dev/a", "env=prod/a"], True),
         (["train_v2/train.x", "train_v2/test.x"], True),
         (["train_v1/train.x", "train_v2/test.x"], True),
-        (["train/a", "train/dev_tools"], False),
-        (["split=train/a", "split=train/dev_tools"], False),
+        (["train/a", "train/dev_tools"], True),
+        (["split=train/a", "split=train/b"], False),
         (["training-data/corpus.x", "training-data/test.x"], True),
         (["train_data/0.x", "train_data/val/0.x"], True),
     ],
@@ -289,7 +312,9 @@ def follow_advice(root, directory="", **options):
         kvd.index.main(shlex.split(str(error).partition("run python -m kvd.index")[2]))
         return follow_advice(root, directory, **options)
     except kvd.InvalidError as error:
-        choices = [options | {"pattern": pattern} for pattern in advised_patterns(error)]
+        choices = [options | arguments for arguments in advised_splits(error)]
+        if not choices:  # the files have another suffix
+            choices = [options | {"pattern": pattern_at_end(error)}]
         return [names for each in choices for names in follow_advice(root, directory, **each)]
     return [sorted(row["name"] for row in rows)]
 
@@ -297,9 +322,13 @@ def follow_advice(root, directory="", **options):
 @pytest.mark.parametrize(
     "splits",
     [
-        [["books-0000.json.gz", "stack-train-0000.json.gz"]],
+        [["books-0000.json.gz"], ["stack-train-0000.json.gz"]],
+        [["chat-train.jsonl"], ["mmlu_2024.jsonl"]],
+        [["data/train/0.jsonl"], ["benchmarks/0.jsonl"]],
+        [["a.jsonl.gz", "license_plates.json.gz"]],
+        [["2023/train/0.jsonl", "2024/train/train-0.jsonl"], ["2023/test/0.jsonl"]],
         [["a.jsonl.gz", "b.json.gz"]],
-        [["books-0.jsonl", "c4-train-0.jsonl", "stack-train-0.jsonl"], ["stack-test-0.jsonl"]],
+        [["books-0.jsonl"], ["c4-train-0.jsonl", "stack-train-0.jsonl"], ["stack-test-0.jsonl"]],
         [["2023/train/0.jsonl", "2024/train/0.jsonl"], ["2023/test/0.jsonl"]],
         [["a[1].jsonl", "wiki.jsonl"], ["test.jsonl"]],
         [["train.jsonl"], ["dev.jsonl", "val.jsonl"]],
@@ -308,6 +337,105 @@ def follow_advice(root, directory="", **options):
 def test_advice_leads_to_whole_splits(root, write, splits):
     write_lines(write, [name for names in splits for name in names])
     assert sorted(follow_advice(root)) == sorted(splits)
+
+
+# Parts of awkward names, each with the label that it contributes.
+DIRECTORIES = {
+    "": "",
+    "data/": "",
+    "benchmarks/": "",
+    "a[1]/": "",
+    "it's */": "",
+    "contest/": "",
+    "train/": "train",
+    "Train2017/": "train",
+    "split=test/": "test",
+    "val/": "validation",
+    "training_data/": "train_data",
+}
+STEMS = {
+    "0": "",
+    "mmlu_2024": "",
+    "trainer": "",
+    "x?": "",
+    "\N{LATIN CAPITAL LETTER I WITH DOT ABOVE}": "",
+    "train": "train",
+    "chat-train-1": "train",
+    "train-00000-of-00002": "train",
+    "train_small": "train_small",
+    "mmlu_test": "test",
+    "dev 7": "validation",
+    "held-out": "holdout",
+}
+
+
+def awkward_layout(rng):
+    """Return the names of some files, and the label of each."""
+    labels = {}
+    for _ in range(rng.randint(2, 7)):
+        outer, inner = rng.choices(sorted(DIRECTORIES), k=2)
+        stem = rng.choice(sorted(STEMS))
+        parts = filter(None, [DIRECTORIES[outer], DIRECTORIES[inner], STEMS[stem]])
+        label = "/".join(part for part, _ in itertools.groupby(parts))
+        labels[outer + inner + stem + rng.choice([".bin", ".bin", ".ds"])] = label or "no split"
+    return labels
+
+
+@pytest.mark.parametrize("case", range(25))
+def test_each_choice_opens_exactly_the_files_of_its_label(root, write, case):
+    rng = random.Random(f"{SEED}/{case}")
+    labels = awkward_layout(rng) | {"extra/holdout/0.bin": "holdout", "extra/0.bin": "no split"}
+    names = sorted(labels)
+    write({f"set/{name}": bytes([number]) for number, name in enumerate(names)})
+    # A pattern that is too wide would select these.
+    write({f"set/{name}.md": b"?" for name in names})
+    write({"set/extra/.0.bin": b"?", "set/extra/README.md": b"?", "set2/0.bin": b"?"})
+    url, prefix = rng.choice([(f"file://{root}", "set/"), (f"file://{root}/set", "")])
+
+    def read(**arguments):
+        tokens = TokenDataset(url, prefix, length=1, dtype="uint8", **arguments)
+        return sorted(names[token] for token in tokens)
+
+    with pytest.raises(kvd.InvalidError, match="mix splits") as raised:
+        read(pattern=rng.choice([None, ["*.bin", "*.ds"]]))
+    expected = {
+        label: [name for name in names if labels[name] == label] for label in labels.values()
+    }
+    expected["all files"] = names
+    choices = advised_choices(raised.value)
+    assert choices.keys() == expected.keys(), f"KVD_SEED={SEED}"
+    for label, (count, arguments) in choices.items():
+        assert read(**arguments) == expected[label], f"KVD_SEED={SEED}"
+        assert count == len(expected[label])
+
+
+def test_files_of_different_labels_are_never_joined():
+    rng = random.Random(SEED)
+    for _ in range(2000):
+        labels = awkward_layout(rng)
+        for group in _splits.group_files("s3://test/train/", list(labels)):
+            unqualified = {re.sub("_[a-z]+", "", labels[name]) for name in group}
+            assert len({frozenset(label.split("/")) for label in unqualified}) == 1, group
+
+
+def test_all_files_are_offered_however_many_choices_there_are():
+    names = [f"data/{letter}-00000-of-00001.parquet" for letter in string.ascii_lowercase]
+    choices = advised_choices(describe_splits("s3://bucket/", names, names, []))
+    assert choices["all files"] == (26, {"pattern": "*.parquet", "mix_splits": True})
+
+
+def test_patterns_of_the_indexer_leave_out_metadata(root, capsys):
+    for split in "train", "test":
+        (root / split).mkdir(parents=True)
+        pq.write_table(pa.table({"split": [split]}), root / split / "000000_0")
+        (root / split / "schema.json").write_text("{}")
+    unpack(root, "--jobs=1")
+    choices = advised_choices(capsys.readouterr().err)
+    rows = {
+        label: [row["split"] for row in open_rows(root, **arguments)]
+        for label, (_, arguments) in choices.items()
+    }
+    assert rows == {"test": ["test"], "train": ["train"], "all files": ["test", "train"]}
 
 
 FINEWEB = (
@@ -383,6 +511,21 @@ def test_a_card_that_only_names_its_configurations(root, write, layout):
     assert follow_advice(root) == [[layout.format("en")], [layout.format("de")]]
 
 
+@pytest.mark.parametrize("other", ["en.noclean.jsonl", "en.noclean/en/0.jsonl"])
+def test_a_named_configuration_has_no_files_of_another(root, write, other):
+    write({"README.md": b"---\nconfigs: [en, en.noclean]\n---\n"})
+    write_lines(write, ["en.jsonl", other])
+    assert follow_advice(root) == [["en.jsonl"], [other]]
+
+
+def test_a_split_may_have_several_entries_in_a_card(root, write):
+    entries = ", ".join(
+        f"{{split: {split}, path: {stem}.jsonl}}" for split, stem in ["xa", "xb", "yc"]
+    )
+    write_with_card(write, f" [{{config_name: default, data_files: [{entries}]}}]\n", "abc")
+    assert follow_advice(root) == [["a.jsonl", "b.jsonl"], ["c.jsonl"]]
+
+
 def test_the_card_of_a_revision_is_awaited(root, write, monkeypatch):
     monkeypatch.setattr("kvd._selection._CARD_TIMEOUT_NS", 1)
     write_with_card(write, *WIKIPEDIA)
@@ -433,8 +576,10 @@ def test_every_class_refuses_to_mix_splits_unless_the_files_are_named(root, writ
     for make in Dataset, ImageFolder:
         with pytest.raises(kvd.InvalidError, match="choose one of 'bin/train/', 'bin/val/'"):
             make(url, "bin/")
-        with pytest.raises(kvd.InvalidError, match="may be only parts"):
+        with pytest.raises(kvd.InvalidError, match="mix splits, such as"):
             make(url)
+    assert len(Dataset(url, "bin/", mix_splits=True)) == 2
+    assert len(ImageFolder(url, "bin", all_files=True, mix_splits=True)) == 2
     assert len(Dataset(url, ["bin/train/a/0.bin", "bin/val/a/0.bin"])) == 2
     assert len(ImageFolder(url, "bin", is_valid_file=lambda _: True)) == 2
 
@@ -444,6 +589,7 @@ def test_every_class_refuses_to_mix_splits_unless_the_files_are_named(root, writ
     [
         (["seg_train/a/0.png", "seg_test/a/0.png", "seg_pred/0.png"], True),
         (["a/train/0.png", "a/test/0.png"], True),
+        (["a/train/0.png", "b/test/0.png"], True),
         ([f"a/{split}_{number}.png" for split in ("test", "train") for number in range(150)], True),
         (["bullet_train/0.png", "test_tube/0.png", "train/0.png", "cat/0.png"], False),
         (["a/0.png", "a/train.txt", "a/test.txt", "train.png", "test.png"], False),
@@ -454,6 +600,26 @@ def test_classes_are_not_taken_for_splits(root, write, names, is_mixed):
     refusal = pytest.raises(kvd.InvalidError, match="mix splits")
     with refusal if is_mixed else contextlib.nullcontext():
         ImageFolder(f"file://{root}")
+
+
+@pytest.mark.parametrize(
+    ("names", "is_mixed"),
+    [
+        (["data/train/0", "benchmarks/0"], True),
+        (["a/train/0", "b/test/0"], True),
+        (["images/0", "holdout/0"], True),
+        (["train1", "val1", "valley"], True),
+        (["de/train/0", "en/train/0", "README.md"], False),
+        (["train/cat/0", "train/train/0"], False),
+        (["test_tube/0", "cat/0"], False),
+    ],
+)
+def test_a_split_is_not_joined_with_other_samples(root, write, names, is_mixed):
+    write(dict.fromkeys(names, b"1"))
+    refusal = pytest.raises(kvd.InvalidError, match=r"mix splits, such as .*mix_splits=True")
+    with refusal if is_mixed else contextlib.nullcontext():
+        Dataset(f"file://{root}")
+    assert len(Dataset(f"file://{root}", mix_splits=True)) == len(names)
 
 
 @pytest.mark.parametrize(
@@ -535,6 +701,6 @@ def test_advice_selects_only_files_with_samples(root, write):
     url, index = f"file://{root}", f"file://{root}-index"
     with pytest.raises(kvd.InvalidError) as raised:
         JsonLinesDataset(url, index=index)
-    (pattern,) = advised_patterns(raised.value)
+    pattern = pattern_at_end(raised.value)
     kvd.index.main([url, index, f"--pattern={pattern}"])
     assert list(JsonLinesDataset(url, index=index, pattern=pattern)) == [1, 2]
