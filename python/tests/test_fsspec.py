@@ -78,6 +78,21 @@ class TestFileSystem(Fixtures):
         fs.open(fs_path, mode, ttl=3600).close()
         assert client.stat(key).expires
 
+    @pytest.mark.parametrize("mode", ["w", "wt", "a"])
+    @pytest.mark.parametrize("codec", [None, "gzip"])
+    def test_interrupted_text_is_discarded(self, fs, fs_path, mode, codec):
+        fs.pipe(fs_path, b"old")
+        with pytest.raises(ZeroDivisionError), fs.open(fs_path, mode, compression=codec) as file:
+            file.write("partial")
+            raise ZeroDivisionError
+        assert file.closed
+        assert fs.cat(fs_path) == b"old"
+
+    def test_text_options(self, fs, fs_path):
+        with fs.open(fs_path, "w", encoding="latin-1", newline="\r\n") as file:
+            file.write("\N{DEGREE SIGN}\n")
+        assert fs.cat(fs_path) == b"\xb0\r\n"
+
     def test_if_version(self, fs, fs_path, client, key):
         version = client.put(key, b"old")
         fs.pipe(fs_path, b"new", if_version=version)

@@ -168,3 +168,15 @@ class CompressedFile(io.BufferedIOBase):
     def __del__(self) -> None:
         if self._file.usable:
             self.close()
+
+
+class TextFile(io.TextIOWrapper):
+    """Text on top of a `WriteFile` or `CompressedFile`, which is discarded if its block raises."""
+
+    buffer: Any
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: Any) -> None:
+        if error_type is None:
+            self.close()
+        else:
+            self.buffer.__exit__(error_type, *details)

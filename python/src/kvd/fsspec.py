@@ -28,7 +28,7 @@ from ._errors import (
     OriginDeniedError,
     UnknownNamespaceError,
 )
-from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile
+from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, TextFile, WriteFile
 from ._fsspec_urls import Roots, is_prefix, is_url, to_path, to_url
 from ._threads import thread_pool
 from ._types import Info, write_options
@@ -433,6 +433,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         compression: str | None = None,
         **options: Any,
     ) -> Any:
+        if (binary_mode := mode.replace("t", "") + "b") in ("wb", "xb", "ab"):
+            names = options.keys() & {"encoding", "errors", "newline"}
+            text_options = {name: options.pop(name) for name in names}
+            file = self.open(path, binary_mode, block_size, cache_options, compression, **options)
+            return TextFile(file, **text_options)
         codec = get_compression(self._strip_protocol(path), compression)
         if codec and mode in ("wb", "xb", "ab"):
             return CompressedFile(super().open(path, mode, **options), codec)
