@@ -3,6 +3,7 @@ import logging
 import os
 import subprocess
 
+import fsspec
 import pytest
 import trustme
 
@@ -130,3 +131,13 @@ def test_accessible_socket_directory_is_rejected(tmp_path, monkeypatch):
     directory.chmod(0o777)
     with pytest.raises(AgentError):
         kvd.Client()
+
+
+def test_fsspec_raises_if_the_grant_is_the_name_of_a_file(secured, grant, tmp_path):
+    file = secured["ca"].parent / "store/model.pt"
+    file.write_bytes(b"weights")
+    grant("file", file)
+    fs = fsspec.filesystem("kvd", **{**secured, "token_file": tmp_path / "token"})
+    for call in fs.exists, fs.isfile, fs.ls, fs.glob, fs.open:
+        with pytest.raises(kvd.Error):
+            call(f"kvd://file://{file}")

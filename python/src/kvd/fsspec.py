@@ -64,6 +64,10 @@ _empty_directories: dict[str, set[str]] = {}
 _timelines: dict[str, dict[str, str]] = {}
 
 
+class _UnknownFileError(DeniedError):
+    """A path is not a directory, and the token may not see whether it is a file."""
+
+
 class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """Reads and writes through kvd what follows `kvd://`.
 
@@ -218,13 +222,18 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return _directory(root)
         if any(client.list(delimiter="/", limit=1)):
             return _directory(root)
-        if root != self._writable:
-            # Only a client of the parent can see a file of this name. If the caller's grant begins
-            # here, then it names a directory.
-            parent, _, name = root.rpartition("/")
-            with contextlib.suppress(DeniedError), self._probe(to_url(parent) + "/") as above:
-                return _details(root, name, above.stat(name))
-        raise NotFoundError(f"{to_url(root)} has no files")
+        if root == self._writable:
+            raise NotFoundError(f"{to_url(root)} has no files")
+        # Only a client of the parent can see a file of this name.
+        parent, _, name = root.rpartition("/")
+        if not client._pool.is_granted(to_url(parent) + "/"):
+            raise _UnknownFileError(
+                f"cannot tell whether {to_url(root)} is a file: the token's grant covers only a "
+                "directory of that name, which has no files; to read a file, use a token with a "
+                "grant on the directory that contains it"
+            )
+        with self._probe(to_url(parent) + "/") as above:
+            return _details(root, name, above.stat(name))
 
     def _check_file(self, path: str, key: str) -> None:
         """Raise an error if the path of a file turns out to be a root."""
@@ -291,7 +300,10 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return self._type(path) == "file"
 
     def isdir(self, path: str) -> bool:
-        return self._type(path) == "directory"
+        try:
+            return self._type(path) == "directory"
+        except _UnknownFileError:
+            return False
 
     def _type(self, path: str) -> str | None:
         try:
@@ -304,7 +316,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
         # Storing a marker, as some object store clients do, would add a key to the user's dataset.
         path = self._strip_protocol(path)
-        with contextlib.suppress(OriginDeniedError):  # a role that may not read can still save
+        # A role that may not read can still save.
+        with contextlib.suppress(OriginDeniedError, _UnknownFileError):
             if self.exists(path):
                 return
         self.makedirs(path)
@@ -368,9 +381,13 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
         # The base class lists the whole directory that holds the first wildcard.
         literal, *wildcards = re.split(r"[*?[]", self._strip_protocol(path), maxsplit=1)
-        if wildcards:
-            options["prefix"] = literal.rpartition("/")[2]
-        return super().glob(path, maxdepth, **options)
+        if not wildcards:
+            return super().glob(path, maxdepth, **options)
+        options["prefix"] = literal.rpartition("/")[2]
+        try:
+            return super().glob(path, maxdepth, **options)
+        except _UnknownFileError:  # the pattern is for the files under that path, which has none
+            return {} if options.get("detail") else []
 
     def find(
         self,
