@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, UnknownRevisionError
+from ._log import counted, log
 from ._types import Info, decode_key, encode_consistency
 
 if TYPE_CHECKING:
@@ -127,13 +128,29 @@ class Model:
         """Describe the named tensors in order, or all. It reads only their shards' headers."""
         if self._key.endswith(_SUFFIX):
             return self._select(self._read_headers([self._key])[self._key], names)
-        shards = self._select(self._read_index(self._key), names)
+        index = self._read_index(self._key)
+        shards = self._select(index, names)
         headers = self._read_headers(sorted(set(shards.values())))
         for name, key in shards.items():
             if name not in headers[key]:
                 lack = f"lacks {name!r:.200}, although {self.url_of(self._key)} says that it has it"
                 raise FormatError(f"{self.url_of(key)} {lack}")
+        if names is None:
+            self._warn_of_omitted(index, headers)
         return {name: headers[key][name] for name, key in shards.items()}
+
+    def _warn_of_omitted(self, index: dict[str, str], shards: dict[str, dict[str, Stored]]) -> None:
+        """Name the tensors that only their shards list. Transformers would load them too."""
+        for key, tensors in shards.items():
+            if omitted := [name for name in tensors if name not in index]:
+                log.warning(
+                    "not loading %s of %s, which %s omits: %.1000s; add them to its weight_map, or "
+                    "load that shard by its own URL",
+                    counted(len(omitted), "tensor"),
+                    self.url_of(key),
+                    posixpath.basename(self._key),
+                    ", ".join(map(repr, omitted)),
+                )
 
     def check_unchanged(self, keys: Iterable[bytes] | None = None) -> None:
         """Raise `ChangedError` if one of these files, or of all, is not the one first seen."""

@@ -412,3 +412,22 @@ def test_a_wrong_url_gets_the_accepted_names(write, key):
     for name, error in ("typo", kvd.NotFoundError), ("model.bin", kvd.InvalidError):
         with pytest.raises(error, match=r"a model is a \*\.safetensors file"):
             load_safetensors(f"s3://bucket/{key}/{name}")
+
+
+@pytest.mark.parametrize("load", [load_safetensors, kvd.torch.stream_safetensors])
+def test_tensor_that_the_index_omits_is_named(origin, key, write, caplog, load):
+    url = f"file://{origin}/{key}"
+    files = sharded({name: random_tensor((2,)) for name in ("a", "b", "lm_head")}, 2)
+    write(files)
+    assert len(dict(load(url))) == 3
+    assert not caplog.messages
+
+    index = json.loads(files[INDEX])
+    shard = index["weight_map"].pop("lm_head")
+    write({INDEX: json.dumps(index).encode()})
+    assert dict(load(url, names=["a"])).keys() == {"a"}
+    assert not caplog.messages
+    assert dict(load(url)).keys() == {"a", "b"}
+    (warning,) = caplog.messages
+    assert "'lm_head'" in warning
+    assert shard in warning
