@@ -404,8 +404,12 @@ def test_full_namespace_still_has_hits(cluster, key, caplog):
             assert client.get_or_compute(["large"], too_large) == too_large.values(["large"])
             assert is_hit(client, ["old"])
         assert client.stats().bypassed == 3
-        eventually(lambda: is_hit(client, ["a", "b"]))  # a value that never fits keeps no other out
-        assert len(warnings_of(caplog)) == 1
+        # A value that never fits keeps no other out, not even for one call.
+        assert not is_hit(client, ["a", "b"])
+        assert is_hit(client, ["a", "b"])
+        assert client.stats().bypassed == 3
+        (warning,) = warnings_of(caplog)
+        assert "bytes or more" in str(warning)
 
 
 @pytest.fixture

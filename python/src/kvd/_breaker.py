@@ -5,6 +5,9 @@ their requests, and offer them to a *probe*, which tries the latest one in the b
 the breaker if that works. A probe thus needs no key or right of its own, and tests the shards and
 nodes that the job needs.
 
+A lack of room says nothing about smaller values, since one value may exceed a quota that the others
+fit into. So it opens the breaker only for requests that are at least as large as the refused one.
+
 The processes of a data loader share the state of a client's breakers. Otherwise each new worker
 would wait for the cluster again and repeat the warning, and its counts would end with it.
 
@@ -91,7 +94,11 @@ class SharedNumbers:
 
 
 class Breaker:
-    """A circuit breaker whose state is the number at `index`. It is safe for concurrent use."""
+    """A circuit breaker. It is safe for concurrent use.
+
+    Its state is the number at `index`: the least size in bytes of the requests that callers skip,
+    or zero if it is closed.
+    """
 
     def __init__(self, numbers: SharedNumbers, index: int) -> None:
         self._numbers = numbers
@@ -104,10 +111,15 @@ class Breaker:
 
     @property
     def is_open(self) -> bool:
-        return bool(self._numbers.get(self._index))
+        return bool(self.min_skipped_size)
 
-    def open(self) -> None:
-        self._numbers.swap(self._index, 1)
+    @property
+    def min_skipped_size(self) -> int:
+        return self._numbers.get(self._index)
+
+    def open(self, min_size: int = 1) -> None:
+        """Have callers skip the requests of at least `min_size` bytes, by default all."""
+        self._numbers.swap(self._index, min_size)
 
     def probe(self, request: Callable[[], object]) -> None:
         """Have the probe call `request`, which raises if it fails, in place of earlier ones."""

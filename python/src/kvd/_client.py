@@ -272,7 +272,8 @@ class Client:
         If the cluster is down or full, or makes no progress for five seconds, the call computes
         the values, logs one warning, and counts them in `Stats.bypassed`. Later calls skip the
         cluster until a probe in the background succeeds. A full cluster is skipped only for
-        puts. See also the client's `allow_unavailable`.
+        the puts of values that are at least as large as one that it has refused. See also the
+        client's `allow_unavailable`.
 
         Args:
             keys: The keys, each of which must name all that its value depends on.

@@ -33,6 +33,8 @@ _SAME_OUTAGE_NS = 60 * 10**9  # failures that follow each other within this time
 # These are indexes of the shared numbers.
 _SKIP_GETS, _SKIP_PUTS, _BYPASSED, _LAST_FAILURE_NS, _UNCOUNTED_MISSES = range(5)
 
+_Pair = tuple[bytes, bytes]  # a key and its encoded value
+
 
 class ComputeCache:
     """Uses a client's namespace as a cache of computed values. It is safe for concurrent use."""
@@ -131,36 +133,57 @@ class ComputeCache:
             self._numbers.add(_UNCOUNTED_MISSES, misses)
             raise
 
-    def _put_or_skip(
-        self, scope: Scope, pairs: list[tuple[bytes, bytes]], limit: StallLimit
-    ) -> int:
+    def _put_or_skip(self, scope: Scope, pairs: list[_Pair], limit: StallLimit) -> int:
         """Store values until the cluster fails, and return how many of them it has."""
         stored = 0
-        for batch in batched(pairs, _REQUEST_KEYS, lambda pair: len(pair[1]), _PUT_BYTES):
+        for batch in batched(pairs, _REQUEST_KEYS, _size_of, _PUT_BYTES):
             if self._gets.is_open or limit.is_exceeded:
                 break
-            if self._puts.is_open:
-                self._puts.probe(functools.partial(self._probe_puts, batch[0]))
-                break
-            failures = self._put(batch, limit)
-            stored += len(batch) - len(failures)
+            unskipped = self._unskipped(batch)
+            failures = self._put(unskipped, limit) if unskipped else []
+            stored += len(unskipped) - len(failures)
             if failures:
-                pair, error = failures[0]
-                self._open(self._puts, error)
-                self._puts.probe(functools.partial(self._probe_puts, pair))
-                if not isinstance(error, ExhaustedError):  # the next get would probably stall too
-                    self._gets.open()
-                    self._gets.probe(functools.partial(self._probe_gets, scope, [pair[0]]))
-                break
+                self._skip_later_puts(scope, failures)
         return stored
+
+    def _unskipped(self, pairs: list[_Pair]) -> list[_Pair]:
+        """Return the pairs that the breaker lets through. Its probe gets the smallest other one."""
+        min_size = self._puts.min_skipped_size
+        if not min_size:
+            return pairs
+        if skipped := [pair for pair in pairs if _size_of(pair) >= min_size]:
+            self._puts.probe(functools.partial(self._probe_puts, min(skipped, key=_size_of)))
+        return [pair for pair in pairs if _size_of(pair) < min_size]
+
+    def _skip_later_puts(self, scope: Scope, failures: list[tuple[_Pair, Error]]) -> None:
+        outages = [failure for failure in failures if not isinstance(failure[1], ExhaustedError)]
+        if outages:
+            pair, error = outages[0]
+            self._open(self._puts, error)
+            self._gets.open()  # the next get would probably stall too
+            self._gets.probe(functools.partial(self._probe_gets, scope, [pair[0]]))
+        else:
+            pair, error = min(failures, key=lambda failure: _size_of(failure[0]))
+            self._puts.open(_size_of(pair))
+            self._warn(
+                f"get_or_compute does not cache values of {_size_of(pair):,} bytes or more in "
+                f"{self._namespace!r} while there is no room for them: {error}"
+            )
+        self._puts.probe(functools.partial(self._probe_puts, pair))
 
     def _open(self, breaker: Breaker, cause: Error) -> None:
         breaker.open()
+        self._warn(
+            f"get_or_compute does not cache values in {self._namespace!r} until the cluster "
+            f"recovers: {cause}"
+        )
+
+    def _warn(self, message: str) -> None:
+        """Log the first failure of an outage."""
         now = time.monotonic_ns()
         previous = self._numbers.swap(_LAST_FAILURE_NS, now)
         if not previous or now - previous > _SAME_OUTAGE_NS:
-            message = "get_or_compute does not cache values in %r until the cluster recovers: %s"
-            log.warning(message, self._namespace, cause)
+            log.warning("%s", message)
 
     def _connect(self) -> None:
         with StallLimit(STALL_SECONDS).apply():
@@ -174,15 +197,13 @@ class ComputeCache:
             views = fetcher.fetch(keys)
         return [(key, view) for key, view in zip(keys, views, strict=True) if view is not None]
 
-    def _put(
-        self, pairs: list[tuple[bytes, bytes]], limit: StallLimit
-    ) -> list[tuple[tuple[bytes, bytes], Error]]:
+    def _put(self, pairs: list[_Pair], limit: StallLimit) -> list[tuple[_Pair, Error]]:
         """Return the pairs that an outage or a lack of room has kept out. Raise other errors."""
         # If another process has been faster, its value stays. An immutable namespace requires that.
         options = write_options(if_absent=True)
         with limit.apply():
             results = put_batch(self._pool, pairs, options, _PUT_BYTES)
-        failures: list[tuple[tuple[bytes, bytes], Error]] = []
+        failures: list[tuple[_Pair, Error]] = []
         for pair, result in zip(pairs, results, strict=True):
             if isinstance(result, (*OUTAGE_ERRORS, ExhaustedError)):
                 failures.append((pair, result))
@@ -193,12 +214,16 @@ class ComputeCache:
     def _probe_gets(self, scope: Scope, keys: list[bytes]) -> None:
         self._get(scope, keys, StallLimit(STALL_SECONDS))
 
-    def _probe_puts(self, pair: tuple[bytes, bytes]) -> None:
+    def _probe_puts(self, pair: _Pair) -> None:
         for _, error in self._put([pair], StallLimit(STALL_SECONDS)):
             raise error
 
 
-def _encode_all(keys: list[bytes], values: Iterable[object]) -> list[tuple[bytes, bytes]]:
+def _size_of(pair: _Pair) -> int:
+    return len(pair[1])
+
+
+def _encode_all(keys: list[bytes], values: Iterable[object]) -> list[_Pair]:
     """Pair the keys with the encoded results of `compute`."""
     if isinstance(values, Mapping | bytes | str) or not isinstance(values, Iterable):
         raise TypeError(
