@@ -1,5 +1,6 @@
 import array
 import contextlib
+import importlib.metadata
 import io
 import os
 from datetime import datetime, timedelta, timezone
@@ -333,3 +334,7 @@ def test_arrays_of_pointers_are_rejected(client, key):
     for dtype in object, [("id", "i8"), ("name", object)]:
         with pytest.raises(TypeError):
             client.put(key, np.zeros(2, dtype))
+
+
+def test_version_is_that_of_the_distribution():
+    assert kvd.__version__ == importlib.metadata.version("kvd-cache")

@@ -8,6 +8,7 @@
 """
 
 from ._client import Client
+from ._compat import package_version as _package_version
 from ._errors import (
     BadSampleError,
     ChangedError,
@@ -55,6 +56,8 @@ from ._types import (
     Stats,
     Transport,
 )
+
+__version__: str = _package_version()
 
 __all__ = [
     "Backlog",

@@ -28,7 +28,6 @@ from ._into import read_ranges, read_values, writable_bytes
 from ._lock import Lock
 from ._log import log
 from ._ranges import Range, RangeFetcher, encode_ranges
-from ._tensor_bytes import Tensor
 from ._types import (
     Backlog,
     Change,
@@ -56,10 +55,11 @@ from ._types import (
 
 if TYPE_CHECKING:
     from _typeshed import StrPath
-    from typing_extensions import Buffer, Self
+    from typing_extensions import Self
 
-    Value = Buffer | Tensor
-    Items = Mapping[str, Value] | Mapping[bytes, Value] | Iterable[tuple[Key, Value]]
+    from ._tensor_bytes import Memory
+
+    Items = Mapping[str, Memory] | Mapping[bytes, Memory] | Iterable[tuple[Key, Memory]]
 
 T = TypeVar("T")
 K = TypeVar("K", bound=Key)
@@ -325,9 +325,7 @@ class Client:
         fetcher = Fetcher(self._pool, self._scope_for(consistency), default, views=True)
         return fetcher.fetch_all(encode_keys(keys))
 
-    def get_into(
-        self, key: Key, out: Buffer | Tensor, *, consistency: Consistency | None = None
-    ) -> int:
+    def get_into(self, key: Key, out: Memory, *, consistency: Consistency | None = None) -> int:
         """Store the value of `key` at the start of `out`, and return its size in bytes.
 
         See `get_many_into`.
@@ -336,13 +334,13 @@ class Client:
 
     @overload
     def get_many_into(
-        self, keys: Iterable[Key], out: Buffer | Tensor, *, consistency: Consistency | None = None
+        self, keys: Iterable[Key], out: Memory, *, consistency: Consistency | None = None
     ) -> builtins.list[int]: ...
     @overload
     def get_many_into(
         self,
         keys: Iterable[Key],
-        out: Buffer | Tensor,
+        out: Memory,
         default: T,
         *,
         consistency: Consistency | None = None,
@@ -350,7 +348,7 @@ class Client:
     def get_many_into(
         self,
         keys: Iterable[Key],
-        out: Buffer | Tensor,
+        out: Memory,
         default: Any = RAISE,
         *,
         consistency: Consistency | None = None,
@@ -399,7 +397,7 @@ class Client:
     def get_ranges_into(
         self,
         ranges: Iterable[Range],
-        out: Buffer | Tensor,
+        out: Memory,
         *,
         consistency: Consistency | None = None,
     ) -> int:
@@ -428,7 +426,7 @@ class Client:
     def put(
         self,
         key: Key,
-        value: Value,
+        value: Memory,
         *,
         ttl: Duration | None = None,
         if_absent: bool = False,

@@ -1,5 +1,6 @@
 """The versions of what the package stores and sends. See docs/reference/compatibility.md."""
 
+import importlib.metadata
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -31,6 +32,14 @@ LOADER_STATE = Versions(2, 2)
 
 COMPUTED_VALUE = Versions(1, 1)
 """Covers the values that `Client.get_or_compute` stores."""
+
+
+def package_version() -> str:
+    """Return the version of the installed distribution, which is set when its wheel is built."""
+    try:
+        return importlib.metadata.version("kvd-cache")
+    except importlib.metadata.PackageNotFoundError:  # the sources were put on the path
+        return "0+unknown"
 
 
 def check_state(state: Mapping[str, Any]) -> None:

@@ -13,17 +13,18 @@ import operator
 import os
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from ._buffer import SharedBuffer
 from ._connection import Connection, Op, Pool, Scope, new_handle
 from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from ._log import log
-from ._tensor_bytes import Tensor
 from ._types import Info, decode_items, decode_key, encode_value
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
+
+    from ._tensor_bytes import Memory
 
 _READ_BLOCK = 8 << 20
 _MIN_READ = 4 << 10
@@ -162,7 +163,17 @@ class Reader(io.BufferedReader):
         return super().readinto(buffer)
 
 
-class Writer(io.BufferedIOBase):
+if TYPE_CHECKING:
+    # Functions such as torch.save are annotated to take an IO[bytes]. Type checkers accept only its
+    # subclasses, to which their stubs add the standard library's files in this way.
+    class _BinaryFile(io.BufferedIOBase, BinaryIO):
+        name: str
+        mode: str
+else:
+    _BinaryFile = io.BufferedIOBase
+
+
+class Writer(_BinaryFile):
     """A binary file that replaces a value atomically when it is closed. See `Client.open`.
 
     The key is left unchanged if a write fails, the `with` block raises an exception or the file is
@@ -195,7 +206,7 @@ class Writer(io.BufferedIOBase):
     def tell(self) -> int:
         return self._position
 
-    def write(self, data: Buffer | Tensor, /) -> int:
+    def write(self, data: Memory, /) -> int:
         view = encode_value(data)
         with self._use_connection() as connection:
             rest = view

@@ -14,22 +14,22 @@ from ._connection import MAX_KEYS, SPAN, Op, Pool, Scope
 from ._errors import InvalidError, NotFoundError, from_failure
 from ._ranges import EncodedRange, RangeFetcher
 from ._segment import Segment, find
-from ._tensor_bytes import Tensor, for_writing, is_tensor
+from ._tensor_bytes import for_writing, is_tensor
 from ._types import decode_key, holds_objects
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from ._tensor_bytes import Memory
 
 _BATCH = 128  # keys per request; the agent reads one request while the previous one is copied
 _MISSING, _LARGE = object(), object()  # stand for values that are not in a response
 
 
-def writable_bytes(out: Buffer | Tensor) -> memoryview:
+def writable_bytes(out: Memory) -> memoryview:
     """Return a flat view of the memory of `out`."""
     if is_tensor(out):
         return for_writing(out)
     try:
-        view = memoryview(out)
+        view = memoryview(out)  # type: ignore[arg-type]  # see Array
     except TypeError:
         raise TypeError(f"out must be a buffer or a tensor, not {type(out).__name__}") from None
     if view.readonly or holds_objects(view):

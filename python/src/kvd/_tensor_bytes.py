@@ -12,13 +12,28 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ._errors import InvalidError
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeIs
+    from typing_extensions import Buffer, TypeIs
 
 
 class Tensor(Protocol):
     """A `torch.Tensor`."""
 
     def data_ptr(self) -> int: ...
+
+
+class Array(Protocol):
+    """A NumPy array. It is a buffer, but NumPy's annotations say so only from Python 3.12 on."""
+
+    @property
+    def data(self) -> memoryview: ...
+
+    @property
+    def __array_interface__(self) -> dict[str, Any]: ...
+
+
+if TYPE_CHECKING:
+    Memory = Buffer | Array | Tensor
+    """What a value can be written from, or read into."""
 
 
 def is_tensor(value: object) -> TypeIs[Tensor]:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ._connection import MAX_KEYS
 from ._errors import InvalidError
-from ._tensor_bytes import Tensor, for_reading, is_tensor
+from ._tensor_bytes import for_reading, is_tensor
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from ._tensor_bytes import Memory
 
 Key = str | bytes
 Duration = float | timedelta
@@ -211,12 +211,12 @@ def encode_keys(keys: Iterable[Key]) -> Iterable[bytes]:
     return map(encode_key, keys)
 
 
-def encode_value(value: Buffer | Tensor) -> memoryview:
+def encode_value(value: Memory) -> memoryview:
     """Return the bytes of `value` in C order, without a copy if they are contiguous."""
     if is_tensor(value):
         return for_reading(value)
     try:
-        view = memoryview(value)
+        view = memoryview(value)  # type: ignore[arg-type]  # see Array
     except TypeError:
         raise TypeError(f"value must be a buffer or a tensor, not {type(value).__name__}") from None
     if holds_objects(view):
