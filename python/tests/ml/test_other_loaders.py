@@ -177,6 +177,20 @@ def test_cache_of_datasets_is_stale_for_a_url_but_not_for_a_mount(guide):
     assert load(url) == [1]
 
 
+def test_cache_of_datasets_can_follow_a_url(guide):
+    file = guide.data / "corpus/0.parquet"
+    files = fsspec.filesystem("kvd")
+    for samples in [1], [2, 3]:
+        write_parquet(file, samples)
+        files.invalidate_cache()
+        code = guide.block("download").replace("corpus.rev", f"{len(samples)}.rev")
+        with kvd.Client(f"{guide.data_url}/corpus") as client:
+            client.save_revision(f"{guide.runs_url}/{len(samples)}.rev")
+        variables = {}
+        exec(code, variables)
+        assert list(variables["rows"]["id"]) == samples
+
+
 def test_map_needs_a_local_cache_file(guide):
     datasets.Dataset.from_dict({"id": SAMPLES}).save_to_disk(guide.data / "saved")
     with guide.mounted():
