@@ -34,8 +34,9 @@ service accounts. The Helm chart runs this command with its values.
 
 No namespace is dropped, and the exit code is 4 if one exists with another origin or writable.
 The optional rollbackAfter sets --rollback-after, also in an existing namespace; 0s turns it off.
-If the file has "grants", all other grants of service accounts are revoked, even if a new one is
-refused. If the file's own URLs nest, nothing changes.
+If the file has "grants", all other grants of service accounts are revoked. An account keeps an old
+grant only if the cluster refuses its replacement, such as a grant on a directory inside it, and then
+only with the rights of that replacement. If the file's own URLs nest, nothing changes.
 In a cluster with --state, the command succeeds only once the result is saved there.` + boundaryHelp,
 		Example: `  kvctl apply setup.yaml`,
 		Args:    exactArgs("FILE"),
@@ -164,35 +165,58 @@ type setupClient interface {
 	GrantAccount(context.Context, string, ...admin.Grant) (admin.Token, error)
 }
 
+// restoreTimeout limits the time for restoring old grants, which goes on after the command was interrupted.
+const restoreTimeout = time.Minute
+
 // apply makes the cluster match s. The cluster judges each request by itself, so an old grant can be in the way of
-// a new one. Revoking all old grants first would interrupt jobs needlessly, so there are three steps:
+// a new one. Revoking all old grants first would interrupt jobs needlessly, so there are five steps:
 //
 //  1. Revoke the rights that nothing in the file replaces. This never waits, and is never refused.
-//  2. Create the namespaces, and exchange each account's grants in one request, which leaves no gap.
-//  3. If any of that has failed, revoke all that the file lacks, and add the rest one by one. Only the file's own
-//     URLs, tokens and existing namespaces can then be in the way.
+//  2. Create the namespaces, and make each replacement with one request, which leaves no gap.
+//  3. If replacements are in each other's way, revoke their old grants and try again. For example, of two
+//     accounts with grants on runs/, neither can move to a directory inside it while the other has its old grant.
+//  4. Create the namespaces that old grants were in the way of.
+//  5. If anything has still failed, give the affected accounts their old grants back.
 func (s setup) apply(ctx context.Context, a setupClient) error {
+	if s.grants == nil {
+		return s.createNamespaces(ctx, a)
+	}
 	existing, err := a.Namespaces(ctx)
 	if err != nil {
 		return err
 	}
-	if s.grants == nil {
-		return s.createNamespaces(ctx, a)
+	have, err := accountGrants(ctx, a)
+	if err != nil {
+		return err
 	}
-	reduceErr := s.reduceGrants(ctx, a, s.origins(existing).overlap)
-	exchangeErr := s.exchange(ctx, a)
-	if reduceErr == nil && exchangeErr == nil {
-		return nil
-	}
-	// The revocations must happen even if the wait for uploads was cut short.
-	isSame := func(a, b string) bool { return a == b }
-	revokeErr := s.reduceGrants(context.WithoutCancel(ctx), a, isSame)
-	if ctx.Err() != nil {
-		return errors.Join(revokeErr, reduceErr, exchangeErr)
-	}
+	o := s.origins(existing)
+	kept, reduceErr := s.reduceGrants(ctx, a, have, o)
+	all := s.replacements(kept, o)
+
 	createErr := s.createNamespaces(ctx, a)
-	addErr := s.addGrants(ctx, a)
-	return errors.Join(revokeErr, createErr, addErr)
+	refused, exchangeErr := exchange(ctx, a, all)
+	if obstacles := obstaclesAmong(refused, existing, o); len(obstacles) > 0 && ctx.Err() == nil {
+		refused, exchangeErr = revokeAndExchange(ctx, a, obstacles, refused)
+	}
+	if createErr != nil && ctx.Err() == nil {
+		createErr = s.withoutNamespacesNesting(refused, o).createNamespaces(ctx, a)
+	}
+	if createErr == nil && exchangeErr == nil {
+		return reduceErr
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), restoreTimeout)
+	defer cancel()
+	return errors.Join(reduceErr, createErr, exchangeErr, s.restoreGrants(ctx, a, all, o))
+}
+
+// withoutNamespacesNesting returns s without the namespaces that would be in the way of restoring the old grants
+// of the refused replacements. Unlike a new grant, a new namespace is never taken back.
+func (s setup) withoutNamespacesNesting(refused []*replacement, o origins) setup {
+	s.namespaces = slices.DeleteFunc(slices.Clone(s.namespaces), func(ns namespaceSetup) bool {
+		onOrigin := []admin.Grant{{Namespace: ns.Origin}}
+		return slices.ContainsFunc(refused, func(r *replacement) bool { return o.nests(r.obsolete(), onOrigin) })
+	})
+	return s
 }
 
 // origins maps the names of namespaces to their origins, if any.
@@ -218,6 +242,20 @@ func (o origins) overlap(a, b string) bool {
 	return a == b || a == "*" || b == "*"
 }
 
+// nests reports whether a grant in old is on a URL that lies inside or around the data of a grant in wanted.
+// The cluster does not accept both at once.
+func (o origins) nests(old, wanted []admin.Grant) bool {
+	for _, g := range old {
+		for _, w := range wanted {
+			url := cmp.Or(o[w.Namespace], w.Namespace)
+			if objecturl.Is(g.Namespace) && objecturl.Is(url) && g.Namespace != url && o.overlap(g.Namespace, url) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 // accountGrants returns the grants that each service account has.
 func accountGrants(ctx context.Context, a setupClient) (map[string][]admin.Grant, error) {
 	tokens, err := a.Tokens(ctx)
@@ -233,30 +271,29 @@ func accountGrants(ctx context.Context, a setupClient) (map[string][]admin.Grant
 	return grants, nil
 }
 
-// reduceGrants leaves each grant only those rights that the file gives its account on a matching URL or name.
-func (s setup) reduceGrants(ctx context.Context, a setupClient, matches func(a, b string) bool) error {
-	have, err := accountGrants(ctx, a)
-	if err != nil {
-		return err
-	}
+// reduceGrants leaves each grant only those rights that the file gives its account on overlapping data. It returns
+// the grants that should remain, even after an error.
+func (s setup) reduceGrants(
+	ctx context.Context, a setupClient, have map[string][]admin.Grant, o origins,
+) (map[string][]admin.Grant, error) {
+	kept := map[string][]admin.Grant{}
 	var errs []error
 	for _, account := range slices.Sorted(maps.Keys(have)) {
-		var changes []admin.Grant
 		for _, old := range have[account] {
-			if kept := reduceGrant(old, s.grants[account], matches); kept != old {
-				changes = append(changes, kept)
+			if g := reduceGrant(old, s.grants[account], o); g.Read || g.Write || g.Admin {
+				kept[account] = append(kept[account], g)
 			}
 		}
-		errs = append(errs, setGrants(ctx, a, account, changes...))
+		errs = append(errs, setGrants(ctx, a, account, grantChanges(have[account], kept[account])...))
 	}
-	return errors.Join(errs...)
+	return kept, errors.Join(errs...)
 }
 
-// reduceGrant returns old without the rights that no matching grant in wanted has. Admin includes the other rights.
-func reduceGrant(old admin.Grant, wanted []admin.Grant, matches func(a, b string) bool) admin.Grant {
+// reduceGrant returns old without the rights that no overlapping grant in wanted has. Admin includes the others.
+func reduceGrant(old admin.Grant, wanted []admin.Grant, o origins) admin.Grant {
 	kept := admin.Grant{Namespace: old.Namespace}
 	for _, g := range wanted {
-		if !matches(old.Namespace, g.Namespace) {
+		if !o.overlap(old.Namespace, g.Namespace) {
 			continue
 		}
 		if g.Admin {
@@ -272,43 +309,156 @@ func reduceGrant(old admin.Grant, wanted []admin.Grant, matches func(a, b string
 	return kept
 }
 
-// exchange creates the namespaces, and replaces the grants of each account in the file. One account's change can make
-// room for another's, so it repeats what has failed for as long as any account succeeds.
-func (s setup) exchange(ctx context.Context, a setupClient) error {
-	have, err := accountGrants(ctx, a)
-	if err != nil {
-		return err
+// A replacement is a set of an account's grants, and the grants in the file that cover some of the same data.
+// It succeeds or fails as a whole, and independently of the account's other grants.
+type replacement struct {
+	account     string
+	old, wanted []admin.Grant
+}
+
+// obsolete returns the old grants on the URLs and names that the file does not give the account.
+func (r *replacement) obsolete() []admin.Grant {
+	return slices.DeleteFunc(slices.Clone(r.old), func(g admin.Grant) bool { return hasGrantOn(r.wanted, g.Namespace) })
+}
+
+// replacements divides the file's grants into replacements. Each grant in have must overlap one of them.
+func (s setup) replacements(have map[string][]admin.Grant, o origins) (all []*replacement) {
+	for _, account := range slices.Sorted(maps.Keys(s.grants)) {
+		var own []*replacement
+		for _, g := range s.grants[account] {
+			own = append(own, &replacement{account: account, wanted: []admin.Grant{g}})
+		}
+		// Each old grant joins all the replacements that it overlaps into one.
+		for _, old := range have[account] {
+			overlaps := func(g admin.Grant) bool { return o.overlap(old.Namespace, g.Namespace) }
+			joined := &replacement{account: account, old: []admin.Grant{old}}
+			var others []*replacement
+			for _, r := range own {
+				if slices.ContainsFunc(r.wanted, overlaps) {
+					joined.old = append(joined.old, r.old...)
+					joined.wanted = append(joined.wanted, r.wanted...)
+				} else {
+					others = append(others, r)
+				}
+			}
+			own = slices.Concat(others, []*replacement{joined})
+		}
+		all = append(all, own...)
 	}
-	pending := slices.Sorted(maps.Keys(s.grants))
+	return all
+}
+
+// exchange makes the replacements, and returns those that have failed. One replacement can make room for another,
+// so exchange repeats what has failed for as long as any replacement succeeds.
+func exchange(ctx context.Context, a setupClient, pending []*replacement) ([]*replacement, error) {
 	for {
-		errs := []error{s.createNamespaces(ctx, a)}
-		var failed []string
-		for _, account := range pending {
-			if err := setGrants(ctx, a, account, grantChanges(have[account], s.grants[account])...); err != nil {
+		var errs []error
+		var failed []*replacement
+		for _, r := range pending {
+			if err := setGrants(ctx, a, r.account, grantChanges(r.old, r.wanted)...); err != nil {
 				errs = append(errs, err)
-				failed = append(failed, account)
+				failed = append(failed, r)
 			}
 		}
 		if err := errors.Join(errs...); err == nil || len(failed) == len(pending) {
-			return err
+			return failed, err
 		}
 		pending = failed
 	}
 }
 
-// addGrants makes a request for each missing grant, so that a refused one does not cost an account the others.
-func (s setup) addGrants(ctx context.Context, a setupClient) error {
-	have, err := accountGrants(ctx, a)
-	if err != nil {
-		return err
+// obstaclesAmong returns the refused replacements whose old grants must be revoked to make room for another.
+//
+// A namespace that exists for the URL of an old grant stays in the way after the grant is revoked. Revoking that grant
+// would only interrupt jobs, so its replacement is not returned.
+func obstaclesAmong(refused []*replacement, existing []admin.Namespace, o origins) (obstacles []*replacement) {
+	for _, r := range refused {
+		obsolete := r.obsolete()
+		outlastsGrant := func(ns admin.Namespace) bool { return !ns.BucketDefault && hasGrantOn(obsolete, ns.Origin) }
+		isBlocked := func(other *replacement) bool { return other != r && o.nests(obsolete, other.wanted) }
+		if slices.ContainsFunc(refused, isBlocked) && !slices.ContainsFunc(existing, outlastsGrant) {
+			obstacles = append(obstacles, r)
+		}
 	}
+	return obstacles
+}
+
+// revokeAndExchange revokes the obsolete grants of the obstacles, and then calls exchange for the refused replacements.
+func revokeAndExchange(ctx context.Context, a setupClient, obstacles, refused []*replacement) ([]*replacement, error) {
+	for _, r := range obstacles {
+		if err := setGrants(ctx, a, r.account, grantChanges(r.obsolete(), nil)...); err != nil {
+			return refused, err
+		}
+	}
+	return exchange(ctx, a, refused)
+}
+
+// restoreGrants gives the accounts their old grants back where a replacement has failed. It returns an error that
+// says which grants they keep, and which could not be restored. A request that has timed out may have taken effect,
+// so restoreGrants relies on the cluster's state, and not on the earlier responses.
+func (s setup) restoreGrants(ctx context.Context, a setupClient, all []*replacement, o origins) error {
+	have, grantsErr := accountGrants(ctx, a)
+	existing, namespacesErr := a.Namespaces(ctx)
+	if err := cmp.Or(grantsErr, namespacesErr); err != nil {
+		return fmt.Errorf("check that no account has lost its grants: %w; see kvctl token ls", err)
+	}
+	undone := s.replacementsToUndo(all, have, existing, o)
+
+	// All new grants go first, because one account's new grant can be in the way of another's old grant.
 	var errs []error
-	for _, account := range slices.Sorted(maps.Keys(s.grants)) {
-		for _, g := range grantChanges(have[account], s.grants[account]) {
-			errs = append(errs, setGrants(ctx, a, account, g))
+	for _, r := range undone {
+		var revocations []admin.Grant
+		for _, g := range have[r.account] {
+			if hasGrantOn(r.wanted, g.Namespace) && !hasGrantOn(r.old, g.Namespace) {
+				revocations = append(revocations, admin.Grant{Namespace: g.Namespace})
+			}
+		}
+		errs = append(errs, setGrants(ctx, a, r.account, revocations...))
+	}
+	for _, r := range undone {
+		for _, g := range r.obsolete() {
+			var err error
+			if !slices.Contains(have[r.account], g) {
+				_, err = a.GrantAccount(ctx, r.account, g)
+			}
+			if err != nil {
+				err = fmt.Errorf("restore the grant of %s on %s: %w", r.account, g.Namespace, err)
+			} else {
+				err = fmt.Errorf("%s keeps its grant on %s, because the replacement has failed", r.account, g.Namespace)
+			}
+			errs = append(errs, err)
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// replacementsToUndo returns the replacements that have failed and have an old grant to restore, and those whose new
+// grants would be in the way of a restored one.
+func (s setup) replacementsToUndo(
+	all []*replacement, have map[string][]admin.Grant, existing []admin.Namespace, o origins,
+) (undone []*replacement) {
+	// A grant on a name is useless until the file's namespace of that name has been created.
+	missing := map[string]bool{}
+	for _, ns := range s.namespaces {
+		missing[ns.Name] = true
+	}
+	for _, ns := range existing {
+		delete(missing, ns.Name)
+	}
+	for _, r := range all {
+		hasFailed := func(g admin.Grant) bool { return !slices.Contains(have[r.account], g) || missing[g.Namespace] }
+		if len(r.obsolete()) > 0 && slices.ContainsFunc(r.wanted, hasFailed) {
+			undone = append(undone, r)
+		}
+	}
+	for i := 0; i < len(undone); i++ {
+		for _, r := range all {
+			if !slices.Contains(undone, r) && o.nests(undone[i].obsolete(), r.wanted) {
+				undone = append(undone, r)
+			}
+		}
+	}
+	return undone
 }
 
 // grantChanges returns what to pass to GrantAccount to get from one list of grants to another.

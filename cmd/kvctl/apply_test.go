@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -17,13 +18,17 @@ import (
 	"github.com/kvd-io/kvd/server/servertest"
 )
 
-// A grantRecorder notes the grants that an account has after each of its changes.
+// A grantRecorder notes the grants that an account has after each of its changes. It refuses any grant on a
+// directory named "refused".
 type grantRecorder struct {
 	*admin.Client
 	history []string
 }
 
 func (r *grantRecorder) GrantAccount(ctx context.Context, account string, grants ...admin.Grant) (admin.Token, error) {
+	if slices.ContainsFunc(grants, func(g admin.Grant) bool { return strings.HasSuffix(g.Namespace, "/refused/") }) {
+		return admin.Token{}, kvd.ErrInvalid
+	}
 	token, err := r.Client.GrantAccount(ctx, account, grants...)
 	if err == nil {
 		r.history = append(r.history, fmt.Sprint(account, tokenRow(token).Grants))
@@ -34,8 +39,10 @@ func (r *grantRecorder) GrantAccount(ctx context.Context, account string, grants
 func TestApplyIsJudgedByItsResult(t *testing.T) {
 	for name, test := range map[string]struct {
 		before, after string
+		command       string // runs between the two files
 		history       []string
 		err           error
+		keeps         []string // what the error must say
 	}{
 		"no grants in the file": {before: `grants: {t/x: ["a:read"]}`, after: `namespaces: {}`},
 		"empty grants":          {before: `grants: {t/x: ["a:read"]}`, after: `grants:`, history: []string{"t/x[]"}},
@@ -62,8 +69,49 @@ func TestApplyIsJudgedByItsResult(t *testing.T) {
 		"a refusal stops nothing else": {
 			before:  `grants: {t/x: ["s3://b/taken:read,write"]}`,
 			after:   `grants: {t/x: ["s3://b/taken/a:read", "s3://b/p:read"]}`,
-			history: []string{"t/x[s3://b/taken/:read]", "t/x[]", "t/x[s3://b/p/:read]"},
+			history: []string{"t/x[s3://b/taken/:read]", "t/x[s3://b/p/:read s3://b/taken/:read]"},
 			err:     kvd.ErrInvalid,
+			keeps:   []string{"t/x keeps its grant on s3://b/taken/"},
+		},
+		"a namespace outlasts the old grants": {
+			before:  `grants: {t/x: ["s3://b/p:read,write"], t/y: ["s3://b/p:read"], t/z: ["s3://b/p:read"]}`,
+			command: "-n s3://b/p get a/sample",
+			after:   `grants: {t/x: ["s3://b/p/a:read"], t/y: ["s3://b/p/b:read"]}`,
+			history: []string{"t/x[s3://b/p/:read]", "t/z[]"},
+			err:     kvd.ErrInvalid,
+			keeps:   []string{"t/x keeps its grant on s3://b/p/", "t/y keeps its grant on s3://b/p/"},
+		},
+		"a token is in the way too": {
+			before:  `grants: {t/x: ["s3://b/taken:read"], t/y: ["s3://b/taken:read"]}`,
+			after:   `grants: {t/x: ["s3://b/taken/a:read"], t/y: ["s3://b/taken/b:read"]}`,
+			history: []string{"t/x[]", "t/y[]", "t/x[s3://b/taken/:read]", "t/y[s3://b/taken/:read]"},
+			err:     kvd.ErrInvalid,
+			keeps:   []string{"t/x keeps its grant on s3://b/taken/", "t/y keeps its grant on s3://b/taken/"},
+		},
+		"a new grant is in the way of a restored one": {
+			before: `grants: {t/x: ["s3://b/p:read"], t/y: ["s3://b/p:read"]}`,
+			after:  `grants: {t/x: ["s3://b/p/a:read"], t/y: ["s3://b/p/refused:read"]}`,
+			history: []string{
+				"t/x[]", "t/y[]", "t/x[s3://b/p/a/:read]",
+				"t/x[]", "t/y[s3://b/p/:read]", "t/x[s3://b/p/:read]",
+			},
+			err:   kvd.ErrInvalid,
+			keeps: []string{"t/x keeps its grant on s3://b/p/", "t/y keeps its grant on s3://b/p/"},
+		},
+		"a new namespace would be in the way of a restored grant": {
+			before: `grants: {t/x: ["s3://b/p:read"], t/y: ["s3://b/p:read"]}`,
+			after: `{namespaces: {a: {origin: "s3://b/p/a"}},
+				grants: {t/x: ["s3://b/p/x/refused:read"], t/y: ["s3://b/p/y/refused:read"]}}`,
+			history: []string{"t/x[]", "t/y[]", "t/x[s3://b/p/:read]", "t/y[s3://b/p/:read]"},
+			err:     kvd.ErrInvalid,
+			keeps:   []string{"t/x keeps its grant on s3://b/p/", "t/y keeps its grant on s3://b/p/"},
+		},
+		"the namespace of a new grant is refused": {
+			before:  `grants: {t/x: ["s3://b/taken:read"]}`,
+			after:   `{namespaces: {a: {origin: "s3://b/taken/a"}}, grants: {t/x: ["a:read"]}}`,
+			history: []string{"t/x[a:read]", "t/x[]", "t/x[s3://b/taken/:read]"},
+			err:     kvd.ErrInvalid,
+			keeps:   []string{"t/x keeps its grant on s3://b/taken/"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -76,24 +124,35 @@ func TestApplyIsJudgedByItsResult(t *testing.T) {
 					return s.apply(t.Context(), a)
 				}
 				require.NoError(t, apply(test.before, b.admin))
+				if test.command != "" {
+					b.mustRun(test.command)
+				}
 				recorder := &grantRecorder{Client: b.admin}
-				require.ErrorIs(t, apply(test.after, recorder), test.err)
+				err := apply(test.after, recorder)
+				require.ErrorIs(t, err, test.err)
 				require.Equal(t, test.history, recorder.history)
+				for _, text := range test.keeps {
+					require.ErrorContains(t, err, text)
+				}
 			})
 		})
 	}
 }
 
-func TestApplyRevokesEvenIfItsWaitTimesOut(t *testing.T) {
-	file := servertest.SecretFile(t, `grants: {t/x: ["s3://b/runs:read"]}`)
+func TestApplyTimesOutWaitingForUploads(t *testing.T) {
+	file := servertest.SecretFile(t, `grants: {t/x: ["s3://b/runs:read"], t/y: ["s3://b/runs:read"]}`)
 	withSlowBucket(t, func(t *testing.T, b *slowBucket) {
-		b.mustRun("grant t/x s3://b:read")
 		b.mustRun("-n s3://b/runs put slow weights")
+		for _, account := range []string{"t/x", "t/y", "t/dropped"} {
+			b.mustRun("grant " + account + " s3://b:read,write")
+		}
 		stderr, code := b.run("apply --timeout 3s " + file)
 		require.Equal(t, exitUnavailable, code, stderr)
-		tokens, err := b.admin.Tokens(t.Context())
+		require.Contains(t, stderr, "t/x keeps its grant on s3://b/")
+		have, err := accountGrants(t.Context(), b.admin)
 		require.NoError(t, err)
-		require.Empty(t, tokens)
+		kept := []admin.Grant{{Namespace: "s3://b/", Read: true}}
+		require.Equal(t, map[string][]admin.Grant{"t/x": kept, "t/y": kept}, have)
 	})
 }
 

@@ -59,6 +59,9 @@ type Namespace struct {
 	DefaultTTL time.Duration
 	Origin     string
 	Writable   bool
+	// BucketDefault means that the namespace serves the URLs of its bucket that no grant or named namespace
+	// contains. Its Origin, unlike any other namespace's, may have such URLs inside it.
+	BucketDefault bool
 	// Written means that the namespace is Writable, or that a client has opened it for writing.
 	Written                    bool
 	DirtyLimit                 uint64
@@ -278,6 +281,7 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		StorageQuota:   n.GetStorageQuotaBytes(),
 		Evict:          n.GetEvict(),
 		Writable:       n.GetWritable(),
+		BucketDefault:  n.GetBucketDefault(),
 		Written:        n.HasQueue(),
 		DirtyLimit:     n.GetDirtyLimitBytes(),
 		RollbackAfter:  time.Duration(n.GetRollbackAfterMs()) * time.Millisecond,
