@@ -55,7 +55,7 @@ func writeResults(written []kvd.WriteResult, key func(i int) []byte) []Result {
 // DeletePrefix removes the keys with the given prefix, and returns how many it has removed. It is not atomic:
 // keys that are written during the call may remain, and after an error some keys are gone and others are not.
 // It is safe to repeat. The count is exact even after an error, unless that is [ErrOutcomeUnknown]. If ctx has no
-// deadline, Config.CallTimeout applies to each request.
+// deadline, Config.CallTimeout applies to each request. DeletePrefix needs the rights to read and to write.
 //
 // With an origin, it removes one key at a time, from the newest to the oldest, so that a checkpoint loses its
 // completion marker before its data. It stops with [ErrConflict] at a key that was rewritten during the call.

@@ -60,6 +60,8 @@ type jobCounts struct {
 	Skipped   int     `json:"skipped"`
 	Failed    int     `json:"failed"`
 	Seconds   float64 `json:"seconds"`
+	// AtLeast means that Done and Bytes omit the keys of requests that may have taken effect.
+	AtLeast bool `json:"at_least,omitempty"`
 }
 
 // job runs one task per key in parallel and counts the results.
@@ -98,6 +100,9 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 
 		n := j.counts
 		n.Seconds = time.Since(start).Seconds()
+		if n.AtLeast {
+			verb += " at least"
+		}
 		if s.output == "json" {
 			_ = printJSON(cmd.OutOrStdout(), n) // execute reports write errors
 		} else {
@@ -171,6 +176,13 @@ func (j *job) recordDeleted(keys, bytes int64) {
 	j.counts.Bytes += uint64(bytes)
 	j.mu.Unlock()
 	j.progress.add(uint64(bytes))
+}
+
+// recordUnknownOutcome notes that a request may have processed keys that are not counted.
+func (j *job) recordUnknownOutcome() {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.counts.AtLeast = true
 }
 
 // warnSkipped warns of the names that a listing has omitted, if any.

@@ -27,7 +27,9 @@ func newDel(s *settings) *cobra.Command {
 With --prefix or --all, delete the matching keys in parallel and print their number. This is not
 atomic, and keys written meanwhile may remain. In a writable cache namespace, they are deleted one
 at a time from the newest, so that a marker leaves the bucket before its shards. The command stops
-with exit code 4 at a key that was rewritten meanwhile, because that may be a marker.` + uploadHelp,
+with exit code 4 at a key that was rewritten meanwhile, because that may be a marker.
+
+Finding the keys needs the right to read, in addition to the right to write.` + uploadHelp,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41
   kvctl del --prefix s3://bucket/runs/step-100`,
@@ -81,5 +83,8 @@ func deletePrefix(j *job, prefix string) error {
 	j.progress.setTotal(0)
 	skipped, err := j.client.DeleteAll(j.ctx, []byte(prefix), j.recordDeleted)
 	j.warnSkipped(skipped)
+	if errors.Is(err, kvd.ErrOutcomeUnknown) {
+		j.recordUnknownOutcome()
+	}
 	return err
 }
