@@ -85,6 +85,7 @@ const (
 	PrefixUse_KIND_UPLOAD         PrefixUse_Kind = 3 // Ends without anyone's action.
 	PrefixUse_KIND_BLOCKED_UPLOAD PrefixUse_Kind = 4
 	PrefixUse_KIND_LOSS           PrefixUse_Kind = 5 // One that has not been acknowledged.
+	PrefixUse_KIND_CANCELED       PrefixUse_Kind = 6 // A client has used the prefix during the release. Another attempt may succeed.
 )
 
 // Enum value maps for PrefixUse_Kind.
@@ -96,6 +97,7 @@ var (
 		3: "KIND_UPLOAD",
 		4: "KIND_BLOCKED_UPLOAD",
 		5: "KIND_LOSS",
+		6: "KIND_CANCELED",
 	}
 	PrefixUse_Kind_value = map[string]int32{
 		"KIND_NONE":           0,
@@ -104,6 +106,7 @@ var (
 		"KIND_UPLOAD":         3,
 		"KIND_BLOCKED_UPLOAD": 4,
 		"KIND_LOSS":           5,
+		"KIND_CANCELED":       6,
 	}
 )
 
@@ -542,17 +545,18 @@ const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\x11DropCleanResponse\"K\n" +
 	"\x0eReleaseRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"\xd2\x01\n" +
+	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"\xe6\x01\n" +
 	"\tPrefixUse\x12*\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x16.kvd.v1.PrefixUse.KindR\x04kind\x12)\n" +
-	"\x10writer_directory\x18\x02 \x01(\tR\x0fwriterDirectory\"n\n" +
+	"\x10writer_directory\x18\x02 \x01(\tR\x0fwriterDirectory\"\x81\x01\n" +
 	"\x04Kind\x12\r\n" +
 	"\tKIND_NONE\x10\x00\x12\x0f\n" +
 	"\vKIND_WRITER\x10\x01\x12\r\n" +
 	"\tKIND_LOCK\x10\x02\x12\x0f\n" +
 	"\vKIND_UPLOAD\x10\x03\x12\x17\n" +
 	"\x13KIND_BLOCKED_UPLOAD\x10\x04\x12\r\n" +
-	"\tKIND_LOSS\x10\x052\xfd\x01\n" +
+	"\tKIND_LOSS\x10\x05\x12\x11\n" +
+	"\rKIND_CANCELED\x10\x062\xfd\x01\n" +
 	"\tOwnership\x12>\n" +
 	"\x06Change\x12\x13.kvd.v1.OwnershipOp\x1a\x1f.kvd.v1.ChangeOwnershipResponse\x124\n" +
 	"\aRelease\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUse\x12@\n" +

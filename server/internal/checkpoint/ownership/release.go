@@ -21,12 +21,13 @@ const (
 	pollTimeout = time.Second
 	// closeDelay is the time that nodes get to notice that a client has closed its sessions.
 	closeDelay = 250 * time.Millisecond
-	// uploadPollInterval is how often an operator's client retries the creation of a boundary while
-	// changes in that directory are still being uploaded.
-	uploadPollInterval = 250 * time.Millisecond
+	// retryInterval is how often an operator's client retries the creation of a boundary while the
+	// obstacle may end by itself, as an upload does.
+	retryInterval = 250 * time.Millisecond
 )
 
-// ReleaseDir implements meta.Releaser. The client is told to try again while uploads remain.
+// ReleaseDir implements meta.Releaser. The client is told to try again while uploads remain,
+// and if another client has canceled the release.
 func (s *Service) ReleaseDir(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
 	req := &kvdv1.ReleaseRequest{NamespaceId: ns.GetId(), Prefix: dir}
 	route := router.Route{Shard: s.shardOf(ns.GetId())}
@@ -41,8 +42,12 @@ func (s *Service) ReleaseDir(ctx context.Context, ns *kvdv1.NamespaceInfo, dir s
 	case kvdv1.PrefixUse_KIND_NONE:
 		return nil
 	case kvdv1.PrefixUse_KIND_UPLOAD:
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY, uploadPollInterval,
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY, retryInterval,
 			"give %s its own namespace: earlier writes there await upload; %s shows their progress", url, flush)
+	case kvdv1.PrefixUse_KIND_CANCELED:
+		// The next attempt finds out whether the client still uses the directory.
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY, retryInterval,
+			"give %s its own namespace: a client has just used that directory for writing; try again", url)
 	case kvdv1.PrefixUse_KIND_WRITER:
 		problem = fmt.Sprintf("a client has %s%s open for writing; end that job or unmount it",
 			ns.GetOrigin(), use.GetWriterDirectory())
@@ -93,21 +98,31 @@ func (s *Service) release(
 	if use, err := s.findUse(ctx, ns, req); err != nil || inUse(use) {
 		return use, err
 	}
-	if unlocked, err := s.cfg.Shards.RevokeLocks(ctx, ns.GetId(), req.GetPrefix()); !unlocked {
-		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_LOCK}, err
+	unlocked, err := s.cfg.Shards.RevokeLocks(ctx, ns.GetId(), req.GetPrefix())
+	if err != nil {
+		return nil, err
 	}
-	if forgotten, err := s.cfg.Queues.Forget(ctx, ns, req.GetPrefix()); !forgotten {
-		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: req.GetPrefix()}, err
+	if !unlocked {
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_LOCK}, nil
+	}
+	forgotten, err := s.cfg.Queues.Forget(ctx, ns, req.GetPrefix())
+	if err != nil {
+		return nil, err
+	}
+	if !forgotten {
+		// The records that remain belong to writes that were committed after findUse had looked.
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: req.GetPrefix()}, nil
 	}
 	resp, err := s.Change(ctx, &kvdv1.OwnershipOp{
 		Action:      kvdv1.OwnershipOp_ACTION_FINISH_RELEASE,
 		NamespaceId: ns.GetId(),
 		ReleaseId:   releaseID,
 	})
+	if err != nil {
+		return nil, err
+	}
 	if !resp.GetApplied() {
-		// A client has canceled the release, for example by writing. KIND_UPLOAD makes the caller
-		// retry, and the next attempt finds out whether that client still uses the directory.
-		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_UPLOAD, WriterDirectory: req.GetPrefix()}, err
+		return &kvdv1.PrefixUse{Kind: kvdv1.PrefixUse_KIND_CANCELED}, nil
 	}
 	return &kvdv1.PrefixUse{}, nil
 }

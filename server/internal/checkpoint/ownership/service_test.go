@@ -323,6 +323,16 @@ func TestFailedReleaseKeepsTheOwner(t *testing.T) {
 	})
 }
 
+func TestCanceledReleaseIsNotReportedAsAnUpload(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.onForget = func() bool { return assert.NoError(t, f.write(sharedKey)) }
+		use, err := f.Release(t.Context(), &kvdv1.ReleaseRequest{NamespaceId: f.outer.GetId(), Prefix: innerDir})
+		require.NoError(t, err)
+		require.Equal(t, kvdv1.PrefixUse_KIND_CANCELED, use.GetKind())
+	})
+}
+
 func TestUseAfterAReleaseKeepsTheBoundaryOut(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*fixture) error{
 		"write":         func(f *fixture) error { return f.write(sharedKey) },
