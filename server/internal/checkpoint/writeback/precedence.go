@@ -29,8 +29,10 @@ import (
 //     measures the offset of the origin's clock from its own, so the clocks need not be
 //     synchronized.
 //   - The modification time is too coarse to decide, but the other writer's own timestamp, in the
-//     object's write ID, is before the change. That timestamp is trusted only if it agrees with the
-//     modification time, so a wrong clock can misorder only writes that are less than maxTie apart.
+//     object's write ID, is before the change. A wrong clock can therefore misorder only writes that
+//     are less than maxTie apart. The timestamp may be long before the modification time, because it
+//     is taken when the write begins. For example, a job takes seven seconds to write a file without
+//     a cluster, and then at once replaces the file through this cluster.
 //
 // If the change's client had seen the object's version, or has relied on it, the object counts as
 // earlier unless the same evidence shows it to be later. The version alone proves nothing, because
@@ -104,9 +106,10 @@ func (otherWriterError) Error() string {
 func (otherWriterError) Unwrap() error { return origin.ErrConflict }
 
 // precedes reports whether an object is known to be older than a change. modified is its time
-// according to the origin, and claimed according to its writer.
+// according to the origin, and claimed is when its write began according to its writer, or zero.
 func precedes(modified interval, claimed, changed time.Time) bool {
-	return modified.latest.Before(changed) || (modified.confirms(claimed) && claimed.Before(changed))
+	beganEarlier := !claimed.IsZero() && claimed.Before(changed)
+	return modified.latest.Before(changed) || (modified.confirms(changed) && beganEarlier)
 }
 
 // follows is like precedes, but reports whether the object is known to be newer.

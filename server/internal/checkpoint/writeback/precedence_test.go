@@ -29,7 +29,8 @@ func (w *world) otherWriter(writeID string) {
 func TestOtherKvdWriters(t *testing.T) {
 	const moment = 10 * time.Millisecond
 	for name, test := range map[string]struct {
-		after                  time.Duration // from the change to the other write
+		after                  time.Duration // from the change to the end of the other write
+		duration               time.Duration // of the other write
 		writerSkew, originSkew time.Duration
 		conflicts              bool
 	}{
@@ -37,17 +38,20 @@ func TestOtherKvdWriters(t *testing.T) {
 		"just earlier":               {after: -moment},
 		"earlier, fast clocks":       {after: -3 * time.Second, writerSkew: time.Hour, originSkew: time.Hour},
 		"just earlier, wrong origin": {after: -moment, originSkew: time.Hour + time.Second/2},
-		"just earlier, wrong writer": {after: -moment, writerSkew: -time.Hour, conflicts: true},
+		"just earlier, slow write":   {after: -moment, duration: 7 * time.Second},
+		"just earlier, fast writer":  {after: -moment, writerSkew: time.Hour, conflicts: true},
 		"later":                      {after: time.Minute, conflicts: true},
 		"just later":                 {after: moment, conflicts: true},
 		"later, slow clocks":         {after: time.Minute, writerSkew: -time.Hour, originSkew: -time.Hour, conflicts: true},
-		"just later, slow writer":    {after: moment, writerSkew: -3 * time.Second, conflicts: true},
+		"soon after, slow writer":    {after: 2*modTimeResolution + moment, writerSkew: -time.Hour, conflicts: true},
+		"soon after, slow write":     {after: 2*modTimeResolution + moment, duration: 7 * time.Second, conflicts: true},
 	} {
 		for _, writeID := range []func(time.Time) string{directID, otherClusterID} {
 			t.Run(name, func(t *testing.T) {
 				inWorld(t, func(w *world) {
 					w.originSkew = test.originSkew
-					time.AfterFunc(time.Minute+test.after, func() { w.otherWriter(writeID(time.Now().Add(test.writerSkew))) })
+					began := time.Now().Add(time.Minute + test.after - test.duration)
+					time.AfterFunc(time.Minute+test.after, func() { w.otherWriter(writeID(began.Add(test.writerSkew))) })
 					pass(time.Minute)
 					w.put("k", "ours")
 					pass(2 * time.Minute)
@@ -92,6 +96,16 @@ func TestWriteOfAnotherNamespace(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestWriteIDWithoutATimeDoesNotBreakATie(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.put("k", "ours")
+		w.otherWriter("unknown-format")
+		w.elect()
+		w.settle()
+		require.Equal(w.t, "theirs", w.contents()["k"])
+	})
 }
 
 func TestDeleteKeepsALaterDirectWrite(t *testing.T) {
