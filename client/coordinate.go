@@ -16,6 +16,10 @@ import (
 //
 // Wait outlasts elections and outages, and Config.CallTimeout does not apply. If ctx ends the wait,
 // the error wraps ctx.Err().
+//
+// If the namespace of the Client's URL is dropped, Wait opens the URL again, as reads do. A file that
+// was written through the cluster then has the version that the bucket gives it, so Wait may return
+// although the file's contents are the same.
 func (c *Client) Wait(ctx context.Context, key []byte, version uint64) (uint64, error) {
 	return c.core.Wait(ctx, key, version)
 }

@@ -4,18 +4,43 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
+	"github.com/kvd-io/kvd/internal/sdk/poll"
 )
+
+// redialInterval is how often a waiter tries to dial the replacement of a Client whose namespace was dropped.
+const redialInterval = time.Second
 
 // Wait blocks until a key's version differs from the given one, and returns the new version.
 func (c *Client) Wait(ctx context.Context, key []byte, version uint64) (uint64, error) {
-	current, err := c.objects.Wait(ctx, c.fullKey(key), version)
+	current, err := c.wait(ctx, key, version)
 	if err != nil {
 		return 0, fmt.Errorf("wait for %q: %w", key, err)
 	}
 	return current, nil
+}
+
+// wait is like withReader, except that it also outlasts an outage while it dials a replacement.
+func (c *Client) wait(ctx context.Context, key []byte, version uint64) (uint64, error) {
+	pace := &backoff.Backoff{Min: redialInterval}
+	for {
+		var reader *Client
+		err := poll.Until(ctx, pace, func() (done bool, err error) {
+			reader, err = c.reader(ctx)
+			return err == nil, err
+		})
+		if err != nil {
+			return 0, err
+		}
+		current, err := reader.objects.Wait(ctx, reader.fullKey(key), version)
+		if err == nil || !reader.needsReplacement() {
+			return current, err
+		}
+	}
 }
 
 // Add atomically adds delta to a key's value, an int64 in decimal, and returns the sum.

@@ -231,6 +231,44 @@ func TestClientOutlastsItsNamespaces(t *testing.T) {
 	})
 }
 
+func TestWaitOutlastsItsNamespace(t *testing.T) {
+	servertest.WithBucket(t, 1, func(t *testing.T, s *servertest.BucketFixture) {
+		s.Bucket.Put("job/sample", []byte("data"))
+		cfg, _ := s.Grant("job/")
+		c := s.Open(cfg)
+		defer c.Close()
+		// The first wait begins before any drop, and the second one after two.
+		for _, key := range []string{"first", "second"} {
+			created := servertest.StartWait(t, c, key, 0)
+			for range 2 {
+				time.Sleep(5 * time.Second)
+				require.NoError(t, s.Admin.ForceDropNamespace(s.Ctx, cfg.Namespace))
+			}
+			time.Sleep(5 * time.Second)
+			require.Empty(t, created)
+			s.Bucket.Put("job/"+key, nil)
+			require.NotZero(t, <-created)
+		}
+		require.ErrorIs(t, errorOf(c.Put(s.Ctx, []byte("done"), nil)), kvd.ErrFenced)
+	})
+}
+
+func TestWaitOutlastsAnOutageAfterADrop(t *testing.T) {
+	servertest.WithBucket(t, 1, func(t *testing.T, s *servertest.BucketFixture) {
+		s.Bucket.Put("job/ready", nil)
+		cfg, _ := s.Grant("job/")
+		c := s.Open(cfg)
+		defer c.Close()
+		require.NoError(t, s.Admin.ForceDropNamespace(s.Ctx, cfg.Namespace))
+		require.ErrorIs(t, errorOf(c.Put(s.Ctx, []byte("done"), nil)), kvd.ErrFenced)
+		s.StopNode(0)
+		found := servertest.StartWait(t, c, "ready", 0)
+		time.Sleep(2 * time.Minute) // longer than a dial may take
+		s.MustStart(0)
+		require.NotZero(t, <-found)
+	})
+}
+
 func TestReplacementOfAWriterReadsCurrentData(t *testing.T) {
 	servertest.WithBucket(t, 1, func(t *testing.T, s *servertest.BucketFixture) {
 		cfg, _ := s.Grant("job/")
