@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -615,4 +616,24 @@ func memberStatus(c *servertest.Cluster, id uint64) *kvdv1.MemberStatus {
 
 func joinOp(incarnation uint64, addr string) *kvdv1.NodeOp {
 	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: &kvdv1.NodeRecord{Incarnation: incarnation, Address: addr}}}
+}
+
+func TestSchedulerWarnsOfFailedMoves(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
+		log := &servertest.LogBuffer{}
+		c := servertest.Start(t, 3, 1, withFastReplace, func(cfg *server.Config) {
+			cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+		})
+		c.LeadMeta(0)
+		spare := c.AddNode(c.Configs[0].ListenAddr)
+		c.MustStart(spare)
+		testutil.Eventually(t, "the spare node is active", func() bool {
+			return stateOf(c, c.Nodes[spare].Cluster.Members.NodeID()) == meta.Active
+		})
+
+		// The leader must replace the stopped node's replica, but cannot propose the move.
+		<-c.Nodes[0].Life.Proposals.Close()
+		c.StopNode(2)
+		testutil.Eventually(t, "the failure is logged", func() bool { return log.Count("failed to schedule") > 0 })
+	})
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/placement"
 	"github.com/kvd-io/kvd/server/internal/shared/proposal"
@@ -22,6 +23,7 @@ const (
 )
 
 func (c *Controller) runScheduler(ctx context.Context) {
+	log := logutil.RateLimited(c.cfg.Logger)
 	timer := c.cfg.Clock.NewTimer(busyInterval)
 	defer timer.Stop()
 	for {
@@ -34,8 +36,9 @@ func (c *Controller) runScheduler(ctx context.Context) {
 		interval := busyInterval
 		if c.metaStatus().Leading {
 			busy, err := c.scheduleOnce(ctx)
-			if err != nil && ctx.Err() == nil {
-				c.cfg.Logger.Debug("failed to schedule replica and leader moves", "err", err)
+			// If this node has lost the leadership, the new leader schedules the moves.
+			if err != nil && ctx.Err() == nil && c.metaStatus().Leading {
+				log.Warn("failed to schedule replica and leader moves; will retry", "err", err)
 			}
 			if !busy {
 				interval = idleInterval
