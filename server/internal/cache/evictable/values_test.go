@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"net"
 	"slices"
 	"testing"
 	"time"
@@ -50,6 +51,48 @@ func TestObsoleteChunksAreReleased(t *testing.T) {
 		f.Delete("key")
 		f.requireChunks(0)
 		require.Zero(t, f.Usage())
+	})
+}
+
+// The network delivers a commit after its writer has given up. The value must then have its chunks.
+func TestLateCommitFindsItsChunks(t *testing.T) {
+	const (
+		size  = layout.RunChunks * servertest.ChunkSize // Write sends all of it.
+		delay = 3 * time.Second                         // Owners drop aborted chunks sooner.
+	)
+	servertest.Virtual(t, func(t *testing.T) {
+		f := startFullSize(t, ample, func(cfg *server.Config) {
+			cfg.MaxInlineBytes = servertest.ChunkSize
+			cfg.ChunkGrace = time.Minute
+		})
+		// An abort would be delayed too if the key's leader owned the chunks, so several keys are tried.
+		for i := range 4 {
+			key := fmt.Sprint(i)
+			leader := f.Nodes[f.LeaderOf(f.ShardOf([]byte(key)))].Address()
+			var toLeader servertest.WatchedDialer
+			f.ClientConfig.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+				if addr == leader {
+					return toLeader.Dial(ctx, addr)
+				}
+				return servertest.Dial(ctx, addr)
+			}
+			writer := f.Dial()
+			_, err := writer.Put(f.ctx, []byte(key), nil) // opens the stream of writes
+			require.NoError(t, err)
+			ctx, giveUp := context.WithCancel(f.ctx)
+			w, err := writer.Create(ctx, []byte(key))
+			require.NoError(t, err)
+			_, err = w.Write(valueOf(i, size))
+			require.NoError(t, err)
+			time.Sleep(time.Second)
+
+			toLeader.Hung.Store(true)
+			time.AfterFunc(delay, func() { toLeader.Hung.Store(false) })
+			time.AfterFunc(100*time.Millisecond, giveUp)
+			require.ErrorIs(t, w.Close(), kvd.ErrOutcomeUnknown)
+			time.Sleep(2 * delay)
+			require.True(t, f.hits(key, valueOf(i, size)), key)
+		}
 	})
 }
 
