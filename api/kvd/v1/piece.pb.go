@@ -877,6 +877,7 @@ func (*PrepareCopyResponse) Descriptor() ([]byte, []int) {
 type ConfirmCopiesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Assignments   []*Assignment          `protobuf:"bytes,1,rep,name=assignments,proto3" json:"assignments,omitempty"`
+	Notices       []*UploadNotice        `protobuf:"bytes,2,rep,name=notices,proto3" json:"notices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -918,6 +919,77 @@ func (x *ConfirmCopiesRequest) GetAssignments() []*Assignment {
 	return nil
 }
 
+func (x *ConfirmCopiesRequest) GetNotices() []*UploadNotice {
+	if x != nil {
+		return x.Notices
+	}
+	return nil
+}
+
+// UploadNotice tells a holder whether acknowledged writes can depend on its copies in a shard, so that it
+// can shut down without the shard's leader.
+type UploadNotice struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Index uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // The leader has applied the shard's log up to this index.
+	// If set, the origins have all pieces of the shard, and no write will need the holder's copies before the
+	// holder has answered a notice in which this field is not set. Such a notice revokes the earlier ones.
+	Uploaded      bool `protobuf:"varint,3,opt,name=uploaded,proto3" json:"uploaded,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UploadNotice) Reset() {
+	*x = UploadNotice{}
+	mi := &file_kvd_v1_piece_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UploadNotice) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UploadNotice) ProtoMessage() {}
+
+func (x *UploadNotice) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_piece_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UploadNotice.ProtoReflect.Descriptor instead.
+func (*UploadNotice) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *UploadNotice) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *UploadNotice) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *UploadNotice) GetUploaded() bool {
+	if x != nil {
+		return x.Uploaded
+	}
+	return false
+}
+
 type ConfirmCopiesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// For each assignment, whether the file has the piece's size and checksum, and it and its directory
@@ -939,7 +1011,7 @@ type ConfirmCopiesResponse struct {
 
 func (x *ConfirmCopiesResponse) Reset() {
 	*x = ConfirmCopiesResponse{}
-	mi := &file_kvd_v1_piece_proto_msgTypes[13]
+	mi := &file_kvd_v1_piece_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -951,7 +1023,7 @@ func (x *ConfirmCopiesResponse) String() string {
 func (*ConfirmCopiesResponse) ProtoMessage() {}
 
 func (x *ConfirmCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_piece_proto_msgTypes[13]
+	mi := &file_kvd_v1_piece_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +1036,7 @@ func (x *ConfirmCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ConfirmCopiesResponse) GetSynced() []bool {
@@ -1031,7 +1103,7 @@ type PullCopyResponse struct {
 
 func (x *PullCopyResponse) Reset() {
 	*x = PullCopyResponse{}
-	mi := &file_kvd_v1_piece_proto_msgTypes[14]
+	mi := &file_kvd_v1_piece_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +1115,7 @@ func (x *PullCopyResponse) String() string {
 func (*PullCopyResponse) ProtoMessage() {}
 
 func (x *PullCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_piece_proto_msgTypes[14]
+	mi := &file_kvd_v1_piece_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,7 +1128,7 @@ func (x *PullCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullCopyResponse.ProtoReflect.Descriptor instead.
 func (*PullCopyResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{15}
 }
 
 // PieceOp is the log entry with which a leader changes pieces. Each step has its own outcome.
@@ -1070,7 +1142,7 @@ type PieceOp struct {
 
 func (x *PieceOp) Reset() {
 	*x = PieceOp{}
-	mi := &file_kvd_v1_piece_proto_msgTypes[15]
+	mi := &file_kvd_v1_piece_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1154,7 @@ func (x *PieceOp) String() string {
 func (*PieceOp) ProtoMessage() {}
 
 func (x *PieceOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_piece_proto_msgTypes[15]
+	mi := &file_kvd_v1_piece_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1167,7 @@ func (x *PieceOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PieceOp.ProtoReflect.Descriptor instead.
 func (*PieceOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PieceOp) GetTerm() uint64 {
@@ -1123,7 +1195,7 @@ type ReportCopiesRequest_Copy struct {
 
 func (x *ReportCopiesRequest_Copy) Reset() {
 	*x = ReportCopiesRequest_Copy{}
-	mi := &file_kvd_v1_piece_proto_msgTypes[16]
+	mi := &file_kvd_v1_piece_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1135,7 +1207,7 @@ func (x *ReportCopiesRequest_Copy) String() string {
 func (*ReportCopiesRequest_Copy) ProtoMessage() {}
 
 func (x *ReportCopiesRequest_Copy) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_piece_proto_msgTypes[16]
+	mi := &file_kvd_v1_piece_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1189,7 +1261,7 @@ type PieceOp_Update struct {
 
 func (x *PieceOp_Update) Reset() {
 	*x = PieceOp_Update{}
-	mi := &file_kvd_v1_piece_proto_msgTypes[17]
+	mi := &file_kvd_v1_piece_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1201,7 +1273,7 @@ func (x *PieceOp_Update) String() string {
 func (*PieceOp_Update) ProtoMessage() {}
 
 func (x *PieceOp_Update) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_piece_proto_msgTypes[17]
+	mi := &file_kvd_v1_piece_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1214,7 +1286,7 @@ func (x *PieceOp_Update) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PieceOp_Update.ProtoReflect.Descriptor instead.
 func (*PieceOp_Update) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{15, 0}
+	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{16, 0}
 }
 
 func (x *PieceOp_Update) GetBlobId() []byte {
@@ -1283,7 +1355,7 @@ type PieceOp_Step struct {
 
 func (x *PieceOp_Step) Reset() {
 	*x = PieceOp_Step{}
-	mi := &file_kvd_v1_piece_proto_msgTypes[18]
+	mi := &file_kvd_v1_piece_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1295,7 +1367,7 @@ func (x *PieceOp_Step) String() string {
 func (*PieceOp_Step) ProtoMessage() {}
 
 func (x *PieceOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_piece_proto_msgTypes[18]
+	mi := &file_kvd_v1_piece_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1308,7 +1380,7 @@ func (x *PieceOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PieceOp_Step.ProtoReflect.Descriptor instead.
 func (*PieceOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{15, 1}
+	return file_kvd_v1_piece_proto_rawDescGZIP(), []int{16, 1}
 }
 
 func (x *PieceOp_Step) GetKey() []byte {
@@ -1470,9 +1542,14 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\adry_run\x18\n" +
 	" \x01(\bR\x06dryRun\x12'\n" +
 	"\x0fuploads_blocked\x18F \x01(\bR\x0euploadsBlocked\"\x15\n" +
-	"\x13PrepareCopyResponse\"L\n" +
+	"\x13PrepareCopyResponse\"|\n" +
 	"\x14ConfirmCopiesRequest\x124\n" +
-	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\x9a\x02\n" +
+	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\x12.\n" +
+	"\anotices\x18\x02 \x03(\v2\x14.kvd.v1.UploadNoticeR\anotices\"V\n" +
+	"\fUploadNotice\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x1a\n" +
+	"\buploaded\x18\x03 \x01(\bR\buploaded\"\x9a\x02\n" +
 	"\x15ConfirmCopiesResponse\x12\x16\n" +
 	"\x06synced\x18\x01 \x03(\bR\x06synced\x12\x1e\n" +
 	"\n" +
@@ -1527,7 +1604,7 @@ func file_kvd_v1_piece_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_piece_proto_rawDescData
 }
 
-var file_kvd_v1_piece_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_kvd_v1_piece_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_kvd_v1_piece_proto_goTypes = []any{
 	(*Piece)(nil),                    // 0: kvd.v1.Piece
 	(*PieceCopy)(nil),                // 1: kvd.v1.PieceCopy
@@ -1542,48 +1619,50 @@ var file_kvd_v1_piece_proto_goTypes = []any{
 	(*PrepareCopyRequest)(nil),       // 10: kvd.v1.PrepareCopyRequest
 	(*PrepareCopyResponse)(nil),      // 11: kvd.v1.PrepareCopyResponse
 	(*ConfirmCopiesRequest)(nil),     // 12: kvd.v1.ConfirmCopiesRequest
-	(*ConfirmCopiesResponse)(nil),    // 13: kvd.v1.ConfirmCopiesResponse
-	(*PullCopyResponse)(nil),         // 14: kvd.v1.PullCopyResponse
-	(*PieceOp)(nil),                  // 15: kvd.v1.PieceOp
-	(*ReportCopiesRequest_Copy)(nil), // 16: kvd.v1.ReportCopiesRequest.Copy
-	(*PieceOp_Update)(nil),           // 17: kvd.v1.PieceOp.Update
-	(*PieceOp_Step)(nil),             // 18: kvd.v1.PieceOp.Step
-	(WriteOutcome)(0),                // 19: kvd.v1.WriteOutcome
+	(*UploadNotice)(nil),             // 13: kvd.v1.UploadNotice
+	(*ConfirmCopiesResponse)(nil),    // 14: kvd.v1.ConfirmCopiesResponse
+	(*PullCopyResponse)(nil),         // 15: kvd.v1.PullCopyResponse
+	(*PieceOp)(nil),                  // 16: kvd.v1.PieceOp
+	(*ReportCopiesRequest_Copy)(nil), // 17: kvd.v1.ReportCopiesRequest.Copy
+	(*PieceOp_Update)(nil),           // 18: kvd.v1.PieceOp.Update
+	(*PieceOp_Step)(nil),             // 19: kvd.v1.PieceOp.Step
+	(WriteOutcome)(0),                // 20: kvd.v1.WriteOutcome
 }
 var file_kvd_v1_piece_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Piece.copies:type_name -> kvd.v1.PieceCopy
-	19, // 1: kvd.v1.PieceResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	20, // 1: kvd.v1.PieceResponse.outcome:type_name -> kvd.v1.WriteOutcome
 	0,  // 2: kvd.v1.PieceResponse.piece:type_name -> kvd.v1.Piece
 	0,  // 3: kvd.v1.LocatePiecesResponse.pieces:type_name -> kvd.v1.Piece
-	16, // 4: kvd.v1.ReportCopiesRequest.copies:type_name -> kvd.v1.ReportCopiesRequest.Copy
+	17, // 4: kvd.v1.ReportCopiesRequest.copies:type_name -> kvd.v1.ReportCopiesRequest.Copy
 	0,  // 5: kvd.v1.Assignment.piece:type_name -> kvd.v1.Piece
 	9,  // 6: kvd.v1.PrepareCopyRequest.assignment:type_name -> kvd.v1.Assignment
 	9,  // 7: kvd.v1.ConfirmCopiesRequest.assignments:type_name -> kvd.v1.Assignment
-	18, // 8: kvd.v1.PieceOp.steps:type_name -> kvd.v1.PieceOp.Step
-	1,  // 9: kvd.v1.PieceOp.Update.add:type_name -> kvd.v1.PieceCopy
-	1,  // 10: kvd.v1.PieceOp.Update.set:type_name -> kvd.v1.PieceCopy
-	0,  // 11: kvd.v1.PieceOp.Step.open:type_name -> kvd.v1.Piece
-	3,  // 12: kvd.v1.PieceOp.Step.seal:type_name -> kvd.v1.SealPieceRequest
-	17, // 13: kvd.v1.PieceOp.Step.update:type_name -> kvd.v1.PieceOp.Update
-	2,  // 14: kvd.v1.Pieces.Open:input_type -> kvd.v1.OpenPieceRequest
-	3,  // 15: kvd.v1.Pieces.Seal:input_type -> kvd.v1.SealPieceRequest
-	5,  // 16: kvd.v1.Pieces.Locate:input_type -> kvd.v1.LocatePiecesRequest
-	7,  // 17: kvd.v1.Pieces.Report:input_type -> kvd.v1.ReportCopiesRequest
-	10, // 18: kvd.v1.Copies.Prepare:input_type -> kvd.v1.PrepareCopyRequest
-	12, // 19: kvd.v1.Copies.Confirm:input_type -> kvd.v1.ConfirmCopiesRequest
-	9,  // 20: kvd.v1.Copies.Pull:input_type -> kvd.v1.Assignment
-	4,  // 21: kvd.v1.Pieces.Open:output_type -> kvd.v1.PieceResponse
-	4,  // 22: kvd.v1.Pieces.Seal:output_type -> kvd.v1.PieceResponse
-	6,  // 23: kvd.v1.Pieces.Locate:output_type -> kvd.v1.LocatePiecesResponse
-	8,  // 24: kvd.v1.Pieces.Report:output_type -> kvd.v1.ReportCopiesResponse
-	11, // 25: kvd.v1.Copies.Prepare:output_type -> kvd.v1.PrepareCopyResponse
-	13, // 26: kvd.v1.Copies.Confirm:output_type -> kvd.v1.ConfirmCopiesResponse
-	14, // 27: kvd.v1.Copies.Pull:output_type -> kvd.v1.PullCopyResponse
-	21, // [21:28] is the sub-list for method output_type
-	14, // [14:21] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	13, // 8: kvd.v1.ConfirmCopiesRequest.notices:type_name -> kvd.v1.UploadNotice
+	19, // 9: kvd.v1.PieceOp.steps:type_name -> kvd.v1.PieceOp.Step
+	1,  // 10: kvd.v1.PieceOp.Update.add:type_name -> kvd.v1.PieceCopy
+	1,  // 11: kvd.v1.PieceOp.Update.set:type_name -> kvd.v1.PieceCopy
+	0,  // 12: kvd.v1.PieceOp.Step.open:type_name -> kvd.v1.Piece
+	3,  // 13: kvd.v1.PieceOp.Step.seal:type_name -> kvd.v1.SealPieceRequest
+	18, // 14: kvd.v1.PieceOp.Step.update:type_name -> kvd.v1.PieceOp.Update
+	2,  // 15: kvd.v1.Pieces.Open:input_type -> kvd.v1.OpenPieceRequest
+	3,  // 16: kvd.v1.Pieces.Seal:input_type -> kvd.v1.SealPieceRequest
+	5,  // 17: kvd.v1.Pieces.Locate:input_type -> kvd.v1.LocatePiecesRequest
+	7,  // 18: kvd.v1.Pieces.Report:input_type -> kvd.v1.ReportCopiesRequest
+	10, // 19: kvd.v1.Copies.Prepare:input_type -> kvd.v1.PrepareCopyRequest
+	12, // 20: kvd.v1.Copies.Confirm:input_type -> kvd.v1.ConfirmCopiesRequest
+	9,  // 21: kvd.v1.Copies.Pull:input_type -> kvd.v1.Assignment
+	4,  // 22: kvd.v1.Pieces.Open:output_type -> kvd.v1.PieceResponse
+	4,  // 23: kvd.v1.Pieces.Seal:output_type -> kvd.v1.PieceResponse
+	6,  // 24: kvd.v1.Pieces.Locate:output_type -> kvd.v1.LocatePiecesResponse
+	8,  // 25: kvd.v1.Pieces.Report:output_type -> kvd.v1.ReportCopiesResponse
+	11, // 26: kvd.v1.Copies.Prepare:output_type -> kvd.v1.PrepareCopyResponse
+	14, // 27: kvd.v1.Copies.Confirm:output_type -> kvd.v1.ConfirmCopiesResponse
+	15, // 28: kvd.v1.Copies.Pull:output_type -> kvd.v1.PullCopyResponse
+	22, // [22:29] is the sub-list for method output_type
+	15, // [15:22] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_piece_proto_init() }
@@ -1592,7 +1671,7 @@ func file_kvd_v1_piece_proto_init() {
 		return
 	}
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_piece_proto_msgTypes[18].OneofWrappers = []any{
+	file_kvd_v1_piece_proto_msgTypes[19].OneofWrappers = []any{
 		(*PieceOp_Step_Open)(nil),
 		(*PieceOp_Step_Seal)(nil),
 		(*PieceOp_Step_Update)(nil),
@@ -1603,7 +1682,7 @@ func file_kvd_v1_piece_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_piece_proto_rawDesc), len(file_kvd_v1_piece_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -840,7 +840,8 @@ type Dependence struct {
 	QuorumShutsDown bool `protobuf:"varint,4,opt,name=quorum_shuts_down,json=quorumShutsDown,proto3" json:"quorum_shuts_down,omitempty"`
 	// New writes may need the nodes that are shutting down. It is implied by quorum_shuts_down.
 	TooFewStay bool `protobuf:"varint,5,opt,name=too_few_stay,json=tooFewStay,proto3" json:"too_few_stay,omitempty"`
-	// Other nodes that will ask again: those that are not stopping yet, and cache nodes that are still running.
+	// Other nodes that still need the leader. Of those that are shutting down, these are the cache nodes and the
+	// servers that are not stopping yet. The nodes that stay count while an UploadNotice for them is due.
 	OtherNodes int64 `protobuf:"varint,6,opt,name=other_nodes,json=otherNodes,proto3" json:"other_nodes,omitempty"`
 	// The leader's latest poll of all nodes, which began this long ago. It is unset if there has been none.
 	PollAgeMs        *int64 `protobuf:"varint,7,opt,name=poll_age_ms,json=pollAgeMs,proto3,oneof" json:"poll_age_ms,omitempty"`

@@ -256,3 +256,110 @@ func TestStoppingServersRefuseWrites(t *testing.T) {
 		})
 	}
 }
+
+// A log's upload is normally deferred for longer than a node waits for progress.
+func TestShutdownExpeditesLogs(t *testing.T) {
+	withFleet(t, 1, 0, func(t *testing.T, w placedFixture) {
+		w.Refusal.Store(nil)
+		w.Store("log", []byte("step 1\n"))
+		w.Flush()
+		_, err := w.Runs.Append(w.Ctx, []byte("log"), []byte("step 2\n"))
+		require.NoError(t, err)
+		require.NoError(t, w.Runs.Close())
+		began := time.Now()
+		require.Zero(t, w.signal(0)())
+		require.Less(t, time.Since(began), testFlushTimeout)
+		requireOrigin(w.WritableFixture, map[string][]byte{"log": []byte("step 1\nstep 2\n")})
+	})
+}
+
+// withUploadedValue runs f on three servers and two cache nodes, at the indexes 3 and 4. The cache
+// nodes are the holders of the key "model", which is uploaded. Further uploads fail.
+func withUploadedValue(t *testing.T, f func(*testing.T, placedFixture)) {
+	withFleet(t, 3, 2, func(t *testing.T, w placedFixture) {
+		require.NoError(t, w.Runs.Close())
+		w.ClientConfig.HostID = w.Configs[3].HostID
+		w.Runs = w.Dial("runs")
+		w.Refusal.Store(nil)
+		w.Store("model", servertest.RandomValue(smallPiece))
+		w.Flush()
+		require.Equal(t, []int{3, 4}, w.indexesOf(holdersOf(w.records()[0])))
+		w.Refusal.Store(&origin.ErrUnavailable)
+		f(t, w)
+	})
+}
+
+// stopServers ends the job, and then stops the three servers together.
+func (w placedFixture) stopServers() (failed int) {
+	require.NoError(w.T, w.Runs.Close())
+	return w.signal(0, 1, 2)()
+}
+
+func (w placedFixture) killServers() {
+	require.NoError(w.T, w.Runs.Close())
+	for i := range 3 {
+		_ = w.Nodes[i].Kill()
+	}
+	for i := range 3 {
+		w.StopNode(i)
+	}
+}
+
+func (w placedFixture) restartServers() {
+	require.Zero(w.T, w.stopServers())
+	w.MustStart(0, 1, 2)
+	w.Runs = w.Dial("runs")
+}
+
+func TestHoldersStopAfterTheServers(t *testing.T) {
+	for name, test := range map[string]struct {
+		stopServers func(placedFixture)
+		failed      int // of the two holders
+	}{
+		"together": {stopServers: func(w placedFixture) { require.Zero(w.T, w.stopServers()) }},
+		"one by one": {stopServers: func(w placedFixture) {
+			require.NoError(w.T, w.Runs.Close())
+			for i := range 3 {
+				require.Zero(w.T, w.signal(i)())
+			}
+		}},
+		"after the last upload": {stopServers: func(w placedFixture) {
+			w.Store("dirty", servertest.RandomValue(smallPiece))
+			time.AfterFunc(testFlushTimeout/2, func() { w.Refusal.Store(nil) })
+			require.Zero(w.T, w.stopServers())
+		}},
+		"with a dirty piece": {failed: 2, stopServers: func(w placedFixture) {
+			w.Store("dirty", servertest.RandomValue(smallPiece))
+			require.NotZero(w.T, w.stopServers())
+		}},
+		"in a crash": {failed: 2, stopServers: placedFixture.killServers},
+		"in a crash after a restart and a new value": {failed: 2, stopServers: func(w placedFixture) {
+			w.restartServers()
+			w.Store("dirty", servertest.RandomValue(smallPiece))
+			w.killServers()
+		}},
+		"in a crash after a restart and a write that shares a piece": {failed: 2, stopServers: func(w placedFixture) {
+			w.restartServers()
+			source, err := w.Runs.Open(w.Ctx, []byte("model"))
+			require.NoError(w.T, err)
+			part, err := w.Runs.Create(w.Ctx, []byte("part"))
+			require.NoError(w.T, err)
+			require.NoError(w.T, part.CopyRange(source, 0, smallPiece-smallChunk))
+			require.NoError(w.T, part.Close())
+			require.NoError(w.T, source.Close())
+			require.Len(w.T, w.records(), 1)
+			w.killServers()
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withUploadedValue(t, func(t *testing.T, w placedFixture) {
+				test.stopServers(w)
+				began := time.Now()
+				require.Equal(t, test.failed, w.signal(3, 4)())
+				if test.failed == 0 {
+					require.Less(t, time.Since(began), testFlushTimeout)
+				}
+			})
+		})
+	}
+}

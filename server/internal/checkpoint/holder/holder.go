@@ -86,6 +86,7 @@ type Service struct {
 	writes activity
 	chains chainProgress
 
+	notices      uploadNotices
 	shuttingDown atomic.Bool
 	stopping     atomic.Bool
 
@@ -266,6 +267,9 @@ const receivingFor = 3 * time.Second
 // open, and reports for each whether it is complete and durable. A request without copies is a
 // poll.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
+	for _, notice := range req.GetNotices() {
+		s.notices.record(notice)
+	}
 	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), ShuttingDown: s.shuttingDown.Load()}
 	resp.Stopping = s.stopping.Load()
 	for _, d := range s.cfg.Store.Drives() {

@@ -48,7 +48,8 @@
 // unfinished writes, then those that a reader holds. Any other piece is only cache. It gives up
 // such copies and gets no new ones, unless a write comes to share it ([Directory.CheckCopies]). The
 // same classification (status.go) tells health checks and drains which nodes hold what, and a
-// node that is shutting down whether it may stop ([Directory.Dependence]).
+// node that is shutting down whether it may stop ([Directory.Dependence]). A holder that outlasts
+// the servers relies on their last notice instead (notices.go).
 //
 // Each node also reports its files, like an HDFS block report, and deletes those that are in no
 // record (Directory.report). If a record expects a reported copy on a node that is gone, ensure

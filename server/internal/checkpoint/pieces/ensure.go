@@ -182,6 +182,14 @@ type task struct {
 	refused refusals
 }
 
+// notices returns what the task's requests must carry: a revocation if a write needs the piece.
+func (t *task) notices() noticeSet {
+	if !t.goal.forWriter && !isDirty(t.leader.replica.Shard, t.piece) {
+		return nil
+	}
+	return noticeSet{t.leader: t.leader.revocation()}
+}
+
 // update commits a change to the piece's record and reloads t.piece. It commits nothing if the
 // record would stay the same.
 func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
@@ -279,7 +287,7 @@ func (t *task) ask(ctx context.Context, v view, node uint64, c *kvdv1.PieceCopy)
 	if !v.isMember(node) {
 		return answer, nil
 	}
-	resp, err := t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: c.GetId()})
+	resp, err := t.holders.confirm(ctx, node, t.notices(), &kvdv1.Assignment{Piece: t.piece, CopyId: c.GetId()})
 	wasSynced := c.GetSynced() || c.GetStalled()
 	answer.Synced = slices.Contains(resp.GetSynced(), true)
 	answer.Stalled = wasSynced && len(resp.GetStalled()) > 0
@@ -297,7 +305,7 @@ func (t *task) addCopies(ctx context.Context) error {
 		node := m.GetNodeId()
 		// Check that the node answers before asking it to fetch the piece. A poll has a short
 		// timeout, whereas a request to fetch would wait for all of pullTimeout if the node hangs.
-		if _, err := t.holders.poll(ctx, node); err != nil {
+		if _, err := t.holders.poll(ctx, node, t.notices()); err != nil {
 			t.refused[node] = err
 			continue
 		}

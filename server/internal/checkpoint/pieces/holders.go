@@ -68,13 +68,12 @@ func call[Req, Resp any](
 	return resp, conn.Invoke(ctx, method, req, resp)
 }
 
-// poll sends an empty Confirm request to a node. It records whether the node answered, whether the
-// node is about to stop, and the node's generation, a number that changes when it may have lost
+// poll sends a node a Confirm request without copies. It records whether the node answered, whether
+// the node is about to stop, and the node's generation, a number that changes when it may have lost
 // files.
-func (h *holders) poll(ctx context.Context, node uint64) (*kvdv1.ConfirmCopiesResponse, error) {
+func (h *holders) poll(ctx context.Context, node uint64, notices noticeSet) (*kvdv1.ConfirmCopiesResponse, error) {
 	sent := time.Now()
-	resp, err := call(ctx, h.cfg, node, pollTimeout,
-		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{}, kvdv1.CopiesServer.Confirm)
+	resp, err := h.sendConfirm(ctx, node, pollTimeout, notices, nil)
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
@@ -124,16 +123,30 @@ func (h *holders) sendPrepare(ctx context.Context, node uint64, req *kvdv1.Prepa
 // confirm asks a node to sync the given copies to its drives, and reports for each whether it is
 // complete and durable.
 func (h *holders) confirm(
-	ctx context.Context, node uint64, copies ...*kvdv1.Assignment,
+	ctx context.Context, node uint64, notices noticeSet, copies ...*kvdv1.Assignment,
 ) (*kvdv1.ConfirmCopiesResponse, error) {
-	resp, err := call(ctx, h.cfg, node, confirmTimeout,
-		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{Assignments: copies}, kvdv1.CopiesServer.Confirm)
+	resp, err := h.sendConfirm(ctx, node, confirmTimeout, notices, copies)
 	if err == nil && len(resp.GetSynced()) != len(copies) {
 		err = rpcerr.Invalid("node %d answered for %d of %d copies", node, len(resp.GetSynced()), len(copies))
 	}
 	h.penalize(ctx, node, err)
 	if err != nil {
 		return nil, err
+	}
+	return resp, nil
+}
+
+// sendConfirm sends a Confirm request, and tells the senders of the notices if the node answers.
+func (h *holders) sendConfirm(
+	ctx context.Context, node uint64, timeout time.Duration, notices noticeSet, copies []*kvdv1.Assignment,
+) (*kvdv1.ConfirmCopiesResponse, error) {
+	req := &kvdv1.ConfirmCopiesRequest{Assignments: copies, Notices: slices.Collect(maps.Values(notices))}
+	resp, err := call(ctx, h.cfg, node, timeout, kvdv1.Copies_Confirm_FullMethodName, req, kvdv1.CopiesServer.Confirm)
+	if err != nil {
+		return nil, err
+	}
+	for l, notice := range notices {
+		l.notices.recordAnswer(node, notice)
 	}
 	return resp, nil
 }

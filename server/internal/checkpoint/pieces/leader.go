@@ -50,6 +50,7 @@ type leader struct {
 	survey atomic.Pointer[survey]
 	// surveyRequested makes the next poll a survey.
 	surveyRequested atomic.Bool
+	notices         noticeTable
 
 	// scan is the latest result of pieces.
 	scan struct {

@@ -105,10 +105,11 @@ func (m *Manager) poll(ctx context.Context) {
 	}
 	slices.Sort(nodes)
 	nodes = slices.DeleteFunc(slices.Compact(nodes), func(node uint64) bool { return !v.isMember(node) })
-	result := &survey{began: time.Now(), answers: map[uint64]*kvdv1.ConfirmCopiesResponse{}}
+	notices := m.directory.takeNotices(surveying)
+	result := &survey{began: time.Now(), answers: map[uint64]*kvdv1.ConfirmCopiesResponse{}, notices: notices}
 	answers := make([]*kvdv1.ConfirmCopiesResponse, len(nodes))
 	// Errors are ignored here, because holders.poll records them in the health table.
-	concurrently(nodes, func(i int, node uint64) { answers[i], _ = m.holders.poll(ctx, node) })
+	concurrently(nodes, func(i int, node uint64) { answers[i], _ = m.holders.poll(ctx, node, notices) })
 	for i, node := range nodes {
 		result.answers[node] = answers[i]
 	}
@@ -226,7 +227,7 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []usedPiece, due 
 	concurrently(sortedKeys(due), func(_ int, node uint64) {
 		clean := true
 		for page := range slices.Chunk(byNode[node], auditPage) {
-			resp, err := m.holders.confirm(ctx, node, page...)
+			resp, err := m.holders.confirm(ctx, node, nil, page...)
 			if err != nil {
 				return
 			}

@@ -24,6 +24,7 @@ const maxSurveyAge = 300 * time.Millisecond
 type survey struct {
 	began   time.Time                               // on the monotonic clock
 	answers map[uint64]*kvdv1.ConfirmCopiesResponse // by node; nil for one that did not answer
+	notices noticeSet                               // what the poll has carried
 }
 
 // AnnounceShutdown records that a node is about to stop. Placement and repair take that into account at once.
@@ -93,6 +94,10 @@ func (d *Directory) Dependence(shard uint32, req *kvdv1.AnnounceShutdownRequest)
 	if polled == nil {
 		return dep, nil
 	}
+	if !polled.notices[l].GetUploaded() && d.uploadNotice(l) != nil {
+		awaitsNotice := func(other uint64) bool { return v.health[other] < peerhealth.ShuttingDown }
+		dep.OtherNodes += int64(v.countNodes(awaitsNotice))
+	}
 	dep.PollAgeMs = proto.Int64(time.Since(polled.began).Milliseconds())
 	for other, answer := range polled.answers {
 		dep.WritersConnected = dep.WritersConnected || slices.Contains(answer.GetOpenNamespaces(), namespace)
@@ -136,7 +141,8 @@ func (d *Directory) CheckQuorum(shard uint32) error {
 // CheckCopies returns a retryable status error unless a write that needs the given pieces may be
 // committed. Each needs its required copies, which a cached piece may have given up, and one of
 // them on a node that answers and is not stopping. Otherwise the write might never be uploaded, and
-// would block all later ones. This node must lead the shard. CheckCopies does not block.
+// would block all later ones. No such node may still have an upload notice (see notices.go). This
+// node must lead the shard. CheckCopies does not block.
 func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 	l, err := d.leaderOf(shard)
 	if err != nil {
@@ -144,6 +150,12 @@ func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 	}
 	v := d.view()
 	usable := func(m *member) bool { return v.health[m.GetNodeId()] < peerhealth.Stopping }
+	mayHaveNotice := func(m *member) bool { return usable(m) && l.notices.mayHaveNotice(m.GetNodeId()) }
+	awaitsRevocation := func(p *kvdv1.Piece) bool { return slices.ContainsFunc(v.syncedMembers(p), mayHaveNotice) }
+	if slices.ContainsFunc(needed, awaitsRevocation) {
+		l.notices.revocationRequested.Store(true)
+		d.pollDue.Notify()
+	}
 	for _, p := range needed {
 		var problem string
 		switch {
@@ -151,6 +163,8 @@ func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 			problem = "is on no node that answers; start the nodes that are down, or write the value again"
 		case fsm.SyncedCopies(p) < int(p.GetRequiredCopies()):
 			problem = "has lost a copy, which has not been replaced yet; run kvctl cluster health"
+		case awaitsRevocation(p):
+			problem = "is on a node that has not answered the shard's leader yet; try again"
 		default:
 			continue
 		}

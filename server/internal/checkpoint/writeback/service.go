@@ -121,6 +121,8 @@ type Holder interface {
 	YieldToWriters(ctx context.Context, size int64)
 	// HasWriters reports whether a client that may write to a namespace is connected to this node.
 	HasWriters(namespace uint32) bool
+	// IsUploaded reports whether a shard's leader has said that no write depends on this node's copies.
+	IsUploaded(shard uint32) bool
 	// BeginShutdown makes the node tell leaders and writers that it is about to stop.
 	BeginShutdown()
 	// StopAccepting makes the node refuse new copies.

@@ -39,7 +39,8 @@ import (
 //     stopping servers, the leader also refuses new writes. The data that depends on the node can
 //     therefore only shrink, and the node waits until its dirty pieces have been moved or uploaded.
 //     If the quorum is shutting down, nobody could upload afterwards, so the node waits until the
-//     queue is empty. A server then also waits for the other nodes that still need a report.
+//     queue is empty. A server then also waits for the other nodes that still need a report,
+//     and until the leader has told the nodes that stay that all pieces are uploaded.
 //
 // After the second stage, the node stops serving requests, and Service.Drain fails the parts that
 // it is uploading for other nodes.
@@ -51,6 +52,10 @@ import (
 // stays and the job is connected, so the servers go on serving. The job saves and exits. The
 // servers then refuse writes, upload the checkpoint, and exit. Had only one server been signaled,
 // it would have exited as soon as its dirty pieces were on the other two.
+//
+// A node that is signaled after the servers have stopped gets no report. It consults its own
+// replica, or else the upload notice that the last leader has sent (pieces/notices.go). A node with
+// copies that has neither, as after a crash of the servers, must assume that writes depend on it.
 //
 // # Invariants
 //
@@ -214,8 +219,8 @@ func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, sd *shutdown, err error
 	b.Error = rpcerr.Item(err)
 	known := false
 	switch local := s.localBacklog(ns); {
-	case local == nil && s.cfg.Drives.Bytes() == 0:
-		// The node has neither a replica nor a copy.
+	case local == nil && (s.cfg.Drives.Bytes() == 0 || s.cfg.Holder.IsUploaded(s.shardOf(ns))):
+		// The node has neither a replica nor a copy that a write may need.
 		b.Changes = 0
 		known = true
 	case local != nil && local.GetThrough() >= sd.lastQueued:

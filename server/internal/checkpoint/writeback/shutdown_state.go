@@ -35,8 +35,8 @@ const (
 	// In stateFlushing, writes depend on the node, and are being uploaded or moved to other nodes.
 	stateFlushing shutdownState = "flushing"
 	// In stateLingering, the node could exit without losing a write, but others would get errors.
-	// Either its vote keeps a leader available to nodes that still need their last report, or it has
-	// copies of uploaded values to which the leader still directs readers.
+	// Either its vote keeps a leader available to nodes that still need their last report or an
+	// upload notice, or it has copies of uploaded values to which the leader still directs readers.
 	stateLingering shutdownState = "lingering"
 	// In stateFinished, nothing needs the node any longer, or its wait has timed out.
 	// shutdown.leavesWrites says whether acknowledged writes are left.

@@ -1,0 +1,113 @@
+package pieces
+
+import (
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
+)
+
+// # Upload notices
+//
+// A holder cannot see from its files whether their pieces have been uploaded, and it has nobody to
+// ask once the servers have stopped. So when the servers are stopping and a shard has no dirty
+// piece, the shard's leader sends all members an upload notice with its next survey. The servers
+// wait for that survey. A holder that has the notice can later shut down without a leader.
+//
+// The servers may start again before the holder stops, and a write can then make a piece dirty
+// again. For example, an append shares the pieces of the uploaded value. The leader must therefore
+// revoke the notice first. A new leader does not know what its predecessors have sent, so it sends
+// each holder a revocation in any case:
+//
+//   - A request that syncs or moves a copy for a write carries the revocation, so a new value does
+//     not wait for a further request.
+//   - [Directory.CheckCopies] delays a write that needs other copies until the next poll has carried
+//     the revocation to their holders. A holder that does not answer the poll counts as down, and
+//     the write then does not rely on that holder.
+//
+// A write that has passed CheckCopies just before the leader sends a notice is not acknowledged,
+// because [Directory.CheckQuorum] fails after its commit. Notices and revocations name a log index,
+// so that a holder can ignore a notice that arrives after its revocation.
+
+// A noticeSet has the notices and revocations that one request carries, by their senders.
+type noticeSet map[*leader]*kvdv1.UploadNotice
+
+// A noticeTable records which holders may have an upload notice for one shard. It is valid for one
+// Raft term, and is safe for concurrent use.
+type noticeTable struct {
+	// revocationRequested makes the next poll carry a revocation.
+	revocationRequested atomic.Bool
+
+	mu         sync.Mutex
+	uploadedAt uint64            // the log index of the latest upload notice
+	revokedAt  map[uint64]uint64 // by node, the log index of the latest revocation that it has answered
+}
+
+// recordUploaded must be called before an upload notice with the given log index is sent.
+func (t *noticeTable) recordUploaded(index uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.uploadedAt = index
+}
+
+// recordAnswer records that a node has answered a request with the given notice.
+func (t *noticeTable) recordAnswer(node uint64, notice *kvdv1.UploadNotice) {
+	if notice.GetUploaded() {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.revokedAt == nil {
+		t.revokedAt = map[uint64]uint64{}
+	}
+	t.revokedAt[node] = max(t.revokedAt[node], notice.GetIndex())
+}
+
+// mayHaveNotice reports whether a node may have an upload notice that has not been revoked.
+func (t *noticeTable) mayHaveNotice(node uint64) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	revokedAt, answered := t.revokedAt[node]
+	return !answered || revokedAt < t.uploadedAt
+}
+
+// revocation returns a notice that revokes all upload notices for the shard so far.
+func (l *leader) revocation() *kvdv1.UploadNotice {
+	return &kvdv1.UploadNotice{Shard: l.replica.Number, Index: l.replica.AppliedIndex()}
+}
+
+// uploadNotice returns an upload notice for the shard of l, or nil if the shard still accepts
+// writes or may have a dirty piece.
+func (d *Directory) uploadNotice(l *leader) *kvdv1.UploadNotice {
+	// The order matters: a write that the scan misses must be one that is refused.
+	refusesWrites := d.CheckQuorum(l.replica.Number) != nil
+	if !refusesWrites || l.replica.ServedTerm() != l.term {
+		return nil
+	}
+	index := l.replica.AppliedIndex()
+	all, err := l.pieces()
+	if err != nil || slices.ContainsFunc(all, func(p usedPiece) bool { return p.use == fsm.Dirty }) {
+		return nil
+	}
+	return &kvdv1.UploadNotice{Shard: l.replica.Number, Index: index, Uploaded: true}
+}
+
+// takeNotices returns the notices and revocations that the next poll must carry. surveying lists
+// the leaders for which that poll is a survey.
+func (d *Directory) takeNotices(surveying []*leader) noticeSet {
+	notices := noticeSet{}
+	for _, l := range d.leaders() {
+		if l.notices.revocationRequested.Swap(false) {
+			notices[l] = l.revocation()
+		}
+	}
+	for _, l := range surveying {
+		if notice := d.uploadNotice(l); notice != nil {
+			l.notices.recordUploaded(notice.GetIndex())
+			notices[l] = notice
+		}
+	}
+	return notices
+}
