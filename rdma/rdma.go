@@ -231,7 +231,7 @@ type AttrSource interface {
 	Attr(id RegionID) ([]byte, error)
 }
 
-// SelfClosing is implemented by domains that their target closes when it has to reopen its devices.
+// SelfClosing is implemented by domains that their target closes when they lose their last device.
 // The server then creates a new domain, and registers the regions again.
 type SelfClosing interface {
 	// Done returns a channel that is closed when the domain begins to close, for any reason.

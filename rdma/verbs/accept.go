@@ -58,7 +58,12 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 func (d *domain) offeredPorts(ports *portSet) []portInfo {
 	infos := infosOf(ports.ports)
 	for i, p := range ports.ports {
-		if p.usable() && d.checkServing(p.n) != nil {
+		if !p.usable() {
+			continue
+		}
+		id, err := d.servingID(p.n)
+		infos[i].deviceID = id
+		if err != nil {
 			infos[i].state = rdma.PortUnavailable
 		}
 	}
@@ -87,10 +92,15 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 	if err != nil {
 		return railAnswer{}, err
 	}
+	if _, err := d.endpoint(peer, o.token); err != nil {
+		return railAnswer{}, err
+	}
+	isOffered := func(p localPort) bool {
+		id, err := d.servingID(p.n)
+		return err == nil && id == o.deviceID && p.number == int(o.port)
+	}
 	ports := d.t.devices.ports()
-	i := slices.IndexFunc(ports, func(p localPort) bool {
-		return p.usable() && p.deviceIndex == o.deviceIndex && p.number == int(o.port)
-	})
+	i := slices.IndexFunc(ports, isOffered)
 	if i < 0 {
 		return railAnswer{}, errPortUnavailable
 	}
@@ -98,9 +108,6 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 	gid, ok := port.spec.entry(o.gid)
 	if !ok {
 		return railAnswer{}, errPortUnavailable
-	}
-	if _, err := d.endpoint(peer, o.token); err != nil {
-		return railAnswer{}, err
 	}
 	endSlot, err := port.n.handshakes.beginSlot(ctx, slotID{o.token, o.slot})
 	if err != nil {
@@ -119,7 +126,7 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 	if err != nil {
 		return railAnswer{}, err
 	}
-	if d.checkServing(port.n) != nil {
+	if !isOffered(port) {
 		return railAnswer{}, errPortUnavailable
 	}
 	device := d.device(port.n)
@@ -137,7 +144,7 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 	if err != nil {
 		return railAnswer{}, err
 	}
-	if d.checkServing(port.n) != nil { // it stopped before there was a rail to close
+	if !isOffered(port) { // it stopped before there was a rail to close
 		r.close()
 		return railAnswer{}, errPortUnavailable
 	}

@@ -248,20 +248,20 @@ func (l *cmConnector) clientBye(*rail, bye) bool { return false }
 // accessError implements connector. Soft-iWARP reports a rejected READ and a dead target with the
 // same status. If the connection has other queue pairs, accessError returns nil so that the READ is
 // retried on one of them. On the last queue pair, the error wraps both ErrAccess and ErrConnLost.
-func (l *cmConnector) accessError(r *rail, s ibv.WCStatus) error {
-	if err := remoteAccessError(s); err != nil {
+func (l *cmConnector) accessError(r *rail, wc *ibv.Completion) error {
+	if err := remoteAccessError(wc); err != nil {
 		return err
 	}
 	// Soft-iWARP reports a rejected READ with one of these two statuses, depending on whether the
 	// disconnect is processed first.
-	if s != ibv.WCWRFlushErr && s != ibv.WCLocQPOpErr {
+	if wc.Status != ibv.WCWRFlushErr && wc.Status != ibv.WCLocQPOpErr {
 		return nil
 	}
 	if r.c.cause() != nil || r.isDying() || len(*r.c.alive.Load()) > 1 {
 		return nil
 	}
-	return fmt.Errorf("%w: verbs: READ rejected by the server's device, or %w (%s does not distinguish the two)",
-		rdma.ErrAccess, rdma.ErrConnLost, l.n.name)
+	return fmt.Errorf("%w: verbs: READ rejected by the server's device, or %w (%s does not distinguish the two): %s",
+		rdma.ErrAccess, rdma.ErrConnLost, l.n.name, wc.Failure())
 }
 
 func (l *cmConnector) drop(r *rail) {

@@ -37,7 +37,7 @@ type conn struct {
 		cause      error                // first reason for closing
 		err        error                // set before done is closed
 		rails      []*rail              // all queue pairs that are not yet destroyed
-		keys       map[uint32]*keyTable // by nic.index
+		keys       map[uint32]*keyTable // by domainNIC.id
 		hasRegions bool
 	}
 }

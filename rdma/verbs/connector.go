@@ -41,8 +41,8 @@ type connector interface {
 	readMessage(r *rail, wc *ibv.Completion) uint32
 	// sendMessage posts a control message to the target.
 	sendMessage(r *rail, id uint64, imm uint32) error
-	// accessError returns ErrAccess if s means that the target rejected a READ, and nil otherwise.
-	accessError(r *rail, s ibv.WCStatus) error
+	// accessError returns ErrAccess if wc means that the target rejected a READ, and nil otherwise.
+	accessError(r *rail, wc *ibv.Completion) error
 	// drop frees the resources created by the prepare and connect methods, after the queue pair is
 	// closed.
 	drop(r *rail)
@@ -172,6 +172,6 @@ func (exchange) readMessage(_ *rail, wc *ibv.Completion) uint32 { return wc.Imm 
 
 func (exchange) sendMessage(r *rail, id uint64, imm uint32) error { return r.qp.PostMessage(id, imm) }
 
-func (exchange) accessError(_ *rail, s ibv.WCStatus) error { return remoteAccessError(s) }
+func (exchange) accessError(_ *rail, wc *ibv.Completion) error { return remoteAccessError(wc) }
 
 func (exchange) drop(*rail) {}

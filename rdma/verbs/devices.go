@@ -21,16 +21,23 @@ import (
 // A target or initiator has the devices that exist when it starts. It opens all that the settings
 // allow, whatever the state of their ports, and then follows the ports through the devices' events.
 //
-// No device is ever closed on its own. If one fails or vanishes, all connections and domains are
-// closed, and the devices that remain are opened again. A key or a queue pair therefore never
-// outlives its device, and a device's position in the list is enough to identify it.
+// A device that fails or vanishes is closed, and is opened again once that is possible. Only the
+// rails through that device end. For example, Azure removes a host's front-end adapter while it
+// services the host, and reads over the host's InfiniBand cards do not notice.
+//
+// A device is closed in three steps:
+//
+//  1. The manager publishes ports that lack the device. Its rails end, and no new one starts.
+//  2. The owner waits for the calls that found the device among earlier ports, and then releases its
+//     resources on the device.
+//  3. The manager closes the device.
 
 // nicOwner is the target or initiator that uses the devices. Calls are serialized.
 type nicOwner interface {
-	// attach creates the owner's resources on a device. It must not register memory.
+	// attach creates the owner's resources on a device. It must not register the owner's memory.
 	attach(n *nic) error
-	// detachAll ends all connections and releases all resources on the devices.
-	detachAll(why error)
+	// detach releases the owner's resources on a device that the current ports no longer include.
+	detach(n *nic) error
 	// portsChanged reports that a port or one of its addresses has become usable or unusable.
 	portsChanged(s *portSet)
 }
@@ -85,11 +92,11 @@ func newDeviceManager(p Provider, log *slog.Logger, owner nicOwner) (*deviceMana
 	m.queryPorts()
 	c := choose(m.p, m.views, cmAvailable())
 	err = c.settingsErr
-	if err == nil && !slices.ContainsFunc(m.nics, func(n *nic) bool { return n != nil }) {
+	if err == nil && len(m.openNICs()) == 0 {
 		err = unsupported(c.err())
 	}
 	if err != nil {
-		m.closeAll(errDevicesClosed)
+		m.closeAll()
 		return nil, err
 	}
 	m.publish(c)
@@ -108,7 +115,7 @@ func (m *deviceManager) ports() []localPort { return m.current.Load().ports }
 func (m *deviceManager) close() {
 	m.quit()
 	m.watching.Wait()
-	m.closeAll(errDevicesClosed)
+	m.closeAll()
 }
 
 // watch follows the devices until ctx is done.
@@ -126,11 +133,7 @@ func (m *deviceManager) watch(ctx context.Context) {
 			ticks++
 			changed = ticks%pollEvery == 0 && m.current.Load().hasUnavailable()
 		}
-		if err := m.lostDevice(); err != nil {
-			m.log.Warn("verbs: reopening all devices", "err", err)
-			m.closeAll(err)
-			changed = true
-		}
+		m.closeFailed()
 		if m.openMissing() || changed {
 			m.queryPorts()
 			m.publish(choose(m.p, m.views, cmAvailable()))
@@ -138,25 +141,62 @@ func (m *deviceManager) watch(ctx context.Context) {
 	}
 }
 
-// lostDevice returns an error if an open device has failed or vanished.
-func (m *deviceManager) lostDevice() error {
-	for _, n := range m.nics {
-		switch {
-		case n == nil:
-		case n.fatal.Load():
-			return fmt.Errorf("%w: verbs: device %s reported a fatal error", rdma.ErrConnLost, n.name)
-		case n.removed():
-			return fmt.Errorf("%w: verbs: device %s was removed", rdma.ErrConnLost, n.name)
+// closeFailed closes the devices that have failed or vanished.
+func (m *deviceManager) closeFailed() {
+	var failed []*nic
+	for _, n := range m.openNICs() {
+		if err := n.failure(); err != nil {
+			m.log.Warn("verbs: closing a device", "device", n.name, "err", err)
+			m.markClosed(n, err)
+			failed = append(failed, n)
 		}
 	}
-	return nil
+	if len(failed) == 0 {
+		return
+	}
+	m.publish(choose(m.p, m.views, cmAvailable()))
+	for _, n := range failed {
+		m.closeNIC(n)
+	}
 }
 
-// openMissing tries to open the devices that should be open, and reports whether it opened any.
+// closeAll closes all devices. The owner must have ended its connections.
+func (m *deviceManager) closeAll() {
+	open := m.openNICs()
+	for _, n := range open {
+		m.markClosed(n, errDevicesClosed)
+	}
+	m.current.Store(newPortSet(choose(m.p, m.views, cmAvailable()), m.views, m.nics))
+	for _, n := range open {
+		m.closeNIC(n)
+	}
+	m.eventLoops.Wait()
+}
+
+func (m *deviceManager) openNICs() []*nic {
+	return slices.DeleteFunc(slices.Clone(m.nics), func(n *nic) bool { return n == nil })
+}
+
+// markClosed leaves a device out of all later choices. Its ports keep their positions, as if they
+// were down.
+func (m *deviceManager) markClosed(n *nic, why error) {
+	m.nics[n.index] = nil
+	m.views[n.index].markClosed(why)
+}
+
+func (m *deviceManager) closeNIC(n *nic) {
+	detachErr := m.owner.detach(n)
+	if err := errors.Join(detachErr, n.close()); err != nil {
+		m.log.Error("verbs: failed to close device", "device", n.name, "err", err)
+	}
+}
+
+// openMissing tries to open the devices that should be open, and reports whether it opened any. It
+// does not retry a device that was refused for its ordering, which is a property of the model.
 func (m *deviceManager) openMissing() (opened bool) {
 	for i := range m.views {
 		v := &m.views[i]
-		if m.nics[i] == nil && m.p.wants(v.info) {
+		if m.nics[i] == nil && m.p.wants(v.info) && !errors.Is(v.err, errRelaxedOnly) {
 			m.nics[i], v.err = m.open(uint32(i), v.info)
 			opened = opened || v.err == nil
 		}
@@ -170,38 +210,11 @@ func (m *deviceManager) open(index uint32, info ibv.DeviceInfo) (*nic, error) {
 		return nil, err
 	}
 	if err := m.owner.attach(n); err != nil {
-		m.closeNIC(n)
-		return nil, err
+		return nil, errors.Join(err, n.close())
 	}
 	m.log.Info("verbs: opened device", "device", n.name, "driver", info.Driver, "numa_node", info.NUMANode)
 	m.eventLoops.Go(func() { m.handleEvents(n) })
 	return n, nil
-}
-
-// closeAll closes all devices. Their ports keep their positions, as if they were down.
-func (m *deviceManager) closeAll(why error) {
-	open := slices.Clone(m.nics)
-	clear(m.nics)
-	for i, n := range open {
-		if n != nil {
-			m.views[i].markClosed(why)
-		}
-	}
-	// New handshakes must find no port before the owner ends the existing ones.
-	m.current.Store(newPortSet(choose(m.p, m.views, cmAvailable()), m.views, m.nics))
-	m.owner.detachAll(why)
-	for _, n := range open {
-		if n != nil {
-			m.closeNIC(n)
-		}
-	}
-	m.eventLoops.Wait()
-}
-
-func (m *deviceManager) closeNIC(n *nic) {
-	if err := n.close(); err != nil {
-		m.log.Error("verbs: failed to close device", "device", n.name, "err", err)
-	}
 }
 
 func (m *deviceManager) queryPorts() {

@@ -4,12 +4,16 @@ package verbs
 
 import (
 	"context"
+	"fmt"
+	"os"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -155,7 +159,8 @@ func testSharedMemlock(t *testing.T, fake *fakeverbs.Host) {
 	t.Cleanup(func() { currentMemlock = memlock })
 	setLimit(limit + size/2) // the client shares the host
 	p := newPair(t, prompt, prompt, size)
-	first, _ := p.connect()
+	c, _ := p.connect()
+	awaitRails(t, c, devices)
 	for id := range rdma.RegionID(limit/size - 1) {
 		_, err := p.domain.Register(pairRegion+1+id, p.mem)
 		require.NoError(t, err)
@@ -163,16 +168,14 @@ func testSharedMemlock(t *testing.T, fake *fakeverbs.Host) {
 	_, err := p.domain.Register(pairRegion+limit/size, p.mem)
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 	require.NoError(t, rdma.CheckPorts(p.rig.Target.(rdma.PortReporter).Ports()))
-	<-first.Done() // it has keys that are no longer valid
+	awaitRails(t, c, 1)
+	require.NoError(t, p.read(c, make([]byte, 64), 0))
 
 	setLimit(2 * devices * limit)
 	for port := range devices {
 		awaitPort(t, p.rig.Target, port, "")
 	}
-	p.attr, err = p.domain.(rdma.AttrSource).Attr(pairRegion)
-	require.NoError(t, err)
-	c, _ := p.connect()
-	awaitRails(t, c, devices)
+	awaitRails(t, c, devices) // which need the devices' new keys
 	requireAllRailsCarry(t, c, pairRegion, make([]byte, 1<<20))
 }
 
@@ -240,7 +243,44 @@ func testSinkRegistrationInProgress(t *testing.T, fake *fakeverbs.Host) {
 	require.NoError(t, <-results, "the first sink has left its room")
 }
 
-// The loss of a device closes everything, after which the others work again. Its return closes nothing.
+// A device that carries no rail comes and goes, and no read notices.
+func testIdleDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
+	for name, test := range map[string]struct {
+		idle          fakeverbs.Port
+		clientDevices []string
+	}{
+		"slow front-end adapter": {idle: fakeverbs.Port{Ethernet: true, Gbps: 40}},
+		"without a link":         {idle: fakeverbs.Port{Network: 1, Down: true}},
+		"without a partner":      {idle: fakeverbs.Port{Network: 1}, clientDevices: []string{"fake0"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			fake.Reset(fakeverbs.Port{}, test.idle)
+			client := prompt
+			client.Devices = test.clientDevices
+			p := newPair(t, prompt, client, 1<<20)
+			c, _ := p.connect()
+			first := c.firstRail()
+			stop := p.load(c, 2)
+			testutil.Eventually(t, "load", func() bool { return first.completions.Load() > 50 })
+			isClosed := func() bool {
+				return strings.Contains(p.rig.Target.(rdma.PortReporter).Ports()[1].Reason, "cannot be opened")
+			}
+			for range 3 {
+				fake.RemoveDevice(1)
+				testutil.Eventually(t, "the device to be closed", isClosed)
+				testutil.Eventually(t, "its memory to be released", func() bool { return fake.Device(1).Pages.Load() == 0 })
+				fake.RestoreDevice(1)
+				testutil.Eventually(t, "the device to be opened", func() bool { return !isClosed() })
+			}
+			_, errs := stop()
+			require.Empty(t, errs)
+			require.NoError(t, p.read(c, make([]byte, 64), 0))
+			require.Equal(t, []*rail{first}, c.allRails())
+		})
+	}
+}
+
+// A device that carries a rail costs only that rail, which returns with the device.
 func testDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
 	const size = 1 << 20
 	fake.Reset(fakeverbs.Rails(2)...)
@@ -248,8 +288,33 @@ func testDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
 	sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(size)
 	require.NoError(t, err)
 	defer func() { require.NoError(t, sink.Free()) }()
-	c, ep := p.connect()
+	c, _ := p.connect()
 	awaitRails(t, c, 2)
+	stop := p.load(c, 2)
+
+	fake.RemoveDevice(0)
+	awaitPort(t, p.rig.Target, 0, "cannot be opened")
+	awaitPort(t, p.rig.Initiator, 0, "cannot be opened")
+	require.Equal(t, "fake1", awaitRails(t, c, 1)[0].Device)
+	testutil.Eventually(t, "its memory to be released", func() bool { return fake.Device(0).Pages.Load() == 0 })
+
+	// The device has new remote keys now. A READ with an old one would end the connection.
+	fake.RestoreDevice(0)
+	awaitRails(t, c, 2)
+	testutil.Eventually(t, "the sink to be registered again", func() bool {
+		_, isRegistered := c.in.sinkOf(sink.Bytes()).lkey(0)
+		return isRegistered
+	})
+	requireAllRailsCarry(t, c, pairRegion, sink.Bytes())
+	_, errs := stop()
+	require.Empty(t, errs)
+}
+
+// A domain and its connections end with their last device.
+func testLastDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{})
+	p := newPair(t, prompt, prompt, 1<<20)
+	c, ep := p.connect()
 	stop := p.load(c, 2)
 
 	fake.RemoveDevice(0)
@@ -261,21 +326,133 @@ func testDeviceVanishes(t *testing.T, fake *fakeverbs.Host) {
 		require.ErrorIs(t, err, rdma.ErrConnLost)
 	}
 	require.NoError(t, p.domain.Deregister(pairRegion))
-	for _, side := range []any{p.rig.Target, p.rig.Initiator} {
-		awaitPort(t, side, 0, "cannot be opened")
-		awaitPort(t, side, 1, "")
-	}
+	awaitPort(t, p.rig.Target, 0, "cannot be opened")
+	awaitPort(t, p.rig.Initiator, 0, "cannot be opened")
 
+	fake.RestoreDevice(0)
+	awaitPort(t, p.rig.Target, 0, "")
+	awaitPort(t, p.rig.Initiator, 0, "")
 	p.newDomain()
 	c, _ = p.connect()
-	require.Equal(t, "fake1", awaitRails(t, c, 1)[0].Device)
-	fake.RestoreDevice(0)
-	awaitRails(t, c, 2)
-	testutil.Eventually(t, "direct READs on both rails", func() bool {
-		before := fake.Counters().BouncedBytes
-		requireAllRailsCarry(t, c, pairRegion, sink.Bytes())
-		return fake.Counters().BouncedBytes == before
+	require.NoError(t, p.read(c, make([]byte, 64), 0))
+}
+
+// A device can be closed at any point of a handshake or a registration. TestFakeDevices then checks
+// that none of its objects was left behind.
+func testDeviceVanishesWhileBusy(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Rails(2)...)
+	fake.Device(1).CommandNanos.Store(int64(time.Millisecond))
+	p := newPair(t, prompt, prompt, 1<<20)
+	ctx, cancel := context.WithCancel(t.Context())
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer cancel()
+	repeat := func(step func() error) {
+		wg.Go(func() {
+			for ctx.Err() == nil && assert.NoError(t, step()) {
+			}
+		})
+	}
+	repeat(func() error {
+		c, _, err := p.dial()
+		if err != nil {
+			return nil // the first rail, or the descriptor, was on the lost device
+		}
+		return c.Close()
 	})
+	repeat(func() error {
+		if _, err := p.domain.Register(pairRegion+1, p.mem); err != nil {
+			return err
+		}
+		return p.domain.Deregister(pairRegion + 1)
+	})
+	repeat(func() error {
+		sink, err := p.rig.Initiator.(rdma.Allocator).AllocSink(4096)
+		if err != nil {
+			return err
+		}
+		return sink.Free()
+	})
+	for range 10 {
+		fake.RemoveDevice(1)
+		awaitPort(t, p.rig.Target, 1, "cannot be opened")
+		awaitPort(t, p.rig.Initiator, 1, "cannot be opened")
+		fake.RestoreDevice(1)
+		awaitPort(t, p.rig.Target, 1, "")
+		awaitPort(t, p.rig.Initiator, 1, "")
+	}
+}
+
+// A node says why it does not use a device that has only relaxed ordering. A client can use it.
+func testRelaxedOnly(t *testing.T, fake *fakeverbs.Host) {
+	fake.Reset(fakeverbs.Port{}, fakeverbs.Port{})
+	fake.Device(0).RejectStrict.Store(1)
+	relaxedOnly := Provider{Devices: []string{"fake0"}}
+	_, err := relaxedOnly.NewTarget(rdma.TargetConfig{})
+	require.ErrorIs(t, err, rdma.ErrUnsupported)
+	require.ErrorContains(t, err, "only with relaxed ordering")
+	devices := Provider{}.Discover().Devices
+	require.True(t, devices[0].RelaxedOnly)
+	require.False(t, devices[1].RelaxedOnly)
+
+	p := newPair(t, Provider{}, relaxedOnly, 4096)
+	awaitPort(t, p.rig.Target, 0, "only with relaxed ordering")
+	c, _ := p.connect()
+	require.NoError(t, p.read(c, make([]byte, 64), 0))
+}
+
+// The error of a failed READ has the vendor's code, whether the node has refused it or never answered.
+func testVendorError(t *testing.T, fake *fakeverbs.Host) {
+	want := fmt.Sprintf("vendor error %#x", fakeverbs.VendorError)
+	fake.Reset(fakeverbs.Port{})
+	p := newPair(t, Provider{}, Provider{}, 4096)
+	unanswered, _ := p.connect()
+	refused, _ := p.connect()
+
+	fake.Port(0).Silent.Store(1)
+	err := p.read(unanswered, make([]byte, 64), 0)
+	require.ErrorIs(t, err, rdma.ErrConnLost)
+	require.ErrorContains(t, err, want)
+
+	fake.Port(0).Silent.Store(0)
+	require.NoError(t, p.domain.Deregister(pairRegion))
+	err = p.read(refused, make([]byte, 64), 0)
+	require.ErrorIs(t, err, rdma.ErrAccess)
+	require.ErrorContains(t, err, want)
+	<-refused.Done()
+	require.ErrorContains(t, refused.Err(), want)
+}
+
+// With the setting from the guide, a client on a host with two InfiniBand fabrics tries no port that
+// cannot reach the node. Without the setting, it does.
+func testSeparateFabrics(t *testing.T, fake *fakeverbs.Host) {
+	guide, err := os.ReadFile("../../docs/operating/rdma.md")
+	require.NoError(t, err)
+	setting := regexp.MustCompile(`(?m)^export (KVD_RDMA_\w+)=(\S+)`).FindStringSubmatch(string(guide))
+	require.NotNil(t, setting, "the guide has no setting")
+
+	// The ports 0 to 4 are the client's, and the node has only a port on the storage fabric.
+	compute := fakeverbs.Port{Network: 0}
+	storage := fakeverbs.Port{Network: 1}
+	fake.Reset(compute, compute, compute, compute, storage, storage)
+	node := Provider{Devices: []string{"fake5"}}
+	// Each client chooses at random among pairs that look alike, so one in five guesses right.
+	const clients = 20
+	anyGuessesWrong := func() bool {
+		for range clients {
+			client, err := FromEnv()
+			require.NoError(t, err)
+			client.DenyDevices = node.Devices
+			c, _ := newPair(t, node, client, 4096).connect()
+			if c.AwaitRails(t.Context()) != nil {
+				return true
+			}
+		}
+		return false
+	}
+	require.True(t, anyGuessesWrong())
+	t.Setenv(setting[1], strings.ReplaceAll(setting[2], "mlx5_", "fake"))
+	require.False(t, anyGuessesWrong())
 }
 
 func testImpossibleSettings(t *testing.T, fake *fakeverbs.Host) {

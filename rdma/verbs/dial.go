@@ -388,7 +388,7 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 	}
 	// Create the key table before waiting. Once another rail works and a region has been added, a new
 	// table needs the keys of all the node's regions.
-	keys, complete := c.keysFor(a.remote.deviceIndex)
+	keys, complete := c.keysFor(a.remote.deviceID)
 	endCreation, err := a.local.n.handshakes.beginCreation(ctx)
 	if err != nil {
 		return nil, err
@@ -406,14 +406,14 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 		return nil, err
 	}
 	b, err := remote.Accept(ctx, railOffer{
-		token:       a.token,
-		slot:        uint8(a.slot),
-		serial:      a.serial,
-		deviceIndex: a.remote.deviceIndex,
-		port:        uint8(a.remote.number),
-		gid:         a.gids.node,
-		wantKeys:    !complete,
-		side:        own,
+		token:    a.token,
+		slot:     uint8(a.slot),
+		serial:   a.serial,
+		deviceID: a.remote.deviceID,
+		port:     uint8(a.remote.number),
+		gid:      a.gids.node,
+		wantKeys: !complete,
+		side:     own,
 	}.encode())
 	if err != nil {
 		return r, err

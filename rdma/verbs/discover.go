@@ -46,6 +46,9 @@ type Device struct {
 	Ports     []Port `json:"ports"`
 	Used      bool   `json:"used"`
 	Verdict   string `json:"verdict"`
+	// RelaxedOnly is set for a used device that refuses to register strictly ordered memory. Clients
+	// can read through such a device, but a node cannot serve through it.
+	RelaxedOnly bool `json:"relaxed_ordering_only,omitempty"`
 }
 
 // Limits holds a device's limits, which are shared with other processes.
@@ -99,7 +102,7 @@ func (p *Port) mark(best ibv.GIDEntry) {
 }
 
 // Discover reports the host's RDMA libraries and devices and which of them these settings would
-// use. It opens each device briefly, registers no memory and also works on hosts without RDMA.
+// use. It opens each device briefly, registers at most a page, and also works on hosts without RDMA.
 func (p Provider) Discover() Report {
 	p = p.withDefaults()
 	s := ibv.Status()
@@ -120,6 +123,9 @@ func (p Provider) Discover() Report {
 	}
 	c := choose(p, views, cmAvailable())
 	r.Devices = c.devices
+	for i, d := range r.Devices {
+		r.Devices[i].RelaxedOnly = d.Used && opensRelaxedOnly(d.Name)
+	}
 	r.Problems = c.missing
 	if c.settingsErr != nil {
 		r.Problems = []string{c.settingsErr.Error()}
@@ -134,6 +140,16 @@ func (p Provider) Discover() Report {
 	r.Usable = true
 	r.Verdict = "used: " + strings.Join(r.Rails, "; ")
 	return r
+}
+
+// opensRelaxedOnly is like isRelaxedOnly for a device that is not open.
+func opensRelaxedOnly(name string) bool {
+	ctx, err := ibv.Open(name)
+	if err != nil {
+		return false
+	}
+	defer func() { _ = ctx.Close() }()
+	return isRelaxedOnly(ctx)
 }
 
 func (s railSpec) String() string {

@@ -1,6 +1,8 @@
 package verbs
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -23,7 +25,8 @@ import (
 //
 // All devices and domains share RLIMIT_MEMLOCK; see evict.go.
 //
-// At least one device serves each open domain, although its ports may be down.
+// At least one device serves each open domain, although its ports may be down. A domain therefore
+// closes itself if its only such device fails or vanishes.
 
 // domain implements rdma.Domain: a protection domain on each device of the target.
 type domain struct {
@@ -31,12 +34,14 @@ type domain struct {
 	name string
 	done chan struct{} // closed when mu.closed is set
 
-	// life is read-locked to create or release objects on a device, and write-locked by close.
+	// life is read-locked to create or release objects on a device, and write-locked to release
+	// a protection domain.
 	life sync.RWMutex
 	mu   struct {
 		sync.Mutex
 		closed    bool
 		devices   map[*nic]*domainNIC
+		nextID    uint32 // see domainNIC.id
 		regions   map[rdma.RegionID]*region
 		endpoints map[nonce]*endpoint // by token
 	}
@@ -50,9 +55,14 @@ var (
 
 // domainNIC is a domain's state on one device.
 type domainNIC struct {
-	tn    *targetNIC
-	pd    *ibv.PD
-	fault error // why the device does not serve the domain, or nil if it does; guarded by domain.mu
+	tn *targetNIC
+	pd *ibv.PD
+
+	// Guarded by domain.mu.
+	fault error // why the device does not serve the domain, or nil if it does
+	// id identifies the device to clients, which keep remote keys under it. A device that loses its
+	// registrations never has the same ID again, so a client cannot use the old keys on a new rail.
+	id uint32
 }
 
 var errCatchingUp = errors.New("the device is still registering the node's memory")
@@ -101,14 +111,20 @@ func (d *domain) device(n *nic) *domainNIC {
 	return d.mu.devices[n]
 }
 
-// checkServing returns why a device does not serve the domain, or nil if it does.
-func (d *domain) checkServing(n *nic) error {
+// servingID returns the ID of a device, or the reason why the device does not serve the domain.
+func (d *domain) servingID(n *nic) (uint32, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if device := d.mu.devices[n]; device != nil {
-		return device.fault
+		return device.id, device.fault
 	}
-	return errCatchingUp
+	return 0, errCatchingUp
+}
+
+// renewIDLocked gives a device an ID that the domain has not used yet.
+func (d *domain) renewIDLocked(device *domainNIC) {
+	device.id = d.mu.nextID
+	d.mu.nextID++
 }
 
 // Register implements rdma.Domain. It fails if no device that serves the domain accepts the region.
@@ -158,13 +174,18 @@ func (d *domain) register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 		return nil, errors.Join(err, r.release())
 	}
 	for _, tn := range stopped {
-		tn.dropRails(func(r *servedRail) bool { return r.ep.d == d }, errRegionRefused)
+		d.dropRails(tn, errRegionRefused)
 		tn.behind.Notify()
 	}
 	return attr, nil
 }
 
 var errRegionRefused = fmt.Errorf("%w: verbs: the device failed to register a region", rdma.ErrConnLost)
+
+// dropRails closes the domain's queue pairs on a device.
+func (d *domain) dropRails(tn *targetNIC, why error) {
+	tn.dropRails(func(r *servedRail) bool { return r.ep.d == d }, why)
+}
 
 // reserve adds a pending region.
 func (d *domain) reserve(r *region) error {
@@ -212,13 +233,13 @@ func (d *domain) commitLocked(r *region, results map[*domainNIC]error) (stopped 
 
 // catchUp registers the regions that a device lacks, and then lets it serve the domain. It keeps
 // what it has registered even if it fails. Calls for one device must not overlap.
-func (d *domain) catchUp(tn *targetNIC) error {
+func (d *domain) catchUp(ctx context.Context, tn *targetNIC) error {
 	device, err := d.addDevice(tn)
 	if device == nil {
 		return err
 	}
 	for missing := d.serveIfComplete(device); len(missing) > 0; missing = d.serveIfComplete(device) {
-		err := checkRoom(missing)
+		err := cmp.Or(ctx.Err(), checkRoom(missing))
 		if err == nil {
 			err = d.registerMissing(device, missing[0])
 		}
@@ -247,8 +268,92 @@ func (d *domain) addDevice(tn *targetNIC) (*domainNIC, error) {
 	device := &domainNIC{tn: tn, pd: pd, fault: errCatchingUp}
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	d.renewIDLocked(device)
 	d.mu.devices[tn.n] = device
 	return device, nil
+}
+
+// removeDevice releases all that the domain has on a device that is being closed. Connections go on
+// over their other rails. If no other device serves the domain, removeDevice closes the domain.
+func (d *domain) removeDevice(tn *targetNIC) error {
+	d.mu.Lock()
+	device := d.mu.devices[tn.n]
+	isClosing := d.mu.closed
+	isLast := device != nil && !d.isServedByOtherLocked(device)
+	if device != nil && !isLast {
+		device.fault = errPortLost
+	}
+	d.mu.Unlock()
+	switch {
+	case isClosing || isLast:
+		return d.close(byeRail) // which also waits for an earlier call
+	case device == nil:
+		return nil
+	}
+	// The queue pairs must go first. A READ that finds no region would end its whole connection.
+	d.dropRails(tn, errPortLost)
+
+	// Deregistering an arena takes seconds, so do that without holding up the other devices.
+	d.life.RLock()
+	bulkErr := d.deregisterFrom(device)
+	d.life.RUnlock()
+
+	// The write lock waits for the handshakes and registrations that had already begun.
+	d.life.Lock()
+	defer d.life.Unlock()
+	restErr := d.deregisterFrom(device)
+	d.mu.Lock()
+	isReleased := d.mu.devices[tn.n] == nil // by close
+	delete(d.mu.devices, tn.n)
+	d.mu.Unlock()
+	if isReleased {
+		return bulkErr
+	}
+	return errors.Join(bulkErr, restErr, device.pd.Close())
+}
+
+// isServedByOtherLocked reports whether a device other than the given one serves the domain.
+func (d *domain) isServedByOtherLocked(device *domainNIC) bool {
+	for _, other := range d.mu.devices {
+		if other != device && other.fault == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// deregisterFrom deregisters the domain's regions from a device. The caller must hold d.life.
+func (d *domain) deregisterFrom(device *domainNIC) error {
+	d.mu.Lock()
+	taken := d.takeRegistrationsLocked(device)
+	d.mu.Unlock()
+	return taken.release()
+}
+
+// registrations holds what one device has registered, after it was taken from the regions.
+type registrations map[*region]*ibv.MR
+
+// takeRegistrationsLocked removes a device's registrations from the regions. The caller must release
+// the result before it unlocks d.life.
+func (d *domain) takeRegistrationsLocked(device *domainNIC) registrations {
+	taken := make(registrations)
+	for _, r := range d.registeredLocked(device) {
+		taken[r] = r.mrs[device.tn.n]
+		delete(r.mrs, device.tn.n)
+		r.busy.Add(1)
+	}
+	return taken
+}
+
+func (taken registrations) release() error {
+	var errs []error
+	for r, mr := range taken {
+		if err := mr.Close(); err != nil {
+			errs = append(errs, fmt.Errorf("verbs: deregister region %d: %w", r.id, err))
+		}
+		r.busy.Done()
+	}
+	return errors.Join(errs...)
 }
 
 func newPD(n *nic) (*ibv.PD, error) {
@@ -358,7 +463,7 @@ func (d *domain) attrLocked(r *region) []byte {
 	a := attr{id: r.id, boot: d.t.cfg.BootID, addr: addressOf(r.bytes), length: uint64(len(r.bytes))}
 	for n, mr := range r.mrs {
 		if len(a.keys) < maxAttrKeys {
-			a.keys = append(a.keys, attrKey{device: n.index, rkey: mr.RKey()})
+			a.keys = append(a.keys, attrKey{device: d.mu.devices[n].id, rkey: mr.RKey()})
 		}
 	}
 	return a.encode()

@@ -3,11 +3,9 @@ package verbs
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
 // # Sharing locked memory
@@ -107,32 +105,23 @@ func (d *domain) registeredLocked(device *domainNIC) []*region {
 	return regions
 }
 
-// evict deregisters the domain's regions from a device, if it can still be spared. It closes the
-// domain's connections, because they keep remote keys, and the device gets new ones if it catches up.
+// evict deregisters the domain's regions from a device, if it can still be spared. Connections go
+// on over their other rails.
 func (d *domain) evict(device *domainNIC) {
 	d.life.RLock()
 	defer d.life.RUnlock()
-	n := device.tn.n
 	d.mu.Lock()
 	if d.mu.closed || !d.canSpareLocked(device) {
 		d.mu.Unlock()
 		return
 	}
 	device.fault = errNoRoom
-	mrs := make(map[*region]*ibv.MR)
-	for _, r := range d.registeredLocked(device) {
-		mrs[r] = r.mrs[n]
-		delete(r.mrs, n)
-		r.busy.Add(1)
-	}
-	endpoints := slices.Collect(maps.Values(d.mu.endpoints))
+	taken := d.takeRegistrationsLocked(device)
+	d.renewIDLocked(device)
 	d.mu.Unlock()
 
-	endAll(endpoints, byeRail)
-	for r, mr := range mrs {
-		if err := mr.Close(); err != nil {
-			d.t.log.Error("verbs: failed to deregister a region", "device", n.name, "region", r.id, "err", err)
-		}
-		r.busy.Done()
+	d.dropRails(device.tn, errPortLost)
+	if err := taken.release(); err != nil {
+		d.t.log.Error("verbs: failed to evict a device", "device", device.tn.n.name, "err", err)
 	}
 }

@@ -25,13 +25,10 @@ type initiator struct {
 	ids     atomic.Uint64
 	closing sync.Once
 
-	// registering is read-locked to register or deregister a sink, and write-locked to detach the
-	// devices.
-	registering sync.RWMutex
-	sinks       atomic.Pointer[[]*sink] // sorted by address; copy-on-write
-	spins       spinBudget
-	history     pathHistory
-	numaNodes   []int // the NUMA nodes that the process runs on
+	sinks     atomic.Pointer[[]*sink] // sorted by address; copy-on-write
+	spins     spinBudget
+	history   pathHistory
+	numaNodes []int // the NUMA nodes that the process runs on
 
 	mu struct {
 		sync.Mutex
@@ -49,6 +46,9 @@ type initiatorNIC struct {
 	blocks   blockPool
 	window   window
 	spinners atomic.Int32 // goroutines that are busy-polling
+
+	detached bool           // no more rails may be created; guarded by initiator.mu
+	creating sync.WaitGroup // rails that are being created, and are not yet in conn.mu.rails
 }
 
 var (
@@ -91,51 +91,65 @@ func (in *initiator) attach(n *nic) error {
 	return nil
 }
 
-// device returns the state of an attached device. The caller must have found n among the usable
-// ports, either on behalf of a remembered connection or while holding in.registering.
+// device returns the state of an attached device.
 func (in *initiator) device(n *nic) *initiatorNIC {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.nics[n]
 }
 
-// detachAll implements nicOwner. Sinks stay mapped, and portsChanged registers them again.
-func (in *initiator) detachAll(why error) {
-	var wg sync.WaitGroup
-	for _, c := range in.allConns() {
-		wg.Go(func() { c.leave(why) })
-	}
-	wg.Wait()
-	in.registering.Lock()
-	defer in.registering.Unlock()
-	var errs []error
-	for _, s := range *in.sinks.Load() {
-		errs = append(errs, s.deregister())
-	}
+// beginRail keeps a device attached until the caller calls creating.Done on the result. It fails if
+// the device was lost after the caller had found it among the ports.
+func (in *initiator) beginRail(n *nic) (*initiatorNIC, error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	for _, device := range in.mu.nics {
-		errs = append(errs, device.blocks.close(), device.pd.Close())
+	device := in.mu.nics[n]
+	if device == nil || device.detached {
+		return nil, errPortLost
 	}
-	clear(in.mu.nics)
-	if err := errors.Join(errs...); err != nil {
-		in.log.Error("verbs: failed to release device resources", "err", err)
+	device.creating.Add(1)
+	return device, nil
+}
+
+// detach implements nicOwner. Sinks stay mapped, and portsChanged registers them with the device
+// again if it returns.
+func (in *initiator) detach(n *nic) error {
+	in.mu.Lock()
+	device := in.mu.nics[n]
+	device.detached = true
+	in.mu.Unlock()
+	device.creating.Wait()
+	in.dropRails(func(r *rail) bool { return r.n == n })
+
+	var errs []error
+	for _, s := range *in.sinks.Load() {
+		errs = append(errs, s.deregisterFrom(n))
 	}
+	in.mu.Lock()
+	delete(in.mu.nics, n)
+	in.mu.Unlock()
+	return errors.Join(errors.Join(errs...), device.blocks.close(), device.pd.Close())
+}
+
+// dropRails destroys the selected rails of all connections. Their batches move to other rails.
+func (in *initiator) dropRails(chosen func(*rail) bool) {
+	var drop []*rail
+	for _, c := range in.allConns() {
+		for _, r := range c.allRails() {
+			if chosen(r) {
+				drop = append(drop, r)
+			}
+		}
+	}
+	destroyRails(drop, errPortLost)
 }
 
 // portsChanged implements nicOwner. Until a sink is registered with a new port's device, READs into
 // it go through bounce blocks.
 func (in *initiator) portsChanged(ports *portSet) {
-	var rails []*rail
-	for _, c := range in.allConns() {
-		rails = append(rails, c.allRails()...)
-	}
-	destroyRails(slices.DeleteFunc(rails, func(r *rail) bool { return ports.allows(r.pathParams) }), errPortLost)
-
-	in.registering.RLock()
-	defer in.registering.RUnlock()
+	in.dropRails(func(r *rail) bool { return !ports.allows(r.pathParams) })
 	for _, s := range *in.sinks.Load() {
-		if _, err := s.register(ports); err != nil {
+		if _, err := s.register(); err != nil {
 			in.warnUnregistered(err)
 		}
 	}
@@ -148,6 +162,11 @@ func (in *initiator) Close() error {
 		in.mu.Lock()
 		in.mu.closed = true
 		in.mu.Unlock()
+		var leaving sync.WaitGroup
+		for _, c := range in.allConns() {
+			leaving.Go(func() { c.leave(errDevicesClosed) })
+		}
+		leaving.Wait()
 		in.devices.close()
 	})
 	return nil

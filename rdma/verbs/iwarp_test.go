@@ -193,11 +193,11 @@ func TestIWARPTokens(t *testing.T) {
 		require.NoError(t, err)
 		port := a.ports[slices.IndexFunc(a.ports, portInfo.usable)]
 		b, _, err = p.domain.Accept(t.Context(), rdma.Peer{Name: "test"}, railOffer{
-			token:       a.token,
-			serial:      1,
-			deviceIndex: port.deviceIndex,
-			port:        1,
-			side:        side{mtu: ibv.MTU1024, depth: 1, extra: encodeCMOffer(nil)},
+			token:    a.token,
+			serial:   1,
+			deviceID: port.deviceID,
+			port:     1,
+			side:     side{mtu: ibv.MTU1024, depth: 1, extra: encodeCMOffer(nil)},
 		}.encode())
 		require.NoError(t, err)
 		rail, err := decodeRailAnswer(b)

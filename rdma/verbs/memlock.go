@@ -196,7 +196,7 @@ func (r *trialRegions) release() {
 // raise them. The need parameter is the requested size in bytes.
 func registrationError(err error, n *nic, need uint64, regions int) error {
 	failure := fmt.Errorf("%w: verbs: %s: failed to register %s", rdma.ErrExhausted, n.name, sizeText(need))
-	if !errors.Is(err, syscall.ENOMEM) && !errors.Is(err, syscall.EAGAIN) && !errors.Is(err, syscall.EPERM) {
+	if !isMemoryLimit(err) {
 		return fmt.Errorf("%w: %w", failure, err)
 	}
 	allowed := fmt.Sprintf("the device allows %d regions (%d needed) of up to %s",
@@ -210,6 +210,11 @@ func registrationError(err error, n *nic, need uint64, regions int) error {
 	return fmt.Errorf("%w with %s already pinned; RLIMIT_MEMLOCK is %s and must cover the arena size times the "+
 		"number of devices; %s; %s: %w",
 		failure, sizeText(uint64(m.Pinned)), sizeText(uint64(m.Soft)), memlockRemedy, allowed, err)
+}
+
+// isMemoryLimit reports whether a registration has failed at a limit of the process or the device.
+func isMemoryLimit(err error) bool {
+	return errors.Is(err, syscall.ENOMEM) || errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EPERM)
 }
 
 func sizeText(n uint64) string {

@@ -10,14 +10,14 @@ import (
 	"sync/atomic"
 	"syscall"
 
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 )
 
 // nic is a device opened by one target or initiator.
 type nic struct {
 	name string
-	// index is the device's position in the host's list. It identifies the device in rail offers and
-	// region descriptors.
+	// index is the device's position in the host's list.
 	index      uint32
 	info       ibv.DeviceInfo
 	attr       ibv.DeviceAttr
@@ -75,6 +75,17 @@ func (n *nic) queryPorts() []portView {
 		}
 	}
 	return ports
+}
+
+// failure returns an error if the device has failed or vanished.
+func (n *nic) failure() error {
+	switch {
+	case n.fatal.Load():
+		return fmt.Errorf("%w: verbs: device %s reported a fatal error", rdma.ErrConnLost, n.name)
+	case n.removed():
+		return fmt.Errorf("%w: verbs: device %s was removed", rdma.ErrConnLost, n.name)
+	}
+	return nil
 }
 
 // removed reports whether the device has left sysfs, or was replaced by another of its name.

@@ -13,16 +13,16 @@ import (
 // portInfo describes one of a host's ports. Hosts list all their ports in PCI order, including
 // those that they do not use, so that a port keeps its position when another is down or excluded.
 type portInfo struct {
-	device      string
-	number      int
-	deviceIndex uint32 // see nic.index; valid only if the port is usable
-	state       rdma.PortState
-	active      bool // the link is up
-	kind        kind
-	link        ibv.LinkLayer
-	speed       uint64    // bits per second; 0 if unknown
-	pkey        uint16    // partition key of a node's queue pairs; 0 unless the link is InfiniBand
-	gids        []wireGID // best first; empty for rdma_cm
+	device   string
+	number   int
+	deviceID uint32 // see domainNIC.id; valid only for a node's usable port
+	state    rdma.PortState
+	active   bool // the link is up
+	kind     kind
+	link     ibv.LinkLayer
+	speed    uint64    // bits per second; 0 if unknown
+	pkey     uint16    // partition key of a node's queue pairs; 0 unless the link is InfiniBand
+	gids     []wireGID // best first; empty for rdma_cm
 }
 
 func (p portInfo) usable() bool { return p.state == rdma.PortUsed }

@@ -85,7 +85,6 @@ func newLocalPort(c choice, device ibv.DeviceInfo, port portView, n *nic) localP
 		i := slices.IndexFunc(c.rails, func(s railSpec) bool { return s.device == p.device && s.port == p.number })
 		p.n = n
 		p.spec = c.rails[i]
-		p.deviceIndex = n.index
 		gids = p.spec.gids
 		if p.spec.pkeyIndex < len(p.spec.pkeys) {
 			p.pkey = p.spec.pkeys[p.spec.pkeyIndex]

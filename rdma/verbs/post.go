@@ -421,8 +421,8 @@ func (r *rail) failedPolled(wc *ibv.Completion) {
 		return
 	}
 	r.poll.broken = true
-	why := fmt.Errorf("%w: verbs: %s port %d: %s", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status)
-	accessErr := r.n.connector.accessError(r, wc.Status)
+	why := fmt.Errorf("%w: verbs: %s port %d: %s", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Failure())
+	accessErr := r.n.connector.accessError(r, wc)
 	if wc.ID&idMessage != 0 || accessErr == nil {
 		r.fail(why)
 		return
@@ -436,16 +436,16 @@ func (r *rail) failedPolled(wc *ibv.Completion) {
 		}
 	}
 	r.post.Unlock()
-	r.c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v",
-		rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, accessErr))
+	r.c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed: %v",
+		rdma.ErrConnLost, r.n.name, r.spec.port, accessErr))
 }
 
-// remoteAccessError returns ErrAccess if s means that the target rejected a READ, and nil
+// remoteAccessError returns ErrAccess if wc means that the target rejected a READ, and nil
 // otherwise.
-func remoteAccessError(s ibv.WCStatus) error {
-	switch s {
+func remoteAccessError(wc *ibv.Completion) error {
+	switch wc.Status {
 	case ibv.WCRemAccessErr, ibv.WCRemInvReqErr, ibv.WCRemOpErr:
-		return fmt.Errorf("%w: verbs: READ rejected by the server's device: %s", rdma.ErrAccess, s)
+		return fmt.Errorf("%w: verbs: READ rejected by the server's device: %s", rdma.ErrAccess, wc.Failure())
 	}
 	return nil
 }

@@ -113,7 +113,11 @@ type piece struct {
 // parameters for the node.
 func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) (*rail, side, error) {
 	in := c.in
-	device := in.device(n)
+	device, err := in.beginRail(n)
+	if err != nil {
+		return nil, side{}, err
+	}
+	defer device.creating.Done()
 	own, port, err := n.side(path, n.attr.MaxQPInitRdAtomic, in.p)
 	if err != nil {
 		return nil, side{}, err

@@ -77,9 +77,7 @@ func (in *initiator) newSink(b []byte, unmap func() error) (rdma.Sink, error) {
 	if err := in.rememberSink(s); err != nil {
 		return nil, errors.Join(err, unmap())
 	}
-	in.registering.RLock()
-	devices, err := s.register(in.devices.current.Load())
-	in.registering.RUnlock()
+	devices, err := s.register()
 	if err != nil && devices == 0 {
 		return nil, errors.Join(err, s.Free())
 	}
@@ -95,10 +93,12 @@ func (in *initiator) warnUnregistered(err error) {
 }
 
 // register registers the buffer with the usable devices that lack it, and returns how many have it.
-// The caller must hold initiator.registering.
-func (s *sink) register(ports *portSet) (devices int, err error) {
+func (s *sink) register() (devices int, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	// The devices of these ports stay attached while s.mu is held, because a device leaves the ports
+	// before initiator.detach locks each sink.
+	ports := s.in.devices.current.Load()
 	lacking := slices.DeleteFunc(ports.sinkDevices(), func(n *nic) bool { return s.mu.mrs[n] != nil })
 	if s.mu.freed || len(lacking) == 0 {
 		return len(s.mu.mrs), nil
@@ -170,11 +170,19 @@ func (s *sink) addLocked(n *nic, mr *ibv.MR) {
 	s.keys.Store(&keys)
 }
 
-// deregister deregisters the buffer from all devices, which must have no READs into it in flight.
-func (s *sink) deregister() error {
+// deregisterFrom deregisters the buffer from a device, which must have no READs into it in flight.
+func (s *sink) deregisterFrom(n *nic) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.deregisterLocked()
+	mr := s.mu.mrs[n]
+	if mr == nil {
+		return nil
+	}
+	keys := slices.Clone(*s.keys.Load())
+	keys[n.index] = lkey{}
+	s.keys.Store(&keys)
+	delete(s.mu.mrs, n)
+	return mr.Close()
 }
 
 func (s *sink) deregisterLocked() error {
@@ -190,16 +198,15 @@ func (s *sink) Bytes() []byte { return s.bytes }
 
 // Free implements rdma.Sink.
 func (s *sink) Free() error {
-	s.in.registering.RLock()
-	defer s.in.registering.RUnlock()
-	s.in.forgetSink(s)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.freed {
 		return nil
 	}
 	s.mu.freed = true
-	return errors.Join(s.deregisterLocked(), s.unmap())
+	err := s.deregisterLocked()
+	s.in.forgetSink(s) // initiator.detach has to find the sink for as long as it has a registration
+	return errors.Join(err, s.unmap())
 }
 
 func (in *initiator) rememberSink(s *sink) error {
@@ -244,13 +251,3 @@ func (in *initiator) sinkOf(b []byte) *sink {
 }
 
 func addressOf(b []byte) uint64 { return uint64(uintptr(unsafe.Pointer(unsafe.SliceData(b)))) }
-
-// registerRelaxed registers b with PCIe relaxed ordering if the library and device accept it. Some
-// processors reach less than half of their bandwidth without it. It is safe wherever nothing
-// depends on the order of accesses between two completions or fences.
-func registerRelaxed(pd *ibv.PD, b []byte, access ibv.Access) (*ibv.MR, error) {
-	if mr, err := pd.RegMR(b, access|ibv.AccessRelaxedOrdering); err == nil {
-		return mr, nil
-	}
-	return pd.RegMR(b, access)
-}

@@ -75,7 +75,7 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	var errs []error
 	for n, tn := range t.topo.nics {
 		if ports.uses(n) {
-			err := d.catchUp(tn)
+			err := d.catchUp(context.Background(), tn)
 			isServed = isServed || err == nil
 			errs = append(errs, err)
 		}
@@ -111,7 +111,7 @@ func portStates(ports *portSet, domains ...*domain) []rdma.Port {
 		}
 		i := slices.IndexFunc(states, func(s rdma.Port) bool { return s.Device == p.device && s.Number == p.number })
 		for _, d := range domains {
-			if err := d.checkServing(p.n); err != nil {
+			if _, err := d.servingID(p.n); err != nil {
 				states[i].State = rdma.PortUnavailable
 				states[i].Reason = err.Error()
 				states[i].LacksMemory = true
@@ -137,21 +137,16 @@ func (t *target) close() error {
 	t.mu.Lock()
 	t.mu.closed = true
 	t.mu.Unlock()
-	err := t.closeDomains(byeRevoked)
+	err := t.forEachDomain((*domain).Close)
 	t.devices.close()
 	t.work.Wait()
 	return err
 }
 
-func (t *target) closeDomains(why bye) error {
+// forEachDomain calls f for all domains at once.
+func (t *target) forEachDomain(f func(*domain) error) error {
 	domains := t.allDomains()
-	errs := make([]error, len(domains))
-	var wg sync.WaitGroup
-	for i, d := range domains {
-		wg.Go(func() { errs[i] = d.close(why) })
-	}
-	wg.Wait()
-	return errors.Join(errs...)
+	return errors.Join(inParallel(len(domains), func(i int) error { return f(domains[i]) })...)
 }
 
 func (t *target) forget(d *domain) {
@@ -168,6 +163,9 @@ func (t *target) allDomains() []*domain {
 
 // attach implements nicOwner.
 func (t *target) attach(n *nic) error {
+	if isRelaxedOnly(n.ctx) {
+		return errRelaxedOnly
+	}
 	tn, err := newTargetNIC(t, n)
 	if err != nil {
 		return err
@@ -178,17 +176,16 @@ func (t *target) attach(n *nic) error {
 	return nil
 }
 
-// detachAll implements nicOwner. It closes all domains; see rdma.SelfClosing.
-func (t *target) detachAll(error) {
+// detach implements nicOwner.
+func (t *target) detach(n *nic) error {
 	t.topo.Lock()
-	defer t.topo.Unlock()
-	if err := t.closeDomains(byeRail); err != nil {
-		t.log.Error("verbs: failed to release device resources", "err", err)
-	}
-	for _, tn := range t.topo.nics {
-		tn.close()
-	}
-	clear(t.topo.nics)
+	tn := t.topo.nics[n]
+	delete(t.topo.nics, n)
+	t.topo.Unlock()
+	// Once the device has stopped catching up, nothing can add it to a domain.
+	stopErr := tn.stop()
+	removeErr := t.forEachDomain(func(d *domain) error { return d.removeDevice(tn) })
+	return errors.Join(stopErr, removeErr, tn.cq.Close())
 }
 
 // portsChanged implements nicOwner.
@@ -245,15 +242,12 @@ func (tn *targetNIC) limit() int {
 	return min(tn.t.p.MaxQueuePairs, max(tn.cq.Depth()/(recvSlots+byeSlots), 1))
 }
 
-func (tn *targetNIC) close() {
+// stop ends the device's goroutines.
+func (tn *targetNIC) stop() error {
 	tn.quit()
-	if err := tn.cq.SetDeadline(past); err != nil {
-		tn.t.log.Error("verbs: failed to interrupt the completion loop", "device", tn.n.name, "err", err)
-	}
+	err := tn.cq.SetDeadline(past)
 	tn.running.Wait()
-	if err := tn.cq.Close(); err != nil {
-		tn.t.log.Error("verbs: failed to destroy completion queue", "device", tn.n.name, "err", err)
-	}
+	return err
 }
 
 // maxCatchUpDelay limits the time between attempts to register what a device has refused.
@@ -273,8 +267,11 @@ func (tn *targetNIC) catchUp(ctx context.Context) {
 		var errs []error
 		for _, d := range tn.t.allDomains() {
 			if tn.usable.Load() {
-				errs = append(errs, d.catchUp(tn))
+				errs = append(errs, d.catchUp(ctx, tn))
 			}
+		}
+		if ctx.Err() != nil {
+			return
 		}
 		err := errors.Join(errs...)
 		if err == nil {
@@ -328,7 +325,8 @@ func (tn *targetNIC) handleCompletion(wc ibv.Completion) {
 	case wc.Status != ibv.WCSuccess:
 		// The client made an invalid request or is unreachable.
 		tn.t.work.Go(func() {
-			r.ep.railEnded(r, fmt.Errorf("%w: verbs: queue pair on %s failed: %s", rdma.ErrConnLost, tn.n.name, wc.Status))
+			why := fmt.Errorf("%w: verbs: queue pair on %s failed: %s", rdma.ErrConnLost, tn.n.name, wc.Failure())
+			r.ep.railEnded(r, why)
 		})
 	case wc.ID&idMessage != 0:
 		r.byeDone()

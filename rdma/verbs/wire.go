@@ -87,12 +87,12 @@ type fabric struct {
 type railOffer struct {
 	token nonce
 	// The queue pair replaces the one in its slot, unless that has a higher serial number.
-	slot        uint8
-	serial      uint32
-	deviceIndex uint32 // identifies the node's device; see nic.index
-	port        uint8
-	gid         wireGID // the node's address; zero for rdma_cm
-	wantKeys    bool    // the client has regions but no keys for this device
+	slot     uint8
+	serial   uint32
+	deviceID uint32 // identifies the node's device; see domainNIC.id
+	port     uint8
+	gid      wireGID // the node's address; zero for rdma_cm
+	wantKeys bool    // the client has regions but no keys for this device
 	side
 }
 
@@ -124,7 +124,7 @@ type regionKey struct {
 
 // attrKey is a region's remote key on one of the target's devices.
 type attrKey struct {
-	device uint32 // see nic.index
+	device uint32 // see domainNIC.id
 	rkey   uint32
 }
 
@@ -200,7 +200,7 @@ func readGID(r *wire.Reader) wireGID {
 func writePort(w *wire.Writer, p portInfo) {
 	w.Text(p.device)
 	w.U8(uint8(p.number))
-	w.U32(p.deviceIndex)
+	w.U32(p.deviceID)
 	w.U8(uint8(p.state))
 	writeBool(w, p.active)
 	w.U8(uint8(p.kind))
@@ -216,7 +216,7 @@ func writePort(w *wire.Writer, p portInfo) {
 func readPort(r *wire.Reader) (p portInfo) {
 	p.device = r.Text(maxName)
 	p.number = int(r.U8())
-	p.deviceIndex = r.U32()
+	p.deviceID = r.U32()
 	p.state = rdma.PortState(r.U8())
 	p.active = readBool(r)
 	p.kind = kind(r.U8())
@@ -279,7 +279,7 @@ func (o railOffer) encode() []byte {
 	w = append(w, o.token[:]...)
 	w.U8(o.slot)
 	w.U32(o.serial)
-	w.U32(o.deviceIndex)
+	w.U32(o.deviceID)
 	w.U8(o.port)
 	writeGID(&w, o.gid)
 	writeBool(&w, o.wantKeys)
@@ -293,7 +293,7 @@ func decodeRailOffer(b []byte) (o railOffer, err error) {
 	copy(o.token[:], r.Take(nonceSize))
 	o.slot = r.U8()
 	o.serial = r.U32()
-	o.deviceIndex = r.U32()
+	o.deviceID = r.U32()
 	o.port = r.U8()
 	o.gid = readGID(r)
 	o.wantKeys = readBool(r)

@@ -21,15 +21,15 @@ func someAnswer() answer {
 		fabric: fabric{104, 3, 14, 6},
 		ports: []portInfo{
 			{
-				device:      "mlx5_0",
-				number:      1,
-				deviceIndex: 3,
-				active:      true,
-				kind:        kindExchange,
-				link:        ibv.LinkEthernet,
-				speed:       400e9,
-				pkey:        0x8001,
-				gids:        []wireGID{v2("10.0.0.1/24"), v2("fe80::9/64")},
+				device:   "mlx5_0",
+				number:   1,
+				deviceID: 3,
+				active:   true,
+				kind:     kindExchange,
+				link:     ibv.LinkEthernet,
+				speed:    400e9,
+				pkey:     0x8001,
+				gids:     []wireGID{v2("10.0.0.1/24"), v2("fe80::9/64")},
 			},
 			{device: "siw0", number: 2, state: rdma.PortUnavailable, kind: kindCM},
 		},
@@ -50,14 +50,14 @@ func someSide() side {
 
 func someRailOffer() railOffer {
 	return railOffer{
-		token:       nonce{4},
-		slot:        1,
-		serial:      2,
-		deviceIndex: 3,
-		port:        1,
-		gid:         v2("10.0.0.1/24"),
-		wantKeys:    true,
-		side:        someSide(),
+		token:    nonce{4},
+		slot:     1,
+		serial:   2,
+		deviceID: 3,
+		port:     1,
+		gid:      v2("10.0.0.1/24"),
+		wantKeys: true,
+		side:     someSide(),
 	}
 }
 

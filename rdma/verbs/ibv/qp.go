@@ -279,6 +279,12 @@ type Completion struct {
 	Imm       uint32 // immediate data of a received message
 }
 
+// Failure describes a completion whose status is an error. It includes the vendor's code, which
+// tells the device's maker more than the status does.
+func (c *Completion) Failure() string {
+	return fmt.Sprintf("%s, vendor error %#x", c.Status, c.VendorErr)
+}
+
 // Post posts a chain of READs without retaining wrs. On error (ENOMEM if the send queue is full), a
 // prefix of the chain may still have been posted. Unless its last READ is signaled, no completion
 // reports its success, so the caller must post a signaled request or close the queue pair.

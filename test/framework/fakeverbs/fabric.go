@@ -74,6 +74,7 @@ var compile = sync.OnceValues(func() ([]byte, error) {
 		"MAX_PKEYS":           maxPKeys,
 		"HOST_BYTES":          unsafe.Sizeof(hostState{}),
 		"PAGE_BYTES":          PageBytes,
+		"VENDOR_ERROR":        VendorError,
 		"BOUNCE_REGION_BYTES": BounceRegionBytes,
 	} {
 		args = append(args, fmt.Sprintf("-D%s=%d", name, value))

@@ -29,6 +29,9 @@ const (
 // result depends on the settings of the machine.
 const PageBytes = 4096
 
+// VendorError is the vendor's code in every failed completion.
+const VendorError = 0x8a
+
 // BounceRegionBytes is the size of the regions in which package verbs keeps its bounce blocks. A
 // device can tell them from other memory only by that size.
 const BounceRegionBytes = 256 << 10
@@ -129,6 +132,9 @@ type Device struct {
 	// CPUNanos is the CPU time that processes have spent executing requests. A real device does
 	// that work, so a measurement should subtract it.
 	CPUNanos atomic.Int64
+
+	// RejectStrict refuses to register memory without relaxed ordering, as some new cards do.
+	RejectStrict atomic.Int64
 
 	removed    atomic.Int64
 	generation atomic.Int64 // a context works only while this keeps the value it had at opening

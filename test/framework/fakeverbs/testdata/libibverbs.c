@@ -39,7 +39,7 @@
 #undef ibv_query_port
 #undef ibv_reg_mr
 
-// The Go package defines the MAX_ constants of this section, HOST_BYTES, PAGE_BYTES and
+// The Go package defines the MAX_ constants of this section, HOST_BYTES, PAGE_BYTES, VENDOR_ERROR and
 // BOUNCE_REGION_BYTES on the compiler's command line.
 
 // ---- The file "hosts". Each struct mirrors one in host.go, which describes the fields.
@@ -67,6 +67,7 @@ struct device {
 	shared_int max_pages, reject_relaxed, unresolved, command_ns, register_ns_per_mib;
 	shared_int pages, relaxed_bytes, strict_bytes, registrations, refusals, delayed;
 	shared_int in_flight, peak_in_flight, cpu_ns;
+	shared_int reject_strict;
 	shared_int removed, generation;
 	int64_t port_count;
 	struct port ports[MAX_PORTS];
@@ -426,6 +427,8 @@ static struct shared_qp *peer_of(struct shared_qp *q)
 static void complete(struct qp *q, uint64_t id, enum ibv_wc_status status)
 {
 	struct ibv_wc wc = { .wr_id = id, .status = status, .byte_len = q->unsignaled_bytes, .qp_num = q->qp.qp_num };
+	if (status != IBV_WC_SUCCESS)
+		wc.vendor_err = VENDOR_ERROR;
 	push_completion(shared_cq_of(q->qp.send_cq), wc);
 	q->unsignaled_bytes = 0;
 }
@@ -789,7 +792,7 @@ static bool host_has_room(struct host *h, int64_t pages)
 struct ibv_mr *ibv_reg_mr(struct ibv_pd *pd, void *addr, size_t length, int access)
 {
 	struct device *d = device_of(owner_of(pd->context));
-	if ((access & IBV_ACCESS_RELAXED_ORDERING) && d->reject_relaxed) {
+	if (access & IBV_ACCESS_RELAXED_ORDERING ? d->reject_relaxed : d->reject_strict) {
 		errno = EINVAL;
 		return NULL;
 	}
