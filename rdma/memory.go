@@ -4,15 +4,29 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
 )
 
-// HugePageSize is the size in bytes of the huge pages that this package asks for. amd64 and arm64
-// kernels can reserve such pages whatever their page size and their default huge page size, which is
-// 512 MiB with pages of 64 KiB. Only kernels with pages of 4 KiB also form them transparently.
-const HugePageSize = 2 << 20
+// ReservedPageSize is the size in bytes of the reserved huge pages that this package asks for by
+// name. Every amd64 and arm64 kernel offers this size, whatever its default for reserved pages.
+const ReservedPageSize = 2 << 20
+
+// TransparentPageSize returns the size in bytes of the kernel's transparent huge pages. It is 2 MiB
+// on a kernel with pages of 4 KiB, 32 MiB with pages of 16 KiB, and 512 MiB with pages of 64 KiB.
+func TransparentPageSize() uint64 {
+	// A huge page takes the place of a page table, which is one page of entries.
+	const entryBytes = 8
+	return pageSize / entryBytes * pageSize
+}
+
+// pageSize is the size of the kernel's regular pages. Tests change it to imitate other kernels.
+var pageSize = uint64(os.Getpagesize())
+
+// populateStep is the unit in which Populate faults memory in.
+const populateStep = 2 << 20
 
 // Memory is an allocation outside the Go heap that can be exposed to peers. It is page aligned,
 // initially zero and surrounded by guard pages, and it never moves.
@@ -26,7 +40,8 @@ type Memory struct {
 	fd        int  // memfd, or -1 if not shareable
 	reserved  bool // the memory consists of reserved huge pages
 	unmap     func() error
-	populated []sync.Once   // one for each HugePageSize bytes
+	populated []sync.Once   // one for each populateStep bytes
+	collapsed []sync.Once   // one for each whole transparent huge page
 	small     atomic.Uint64 // see SmallPageBytes
 	mu        struct {
 		sync.Mutex
@@ -72,24 +87,32 @@ func (m *Memory) TakeFD() int {
 // a remainder that is too short for one.
 func (m *Memory) SmallPageBytes() uint64 { return m.small.Load() }
 
-// Populate faults in the huge pages that overlap the given range of bytes, without changing their
-// contents. It is best effort, handles each huge page once, and is safe for concurrent use.
+// Populate faults in the given range of bytes, extended to multiples of 2 MiB, without changing its
+// contents. It is best effort, handles each part of the memory once, and is safe for concurrent use.
 //
-// Call it before pinning the range, because the kernel cannot merge pinned pages. With small pages
-// a NIC needs 512 times as many address translations, and a shared memory client takes a page fault
-// for each 64 KiB, which costs almost as much as the copy.
+// It also forms the transparent huge pages that the extended range covers completely. On a kernel
+// whose huge pages have 512 MiB, a call for one small value thus does not wait for such a page, but a
+// later call for the whole memory still forms it.
+//
+// Call it before pinning the range, because the kernel cannot merge pinned pages. With pages of
+// 4 KiB a NIC needs 512 times as many address translations, and a shared memory client takes a page
+// fault for each 64 KiB, which costs almost as much as the copy.
 func (m *Memory) Populate(offset, length uint64) {
 	if m.reserved {
 		return
 	}
-	for page := offset / HugePageSize; page*HugePageSize < offset+length; page++ {
-		start := page * HugePageSize
-		end := min(start+HugePageSize, m.size)
-		m.populated[page].Do(func() {
-			if isHuge := populate(m.bytes[start:end]); !isHuge && end-start == HugePageSize {
-				m.small.Add(HugePageSize)
+	start := offset / populateStep * populateStep
+	end := min(roundUp(offset+length, populateStep), m.size)
+	huge := TransparentPageSize()
+	for at := roundUp(start, huge); at+huge <= end; at += huge {
+		m.collapsed[at/huge].Do(func() {
+			if !collapse(m.bytes[at : at+huge]) {
+				m.small.Add(huge)
 			}
 		})
+	}
+	for at := start; at < end; at += populateStep {
+		m.populated[at/populateStep].Do(func() { faultIn(m.bytes[at:min(at+populateStep, end)]) })
 	}
 }
 
@@ -126,17 +149,20 @@ func AllocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	if size > math.MaxInt/2 { // so that rounding up cannot overflow
 		return nil, fmt.Errorf("%w: %d bytes for %q exceed the address space", ErrNoMemory, size, name)
 	}
-	m, err := allocMemory(name, size, opt)
-	if err != nil {
-		return nil, err
-	}
-	m.populated = hugePagesOf(m.size)
-	return m, nil
+	return allocMemory(name, size, opt)
 }
 
-// hugePagesOf returns the initial value of Memory.populated.
-func hugePagesOf(size uint64) []sync.Once {
-	return make([]sync.Once, roundUp(size, HugePageSize)/HugePageSize)
+// newMemory returns the Memory for a mapping. The caller sets its unmap function.
+func newMemory(name string, b []byte, fd int) *Memory {
+	size := uint64(len(b))
+	return &Memory{
+		name:      name,
+		size:      size,
+		bytes:     b,
+		fd:        fd,
+		populated: make([]sync.Once, roundUp(size, populateStep)/populateStep),
+		collapsed: make([]sync.Once, size/TransparentPageSize()),
+	}
 }
 
 func roundUp(n, to uint64) uint64 { return (n + to - 1) / to * to }

@@ -13,11 +13,11 @@ import (
 
 func allocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 	if opt.HugePages {
-		if m, err := allocReserved(name, roundUp(size, HugePageSize), opt); err == nil {
+		if m, err := allocReserved(name, roundUp(size, ReservedPageSize), opt); err == nil {
 			return m, nil
 		}
 	}
-	return allocRegular(name, roundUp(size, uint64(os.Getpagesize())), opt)
+	return allocRegular(name, roundUp(size, pageSize), opt)
 }
 
 // allocReserved takes its pages at once. Mapping them checks only the host's pool, so a process whose
@@ -53,30 +53,32 @@ func MapMemory(name string, fd int) (*Memory, error) {
 	if err != nil || seals&unix.F_SEAL_SHRINK == 0 || unix.Fstat(fd, &stat) != nil || stat.Size == 0 {
 		return nil, fmt.Errorf("rdma: map memory %q: the file is empty or not sealed against shrinking", name)
 	}
-	size := roundUp(uint64(stat.Size), uint64(os.Getpagesize()))
+	size := roundUp(uint64(stat.Size), pageSize)
 	b, unmap, err := mapGuarded(name, fd, size)
 	if err != nil {
 		return nil, err
 	}
 	_ = unix.Madvise(b, unix.MADV_HUGEPAGE) // as in allocRegular
-	return &Memory{name: name, size: size, bytes: b, fd: -1, unmap: unmap, populated: hugePagesOf(size)}, nil
+	m := newMemory(name, b, -1)
+	m.unmap = unmap
+	return m, nil
 }
 
 // FormsHugePages reports whether the kernel forms transparent huge pages in shareable memory. It tries
 // one, because that depends on the kernel's version, several settings and any seccomp filter.
 func FormsHugePages() bool {
-	m, err := allocRegular("kvd-huge-page", HugePageSize, MemoryOptions{HugePages: true, Shareable: true})
+	m, err := allocRegular("kvd-huge-page", TransparentPageSize(), MemoryOptions{HugePages: true, Shareable: true})
 	if err != nil {
 		return false
 	}
 	defer func() { _ = m.Free() }()
-	return populate(m.bytes)
+	return collapse(m.bytes)
 }
 
 // GetsReservedPages reports whether this process can take a reserved huge page. It tries one, because a
 // container cannot see the limits of the cgroups above it.
 func GetsReservedPages() bool {
-	m, err := allocReserved("kvd-huge-page", HugePageSize, MemoryOptions{})
+	m, err := allocReserved("kvd-huge-page", ReservedPageSize, MemoryOptions{})
 	return err == nil && m.Free() == nil
 }
 
@@ -115,13 +117,8 @@ func mapMemory(name string, size uint64, opt MemoryOptions, reserved bool) (*Mem
 		nameMapping(name, b)
 	}
 
-	m := &Memory{
-		name:     name,
-		size:     size,
-		bytes:    b,
-		fd:       fd,
-		reserved: reserved,
-	}
+	m := newMemory(name, b, fd)
+	m.reserved = reserved
 	m.unmap = func() error {
 		fd = m.fd // which TakeFD may have reset
 		if err := release(unmap()); err != nil {
@@ -138,9 +135,12 @@ func mapGuarded(name string, fd int, size uint64) (b []byte, unmap func() error,
 	refused := func(step string, err error) error {
 		return fmt.Errorf("%w: %s %d bytes for %q: %w", ErrNoMemory, step, size, name, err)
 	}
-	// The mapping is aligned to the size of its guard areas. Use the huge page size so that the
-	// kernel can later merge regular pages into huge ones.
-	const guard = HugePageSize
+	// The mapping is aligned to the size of its guard areas. Reserved huge pages require that, and
+	// the kernel forms transparent ones only at multiples of their size.
+	guard := uint64(ReservedPageSize)
+	if huge := TransparentPageSize(); size >= huge {
+		guard = huge
+	}
 	// Reserve the whole range first so that no other mapping can take the guard pages.
 	whole := uintptr(size + 3*guard)
 	base, err := unix.MmapPtr(-1, 0, nil, whole, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
@@ -220,21 +220,22 @@ func nameMapping(name string, b []byte) {
 // madvise is a variable so that tests can imitate older kernels.
 var madvise = unix.Madvise
 
-// populate maps b, an aligned range of at most HugePageSize bytes, as one huge page if possible.
+// collapse maps b, an aligned range of TransparentPageSize bytes, as one huge page if possible.
 //
 // MADV_COLLAPSE (Linux 6.1) works without reserved huge pages and with the default shmem_enabled
 // setting, but it rejects a range that has no page yet. An older kernel makes a huge page only on the
 // first fault, which then brings in the whole range. All calls are best effort.
-func populate(b []byte) (isHuge bool) {
+func collapse(b []byte) (isHuge bool) {
 	if errors.Is(madvise(b[:1], unix.MADV_POPULATE_WRITE), unix.EINVAL) {
 		// Before Linux 5.14, only an access faults a page in. This one changes nothing.
 		atomic.AddUint32((*uint32)(unsafe.Pointer(&b[0])), 0)
 	}
 	err := madvise(b, unix.MADV_COLLAPSE)
-	isHuge = err == nil || (errors.Is(err, unix.EINVAL) && isResident(b))
-	_ = madvise(b, unix.MADV_POPULATE_WRITE)
-	return isHuge
+	return err == nil || (errors.Is(err, unix.EINVAL) && isResident(b))
 }
+
+// faultIn maps all pages of b. It has no effect before Linux 5.14.
+func faultIn(b []byte) { _ = madvise(b, unix.MADV_POPULATE_WRITE) }
 
 // isResident reports whether all pages of b are in memory.
 func isResident(b []byte) bool {

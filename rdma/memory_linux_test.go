@@ -124,10 +124,10 @@ func maps(t *testing.T) string {
 
 // Populate keeps the contents and leaves every page of the range resident, and no other.
 func TestPopulate(t *testing.T) {
-	m, err := AllocMemory("populated", 3*HugePageSize+4096, MemoryOptions{Shareable: true})
+	m, err := AllocMemory("populated", 3*populateStep+4096, MemoryOptions{Shareable: true})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, m.Free()) }()
-	if unix.Madvise(m.Bytes()[HugePageSize:HugePageSize+1], unix.MADV_POPULATE_WRITE) != nil {
+	if unix.Madvise(m.Bytes()[populateStep:populateStep+1], unix.MADV_POPULATE_WRITE) != nil {
 		t.Skip("MADV_POPULATE_WRITE needs Linux 5.14")
 	}
 	allocated := func() int64 {
@@ -135,15 +135,55 @@ func TestPopulate(t *testing.T) {
 		require.NoError(t, unix.Fstat(m.FD(), &st))
 		return st.Blocks * 512
 	}
-	m.Bytes()[HugePageSize] = 42
-	m.Populate(HugePageSize-1, 2)
-	require.EqualValues(t, 2*HugePageSize, allocated())
+	m.Bytes()[populateStep] = 42
+	m.Populate(populateStep-1, 2)
+	require.EqualValues(t, 2*populateStep, allocated())
 	m.Populate(0, m.Size())
 	require.GreaterOrEqual(t, allocated(), int64(m.Size()))
-	require.EqualValues(t, 42, m.Bytes()[HugePageSize])
+	require.EqualValues(t, 42, m.Bytes()[populateStep])
 }
 
-// Reserved pages of HugePageSize are used even if the kernel's default huge page has another size,
+func TestTransparentPageSize(t *testing.T) {
+	text, err := os.ReadFile("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size")
+	if err != nil {
+		t.Skip("the kernel has no transparent huge pages: ", err)
+	}
+	require.Equal(t, strings.TrimSpace(string(text)), fmt.Sprint(TransparentPageSize()))
+}
+
+// On a kernel with pages of 64 KiB, Populate asks for aligned huge pages of 512 MiB, but not on behalf
+// of a small range.
+func TestPopulateWithLargePages(t *testing.T) {
+	const huge = 512 << 20
+	var collapsed [][]byte
+	faultedBytes := 0
+	defer func(actual uint64) { pageSize = actual }(pageSize)
+	pageSize = 64 << 10
+	defer func() { madvise = unix.Madvise }()
+	madvise = func(b []byte, advice int) error {
+		if advice == unix.MADV_COLLAPSE {
+			collapsed = append(collapsed, b)
+			return unix.ENOMEM
+		}
+		faultedBytes += len(b)
+		return nil
+	}
+	m, err := AllocMemory("large-pages", huge+populateStep, MemoryOptions{Shareable: true})
+	require.NoError(t, err)
+	defer func() { require.NoError(t, m.Free()) }()
+
+	m.Populate(0, 1)
+	require.Zero(t, len(collapsed))
+	require.Equal(t, populateStep, faultedBytes)
+
+	m.Populate(0, m.Size())
+	require.Equal(t, 1, len(collapsed))
+	require.Equal(t, huge, len(collapsed[0]))
+	require.Zero(t, uintptr(unsafe.Pointer(&collapsed[0][0]))%huge)
+	require.EqualValues(t, huge, m.SmallPageBytes())
+}
+
+// Reserved pages of ReservedPageSize are used even if the kernel's default huge page has another size,
 // as it does in "make test-arm64".
 func TestReservedHugePages(t *testing.T) {
 	count := func(name string) (n int) {
@@ -153,7 +193,7 @@ func TestReservedHugePages(t *testing.T) {
 	}
 	for _, shareable := range []bool{true, false} {
 		available := count("free_hugepages") > count("resv_hugepages")
-		m, err := AllocMemory("huge", HugePageSize, MemoryOptions{HugePages: true, Shareable: shareable})
+		m, err := AllocMemory("huge", ReservedPageSize, MemoryOptions{HugePages: true, Shareable: shareable})
 		require.NoError(t, err)
 		if available {
 			require.True(t, m.reserved)
@@ -180,7 +220,7 @@ func hugeMappedBytes(t *testing.T, m *Memory) (size uint64) {
 
 // SmallPageBytes agrees with the kernel, whichever calls that has.
 func TestSmallPageBytes(t *testing.T) {
-	const size = 2 * HugePageSize
+	size := 2 * TransparentPageSize()
 	for kernel, missing := range map[string][]int{
 		"6.1":  nil,
 		"5.15": {unix.MADV_COLLAPSE},

@@ -4,22 +4,25 @@ package rdma
 
 import (
 	"fmt"
-	"os"
 
 	"golang.org/x/sys/unix"
 )
 
 // allocMemory maps anonymous memory. It ignores the options, which require Linux.
 func allocMemory(name string, size uint64, _ MemoryOptions) (*Memory, error) {
-	size = roundUp(size, uint64(os.Getpagesize()))
+	size = roundUp(size, pageSize)
 	b, err := unix.Mmap(-1, 0, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
 		return nil, fmt.Errorf("%w: map %d bytes for %q: %w", ErrNoMemory, size, name, err)
 	}
-	return &Memory{name: name, size: size, bytes: b, fd: -1, unmap: func() error { return unix.Munmap(b) }}, nil
+	m := newMemory(name, b, -1)
+	m.unmap = func() error { return unix.Munmap(b) }
+	return m, nil
 }
 
-func populate([]byte) (isHuge bool) { return false }
+func collapse([]byte) (isHuge bool) { return false }
+
+func faultIn([]byte) {}
 
 // FormsHugePages reports whether the kernel forms transparent huge pages in shareable memory.
 func FormsHugePages() bool { return false }

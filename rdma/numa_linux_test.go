@@ -28,7 +28,7 @@ func TestInterleave(t *testing.T) {
 	}
 	var got []int
 	for range nodes {
-		m, err := AllocMemory("interleaved", HugePageSize, MemoryOptions{Shareable: true, Interleave: true})
+		m, err := AllocMemory("interleaved", ReservedPageSize, MemoryOptions{Shareable: true, Interleave: true})
 		require.NoError(t, err)
 		const mpolFAddr = 1 << 1
 		mode, mask, err := memoryPolicy(&m.Bytes()[0], mpolFAddr)

@@ -20,7 +20,7 @@ func freeHugePageBytes(root fs.FS) uint64 {
 	const pool = "sys/kernel/mm/hugepages/hugepages-2048kB"
 	free, _ := number(pool, "free_hugepages")
 	promised, _ := number(pool, "resv_hugepages")
-	size := (free - min(free, promised)) * rdma.HugePageSize
+	size := (free - min(free, promised)) * rdma.ReservedPageSize
 
 	if limit, ok := number("sys/fs/cgroup/hugetlb", "hugetlb.2MB.limit_in_bytes"); ok { // cgroup v1
 		size = min(size, limit)

@@ -330,7 +330,7 @@ func TestTornReads(t *testing.T) {
 // merged afterwards.
 func TestRegisterKeepsHugePages(t *testing.T) {
 	p := newPair(t, rxe(), rxe(), 4096)
-	m, err := rdma.AllocMemory("verbs-huge", 4*rdma.HugePageSize, rdma.MemoryOptions{Shareable: true})
+	m, err := rdma.AllocMemory("verbs-huge", 4*rdma.TransparentPageSize(), rdma.MemoryOptions{Shareable: true})
 	require.NoError(t, err)
 	_, err = p.domain.Register(100, m)
 	require.NoError(t, err)

@@ -56,7 +56,7 @@ type Config struct {
 const (
 	pageShift = 12
 	pageSize  = 1 << pageShift
-	hugePage  = rdma.HugePageSize
+	hugePage  = rdma.ReservedPageSize
 
 	// maxFullRegions limits the size of an arena, in regions of the largest size. It leaves a quarter
 	// of the IDs for smaller regions, and to make their reuse rare; see regionIDs.

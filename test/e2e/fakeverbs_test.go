@@ -11,11 +11,13 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/test/framework/fakeverbs"
 	"github.com/kvd-io/kvd/test/framework/testenv"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -112,6 +114,29 @@ func TestVerbsBetweenProcesses(t *testing.T) {
 
 	require.NoError(t, c.Node(1).Kill())
 	r.awaitEpochOver(t, "verbs")
+}
+
+// If a node's card refuses strictly ordered memory, health and doctor say so before any client has
+// tried to read over verbs.
+func TestVerbsWithOnlyRelaxedOrdering(t *testing.T) {
+	t.Parallel()
+	const cause = "only with relaxed ordering"
+	host := fakeverbs.New(t).AddHost(fakeverbs.Port{})
+	host.Device(0).RejectStrict.Store(1)
+	c := newCluster(t, nodesOn(host, 1))
+	await(t, "health names the cause", func() error {
+		report, _ := c.health(t)
+		namesCause := func(r health.Reason) bool { return r.Code == health.RDMAUnused && strings.Contains(r.Text, cause) }
+		if !slices.ContainsFunc(report.Reasons, namesCause) {
+			return fmt.Errorf("health says %+v", report.Reasons)
+		}
+		return nil
+	})
+
+	local := command{bin: kvctlBin, args: []string{"-o", "json", "doctor", "--local"}, env: host.Env()}
+	findings := findingsIn(doctorReport(t, local.run(t)), "devices")
+	require.Len(t, findings, 1)
+	require.Contains(t, findings[0].Message, cause)
 }
 
 // The fabric needs no privileges, and no more locked memory than users get by default.

@@ -110,7 +110,7 @@ func (p *bufferPool) get(size int) (b buffer, fd int, err error) {
 		return b, fd, nil
 	}
 	// A device pins all of the buffer anyway. Python could not unmap a part of a reserved huge page.
-	huge := size%rdma.HugePageSize == 0 && p.devices.RegistersMemory()
+	huge := size%rdma.ReservedPageSize == 0 && p.devices.RegistersMemory()
 	options := rdma.MemoryOptions{Shareable: true, Writable: true, HugePages: huge}
 	if b.mapping, err = rdma.AllocMemory("kvd-buffer", uint64(max(size, 0)), options); err != nil {
 		return buffer{}, -1, fmt.Errorf("%w: map %d bytes of shared memory: %w", kvd.ErrExhausted, size, err)

@@ -22,7 +22,7 @@ import (
 // A buffer that a device registers has huge pages, if the host offers any.
 func TestRegisteredBufferHasHugePages(t *testing.T) {
 	fakeverbs.Run(t, func(host *fakeverbs.Host) {
-		const size = 2 * rdma.HugePageSize
+		const size = 2 * rdma.ReservedPageSize
 		host.Reset(fakeverbs.Rails(1)...)
 		var backends backendSet
 		s := settings{Endpoints: startNode(t), Namespace: "default", Timeout: testutil.WaitTimeout}

@@ -141,7 +141,7 @@ func (c *conn) mapSegment(ctx context.Context, s *segment) error {
 // populate faults in m with huge pages, which costs less than small ones on any transport. It uses several
 // cores, because one zeroes memory more slowly than a card fills it.
 func populate(ctx context.Context, m *rdma.Memory) error {
-	const step = 8 * rdma.HugePageSize
+	step := max(16<<20, rdma.TransparentPageSize()) // a step must cover a huge page to form it
 	var g errgroup.Group
 	g.SetLimit(runtime.NumCPU())
 	for start := uint64(0); start < m.Size() && ctx.Err() == nil; start += step {

@@ -18,6 +18,7 @@ func diagnose(r *Report, req Requirements) []Finding {
 	out.devices(r.Host, r.RDMA, req)
 	if r.RDMA.Usable {
 		out.ports(r.Host, r.RDMA)
+		out.ordering(r.RDMA)
 		out.memlock(r.RDMA, req)
 		out.hugePages(r.Host, req)
 		out.neighbors(r)
@@ -295,28 +296,47 @@ func (out *findings) arena(h Host, req Requirements) {
 	}
 }
 
-// maxSmallPageBytes is the most memory in small pages that some devices can register.
-const maxSmallPageBytes = 4 << 30
+// maxDevicePages is the most pages that some devices can register. With pages of 4 KiB, it is 4 GiB.
+const maxDevicePages = 1 << 20
 
 // hugePages reports a host on which registered memory would have small pages.
 func (out *findings) hugePages(h Host, req Requirements) {
 	var reserved uint64
 	for _, p := range h.HugePages {
-		if p.Bytes == rdma.HugePageSize {
+		if p.Bytes == rdma.ReservedPageSize {
 			reserved = p.Total * p.Bytes // a running node has taken the free ones
 		}
 	}
 	if !h.SmallPages || (reserved > 0 && reserved >= req.ArenaBytes) {
 		return
 	}
+	maxSmallPageBytes := maxDevicePages * h.PageBytes
 	level := Notice
 	if req.ArenaBytes > reserved+maxSmallPageBytes {
 		level = Problem
 	}
-	advice := "use Linux 6.1 or later, or write advise to /sys/kernel/mm/transparent_hugepage/shmem_enabled, " +
-		"or reserve enough in /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages (in Kubernetes, request hugepages-2Mi)"
+	advice := "reserve enough in /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages (in Kubernetes, request " +
+		"hugepages-2Mi); before Linux 6.1, you can instead write advise to /sys/kernel/mm/transparent_hugepage/shmem_enabled"
 	out.add(level, "memory", advice, "the kernel forms no huge pages in shared memory, and %s are reserved; "+
-		"small pages slow down RDMA, and some devices take only 4 GiB of them", humanize.IBytes(reserved))
+		"pages of %s slow down RDMA, and some devices take only %s of them",
+		humanize.IBytes(reserved), humanize.IBytes(h.PageBytes), humanize.IBytes(maxSmallPageBytes))
+}
+
+// ordering reports the devices through which a node cannot serve reads.
+func (out *findings) ordering(v verbs.Report) {
+	var names []string
+	for _, d := range v.Devices {
+		if d.RelaxedOnly {
+			names = append(names, d.Name)
+		}
+	}
+	if len(names) == 0 {
+		return
+	}
+	advice := "give the node another RDMA device, or accept tcp by leaving verbs out of its --transports"
+	out.add(Problem, "devices", advice,
+		"a node on this host cannot serve RDMA reads through %s, which can register memory only with relaxed ordering; "+
+			"a node needs strict ordering to keep reads linearizable, but clients are not affected", strings.Join(names, ", "))
 }
 
 // isBenign reports whether a probe's reason code means success or an inapplicable transport.

@@ -22,6 +22,7 @@ var (
 		h := Host{
 			Kernel:      "6.1",
 			UID:         1000,
+			PageBytes:   4 << 10,
 			Devices:     []string{"mlx5_0"},
 			DeviceFiles: []DeviceFile{{Path: "/dev/infiniband/uverbs0", Mode: "crw-rw-rw-"}},
 			Modules:     []Module{{"ib_uverbs", true}, {"rdma_ucm", true}},
@@ -347,6 +348,18 @@ func TestDiagnoseHost(t *testing.T) {
 				h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}, {Bytes: 1 << 30, Total: 8, Free: 8}}
 			},
 			want: []want{{level: Problem, area: "memory", message: "16 MiB are reserved", advice: "nr_hugepages"}},
+		},
+		"pages of 64 KiB": {
+			base: roce, req: Requirements{ArenaBytes: 8 << 30}, change: func(h *Host, _ *verbs.Report) {
+				h.SmallPages = true
+				h.PageBytes = 64 << 10
+			},
+			want: []want{{level: Notice, area: "memory", message: "take only 64 GiB", advice: "hugepages-2048kB"}},
+		},
+		"only relaxed ordering": {
+			base:   roce,
+			change: func(_ *Host, v *verbs.Report) { v.Devices[0].RelaxedOnly = true },
+			want:   []want{{level: Problem, area: "devices", message: "only with relaxed ordering", advice: "--transports"}},
 		},
 		"reserved huge pages": {base: roce, req: Requirements{ArenaBytes: 16 << 20}, change: func(h *Host, _ *verbs.Report) {
 			h.SmallPages = true

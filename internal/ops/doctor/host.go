@@ -84,6 +84,7 @@ func (s hostView) collect() Host {
 	h.Adapters = s.adapters()
 	h.CgroupRDMA = s.cgroupLimits()
 	h.MemoryBytes = s.memoryBytes
+	h.PageBytes = uint64(os.Getpagesize())
 	h.HugePages = s.hugePages()
 	h.SmallPages = s.smallPages
 	h.NeighborLimits = s.neighborLimits()

@@ -69,6 +69,7 @@ type Host struct {
 	CgroupRDMA  []string     `json:"cgroup_rdma_limits,omitempty"`
 
 	MemoryBytes uint64      `json:"memory_bytes"` // physical memory, or 0 if unknown
+	PageBytes   uint64      `json:"page_bytes"`   // size of a regular page
 	HugePages   []HugePages `json:"huge_pages"`
 	THP         string      `json:"transparent_huge_pages"`        // always, madvise or never
 	THPShared   string      `json:"transparent_huge_pages_shared"` // the mode for shared memory

@@ -55,7 +55,7 @@ func (c *checker) checkRDMA() {
 	}
 	if len(smallPages) > 0 {
 		c.add(Info, SmallPages, smallPages, fmt.Sprintf(
-			"registered memory on %s has small pages, of which some RDMA devices take only 4 GiB; "+
+			"registered memory on %s has small pages, of which some RDMA devices take only a million; "+
 				"reserve huge pages, or see docs/reference/rdma.md for other ways", formatNodes(smallPages)))
 	}
 }

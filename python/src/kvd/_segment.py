@@ -21,7 +21,6 @@ from ._connection import Cancellation, Connection, Fields, Op, Pool, Response, S
 from ._errors import Error, ExhaustedError, from_failure
 from ._ranges import EncodedRange, range_fields
 
-_HUGE_PAGE = 2 << 20
 _ALIGNMENT = 64  # that of PyTorch's allocator
 
 # Python lacks the constants for seals if it was built for an old glibc, as conda's is. Its
@@ -46,6 +45,12 @@ def aligned(size: int) -> int:
     return round_up(size, _ALIGNMENT)
 
 
+def _huge_page_size() -> int:
+    """Return the size of a transparent huge page, such as 512 MiB with pages of 64 KiB."""
+    entries = mmap.PAGESIZE // 8  # of the page table that a huge page replaces
+    return entries * mmap.PAGESIZE
+
+
 class Segment:
     """Zeroed memory that is unmapped once it is closed and all its views are gone.
 
@@ -68,9 +73,11 @@ class Segment:
     def _map(self, size: int) -> None:
         # The file replaces a part of an anonymous mapping, which unmaps it in the end. That lets
         # it begin at a huge page, and makes the kernel refuse a size that the host cannot have.
-        self._mapping = mmap.mmap(-1, size + _HUGE_PAGE, mmap.MAP_PRIVATE)
+        huge_page = _huge_page_size()
+        alignment = huge_page if size >= huge_page else mmap.PAGESIZE
+        self._mapping = mmap.mmap(-1, size + alignment, mmap.MAP_PRIVATE)
         base = address_of(self._mapping)
-        self.address = round_up(base, _HUGE_PAGE)
+        self.address = round_up(base, alignment)
         self._offset = self.address - base
         self._fd = create_memfd("kvd-tensor")
         self._close_fd = weakref.finalize(self, os.close, self._fd)

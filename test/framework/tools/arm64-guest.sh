@@ -1,9 +1,25 @@
 #!/usr/bin/env bash
 # Runs a static arm64 program, for `go test -exec`, as root under Debian's kernel in QEMU. User-mode
 # emulation would be simpler, but lacks the robust futexes that the shared memory transport needs.
+#
+#   arm64-guest.sh PAGES PROGRAM [ARGUMENT...]
+#
+# PAGES is the kernel's page size, 4k or 16k. NVIDIA Grace often runs with pages of 64 KiB, but Debian
+# has no such kernel. Pages of 16 KiB also change the size of transparent huge pages, to 32 MiB.
 set -euo pipefail
 
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/kvd/arm64-guest
+pages=$1
+shift
+case $pages in
+4k) flavor=cloud-arm64 ;;
+16k) flavor=arm64-16k ;;
+*)
+	echo "arm64-guest.sh: the page size is \"$pages\"; pass 4k or 16k" >&2
+	exit 2
+	;;
+esac
+
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/kvd/arm64-guest-$pages
 mkdir -p "${cache%/*}"
 work=$(mktemp -d "$cache.XXXXXX")
 trap 'rm -rf "$work"' EXIT
@@ -16,7 +32,10 @@ download() (
 	apt=(-o APT::Architecture=arm64 -o APT::Architectures=arm64 -o APT::Sandbox::User="$(id -un)"
 		-o Dir::State::Lists="$work/lists" -o Dir::State::Status="$work/status" -o Dir::Cache="$work")
 	apt-get "${apt[@]}" -qq update
-	kernel=$(apt-cache "${apt[@]}" depends linux-image-cloud-arm64 | awk '/Depends: linux-image/ { print $2 }')
+	# Debian 12 has pages of 16 KiB only in a newer series, whose name is linux-image-6.12-arm64-16k.
+	# Sorting puts the default series last if there is one.
+	series=$(apt-cache "${apt[@]}" search -n "^linux-image-([0-9]+[.][0-9]+-)?$flavor\$" | LC_ALL=C sort | tail -n 1)
+	kernel=$(apt-cache "${apt[@]}" depends "${series%% *}" | awk '/Depends: linux-image/ { print $2 }')
 	apt-get "${apt[@]}" -qq download "$kernel" busybox-static
 	for package in *.deb; do dpkg-deb -x "$package" unpacked; done
 	cp unpacked/boot/vmlinuz-* files/kernel

@@ -13,12 +13,12 @@ func TestSmallPagesAreReported(t *testing.T) {
 	e, _, memory := newFakeExporter(t)
 	_, err := e.domain(1, "fake")
 	require.NoError(t, err)
-	short := memory(rdma.HugePageSize / 2)
+	short := memory(rdma.TransparentPageSize() / 2)
 	short.Populate(0, short.Size())
 	require.NoError(t, e.AddRegion(1, 1, short))
 	require.False(t, e.hasSmallPages("fake"), "a short region cannot have a huge page")
 
-	long := memory(rdma.HugePageSize)
+	long := memory(rdma.TransparentPageSize())
 	_ = unix.Madvise(long.Bytes(), unix.MADV_NOHUGEPAGE) // fails only if the kernel has none anyway
 	long.Populate(0, long.Size())
 	require.NoError(t, e.AddRegion(1, 2, long))
