@@ -97,7 +97,7 @@ SMOKE_FAULTS ?= kill,stop,transfer,halves,one-way,isolate-leader
 PIECES_FAULTS ?= wipe,rollback,bit-flip,drain,kill-all,kill-writer
 SMOKE_SEED ?= 134
 
-MAIN_TARGETS = build demo test test-cluster python-smoke cover check check-full lint generate tidy bench clean
+MAIN_TARGETS = build demo demo-rdma test test-cluster python-smoke cover check check-full lint generate tidy bench clean
 
 # describe prints the targets that match the regular expression $1.
 describe = grep -hE '^($1):.*\#\# ' $(MAKEFILE_LIST) | awk -F':.*\#\# ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -112,19 +112,34 @@ help-all:
 
 # Go prints nothing while it compiles.
 EXPLAIN_WAIT = [ -e bin/kvd ] || printf '%s\n' \
-	'Compiling kvd and its libraries: Pebble, gRPC, and the clients of S3, GCS and Azure.' \
-	'The first build takes a few minutes on two cores. Later builds, tests and pip install reuse it.'
+	'Downloading and compiling the libraries of kvd, such as Pebble and gRPC.' \
+	'This takes a few minutes on two cores. Later builds and tests reuse the result.'
 
 .PHONY: build
 build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 	@$(EXPLAIN_WAIT)
 	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
-.PHONY: demo
-demo: ## measure puts and gets, cache a slow bucket, save a checkpoint and kill a node
+# demo_build builds the packages $1 without the line that Go prints for each module that it downloads.
+demo_build = set -o pipefail; \
+	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ $1 2>&1 | sed '/^go: downloading /d' >&2
+
+.PHONY: demo demo-rdma
+demo: ## get from frozen nodes, cache a slow bucket, save a checkpoint and kill a node
 	@$(EXPLAIN_WAIT)
-	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./demo
-	bin/demo $(DEMO_ARGS)
+	@$(call demo_build,./cmd/kvd ./cmd/kvctl ./demo)
+	@bin/demo $(DEMO_ARGS)
+
+# The guest comes first, so that a missing package is reported before the long build. With --counted,
+# the guest's clock counts instructions. On a busy host, a READ could otherwise take so long that the
+# client gives up on it and asks a frozen node instead.
+demo-rdma: ## get from frozen nodes over RDMA, on an emulated device (needs Debian and QEMU)
+	@$(call demo_build,./test/framework/tools/rdmaguest)
+	@bin/rdmaguest build >/dev/null
+	@$(EXPLAIN_WAIT)
+	@$(call demo_build,./cmd/kvd ./cmd/kvctl ./demo)
+	@echo 'Booting a virtual machine with a software RDMA device.'
+	@bin/rdmaguest run --counted --copy bin/kvd --copy bin/kvctl bin/demo --guest --kvd-bin /job/kvd
 
 .PHONY: test test-cluster check check-full
 # Many packages mostly wait for timers, so two more run at once than there are cores. Further ones would
@@ -281,10 +296,12 @@ test-limits: ## restart a shard of 30 million keys, and age an arena through a m
 	@KVD_FULL_SIZE=1 $(GOTEST) -count=1 -p 1 -run '^TestLimits' $(TEST_FLAGS) ./storage/arena ./server/internal/kvstore/fsm
 
 # gotestsum runs on the host, so only the command that it starts gets GOARCH.
-test-arm64: ## test shared memory and the memory format on an emulated arm64 machine (needs Debian and QEMU)
-	@$(GO) tool gotestsum $(ON_SKIP) --jsonfile artifacts/tests/$@.json --raw-command -- \
-		env GOARCH=arm64 CGO_ENABLED=0 $(GO) test -json -vet=off -count=1 -p 1 \
-		-exec $(CURDIR)/test/framework/tools/arm64-guest.sh $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout
+test-arm64: ## test shared memory and the memory format on emulated arm64 machines (needs Debian and QEMU)
+	@set -e; for pages in 4k 16k; do \
+		$(GO) tool gotestsum $(ON_SKIP) --jsonfile artifacts/tests/$@.$$pages.json --raw-command -- \
+			env GOARCH=arm64 CGO_ENABLED=0 $(GO) test -json -vet=off -count=1 -p 1 \
+			-exec "$(CURDIR)/test/framework/tools/arm64-guest.sh $$pages" $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout; \
+	done
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./jepsen/sim

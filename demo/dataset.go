@@ -9,7 +9,6 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
-	"slices"
 
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
@@ -17,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// batchFiles is the number of files that are read at once, with or without kvd.
-const batchFiles = 64
+// filesAtOnce is the number of files that are being read at any time, with or without kvd.
+const filesAtOnce = 64
 
 // A dataset is the listing of a directory tree, with the checksums of the files on disk.
 type dataset struct {
@@ -46,59 +45,46 @@ func listDataset(ctx context.Context, c *client.Client, tree string) (*dataset, 
 	return d, nil
 }
 
-// A batchReader returns the contents of a batch of files, which are valid until its next call.
-type batchReader func(ctx context.Context, batch []client.Item) ([][]byte, error)
+// A fileReader returns the contents of a file. It is safe for concurrent use.
+type fileReader func(ctx context.Context, file client.Item) ([]byte, error)
 
-// epoch reads and verifies every file in a new random order.
-func (d *dataset) epoch(ctx context.Context, read batchReader) error {
+// epoch reads and verifies every file in a new random order. Like a loader that reads ahead, it starts
+// the next read as soon as any has ended, so one slow file does not hold up the others.
+func (d *dataset) epoch(ctx context.Context, read fileReader) error {
 	rand.Shuffle(len(d.items), func(i, j int) { d.items[i], d.items[j] = d.items[j], d.items[i] })
-	for batch := range slices.Chunk(d.items, batchFiles) {
-		contents, err := read(ctx, batch)
-		if err != nil {
-			return err
-		}
-		for i, item := range batch {
-			if xxh3.Hash(contents[i]) != d.sums[string(item.Key)] {
-				return fmt.Errorf("read %s: the contents differ from the original file", item.Key)
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(filesAtOnce)
+	for _, file := range d.items {
+		g.Go(func() error {
+			if err := ctx.Err(); err != nil {
+				return err
 			}
-		}
+			content, err := read(ctx, file)
+			if err != nil {
+				return fmt.Errorf("read %s: %w", file.Key, err)
+			}
+			if xxh3.Hash(content) != d.sums[string(file.Key)] {
+				return fmt.Errorf("read %s: the contents differ from the original file", file.Key)
+			}
+			return nil
+		})
 	}
-	return nil
+	return g.Wait()
 }
 
-// fromKVD reads each batch with one call.
-func fromKVD(c *client.Client) batchReader {
-	var buf []byte
-	return func(ctx context.Context, batch []client.Item) ([][]byte, error) {
-		size := 0
-		for _, item := range batch {
-			size += int(item.Size)
-		}
-		buf = slices.Grow(buf, size)
-		contents := make([][]byte, len(batch))
-		for i, r := range c.GetMany(ctx, batch, buf[:size]) {
-			if r.Err != nil {
-				return nil, fmt.Errorf("read %s: %w", batch[i].Key, r.Err)
-			}
-			contents[i] = r.Value
-		}
-		return contents, nil
+func fromKVD(c *client.Client) fileReader {
+	return func(ctx context.Context, file client.Item) ([]byte, error) {
+		item, err := c.Get(ctx, file.Key)
+		return item.Value, err
 	}
 }
 
-// fromBucket reads each batch with concurrent GETs on connections that it keeps open.
-func fromBucket(bucketURL string) batchReader {
-	c := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: batchFiles}}
-	return func(ctx context.Context, batch []client.Item) ([][]byte, error) {
-		contents := make([][]byte, len(batch))
-		var g errgroup.Group
-		for i, item := range batch {
-			g.Go(func() error {
-				contents[i] = make([]byte, item.Size)
-				return download(ctx, c, bucketURL+"/"+url.PathEscape(string(item.Key)), contents[i])
-			})
-		}
-		return contents, g.Wait()
+// fromBucket reads with GETs on connections that it keeps open.
+func fromBucket(bucketURL string) fileReader {
+	c := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: filesAtOnce}}
+	return func(ctx context.Context, file client.Item) ([]byte, error) {
+		content := make([]byte, file.Size)
+		return content, download(ctx, c, bucketURL+"/"+url.PathEscape(string(file.Key)), content)
 	}
 }
 

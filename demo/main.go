@@ -1,13 +1,15 @@
 // Command demo shows kvd as a key-value store, and what it does for a training job.
 //
 // It puts three local nodes in front of a simulated S3 bucket that holds real files. It first has
-// kvctl store a value, explain how it is read, and measure the cluster. It then reads the files
-// without kvd and through it, saves a checkpoint that reaches the bucket, and kills a node before
-// the next has. It fails if any byte differs. Run it with
+// kvctl store a value and explain how it is read, freezes the nodes to show that reads are one-sided,
+// and measures the cluster. It then reads the files without kvd and through it, saves a checkpoint
+// that reaches the bucket, and kills a node before the next has. It fails if any byte differs. Run it
+// with
 //
 //	make demo DEMO_ARGS='--tree /data/small --transport tcp --counters'
 //
-// To use software RDMA on an interface that has three addresses:
+// "make demo-rdma" runs the first two steps over RDMA, in the virtual machine of command rdmaguest. To
+// run all steps over software RDMA, use an interface that has three addresses:
 //
 //	rdma link add rxe0 type rxe netdev eth1
 //	make demo DEMO_ARGS='--hosts 10.0.0.1,10.0.0.2,10.0.0.3 --transport verbs'
@@ -56,6 +58,7 @@ type settings struct {
 	transport string
 	hosts     []string
 	counters  bool
+	guest     bool
 }
 
 func main() {
@@ -65,12 +68,16 @@ func main() {
 	pflag.StringVar(&s.transport, "transport", "auto", "read transport: auto, shm, verbs or tcp")
 	pflag.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one for each of the three nodes (default: loopback)")
 	pflag.BoolVar(&s.counters, "counters", false, "also print the client's counters after each epoch")
+	pflag.BoolVar(&s.guest, "guest", false, "run the steps of make demo-rdma, in its virtual machine")
 	pflag.Parse()
 
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
+	ctx, stop := untilInterrupted()
 	err := run(ctx, s)
+	if err != nil && ctx.Err() != nil {
+		err = errors.New("interrupted")
+	}
 	stop()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "demo:", err)
@@ -78,20 +85,68 @@ func main() {
 	}
 }
 
+// untilInterrupted returns a context that ends when the user wants the demo to stop. The demo then
+// still thaws and kills its nodes.
+func untilInterrupted() (context.Context, context.CancelFunc) {
+	return signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
+}
+
 func run(ctx context.Context, s settings) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	tree, err := findTree(s.tree)
-	if err != nil {
-		return err
-	}
 	dir, err := os.MkdirTemp("", "kvd-demo-")
 	if err != nil {
 		return fmt.Errorf("create temporary directory: %w", err)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	if s.guest {
+		return runInGuest(ctx, s.kvd, dir)
+	}
+	return runOnHost(ctx, s, dir)
+}
 
-	fmt.Fprintln(os.Stderr, "starting the nodes and listing the files")
+// runInGuest is make demo-rdma.
+func runInGuest(ctx context.Context, kvdPath, dir string) (err error) {
+	device := os.Getenv("KVD_GUEST_RXE")
+	addresses := strings.Split(os.Getenv("KVD_GUEST_RXE_ADDRS"), ",")
+	if device == "" || len(addresses) < nodes {
+		return errors.New("--guest works only in the virtual machine; run make demo-rdma")
+	}
+	// The guest also has an iWARP device. This variable is for the demo's clients and for kvctl.
+	if err := os.Setenv("KVD_RDMA_DEVICES", device); err != nil {
+		return err
+	}
+	say(os.Stdout, "Starting three kvd nodes on %s, a Soft-RoCE device. The verbs and the RDMA READs are real, "+
+		"but the device is EMULATED, so timings and rates mean nothing.", device)
+	cluster, err := devcluster.Start(ctx, devcluster.Config{
+		Binary: kvdPath,
+		Dir:    dir,
+		Nodes:  nodes,
+		Shards: 1, // even idle shards take much of an emulated CPU
+		Hosts:  addresses[:nodes],
+		Args: []string{
+			"--transports", "verbs,tcp", "--require-rdma", "--rdma-devices", device,
+			"--tick", "500ms", // avoids needless elections on emulated CPUs
+			"--insecure", // the guest has no network to the outside
+		},
+	})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, cluster.Kill()) }()
+	cfg := clientConfig(cluster, "verbs")
+	cfg.ConnectTimeout = cfg.CallTimeout
+	store := &storeStory{out: os.Stdout, kvctl: newKvctl(kvdPath, cfg), nodes: cluster.Nodes(), cfg: cfg}
+	return store.tell(ctx)
+}
+
+// runOnHost is make demo.
+func runOnHost(ctx context.Context, s settings, dir string) (err error) {
+	tree, err := findTree(s.tree)
+	if err != nil {
+		return err
+	}
+	say(os.Stdout, "Starting three kvd nodes on this host.")
 	saved := &s3test.Memory{}
 	s3 := s3test.Start(map[string]s3test.Bucket{datasetName: s3test.Dir(tree), checkpointsName: saved})
 	defer s3.Close()
@@ -114,42 +169,55 @@ func run(ctx context.Context, s settings) (err error) {
 	}
 	defer func() { err = errors.Join(err, cluster.Kill()) }()
 
-	cfg := client.Config{Endpoints: cluster.Endpoints(), Transport: s.transport, CallTimeout: 30 * time.Second}
+	cfg := clientConfig(cluster, s.transport)
+	store := &storeStory{out: os.Stdout, kvctl: newKvctl(s.kvd, cfg), nodes: cluster.Nodes(), cfg: cfg}
+	if err := store.tell(ctx); err != nil {
+		return err
+	}
+	say(os.Stdout, "\n3. Measure puts and gets, and the CPU time that each transport costs the nodes")
+	// kvctl bench also fails if this host's RDMA setup has a problem, which does not keep the cache from working.
+	benchErr := store.kvctl.showTables(ctx, os.Stdout, "bench", "--duration", "200ms")
+
+	cache := &cacheStory{
+		out:      os.Stdout,
+		counters: s.counters,
+		s3:       s3,
+		victim:   cluster.Node(1),
+		saved:    saved,
+	}
+	return errors.Join(benchErr, tellCacheStory(ctx, cache, cfg, tree))
+}
+
+func clientConfig(cluster *devcluster.Cluster, transport string) client.Config {
+	return client.Config{
+		Endpoints:      cluster.Endpoints(),
+		Transport:      transport,
+		ConnectTimeout: 2 * time.Second,
+		CallTimeout:    30 * time.Second,
+	}
+}
+
+// tellCacheStory gives the story its clients and its dataset, and tells it.
+func tellCacheStory(ctx context.Context, story *cacheStory, cfg client.Config, tree string) error {
 	live, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: datasetName, Origin: "s3://" + datasetName})
 	if err != nil {
 		return err
 	}
 	defer func() { _ = live.Close() }()
 	// A training job reads one revision, so that its files never change and cached ones need no request.
-	reader, err := live.At(ctx, "")
-	if err != nil {
+	if story.reader, err = live.At(ctx, ""); err != nil {
 		return err
 	}
-	writer, err := openNamespace(ctx, cfg,
+	story.writer, err = openNamespace(ctx, cfg,
 		admin.NamespaceSpec{Name: checkpointsName, Origin: "s3://" + checkpointsName, Writable: true})
 	if err != nil {
 		return err
 	}
-	defer func() { _ = writer.Close() }()
-	data, err := listDataset(ctx, reader, tree)
-	if err != nil {
+	defer func() { _ = story.writer.Close() }()
+	if story.data, err = listDataset(ctx, story.reader, tree); err != nil {
 		return err
 	}
-	st := &story{
-		out:      os.Stdout,
-		counters: s.counters,
-		kvctl: kvctl{
-			path:  filepath.Join(filepath.Dir(s.kvd), "kvctl"),
-			flags: []string{"--endpoints", strings.Join(cluster.Endpoints(), ","), "--transport", s.transport},
-		},
-		s3:     s3,
-		victim: cluster.Node(1),
-		data:   data,
-		reader: reader,
-		writer: writer,
-		saved:  saved,
-	}
-	return st.tell(ctx)
+	return story.tell(ctx)
 }
 
 // openNamespace creates a namespace and returns a client of it.

@@ -60,9 +60,8 @@ func ensureKernel(ctx context.Context) (*kernel, error) {
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
-	fmt.Fprintf(os.Stderr,
-		"rdmaguest: building guest modules for Debian kernel %s (%s); this takes about a minute and is cached\n",
-		packages.release, packages.deps["linux-image-"+packages.release])
+	fmt.Fprintf(os.Stderr, "Preparing Debian's kernel %s for the virtual machine.\n"+
+		"This takes about a minute, and later runs reuse the result.\n", packages.release)
 	work, err := os.MkdirTemp(base, "building-")
 	if err != nil {
 		return nil, err

@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/signal"
@@ -82,6 +83,9 @@ variables.`,
 				return err
 			}
 			*code, err = c.boot(cmd.Context(), os.Stdout, os.Stderr)
+			if err != nil && cmd.Context().Err() != nil {
+				return errors.New("interrupted") // the guest has not crashed, so its console is of no interest
+			}
 			return err
 		},
 	}
@@ -114,8 +118,8 @@ func buildCommand() *cobra.Command {
 
 func hostReady(ctx context.Context) (*kernel, error) {
 	if missing := missingPackages(); len(missing) > 0 {
-		return nil, fmt.Errorf("missing packages %s; run apt-get install --no-install-recommends %s",
-			strings.Join(missing, ", "), strings.Join(missing, " "))
+		return nil, fmt.Errorf("some Debian packages are missing; install them as root with\n"+
+			"  apt-get install --no-install-recommends \\\n    %s", strings.Join(missing, " \\\n    "))
 	}
 	return ensureKernel(ctx)
 }

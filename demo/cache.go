@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -20,12 +19,11 @@ import (
 
 const checkpointBytes = 64 << 20
 
-// A story runs the steps of the demo and prints a line for each.
-type story struct {
+// A cacheStory shows what kvd does for a training job, and prints a line for each action.
+type cacheStory struct {
 	out      io.Writer
 	counters bool
 
-	kvctl  kvctl
 	s3     *s3test.Server
 	victim *devcluster.Node // the node to kill
 
@@ -35,29 +33,9 @@ type story struct {
 	saved  *s3test.Memory // the bucket of the checkpoints
 }
 
-func (s *story) tell(ctx context.Context) error {
-	fmt.Fprintln(s.out, "\nThree kvd nodes run on this host.")
-	// kvctl bench also fails if this host's RDMA setup has a problem, which does not keep the cache from working.
-	storeErr := s.useStore(ctx)
-	return errors.Join(storeErr, s.useCache(ctx))
-}
-
-func (s *story) useStore(ctx context.Context) error {
-	fmt.Fprintln(s.out, "\n1. Put a value through Raft, and get it from a node's memory")
-	if err := s.kvctl.show(ctx, s.out, "put", "greeting", "hello"); err != nil {
-		return err
-	}
-	if err := s.kvctl.show(ctx, s.out, "get", "-v", "greeting"); err != nil {
-		return err
-	}
-	fmt.Fprintln(s.out, "\n2. Measure puts and gets, and the CPU time that each transport costs the nodes")
-	return s.kvctl.show(ctx, s.out, "bench", "--duration", "200ms")
-}
-
-func (s *story) useCache(ctx context.Context) error {
-	fmt.Fprintf(s.out, "\nThe same nodes are a cache in front of an S3 bucket that holds\n"+
-		"%s files (%s) from %s.\n"+
-		"The bucket is SIMULATED: each request waits %v and then moves %s/s.\n",
+func (s *cacheStory) tell(ctx context.Context) error {
+	say(s.out, "\nThe same nodes are a cache in front of an S3 bucket that holds %s files (%s) from %s. "+
+		"The bucket is SIMULATED: each request waits %v and then moves %s/s.",
 		humanize.Comma(int64(len(s.data.items))), humanize.IBytes(s.data.bytes), s.data.tree,
 		likeS3.Latency, humanize.Bytes(uint64(likeS3.BytesPerSecond)))
 	if err := s.readEpochs(ctx); err != nil {
@@ -70,12 +48,12 @@ func (s *story) useCache(ctx context.Context) error {
 	if err := s.surviveFailures(ctx); err != nil {
 		return err
 	}
-	fmt.Fprintf(s.out, "\nEvery byte matched the original. The nodes were read over %s.\n", transports)
+	say(s.out, "\nEvery byte matched the original. The nodes were read over %s.", transports)
 	return nil
 }
 
-func (s *story) readEpochs(ctx context.Context) error {
-	fmt.Fprintf(s.out, "\n3. Read every file in random order, %d at a time\n", batchFiles)
+func (s *cacheStory) readEpochs(ctx context.Context) error {
+	say(s.out, "\n4. Read every file, %d at a time. Only the first epoch needs the bucket", filesAtOnce)
 	if err := s.epoch(ctx, "directly from the bucket", fromBucket(s.s3.URL+"/"+datasetName)); err != nil {
 		return err
 	}
@@ -85,18 +63,18 @@ func (s *story) readEpochs(ctx context.Context) error {
 	return s.epoch(ctx, "through kvd, second epoch", fromKVD(s.reader))
 }
 
-func (s *story) saveCheckpoint(ctx context.Context) error {
-	fmt.Fprintf(s.out, "\n4. Save a checkpoint of %s\n", humanize.IBytes(checkpointBytes))
+func (s *cacheStory) saveCheckpoint(ctx context.Context) error {
+	say(s.out, "\n5. Save a checkpoint of %s. The job need not wait for the bucket", humanize.IBytes(checkpointBytes))
 	c, err := s.save(ctx, "step-100.pt")
 	if err != nil {
 		return err
 	}
-	return s.flush(ctx, "wait until the bucket has it", c)
+	return s.flush(ctx, "upload it to the bucket", c)
 }
 
 // surviveFailures kills a node while the cluster has the only copies of a checkpoint.
-func (s *story) surviveFailures(ctx context.Context) error {
-	fmt.Fprintln(s.out, "\n5. The bucket goes down. Save another checkpoint, then kill -9 a node")
+func (s *cacheStory) surviveFailures(ctx context.Context) error {
+	say(s.out, "\n6. The bucket goes down. Save another checkpoint, then kill -9 a node")
 	s.s3.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	c, err := s.save(ctx, "step-200.pt")
 	if err != nil {
@@ -115,19 +93,22 @@ func (s *story) surviveFailures(ctx context.Context) error {
 	}
 	s.print("read it from the other two nodes", start, "nothing lost")
 
-	fmt.Fprintln(s.out, "\n6. The bucket is back. The node stays dead, and with it a third of the cache")
+	say(s.out, "\n7. The bucket is back. Only the dead node's third of the cache is fetched again")
 	s.s3.SetFaults(likeS3)
-	if err := s.flush(ctx, "wait until the bucket has it too", c); err != nil {
+	if err := s.flush(ctx, "upload the second checkpoint", c); err != nil {
 		return err
 	}
-	return s.epoch(ctx, "read every file again", fromKVD(s.reader))
+	if err := s.epoch(ctx, "through kvd, third epoch", fromKVD(s.reader)); err != nil {
+		return err
+	}
+	return s.epoch(ctx, "through kvd, fourth epoch", fromKVD(s.reader))
 }
 
-func (s *story) print(step string, start time.Time, outcome string) {
-	fmt.Fprintf(s.out, "   %-33s %6.2f s   %s\n", step, time.Since(start).Seconds(), outcome)
+func (s *cacheStory) print(step string, start time.Time, outcome string) {
+	say(s.out, "   %-32s %6.2f s   %s", step, time.Since(start).Seconds(), outcome)
 }
 
-func (s *story) epoch(ctx context.Context, step string, read batchReader) error {
+func (s *cacheStory) epoch(ctx context.Context, step string, read fileReader) error {
 	requests := s.s3.Counts().Requests()
 	start := time.Now()
 	if err := s.data.epoch(ctx, read); err != nil {
@@ -136,7 +117,7 @@ func (s *story) epoch(ctx context.Context, step string, read batchReader) error 
 	s.print(step, start, humanize.Comma(s.s3.Counts().Requests()-requests)+" requests to the bucket")
 	if s.counters {
 		stats := s.reader.Stats()
-		fmt.Fprintf(s.out, "      so far, chunks by source: %v; bytes by transport: %v\n", stats.Chunks, stats.Bytes)
+		say(s.out, "      so far, chunks by source: %v; bytes by transport: %v", stats.Chunks, stats.Bytes)
 	}
 	return nil
 }
@@ -147,7 +128,7 @@ type checkpoint struct {
 }
 
 // save writes a checkpoint of random bytes.
-func (s *story) save(ctx context.Context, key string) (checkpoint, error) {
+func (s *cacheStory) save(ctx context.Context, key string) (checkpoint, error) {
 	c := checkpoint{key: key, content: make([]byte, checkpointBytes)}
 	_, _ = rand.Read(c.content) // never fails
 	start := time.Now()
@@ -159,7 +140,7 @@ func (s *story) save(ctx context.Context, key string) (checkpoint, error) {
 }
 
 // flush waits for the upload of a checkpoint, and then looks for it in the bucket without kvd.
-func (s *story) flush(ctx context.Context, step string, c checkpoint) error {
+func (s *cacheStory) flush(ctx context.Context, step string, c checkpoint) error {
 	start := time.Now()
 	if err := s.writer.Flush(ctx, nil, nil); err != nil {
 		return fmt.Errorf("flush %s: %w", c.key, err)
@@ -171,8 +152,6 @@ func (s *story) flush(ctx context.Context, step string, c checkpoint) error {
 	s.print(step, start, fmt.Sprintf("s3://%s/%s", checkpointsName, c.key))
 	return nil
 }
-
-var transportNames = map[string]string{"shm": "shared memory", "verbs": "RDMA", "tcp": "TCP", "grpc": "gRPC"}
 
 func describeTransports(transports map[string]string) string {
 	var names []string
