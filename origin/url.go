@@ -57,8 +57,8 @@ func CheckInStores(stores []Store, url string) error {
 	if scheme, _, _ := strings.Cut(url, "://"); !slices.Contains(Schemes, scheme) {
 		return fmt.Errorf("%.64s:// is not supported; use one of %s://", scheme, strings.Join(Schemes, "://, "))
 	}
-	return fmt.Errorf("the cluster is not set up to reach this URL; an operator can allow it by starting every node "+
-		"with --store %.256s", url)
+	return fmt.Errorf("the cluster is not set up to reach this URL; check the spelling of the URL; "+
+		"if it is right, an operator can allow it by starting every node with --store %.256s", url)
 }
 
 // FollowLinks returns a canonical URL with its symbolic links replaced by their targets, as far as the

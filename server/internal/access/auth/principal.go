@@ -134,17 +134,23 @@ func (p Principal) RequireOperator() error {
 	return denied("%v needs %v permission on all namespaces", p, meta.RightAdmin)
 }
 
-func (p Principal) errLacks(want meta.Right, name string) error {
+// errLacks returns the denial of a right on a namespace. isStranger says that p has no other right there
+// either, so that p may have meant another namespace.
+func (p Principal) errLacks(want meta.Right, name string, isStranger bool) error {
 	problem := fmt.Sprintf("%v lacks %v permission on %s", p, want, objecturl.Describe(name))
 	if objecturl.Is(name) {
 		return denied("%s", problem) // the URL may contain others' grants, and could then not be granted
 	}
+	remedy := p.Token.GrantRemedy(name, want)
 	if want == meta.RightRead|meta.RightWrite {
 		// Either right opens a namespace, and the request does not say whether writes will follow.
-		return denied("%s; to write, it needs the grant %s:read,write; to read, %s",
-			problem, name, p.Token.GrantRemedy(name, meta.RightRead))
+		remedy = fmt.Sprintf("writing needs the grant %s:read,write; to read, %s",
+			name, p.Token.GrantRemedy(name, meta.RightRead))
 	}
-	return denied("%s; %s", problem, p.Token.GrantRemedy(name, want))
+	if isStranger {
+		remedy = p.Token.SpellingRemedy(name) + remedy
+	}
+	return denied("%s; %s", problem, remedy)
 }
 
 // RequireAnywhere fails with REASON_DENIED unless p has the wanted access right in at least one
@@ -175,7 +181,7 @@ func (p Principal) AuthorizeID(
 	} else if p.Allows(want, ns) {
 		return ns, p.CheckTLS(ns)
 	} else if p.Allows(meta.RightRead|meta.RightWrite, ns) {
-		return nil, p.errLacks(want, meta.PreferredName(ns))
+		return nil, p.errLacks(want, meta.PreferredName(ns), false)
 	}
 	return nil, denied("%v lacks %v permission on the requested data, or its namespace was dropped; open it again",
 		p, want)
@@ -190,14 +196,15 @@ func (p Principal) AuthorizeName(
 	if len(name) > meta.MaxURLBytes {
 		return nil, rpcerr.Invalid("namespace name is %d bytes long; the limit is %d", len(name), meta.MaxURLBytes)
 	}
+	const anyRight = meta.RightRead | meta.RightWrite | meta.RightAdmin
 	ns, err := all.NamespaceByName(ctx, name)
 	switch {
 	case err == nil && p.Allows(want, ns):
 		return ns, p.CheckTLS(ns)
 	case err == nil:
-		return nil, p.errLacks(want, name)
+		return nil, p.errLacks(want, name, !p.Allows(anyRight, ns))
 	case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE && !p.allowsOn(want, name):
-		return nil, p.errLacks(want, name)
+		return nil, p.errLacks(want, name, !p.allowsOn(anyRight, name))
 	}
 	return nil, err
 }

@@ -140,7 +140,7 @@ func (r request) errNoGrant(url string) error {
 	case r.caller.Token.GrantsURL(meta.RightRead, url):
 		remedy = r.caller.Token.GrantRemedy(cmp.Or(r.bounds.Containing(url), url), rights)
 	default:
-		remedy = r.caller.Token.GrantRemedy(url, rights) +
+		remedy = r.caller.Token.SpellingRemedy(url) + r.caller.Token.GrantRemedy(url, rights) +
 			"; the grant must be wider if that URL names a file or lies inside another grant"
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v may not %s %s; %s", r.caller, verb, url, remedy)

@@ -303,7 +303,8 @@ func (c *Client) NamespaceByName(ctx context.Context, name string) (*kvdv1.Names
 		}
 	}
 	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE,
-		"namespace %q does not exist; see kvctl namespace ls and kvctl namespace create", name)
+		"namespace %q does not exist; check the spelling with kvctl namespace ls; "+
+			"if it is right, an operator can add it with kvctl namespace create", name)
 }
 
 // NamespaceByID returns a namespace. It consults the leader if the local replica does not have it.

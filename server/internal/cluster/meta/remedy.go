@@ -11,6 +11,30 @@ import (
 // maxRepeatedGrants limits how many of a token's other grants a message spells out.
 const maxRepeatedGrants = 8
 
+// SpellingRemedy returns the first remedy for the holder of t, which may be nil, if t has no rights at all on
+// a URL or a named namespace. The holder has then most likely mistyped the name, or has named none and so
+// reached the default namespace. The result ends where the next remedy can begin.
+//
+// The remedy lists t's own grants. It does not depend on which namespaces exist, because t may not know that.
+func (t *Token) SpellingRemedy(scope string) string {
+	if t == nil || len(t.Record.GetInfo().GetGrants()) == 0 {
+		return ""
+	}
+	var scopes []string
+	for _, g := range t.Record.GetInfo().GetGrants() {
+		scopes = append(scopes, g.GetNamespace())
+	}
+	if more := len(scopes) - maxRepeatedGrants; more > 0 {
+		scopes = append(scopes[:maxRepeatedGrants], fmt.Sprintf("and %d more", more))
+	}
+	granted := strings.Join(scopes, ", ")
+	if scope == DefaultNamespace {
+		return "name a URL or a namespace (-n in kvctl); you have grants on " + granted +
+			"; if you meant the default namespace, "
+	}
+	return "check the spelling; you have grants on " + granted + "; if the spelling is right, "
+}
+
 // GrantRemedy says how the holder of t, which may be nil, can get rights on a URL or a named
 // namespace without losing any others.
 //
