@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"net/http"
 	"path"
+
+	"github.com/kvd-io/kvd/internal/ops/status"
 )
 
 // static holds the status page, which is plain JavaScript and has no build step. static/uplot is an
@@ -40,5 +42,5 @@ func (s *Server) serveStatus(w http.ResponseWriter, r *http.Request, n Node) {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	// Encode fails if the browser has disconnected.
-	_ = json.NewEncoder(w).Encode(newView(snap, operator, namespaces))
+	_ = json.NewEncoder(w).Encode(status.NewView(snap, operator, namespaces))
 }

@@ -103,7 +103,8 @@ var allowed = map[string][]string{
 	"internal/ops/bench":  {core, admin},
 	"internal/ops/doctor": {core, "internal/ops/bench", "rdma/..."},
 	"internal/ops/health": {"api/...", core, admin},
-	"server/web":          {"api/...", core, admin, "internal/ops/health"},
+	"internal/ops/status": {"api/...", admin, "internal/ops/health"},
+	"server/web":          {"api/...", core, admin, "internal/ops/status"},
 
 	"internal/ops/backup":         {"api/...", core, "storage/layout"},
 	"internal/ops/devcluster":     nil,

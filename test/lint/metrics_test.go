@@ -27,7 +27,7 @@ var observedByTests = []string{
 // TestMetricsAreUsed checks that each metric of the server is on the dashboard or the status page, in
 // an alert or in a guide.
 func TestMetricsAreUsed(t *testing.T) {
-	used := readSources(t, "deploy/monitoring", "server/web", "docs/using", "docs/operating")
+	used := readSources(t, "deploy/monitoring", "internal/ops/status", "docs/using", "docs/operating")
 	defined := regexp.MustCompile(`"(kvd_\w+)"`).FindAllStringSubmatch(readSources(t, "server"), -1)
 	require.NotEmpty(t, defined)
 	for _, match := range defined {
@@ -43,7 +43,7 @@ func TestUsedMetricsExist(t *testing.T) {
 	reference := readSources(t, "docs/reference/metrics.md")
 	for _, file := range []string{
 		"deploy/monitoring/alerts.yml", "deploy/monitoring/dashboard.json",
-		"server/web/view.go", "server/web/ranks.go",
+		"internal/ops/status/view.go", "internal/ops/status/ranks.go",
 	} {
 		for _, name := range regexp.MustCompile(`\bkvd_\w+`).FindAllString(readSources(t, file), -1) {
 			known := strings.Contains(reference, "`"+strings.TrimSuffix(name, "_bucket")+"`")

@@ -165,16 +165,24 @@ func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec,
 
 // Namespaces returns all namespaces, sorted by name.
 func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
+	infos, err := a.NamespaceInfos(ctx)
 	var list []Namespace
-	err := a.callMeta(ctx, "list namespaces", func(ctx context.Context, r *conn.Remote) error {
-		resp, err := r.Cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
-		for _, n := range resp.GetNamespaces() {
-			list = append(list, decodeNamespace(n))
-		}
-		return conn.FromRPC(r.Addr, err)
-	})
+	for _, n := range infos {
+		list = append(list, decodeNamespace(n))
+	}
 	slices.SortFunc(list, func(x, y Namespace) int { return strings.Compare(x.Name, y.Name) })
 	return list, err
+}
+
+// NamespaceInfos is like Namespaces, but returns the namespaces as the nodes describe them, in any order.
+func (a *Client) NamespaceInfos(ctx context.Context) ([]*kvdv1.NamespaceInfo, error) {
+	var infos []*kvdv1.NamespaceInfo
+	err := a.callMeta(ctx, "list namespaces", func(ctx context.Context, r *conn.Remote) error {
+		resp, err := r.Cluster.ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
+		infos = resp.GetNamespaces()
+		return conn.FromRPC(r.Addr, err)
+	})
+	return infos, err
 }
 
 // Namespace returns the namespace that has the given name, or [kvd.ErrUnknownNamespace]. Like all
@@ -199,7 +207,7 @@ func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) 
 		}
 	}
 	if found.ID == 0 {
-		return Namespace{}, fmt.Errorf("%w %q; see kvctl namespace ls", kvd.ErrUnknownNamespace, name)
+		return Namespace{}, fmt.Errorf("%w %q; check the spelling with kvctl namespace ls", kvd.ErrUnknownNamespace, name)
 	}
 	return found, nil
 }

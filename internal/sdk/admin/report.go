@@ -91,6 +91,40 @@ func (a *Client) Report(ctx context.Context) (ClusterReport, error) {
 	return s, nil
 }
 
+// BacklogReport is the part of [Client.Report] that any token may see. It has only each node's status, and
+// the backlogs of the namespaces that the caller may use.
+func (a *Client) BacklogReport(ctx context.Context) ClusterReport {
+	byAddr := a.collectReports(ctx, func(ctx context.Context, n *NodeReport) {
+		if r, err := a.pool.Get(n.Address); err == nil {
+			fillOrigins(ctx, r, n)
+		}
+	})
+	nodes, _ := a.mergeReports(byAddr) // each node has its own error
+	return ClusterReport{At: time.Now(), Nodes: nodes}
+}
+
+// Activity concurrently fetches the recent load on each of the given nodes, in the namespaces that the
+// caller may use. The result is parallel to nodes. It has nil for a node that already has an error, fails,
+// or does not respond within ConnectTimeout.
+func (a *Client) Activity(ctx context.Context, nodes []NodeReport) []*kvdv1.ActivityResponse {
+	ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
+	defer cancel()
+	responses := make([]*kvdv1.ActivityResponse, len(nodes))
+	var wg sync.WaitGroup
+	for i, n := range nodes {
+		if n.Err != nil {
+			continue
+		}
+		wg.Go(func() {
+			if r, err := a.pool.Get(n.Address); err == nil {
+				responses[i], _ = r.Monitor.Activity(ctx, &kvdv1.ActivityRequest{})
+			}
+		})
+	}
+	wg.Wait()
+	return responses
+}
+
 // check verifies that the nodes belong to one cluster and authorized the caller. It also sets
 // ClusterID and Starting.
 func (s *ClusterReport) check() error {

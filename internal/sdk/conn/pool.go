@@ -78,6 +78,7 @@ type Remote struct {
 	Backup    kvdv1.BackupClient
 	Gossip    kvdv1.GossipClient
 	Integrity kvdv1.IntegrityClient
+	Monitor   kvdv1.MonitorClient
 	// BulkHolder is like Holder, but spreads concurrent requests over several connections, and may send
 	// one twice.
 	BulkHolder kvdv1.HolderClient
@@ -185,6 +186,7 @@ func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reacha
 		Backup:     kvdv1.NewBackupClient(bound),
 		Integrity:  kvdv1.NewIntegrityClient(bound),
 		Gossip:     kvdv1.NewGossipClient(bound),
+		Monitor:    kvdv1.NewMonitorClient(bound),
 		Blobs:      kvdv1.NewBlobsClient(bound),
 		Pieces:     kvdv1.NewPiecesClient(bound),
 		Holder:     kvdv1.NewHolderClient(bound),

@@ -195,7 +195,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Gossip_Contact_FullMethodName:  {whoNode},
 	kvdv1.Gossip_Liveness_FullMethodName: operators,
 
-	kvdv1.Monitor_Activity_FullMethodName: operators,
+	kvdv1.Monitor_Activity_FullMethodName: known,
 	kvdv1.Relay_Tunnel_FullMethodName:     known,
 
 	kvdv1.Peer_Hello_FullMethodName:            {whoNode},

@@ -21,11 +21,27 @@ type monitorService struct {
 	*Server
 }
 
-func (s monitorService) Activity(context.Context, *kvdv1.ActivityRequest) (*kvdv1.ActivityResponse, error) {
-	return &kvdv1.ActivityResponse{
-		IntervalMs: uint32(activity.Interval.Milliseconds()),
-		Series:     s.cfg.Activity.Series(), Clients: s.backend().Sessions.Clients(),
-	}, nil
+// Activity describes the node's recent load. Unless the caller is an operator, it covers only the namespaces
+// in which the caller has any permission, as the status page does.
+func (s monitorService) Activity(ctx context.Context, _ *kvdv1.ActivityRequest) (*kvdv1.ActivityResponse, error) {
+	p := auth.FromContext(ctx)
+	usable := map[string]bool{}
+	for _, ns := range s.backend().Meta.Namespaces.List() {
+		usable[ns.GetName()] = p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns)
+	}
+	isOperator := p.IsOperator()
+	resp := &kvdv1.ActivityResponse{IntervalMs: uint32(activity.Interval.Milliseconds())}
+	for _, series := range s.cfg.Activity.Series() {
+		if isOperator || usable[series.GetLabels()["namespace"]] {
+			resp.Series = append(resp.Series, series)
+		}
+	}
+	for _, client := range s.backend().Sessions.Clients() {
+		if isOperator || usable[client.GetNamespace()] {
+			resp.Clients = append(resp.Clients, client)
+		}
+	}
+	return resp, nil
 }
 
 // Connect returns a connection to the member at addr. It supports only unary RPCs, and they run

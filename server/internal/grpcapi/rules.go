@@ -214,7 +214,7 @@ var rules = map[string]rule{
 	kvdv1.Peer_WriteRecord_FullMethodName:      {audience: peers},
 	kvdv1.Peer_Join_FullMethodName:             {audience: joiners, duringStartup: true, audited: true},
 
-	kvdv1.Monitor_Activity_FullMethodName: {audience: operators},
+	kvdv1.Monitor_Activity_FullMethodName: {audience: clients},
 	kvdv1.Relay_Tunnel_FullMethodName:     {audience: clients},
 
 	healthpb.Health_Check_FullMethodName: {audience: anyone, duringStartup: true, anyProtocol: true},

@@ -1,4 +1,4 @@
-package web
+package status
 
 import (
 	"encoding/json"
@@ -15,7 +15,7 @@ import (
 )
 
 // twoNodes returns a snapshot in which both reachable nodes serve the namespaces train and secret.
-func twoNodes() *snapshot {
+func twoNodes() *Snapshot {
 	activity := &kvdv1.ActivityResponse{}
 	for _, ns := range []string{"train", "secret"} {
 		add := func(name, label, value string, values ...float32) {
@@ -34,15 +34,15 @@ func twoNodes() *snapshot {
 			BytesPerSecond: 5,
 		})
 	}
-	return &snapshot{
-		cluster:  admin.ClusterReport{Nodes: []admin.NodeReport{{Address: "secret:1"}, {}, {}}},
+	return &Snapshot{
+		Cluster:  admin.ClusterReport{Nodes: []admin.NodeReport{{Address: "secret:1"}, {}, {}}},
 		health:   health.Report{Verdict: health.Degraded, Reasons: []health.Reason{{Text: "secret:3 is down"}}},
 		activity: []*kvdv1.ActivityResponse{activity, activity, nil},
 	}
 }
 
 func TestViewCombinesNodes(t *testing.T) {
-	v := newView(twoNodes(), true, []*kvdv1.NamespaceInfo{{Name: "train"}})
+	v := NewView(twoNodes(), true, []*kvdv1.NamespaceInfo{{Name: "train"}})
 	ns := v.Namespaces[0]
 	require.Equal(t, map[flow]float64{flowTCP: 200, flowDisk: 20}, ns.Rates)
 	require.Equal(t, []float32{0, 20 * rateSamples}, ns.History[flowDisk])
@@ -59,7 +59,7 @@ func TestViewCombinesNodes(t *testing.T) {
 }
 
 func TestViewHidesWhatTokenCannotAccess(t *testing.T) {
-	body, err := json.Marshal(newView(twoNodes(), false, []*kvdv1.NamespaceInfo{{Name: "train"}}))
+	body, err := json.Marshal(NewView(twoNodes(), false, []*kvdv1.NamespaceInfo{{Name: "train"}}))
 	require.NoError(t, err)
 	require.Contains(t, string(body), "train-reader")
 	require.NotContains(t, string(body), "secret")
@@ -68,11 +68,11 @@ func TestViewHidesWhatTokenCannotAccess(t *testing.T) {
 func TestViewSaysWhyWritersWait(t *testing.T) {
 	s := twoNodes()
 	denied := &kvdv1.ItemError{Message: "access denied"}
-	s.cluster.Nodes[1].Backlogs = []*kvdv1.Backlog{
+	s.Cluster.Nodes[1].Backlogs = []*kvdv1.Backlog{
 		{Namespace: "secret", WritersWaiting: true},
 		{Namespace: "train", Changes: 1, WritersWaiting: true, Blocked: true, Error: denied},
 	}
-	v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}})
+	v := NewView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}})
 	require.Equal(t, "Writers of namespace train are waiting, because uploads are blocked", v.Findings[0].Title)
 	require.Contains(t, v.Findings[0].Details[1], "access denied")
 	require.Equal(t, "cluster", v.Findings[1].Code)
@@ -104,7 +104,7 @@ func TestViewJudgesJobByRankThatWaitsMost(t *testing.T) {
 		rankActivity("secret", "2", phases{"wait": 4}, phases{"wait": 1}),
 	}
 	train := []*kvdv1.NamespaceInfo{{Name: "train"}}
-	v := newView(s, false, train)
+	v := NewView(s, false, train)
 	require.Len(t, v.Ranks, 2)
 	require.Equal(t, 1, v.Ranks[0].Rank)
 	require.Equal(t, "transform_bound", v.Findings[0].Code)
@@ -114,7 +114,7 @@ func TestViewJudgesJobByRankThatWaitsMost(t *testing.T) {
 	}, v.Findings[0].Details[:2])
 
 	s.activity[1] = rankActivity("train", "1", phases{"transform": 1}, nil)
-	require.Equal(t, "unmeasured", newView(s, false, train).Findings[0].Code, "rank 1 may be delaying rank 0")
+	require.Equal(t, "unmeasured", NewView(s, false, train).Findings[0].Code, "rank 1 may be delaying rank 0")
 }
 
 func TestIdleNamespacesDoNotCrowdOutJobs(t *testing.T) {
@@ -128,13 +128,13 @@ func TestIdleNamespacesDoNotCrowdOutJobs(t *testing.T) {
 			Name: "kvd_clients", Values: []float32{5}, Labels: map[string]string{"namespace": name, "fallback": "timeout"},
 		})
 	}
-	v := newView(s, false, namespaces)
+	v := NewView(s, false, namespaces)
 	require.Len(t, v.Findings, 1)
 	require.Contains(t, v.Findings[0].Title, "Job resnet")
 	require.Equal(t, "train", v.Namespaces[0].Name)
 
-	v = newView(s, false, namespaces[1:])
-	require.Equal(t, []finding{describeIdle(15)}, v.Findings)
+	v = NewView(s, false, namespaces[1:])
+	require.Equal(t, []Finding{describeIdle(15)}, v.Findings)
 }
 
 func TestDiagnose(t *testing.T) {
@@ -168,7 +168,7 @@ func TestDiagnose(t *testing.T) {
 		"possible_loss":   {backlog: &kvdv1.Backlog{Loss: &kvdv1.ItemError{}}},
 		"fallback":        {Rates: rates{flowOneSided: 1}, Clients: 2, Fallbacks: 1},
 	} {
-		v := &view{Health: health.Report{Verdict: health.Healthy}, Namespaces: []*namespaceView{&ns}}
+		v := &View{Health: health.Report{Verdict: health.Healthy}, Namespaces: []*namespaceView{&ns}}
 		require.Equal(t, want, diagnose(v)[0].Code)
 		v.Health.Verdict = health.Unavailable
 		require.Equal(t, "cluster", diagnose(v)[0].Code)
@@ -180,7 +180,7 @@ func TestJobWithoutSamplesIsNotFed(t *testing.T) {
 	s.health = health.Report{Verdict: health.Healthy}
 	busy := map[string]float32{"other": 1}
 	s.activity = []*kvdv1.ActivityResponse{rankActivity("train", "0", busy, busy), {}, {}}
-	found := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}}).Findings
+	found := NewView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}}).Findings
 	require.Len(t, found, 1)
 	require.Equal(t, "no_samples", found[0].Code)
 	require.Equal(t, health.Info, found[0].Level)
@@ -248,7 +248,7 @@ func TestViewOfNamespaceThatEvicts(t *testing.T) {
 			s := twoNodes()
 			s.health = health.Report{Verdict: health.Healthy}
 			s.activity = []*kvdv1.ActivityResponse{{Series: series}, {}, {}}
-			v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "a", Evict: true, StorageQuotaBytes: quota}})
+			v := NewView(s, false, []*kvdv1.NamespaceInfo{{Name: "a", Evict: true, StorageQuotaBytes: quota}})
 			require.Equal(t, tt.title, v.Findings[0].Title)
 			require.NotContains(t, fmt.Sprint(v.Findings), "memory")
 		})
@@ -283,7 +283,7 @@ func TestWriterGetsNoAdviceForReaders(t *testing.T) {
 	mount := []*jobView{{ranks: []*rankView{{Job: "mount h:/d", Wait: 0.9}}}}
 	for _, jobs := range [][]*jobView{nil, mount} {
 		ns := &namespaceView{Rates: map[flow]float64{flowOneSided: 1, flowWritten: 1 << 20}, jobs: jobs}
-		found := diagnose(&view{Health: health.Report{Verdict: health.Healthy}, Namespaces: []*namespaceView{ns}})
+		found := diagnose(&View{Health: health.Report{Verdict: health.Healthy}, Namespaces: []*namespaceView{ns}})
 		require.Contains(t, fmt.Sprint(found), "written at 1.0 MiB/s")
 		require.NotContains(t, fmt.Sprint(found), "workers")
 	}
@@ -294,7 +294,7 @@ func TestViewCountsClientsOfDifferentNodes(t *testing.T) {
 	for i := range s.activity {
 		s.activity[i] = &kvdv1.ActivityResponse{Clients: []*kvdv1.ClientActivity{{Name: fmt.Sprint(i), Namespace: "train"}}}
 	}
-	require.Equal(t, 3, newView(s, true, []*kvdv1.NamespaceInfo{{Name: "train"}}).Namespaces[0].Clients)
+	require.Equal(t, 3, NewView(s, true, []*kvdv1.NamespaceInfo{{Name: "train"}}).Namespaces[0].Clients)
 }
 
 func TestViewSuggestsRevisionToLiveReader(t *testing.T) {
@@ -304,8 +304,8 @@ func TestViewSuggestsRevisionToLiveReader(t *testing.T) {
 			c.LookupSecondsPerSecond = lookupsPerNode
 		}
 		s.activity[0].Series = append(s.activity[0].Series, traffic...)
-		v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train", Origin: "s3://bucket/"}})
-		return slices.ContainsFunc(v.Findings, func(f finding) bool { return f.Code == "lookup_bound" })
+		v := NewView(s, false, []*kvdv1.NamespaceInfo{{Name: "train", Origin: "s3://bucket/"}})
+		return slices.ContainsFunc(v.Findings, func(f Finding) bool { return f.Code == "lookup_bound" })
 	}
 	require.True(t, suggests(0.4))
 	require.False(t, suggests(0.1))

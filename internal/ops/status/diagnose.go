@@ -1,4 +1,4 @@
-package web
+package status
 
 import (
 	"cmp"
@@ -15,17 +15,20 @@ import (
 	"github.com/kvd-io/kvd/internal/ops/health"
 )
 
-// A finding is one message at the top of the status page. It says whether clients are getting their
+// A Finding is one message at the top of the status page. It says whether clients are getting their
 // data and, if not, why.
-type finding struct {
+type Finding struct {
 	Level   health.Verdict `json:"level"`
 	Code    string         `json:"code"`
 	Title   string         `json:"title"`
 	Details []string       `json:"details"`
 }
 
-func newFinding(level health.Verdict, code, title string, details ...string) finding {
-	return finding{level, code, title, details}
+// CodeCluster is the code of the finding whose details are the reasons for the cluster's health.
+const CodeCluster = "cluster"
+
+func newFinding(level health.Verdict, code, title string, details ...string) Finding {
+	return Finding{level, code, title, details}
 }
 
 // The ages, in seconds, from which a job's read and a node's origin request count as blocked.
@@ -60,8 +63,8 @@ var displayOrder = []health.Verdict{health.Unavailable, health.Degraded, health.
 
 // diagnose returns at least one finding, the most urgent first. Among equally urgent ones, the cluster's
 // comes before those about jobs. An idle namespace has none.
-func diagnose(v *view) []finding {
-	var writes, jobs, traffic, fallbacks []finding
+func diagnose(v *View) []Finding {
+	var writes, jobs, traffic, fallbacks []Finding
 	clients := 0
 	for _, ns := range v.Namespaces {
 		clients += ns.Clients
@@ -79,15 +82,15 @@ func diagnose(v *view) []finding {
 		}
 	}
 	if len(jobs)+len(traffic) == 0 {
-		traffic = []finding{describeIdle(clients)}
+		traffic = []Finding{describeIdle(clients)}
 	}
 	all := slices.Concat(diagnoseCluster(v.Health), jobs, traffic, fallbacks)
 	// While the cluster is unavailable, keep only the problems. The other findings are based on
 	// recent read rates, and the training job may have stalled since those were measured.
 	if v.Health.Verdict == health.Unavailable {
-		all = slices.DeleteFunc(all, func(f finding) bool { return f.Level == health.Healthy || f.Level == health.Info })
+		all = slices.DeleteFunc(all, func(f Finding) bool { return f.Level == health.Healthy || f.Level == health.Info })
 	}
-	slices.SortStableFunc(all, func(a, b finding) int {
+	slices.SortStableFunc(all, func(a, b Finding) int {
 		return cmp.Compare(slices.Index(displayOrder, a.Level), slices.Index(displayOrder, b.Level))
 	})
 	// Checkpoints that are at risk yield only to an outage of the cluster itself.
@@ -114,7 +117,7 @@ func (ns *namespaceView) describeOrigin() string {
 }
 
 // diagnoseWrites says what keeps a namespace's writes from its origin, with the reasons of its health.
-func diagnoseWrites(ns *namespaceView) []finding {
+func diagnoseWrites(ns *namespaceView) []Finding {
 	reasons := health.CheckBacklog(ns.backlog)
 	if len(reasons) == 0 || reasons[0].Level != health.Degraded {
 		return nil
@@ -137,12 +140,14 @@ func diagnoseWrites(ns *namespaceView) []finding {
 	for _, r := range reasons {
 		f.Details = append(f.Details, r.Text)
 	}
-	return []finding{f}
+	return []Finding{f}
 }
 
-func diagnoseCluster(r health.Report) []finding {
-	f := newFinding(r.Verdict, "cluster", "Some keys cannot be read or written")
+func diagnoseCluster(r health.Report) []Finding {
+	f := newFinding(r.Verdict, CodeCluster, "Some keys cannot be read or written")
 	switch r.Verdict {
+	case "": // the caller may not check the cluster's health
+		return nil
 	case health.Healthy:
 		if len(r.Reasons) == 0 {
 			return nil
@@ -160,20 +165,20 @@ func diagnoseCluster(r health.Report) []finding {
 	if len(f.Details) == 0 {
 		f.Details = []string{"Sign in with an operator token to see the reasons."}
 	}
-	return []finding{f}
+	return []Finding{f}
 }
 
 // diagnoseReads returns the problem of a namespace's origin or, if it has none, a finding for each job.
-func diagnoseReads(ns *namespaceView) (found []finding) {
+func diagnoseReads(ns *namespaceView) (found []Finding) {
 	name := ns.subject()
 	switch {
 	case ns.OriginErrors > 0:
-		return []finding{newFinding(health.Unavailable, "origin_failing",
+		return []Finding{newFinding(health.Unavailable, "origin_failing",
 			name+" is getting errors from "+ns.describeOrigin(),
 			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")}
 	case ns.originBlocked >= blockedOrigin && ns.Rates[flowOrigin] == 0:
 		// A request's age includes its wait behind others, so an origin that delivers is only slow.
-		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on "+ns.describeOrigin(),
+		return []Finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on "+ns.describeOrigin(),
 			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.",
 				ns.originBlocked))}
 	}
@@ -185,7 +190,7 @@ func diagnoseReads(ns *namespaceView) (found []finding) {
 
 // diagnoseEvictions has a finding if a namespace evicts values that are requested again. Misses alone prove
 // nothing, because every new key misses, and neither do evictions of values that nobody needs any longer.
-func diagnoseEvictions(ns *namespaceView) []finding {
+func diagnoseEvictions(ns *namespaceView) []Finding {
 	gets := ns.getRate()
 	// The two counts reach the nodes at different times, so the part can exceed the whole.
 	evictedMisses := min(ns.evictedMisses, ns.Misses)
@@ -197,18 +202,18 @@ func diagnoseEvictions(ns *namespaceView) []finding {
 		100*ns.Hits/gets, 100*evictedMisses/gets)
 	quota := humanize.IBytes(ns.StorageQuota)
 	if ns.Stored < fullShare*float64(ns.StorageQuota) {
-		return []finding{newFinding(health.Degraded, "cache_too_small", "The nodes have too little room for "+name,
+		return []Finding{newFinding(health.Degraded, "cache_too_small", "The nodes have too little room for "+name,
 			evidence, fmt.Sprintf("It holds only %s of its quota of %s. Add cache nodes or drives.",
 				humanize.IBytes(uint64(ns.Stored)), quota))}
 	}
-	return []finding{newFinding(health.Degraded, "quota_too_small", "The storage quota of "+name+" is too small",
+	return []Finding{newFinding(health.Degraded, "quota_too_small", "The storage quota of "+name+" is too small",
 		evidence, fmt.Sprintf("To keep more than %s, run kvctl namespace set %s --storage-quota SIZE.",
 			quota, shellword.Quote(ns.Name)))}
 }
 
 // suggestRevision has a finding if a live reader of the namespace mostly waits for lookups. A revision
 // helps neither a writer nor a first epoch, whose lookups also fetch the data.
-func suggestRevision(ns *namespaceView, clients []*clientView) []finding {
+func suggestRevision(ns *namespaceView, clients []*clientView) []Finding {
 	total := ns.readRate()
 	if ns.Rates[flowWritten] > total || ns.Rates[flowOrigin] > originShare*total {
 		return nil
@@ -219,13 +224,13 @@ func suggestRevision(ns *namespaceView, clients []*clientView) []finding {
 	}
 	title := clients[i].Name + " spends its time asking " + ns.Origin + " whether files have changed"
 	wait := fmt.Sprintf("Together, its requests wait for %.1f s in each second.", clients[i].lookups)
-	return []finding{newFinding(health.Info, "lookup_bound", title, wait,
+	return []Finding{newFinding(health.Info, "lookup_bound", title, wait,
 		"At a revision, a cached read asks the origin nothing. Mount with --snapshot, or use Client.at or revision=.")}
 }
 
 // diagnoseJob says whether a job waits for data. Only its training loop can show that. The times of the
 // loader's workers and the sources of the bytes merely explain why.
-func diagnoseJob(ns *namespaceView, job *jobView) finding {
+func diagnoseJob(ns *namespaceView, job *jobView) Finding {
 	slowest := job.ranks[0]
 	if strings.HasPrefix(slowest.Job, "mount ") {
 		return diagnoseMount(ns, slowest)
@@ -268,7 +273,7 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 const loopUnknown = "kvd cannot see the training loop, so it does not know whether the job waits for data."
 
 // diagnoseMount gives the mount's share of its readers' time. A mount cannot see what they do otherwise.
-func diagnoseMount(ns *namespaceView, r *rankView) finding {
+func diagnoseMount(ns *namespaceView, r *rankView) Finding {
 	cause := findBottleneck(ns)
 	if r.state() == rankBlocked {
 		return newFinding(health.Degraded, "blocked", "The job on "+r.Job+" is blocked on "+cause.name,
@@ -282,38 +287,38 @@ func diagnoseMount(ns *namespaceView, r *rankView) finding {
 	return f
 }
 
-func describeWrites(ns *namespaceView) []finding {
+func describeWrites(ns *namespaceView) []Finding {
 	rate := ns.Rates[flowWritten]
 	if rate == 0 {
 		return nil
 	}
-	return []finding{newFinding(health.Info, "writing", ns.subject()+" is being written at "+formatRate(rate))}
+	return []Finding{newFinding(health.Info, "writing", ns.subject()+" is being written at "+formatRate(rate))}
 }
 
 // describeReads describes a namespace whose clients do not report how long they wait, unless it is
 // idle. It suggests no remedy, because nothing shows that they need one.
-func describeReads(ns *namespaceView) []finding {
+func describeReads(ns *namespaceView) []Finding {
 	name := ns.subject()
 	total := ns.readRate()
 	switch {
 	case ns.getRate() > 0:
 		gets := humanize.Comma(int64(math.Ceil(ns.getRate())))
-		return []finding{newFinding(health.Info, "hit_rate",
+		return []Finding{newFinding(health.Info, "hit_rate",
 			fmt.Sprintf("%s has a hit rate of %.0f%%", name, 100*ns.Hits/ns.getRate()),
 			fmt.Sprintf("It serves %s gets/s and %s.", gets, formatRate(total)))}
 	case total > 0 && ns.Evict: // Its clients have yet to report their gets.
-		return []finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total))}
+		return []Finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total))}
 	case total > 0:
-		return []finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total),
+		return []Finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total),
 			findBottleneck(ns).evidence,
 			"Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")}
 	case ns.Clients > 0 && ns.WarmDone < ns.WarmTotal:
-		return []finding{newFinding(health.Info, "warming", name+" is warming up")}
+		return []Finding{newFinding(health.Info, "warming", name+" is warming up")}
 	}
 	return nil
 }
 
-func describeIdle(clients int) finding {
+func describeIdle(clients int) Finding {
 	detail := "No clients are connected. If a job is running, check its endpoints."
 	if clients > 0 {
 		detail = english.Plural(clients, "client is", "clients are") + " connected, but no reads have completed recently."
@@ -371,7 +376,7 @@ func formatRate(bytesPerSecond float64) string {
 	return humanize.IBytes(uint64(math.Ceil(bytesPerSecond))) + "/s"
 }
 
-func diagnoseFallbacks(ns *namespaceView, clients []*clientView) finding {
+func diagnoseFallbacks(ns *namespaceView, clients []*clientView) Finding {
 	f := newFinding(health.Degraded, "fallback", fmt.Sprintf("%d of %s in %s fell back to a slower transport",
 		ns.Fallbacks, english.Plural(ns.Clients, "client", ""), objecturl.Describe(ns.Name)))
 	for _, c := range clients {

@@ -1,4 +1,4 @@
-package web
+package status
 
 import (
 	"cmp"
@@ -11,13 +11,13 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
-// A view is the part of the cluster status that one user of the status page is authorized to see.
+// A View is the part of a Snapshot that one user is authorized to see. Its JSON is the data of the status page.
 // Sizes are in bytes and rates per second.
-type view struct {
+type View struct {
 	UnixMs     int64            `json:"unixMs"`
 	IntervalMs uint32           `json:"intervalMs"`
 	Health     health.Report    `json:"health"`
-	Findings   []finding        `json:"findings"`
+	Findings   []Finding        `json:"findings"`
 	Namespaces []*namespaceView `json:"namespaces,omitempty"`
 	Nodes      []nodeView       `json:"nodes,omitempty"`
 	Clients    []*clientView    `json:"clients,omitempty"`
@@ -301,12 +301,12 @@ func newClientViews(namespace string, nodes []*kvdv1.ActivityResponse) (all []*c
 	return all
 }
 
-// newView restricts s to the given namespaces. Only operators see the nodes and the reasons for the
+// NewView restricts s to the given namespaces. Only operators see the nodes and the reasons for the
 // health verdict, as in the gRPC API.
-func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *view {
-	v := &view{UnixMs: s.cluster.At.UnixMilli(), Health: s.health}
-	caches := health.CacheNodes(s.cluster)
-	for i, r := range s.cluster.Nodes {
+func NewView(s *Snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *View {
+	v := &View{UnixMs: s.Cluster.At.UnixMilli(), Health: s.health}
+	caches := health.CacheNodes(s.Cluster)
+	for i, r := range s.Cluster.Nodes {
 		v.IntervalMs = cmp.Or(v.IntervalMs, s.activity[i].GetIntervalMs())
 		v.Nodes = append(v.Nodes, newNodeView(r, caches[r.NodeID], s.activity[i]))
 	}
@@ -314,7 +314,7 @@ func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *vie
 		v.Nodes, v.Health.Reasons = nil, nil
 	}
 	backlogs := map[string]*kvdv1.Backlog{}
-	for _, b := range health.Backlogs(s.cluster) {
+	for _, b := range health.Backlogs(s.Cluster) {
 		backlogs[b.GetNamespace()] = b
 	}
 	for _, info := range namespaces {
