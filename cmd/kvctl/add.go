@@ -16,8 +16,9 @@ func newAdd(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add KEY N",
 		Short: "Add to a counter",
-		Long: `Add N to a key's value, a signed 64-bit integer in decimal, and print the sum. An absent key counts as 0.
-The addition is atomic, and is applied at most once, even if kvctl retries it.`,
+		Long: `Add N to the value of a key, and print the sum. The value is a signed 64-bit
+integer in decimal, and a key that does not exist counts as 0. The addition is
+atomic, and is applied at most once, even if kvctl retries it.`,
 		Example: `  kvctl add job-7/arrived 1 --ttl 24h
   kvctl add free-slots -- -1`,
 		Args: exactArgs("KEY", "N"),

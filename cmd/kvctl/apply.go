@@ -24,20 +24,29 @@ func newApply(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "apply FILE",
 		Short: "Set up namespaces and grants from a file",
-		Long: `Create the namespaces in a YAML file, or - for standard input, and set the grants of Kubernetes
-service accounts. The Helm chart runs this command with its values.
+		Long: `Create the namespaces that a YAML file lists, and set the grants of Kubernetes
+service accounts. If FILE is -, read standard input. The Helm chart runs this
+command with its values.
 
   namespaces:
     runs: {origin: s3://bucket/runs, writable: true, rollbackAfter: 5m}
   grants:
     team/trainer: ["runs:read,write", "s3://bucket/imagenet:read"]
 
-No namespace is dropped, and the exit code is 4 if one exists with another origin or writable.
-The optional rollbackAfter sets --rollback-after, also in an existing namespace; 0s turns it off.
-If the file has "grants", all other grants of service accounts are revoked. An account keeps an old
-grant only if the cluster refuses its replacement, such as a grant on a directory inside it, and then
-only with the rights of that replacement. If the file's own URLs nest, nothing changes.
-In a cluster with --state, the command succeeds only once the result is saved there.` + boundaryHelp,
+The command never drops a namespace. The exit code is 4 if a listed namespace
+already exists with a different "origin" or "writable". The optional
+"rollbackAfter" sets --rollback-after, also in an existing namespace, and the
+value 0s turns automatic rollback off.
+
+If the file has "grants", all other grants of service accounts are revoked. For
+example, the file above revokes every grant of team/other. An account keeps an
+old grant only if the cluster refuses the new grant that replaces it, such as a
+grant on a directory inside the old one. The old grant then keeps only the
+rights of the refused grant. If one of the file's URLs lies inside another,
+nothing changes.
+
+In a cluster with --state, the command succeeds only once the result is saved in
+the state's bucket.` + boundaryHelp,
 		Example: `  kvctl apply setup.yaml`,
 		Args:    exactArgs("FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {

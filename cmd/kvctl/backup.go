@@ -23,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -44,15 +45,22 @@ func newBackup(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "backup FILE",
 		Short: "Back up the cluster to a file",
-		Long: `Write a backup to FILE, or to standard output if FILE is -. Requires an operator token.
+		Long: `Write a backup to FILE, or to standard output if FILE is -. Requires an operator
+token.
 
-Each shard is captured at one log index and includes every write acknowledged before its export
-began. Writes continue during the backup, so different shards reflect different points in time.
+Each shard is captured at one log index, and includes every write that was
+acknowledged before the export of that shard began. Writes continue during the
+backup, so different shards reflect different points in time. For example, if a
+job writes key a and then key b during the backup, the backup may have b without
+a.
 
-The backup contains keys, values, expiration times, namespaces and token hashes, but not key
-versions, the root token or node configuration. It is compressed and checksummed, but not
-encrypted. It is written to FILE.partial with mode 0600 and renamed when complete.
-Of a namespace with --evict, it contains only the settings.
+The backup contains keys, values, expiration times, namespaces and token hashes.
+It does not contain key versions, the root token or the nodes' configuration.
+For a namespace that was created with --evict, the backup contains only the
+settings.
+
+The backup is compressed and checksummed, but not encrypted. It is written to
+FILE.partial with mode 0600, and renamed to FILE when it is complete.
 
 For this command, --timeout limits the time without progress and defaults to 1m.`,
 		Example: `  kvctl backup /backups/kvd-$(date +%F).kvdbak
@@ -219,7 +227,7 @@ func (o *backupFile) Write(b []byte) (int, error) {
 
 func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile, error) {
 	if file == "-" {
-		if isTerminal(cmd.OutOrStdout()) {
+		if terminal.Is(cmd.OutOrStdout()) {
 			return nil, usagef("refusing to write a backup to a terminal; specify a file or redirect standard output")
 		}
 		pipe := bufio.NewWriterSize(cmd.OutOrStdout(), 1<<16)

@@ -29,25 +29,32 @@ func newBench(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench",
 		Short: "Measure a cluster's puts and gets, and its network",
-		Long: `Measure the rate and latency of puts, gets, batches and large values from this host, and the CPU time
-that they cost the nodes. Gets are linearizable, and are measured over each usable transport, or only
-over --transport. Every value is checked, also while it is being overwritten. It takes under a minute,
-and competes with running jobs meanwhile.
+		Long: `Measure the rate and latency of puts, gets, batches and large values from this
+host, and the CPU time that these calls cost the nodes. Gets are linearizable.
+They are measured over each usable transport, or only over the one in
+--transport. Every value is checked, also while it is being overwritten. The
+benchmark takes under a minute, and competes with running jobs during that time.
+-o wide adds the 99th percentile of the latency.
 
-It then saturates the path to each node, and each RDMA port. It compares the bandwidth with the link
-speed, and names the likely cause of a shortfall.
+The benchmark then saturates the path to each node, and each RDMA port. It
+compares the bandwidth with the link speed, and names the likely cause of a
+shortfall.
 
-It needs to read and write --namespace, where it keeps 7 MiB under .kvctl-bench/. It deletes those
-keys. If it is killed, they expire within a minute, or later with a longer --duration or --timeout.
-It writes nothing to a namespace that has an origin, evicts, is immutable or is nearly full, and
-reports that as a problem. Overwritten values take up to 70 MiB more for about a minute.
+The benchmark needs to read and write --namespace, where it keeps 7 MiB under
+the prefix .kvctl-bench/. It deletes those keys at the end. If kvctl is killed,
+the keys expire within a minute, or later with a longer --duration or --timeout.
+Overwritten values take up to 70 MiB more for about a minute. If the namespace
+has an origin, evicts, is immutable or is nearly full, the benchmark writes
+nothing to it and reports a problem.
 
---hosts needs no cluster. It starts a temporary node on each host, measures from one host at a time,
-and removes the nodes. They hold only test data, and have no authentication. The hosts need kvd and
-kvctl in their PATH, or in the same directory as here.
+With --hosts, no cluster is needed. The command starts a temporary node on each
+host, measures from one host at a time, and removes the nodes. The temporary
+nodes hold only test data, and have no authentication. Each host needs kvd and
+kvctl in its PATH, or in the same directory as on this host.
 
-The JSON report includes that of kvctl doctor. It has no values or credentials, and none of your keys.
-The exit code is 9 if a call fails, a value is wrong or there is another problem.`,
+The JSON report includes the report of kvctl doctor. It has no values or
+credentials, and none of your keys. The exit code is 9 if a call fails, a value
+is wrong or there is another problem.`,
 		Example: `  kvctl bench
   kvctl bench -n scratch --token-file team.token
   KVD_RDMA_DEVICES=mlx5_0 kvctl bench --transport verbs --nodes 1,2

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -106,7 +107,8 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 		if s.output == "json" {
 			_ = printJSON(cmd.OutOrStdout(), n) // execute reports write errors
 		} else {
-			fmt.Fprintf(cmd.OutOrStdout(), "%s %s (%s) in %.1fs, %s/s; %d unchanged, %d skipped, %d failed\n",
+			out := terminal.NewWriter(cmd.OutOrStdout())
+			fmt.Fprintf(out, "%s %s (%s) in %.1fs, %s/s; %d unchanged, %d skipped, %d failed\n",
 				verb, plural(n.Done, "key"), humanize.IBytes(n.Bytes), n.Seconds,
 				humanize.IBytes(uint64(float64(n.Bytes)/n.Seconds)), n.Unchanged, n.Skipped, n.Failed)
 		}

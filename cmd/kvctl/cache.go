@@ -78,11 +78,15 @@ func newWarm(s *settings) *cobra.Command {
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "warm [URL | PREFIX]",
 		Short: "Fetch objects into the cache",
-		Long: `List the objects under URL, unless a revision is named, and make all nodes fetch their share.
-Afterwards, that revision can be read without the bucket. Cached objects are skipped, and objects that
-cannot be read are counted. In a cluster, fetching continues if the command is interrupted; see kvctl jobs.
+		Long: `List the objects under URL, and make each node fetch its share of them. With
+--revision, fetch the objects of that revision instead of listing the bucket.
+Afterwards, the revision can be read without the bucket.
 
-The command exits with code 8 if the objects do not all fit in the cache.`,
+Objects that are already cached are skipped, and objects that cannot be read are
+counted. In a cluster, the nodes continue to fetch if the command is
+interrupted; see kvctl jobs.
+
+The exit code is 8 if the objects do not all fit in the cache.`,
 		Example: `  kvctl warm s3://bucket/imagenet
   kvctl warm s3://bucket/imagenet --rate 200MiB
   kvctl warm s3://bucket/imagenet --revision run-42
@@ -152,12 +156,17 @@ func newEvict(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "evict URL",
 		Short: "Remove objects from the cache",
-		Long: `Remove every version of the objects at or under URL from the memory and cache drives of all nodes.
-The bucket is neither needed nor changed. Revisions, tags and writes that await upload stay. If a node
-may still have the objects, the command fails and names it.
+		Long: `Remove every version of the objects at or under URL from the memory and cache
+drives of all nodes. The bucket is neither needed nor changed. Revisions, tags
+and writes that await upload are kept. If a node may still have the objects, the
+command fails and names that node.
 
-This empties the whole cache of each namespace that overlaps URL. It requires write permission, and
-only an operator's token reaches what is cached for all grants.`,
+Eviction empties the whole cache of each namespace that overlaps URL. For
+example, if one namespace caches all of s3://bucket, evicting s3://bucket/a also
+evicts s3://bucket/b, and so needs --force.
+
+Requires write permission. Only an operator token can evict what is cached for
+all grants.`,
 		Example: `  kvctl evict s3://bucket/imagenet
   kvctl evict s3://bucket/imagenet/train/0001.jpg --force
   kvctl -n imagenet evict`,

@@ -35,8 +35,9 @@ func newCert(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cert",
 		Short: "Create node and client certificates",
-		Long: `Create certificates without contacting a cluster. The first node certificate also creates a CA
-and a root token in --dir. Keep ca.key private: it is needed only to issue certificates.`,
+		Long: `Create certificates without contacting a cluster. Creating the first node
+certificate also creates a CA and a root token in --dir. Keep the file ca.key
+private: it is needed only to issue certificates.`,
 		Args: cliflags.UnknownCommand,
 		RunE: cliflags.RequireCommand,
 	}
@@ -44,11 +45,13 @@ and a root token in --dir. Keep ca.key private: it is needed only to issue certi
 	node := &cobra.Command{
 		Use:   "node HOST...",
 		Short: "Create the credentials of one or more nodes",
-		Long: `Create a directory for kvd start --credentials. List every DNS name and IP address that appears
-in --advertise, --join or a client's endpoints.
+		Long: `Create a directory for kvd start --credentials. List every DNS name and IP
+address that appears in --advertise, in --join or in a client's endpoints. For
+example, if clients reach the node kvd1 at 10.0.0.1, list both.
 
---renew keeps the certificate's hosts and adds any that are listed. To remove a host, delete the
-certificate's subdirectory and create it again.`,
+--renew keeps the certificate's hosts, and adds the hosts that you list. To
+remove a host, delete the certificate's subdirectory and create the certificate
+again.`,
 		Example: `  kvctl cert node kvd1 kvd2 kvd3
   kvctl cert node '*.kvd.example.com'
   kvctl cert node 10.0.0.4 --name kvd4
@@ -69,9 +72,10 @@ certificate's subdirectory and create it again.`,
 	}
 	node.Flags().StringVar(&name, "name", "node", "name of the certificate and of its subdirectory")
 	client := &cobra.Command{
-		Use:     "client NAME",
-		Short:   "Create a client certificate",
-		Long:    `Create a client certificate. Only nodes started with --tls-client-ca require one.`,
+		Use:   "client NAME",
+		Short: "Create a client certificate",
+		Long: `Create a client certificate. Only nodes that were started with --tls-client-ca
+require client certificates.`,
 		Example: `  kvctl cert client alice --expires 30d`,
 		Args:    exactArgs("NAME"),
 		RunE:    func(cmd *cobra.Command, args []string) error { return c.issue(cmd, args[0], nil) },

@@ -18,10 +18,12 @@ func (c *certSettings) newCA() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ca",
 		Short: "Replace the CA",
-		Long: `Replace the CA in three steps. After each, copy the changed files to all nodes and clients.
+		Long: `Replace the CA in three steps. After each step, copy the changed files to all
+nodes and clients.
 
-First, --renew adds a new CA to each ca.crt. Then renew all certificates, which the new CA
-signs. Last, --prune removes the earlier CAs.`,
+  1. Run this command with --renew, which adds a new CA to each ca.crt.
+  2. Renew all certificates. The new CA signs the renewed certificates.
+  3. Run this command with --prune, which removes the earlier CAs.`,
 		Example: `  kvctl cert ca --renew
   kvctl cert ca --prune`,
 		Args: exactArgs(),

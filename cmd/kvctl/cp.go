@@ -17,19 +17,22 @@ import (
 
 const transferHelp = `
 
-A large value is not transferred, except between two URLs in a cluster, which may belong to different
-jobs. Within one job, avoid that by naming its directory with -n.`
+A large value is not transferred, except between two URLs in a cluster, because
+the URLs may belong to different jobs. Within one job, avoid the transfer by
+naming the job's directory with -n, as in kvctl -n s3://bucket/runs cp 100 best.`
 
 func newCp(s *settings) *cobra.Command {
 	return newCopyCommand(s, false, &cobra.Command{
 		Use:   "cp SOURCE DESTINATION",
 		Short: "Copy a key or all keys with a prefix",
-		Long: `Copy a value within a namespace and print the copy's version. The copy has the source's content
-type, metadata and expiry time unless flags replace them, so copying a key onto itself changes those.
+		Long: `Copy a value within a namespace, and print the version of the copy. The copy has
+the source's content type, metadata and expiry time, unless flags replace them.
+To change these attributes of a key, copy the key onto itself.
 
-With --prefix, copy every key that starts with SOURCE, replacing that part with DESTINATION.
-Each key is copied atomically, but the set is not. Keys that already match are not written
-again, so a second run resumes the first.` + transferHelp + uploadHelp,
+With --prefix, copy every key that starts with SOURCE, and replace that part of
+the key with DESTINATION. For example, kvctl cp --prefix a/ b/ copies a/x to
+b/x. Each key is copied atomically, but the set of keys is not. Keys that
+already match are not written again, so a second run resumes the first.` + transferHelp + uploadHelp,
 		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
   kvctl cp --prefix run-7/ run-8/ --if-absent`,
@@ -40,16 +43,18 @@ func newMv(s *settings) *cobra.Command {
 	return newCopyCommand(s, true, &cobra.Command{
 		Use:   "mv SOURCE DESTINATION",
 		Short: "Rename a key or all keys with a prefix",
-		Long: `Rename a key and print its new version. The value keeps its attributes, including its
-modification and expiry times.
+		Long: `Rename a key, and print its new version. The value keeps its attributes,
+including its modification and expiry times.
 
-DESTINATION is written atomically, and SOURCE is deleted afterwards unless it has been written to
-in the meantime. If kvctl is interrupted, the value may be under both keys, but never under neither.
+DESTINATION is written atomically. SOURCE is deleted afterwards, unless someone
+has written to SOURCE in the meantime. If kvctl is interrupted, the value may be
+under both keys, but it is never under neither.
 
-With --prefix, rename every key that starts with SOURCE, replacing that part with DESTINATION.
-Readers can see some keys renamed and others not. A second run resumes the first. In a bucket, the
-command stops with exit code 4 at a source that was rewritten meanwhile, and keeps the ones that
-were written before it.` + transferHelp + uploadHelp,
+With --prefix, rename every key that starts with SOURCE, and replace that part
+of the key with DESTINATION. Readers can see some keys renamed and others not. A
+second run resumes the first. In a bucket, the command stops with exit code 4 at
+a source key that was rewritten in the meantime, and keeps the source keys that
+were written before that key.` + transferHelp + uploadHelp,
 		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
   kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final`,
 	})

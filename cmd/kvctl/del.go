@@ -22,14 +22,18 @@ func newDel(s *settings) *cobra.Command {
 		Use:        "del URL | KEY | --prefix (URL | PREFIX) | --all",
 		SuggestFor: []string{"delete", "rm"},
 		Short:      "Delete a key or all keys with a prefix",
-		Long: `Delete a key. The exit code is 3 if it does not exist. With a cluster, print the version of the deletion.
+		Long: `Delete a key. The exit code is 3 if the key does not exist. With a cluster,
+print the version of the deletion.
 
-With --prefix or --all, delete the matching keys in parallel and print their number. This is not
-atomic, and keys written meanwhile may remain. In a writable cache namespace, they are deleted one
-at a time from the newest, so that a marker leaves the bucket before its shards. The command stops
-with exit code 4 at a key that was rewritten meanwhile, because that may be a marker.
+With --prefix or --all, delete the matching keys in parallel and print their
+number. The deletion is not atomic, and keys that are written in the meantime
+may remain. Finding the keys requires read permission in addition to write
+permission.
 
-Finding the keys needs the right to read, in addition to the right to write.` + uploadHelp,
+In a writable cache namespace, the keys are deleted one at a time, starting with
+the newest. A checkpoint's completion marker thus leaves the bucket before the
+checkpoint's shards do. The command stops with exit code 4 at a key that was
+rewritten in the meantime, because that key may be a completion marker.` + uploadHelp,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41
   kvctl del --prefix s3://bucket/runs/step-100`,

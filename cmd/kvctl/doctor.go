@@ -32,18 +32,22 @@ func newDoctor(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Test a host's RDMA setup and its connections",
-		Long: `Check this host's RDMA libraries, devices, kernel modules, memlock limit, huge pages, NUMA layout,
-neighbor table and traffic class, then test and time every transport to every node. Each finding
-includes a remedy.
+		Long: `Check this host's RDMA libraries, devices, kernel modules, memlock limit, huge
+pages, NUMA layout, neighbor table and traffic class. Then test and time every
+transport to every node. Each finding includes a remedy, and -o wide shows more
+details.
 
-The connections are made exactly as in a job, so run this in the environment of one. Like every
-client, it reads KVD_RDMA_DEVICES, KVD_RDMA_DENY_DEVICES, KVD_RDMA_GID_INDEX and
-KVD_RDMA_GID_ADDRESS, and learns all other RDMA settings from the nodes.
+The command connects exactly as a job does, so run it in a job's environment.
+Like every client, it reads KVD_RDMA_DEVICES, KVD_RDMA_DENY_DEVICES,
+KVD_RDMA_GID_INDEX and KVD_RDMA_GID_ADDRESS, and learns all other RDMA settings
+from the nodes.
 
-It writes nothing. To measure puts, gets and bandwidth, use kvctl bench.
+The command writes nothing to the cluster. To measure puts, gets and bandwidth,
+use kvctl bench.
 
-The report has the hosts' names and addresses, but no keys, values or credentials. The exit code is 9
-if there are problems. Notices do not affect it.`,
+The report has the hosts' names and addresses, but no keys, values or
+credentials. The exit code is 9 if there are problems. Notices do not affect the
+exit code.`,
 		Example: `  kvctl doctor
   kvctl doctor --local --arena-size 16GiB
   kvctl -o json doctor | jq '.findings[] | select(.level == "problem")'`,
@@ -112,7 +116,7 @@ func (s *settings) printReport(cmd *cobra.Command, report any, printText func(io
 		return err
 	}
 	if s.output != "json" {
-		printText(cmd.OutOrStdout())
+		printText(s.textOut(cmd))
 	} else if _, err := cmd.OutOrStdout().Write(encoded.Bytes()); err != nil {
 		return err
 	}

@@ -14,6 +14,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/drain"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -24,10 +25,12 @@ func newDrain(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
 		Short: "Move leaders and replicas off a node",
-		Long: `Move all leaders and replicas off NODE and wait until it is safe to stop. The node remains a
-member but is assigned nothing until --undo. Use --leaders-only before a restart.` + waitHelp,
+		Long: `Move all leaders and replicas off NODE, and wait until the node is safe to stop.
+The node remains a member, but is assigned nothing until you run the command
+with --undo. Before a restart, use --leaders-only.` + waitHelp,
 		Example: `  kvctl drain 3
-  kvctl drain 3 --leaders-only --yes && ssh node3 systemctl restart kvd && kvctl drain 3 --undo`,
+  kvctl drain 3 --leaders-only --yes &&
+    ssh node3 systemctl restart kvd && kvctl drain 3 --undo`,
 		Args: exactArgs("NODE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := d.parse(cmd, args[0]); err != nil {
@@ -76,9 +79,10 @@ func newDecommission(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "decommission NODE",
 		Short: "Permanently remove a node",
-		Long: `Move all replicas off NODE and remove it from the cluster. If the node is lost, its replicas are
-rebuilt from other copies. The command is idempotent and cannot be undone. The node can rejoin
-under a new ID with an empty data directory.` + waitHelp,
+		Long: `Move all replicas off NODE, and remove the node from the cluster. If the node is
+lost, its replicas are rebuilt from the replicas on other nodes. The command is
+idempotent and cannot be undone. With an empty data directory, the node can join
+again under a new ID.` + waitHelp,
 		Example: `  kvctl decommission 3 --yes`,
 		Args:    exactArgs("NODE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -110,8 +114,9 @@ under a new ID with an empty data directory.` + waitHelp,
 // waitHelp is the help text shared by drain and decommission.
 const waitHelp = `
 
-The exit code is 4 if too few nodes would remain for the replicas, and 5 if --wait or --timeout
-expires. The operation then continues; follow it with kvctl cluster members. Requires an operator token.`
+The exit code is 4 if too few nodes would remain for the replicas. It is 5 if
+--wait or --timeout expires. The cluster then continues the operation, which you
+can follow with kvctl cluster members -o wide. Requires an operator token.`
 
 // drainRun holds the options of a drain or decommission command.
 type drainRun struct {
@@ -207,7 +212,7 @@ func confirm(cmd *cobra.Command, yes bool, question string) error {
 		return nil
 	}
 	in := cmd.InOrStdin()
-	if !isTerminal(in) {
+	if !terminal.Is(in) {
 		return usagef("cannot ask for confirmation without a terminal; pass --yes to %s", question)
 	}
 	fmt.Fprintf(cmd.ErrOrStderr(), "%s? [y/N] ", question)

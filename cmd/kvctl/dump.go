@@ -28,13 +28,19 @@ func newDump(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dump (URL | PREFIX) DIR",
 		Short: "Write the values under a prefix to files",
-		Long: `Write each value to a file in DIR, in parallel. The file name is the key, minus the part of
-PREFIX up to its last slash. A file is replaced atomically once its digest has been verified, and
-keeps its permissions. Files that already match are kept, so a second run resumes the first.
+		Long: `Write each value to a file in DIR, in parallel. The file name is the key,
+without the part of PREFIX up to its last slash. For example, with the prefix
+train/ca, the key train/cats/1.jpg becomes DIR/cats/1.jpg.
 
-Under a URL that no client writes to, all values come from one revision, even if the bucket changes.
+A file is replaced atomically once its digest has been verified, and keeps its
+permissions. Files that already match are kept, so a second run resumes the
+first.
 
-Nothing is written outside DIR. Keys that are not plain relative paths are reported as failed.`,
+Under a URL that no client writes to, all values come from one revision, even if
+the bucket changes during the dump.
+
+Nothing is written outside DIR. A key that is not a plain relative path, such as
+../a, is reported as failed.`,
 		Example: `  kvctl dump s3://bucket/imagenet/train ./train
   kvctl -n checkpoints dump "" ./checkpoints`,
 		Args: exactArgs("PREFIX", "DIR"),

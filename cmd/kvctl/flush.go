@@ -27,14 +27,23 @@ func newFlush(s *settings) *cobra.Command {
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "flush [URL | PREFIX]",
 		Short: "Wait until the bucket has what was written",
-		Long: `Wait until the bucket has every write and delete under URL that has been acknowledged. Nodes
-upload them whether or not this command runs, so interrupting it loses nothing. It asks the
-cluster in --endpoints or KVD_ENDPOINTS, and fails without one.
+		Long: `Wait until the bucket has every acknowledged write and delete under URL. The
+nodes upload these changes whether or not this command runs, so interrupting the
+command loses nothing. The command asks the cluster in --endpoints or
+KVD_ENDPOINTS, and fails if neither is set.
 
-The command waits through an outage of the bucket. It fails if the bucket has a conflicting change
-(exit code 4), denies access (6) or is full (8), and if --wait or --timeout expires (5). It also
-fails (1) if a write has lost its data, if a rollback has discarded changes under URL, and if a
-recovery or restore may have lost some. The error names the files and the kvctl resolve to run.`,
+The command waits through an outage of the bucket. It fails with these exit
+codes:
+
+  1  a write has lost its data, a rollback has discarded changes under URL, or
+     a recovery or restore may have lost changes
+  4  the bucket has a conflicting change
+  5  --wait or --timeout has expired
+  6  the bucket denies access
+  8  the bucket is full
+
+After a loss or a conflict, the error names the files and the kvctl resolve
+command to run.`,
 		Example: `  kvctl flush s3://bucket/runs
   kvctl -n runs flush run-42/ --wait 10m`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *core.Client, prefix []byte) error {
@@ -80,8 +89,9 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *core.Client
 // uploadHelp ends the help of the commands that call flushTargets.
 const uploadHelp = `
 
-Given a URL, the command returns when the bucket has the change. If that fails or times out, a cluster
-keeps trying to upload it. With -n, the command returns when the cluster has the change.`
+Given a URL, the command returns when the bucket has the change. If the upload
+fails or times out, a cluster keeps trying to upload the change. With -n, the
+command returns as soon as the cluster has the change.`
 
 // flushTargets waits until the bucket has the changes of the keys and directories that the command's URL
 // arguments name, whoever made them. Nothing else orders those changes with a script's next command.
@@ -171,34 +181,54 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 func newResolve(s *settings) *cobra.Command {
 	var overwrite, discard, rollback, acknowledge, yes bool
 	cmd := &cobra.Command{
-		Use:   "resolve [URL | KEY] (--overwrite | --discard | --rollback | --acknowledge)",
+		Use:   "resolve [URL | KEY] (--overwrite | --discard | --rollback |\n      --acknowledge)",
 		Short: "Decide a conflict with the bucket, or give up lost writes",
-		Long: `A write or delete normally replaces whatever the bucket has. It stops at another program's change only
-if it has a condition, appends to the object, or has waited for more than ten minutes. It also stops at an
-object that kvd has written without this cluster, unless that is known to be older. Later changes then
-wait too, and kvctl flush and kvctl cluster health name the key. This command ends that, even while the
-bucket is down. --discard also drops a write that the bucket rejects for another reason.
+		Long: `Decide what happens to changes that cannot be uploaded. Requires write
+permission.
 
---discard drops ALL queued changes of the key, including those made after the conflict. The exception is
-a change that has lost its data, such as a rename whose source has vanished from the bucket: --discard
-drops only that, and later writes of the key are uploaded. --overwrite cannot settle such a change.
+Conflicts: --overwrite and --discard
 
-One of the two versions is lost. To keep both, first copy the one that you give up. The changes of other
-keys then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.
+A write or delete normally replaces whatever the bucket has. Its upload stops at
+another program's change only if the write or delete has a condition, appends to
+the object, or has waited for more than ten minutes. For example, a put with
+--if-absent stops if another program has created the object in the meantime. An
+upload also stops at an object that kvd has written without this cluster, unless
+kvd knows that the object is older.
 
---rollback is for writes that were lost with their nodes before they were uploaded. It shows those under
-URL and ALL changes that wait for them, asks, and discards them. Those keys then have what the bucket has.
-The open clients and mounts whose URLs contain one can no longer write, so restart them and their jobs.
-If the nodes can come back, start them instead: the uploads then continue by themselves.
+Later changes then wait too, and kvctl flush and kvctl cluster health name the
+key. This command ends the conflict, even while the bucket is down. --overwrite
+keeps the cluster's version of the key, and --discard keeps the bucket's
+version. --discard also drops a write that the bucket rejects for another
+reason.
 
---rollback also discards the changes that kvd recover has brought back after another cluster used the
-bucket. Each of those waits for that, or for --overwrite.
+--discard drops ALL queued changes of the key, including the changes that were
+made after the conflict. The exception is a change that has lost its data, such
+as a rename whose source has vanished from the bucket. --discard then drops only
+that change, and later writes of the key are uploaded. --overwrite cannot
+resolve a change that has lost its data.
 
---acknowledge ends the reports of lost writes under URL, and recovers nothing. Until then, or until the
-discarded files have been replaced, kvctl flush fails there and kvd-s3 refuses changes. First stop the jobs
-that were writing through kvd-s3 at the time of the loss.
+Either way, one of the two versions is lost. To keep both, first copy the
+version that you give up. The changes of other keys then go ahead. For example,
+if you discard a shard of a checkpoint, the checkpoint's completion marker is
+still uploaded, and older checkpoints are still deleted.
 
-Requires permission to write.`,
+Lost writes: --rollback and --acknowledge
+
+--rollback is for writes that were lost with their nodes before they were
+uploaded. If the nodes can come back, start them instead, and the uploads
+continue by themselves. --rollback shows the lost writes under URL and ALL
+changes that wait for those writes, asks for confirmation, and discards both.
+The affected keys then have what the bucket has. An open client or mount whose
+URL contains an affected key can no longer write, so restart it and its job.
+
+--rollback also discards the changes that kvd recover has brought back after
+another cluster used the bucket. Each such change waits until you run --rollback
+or --overwrite.
+
+--acknowledge ends the reports of lost writes under URL, and recovers nothing.
+Until you acknowledge the loss, or until the discarded files have been replaced,
+kvctl flush fails under URL and kvd-s3 refuses changes. Before you acknowledge,
+stop the jobs that were writing through kvd-s3 at the time of the loss.`,
 		Example: `  kvctl resolve s3://bucket/runs/run-42/latest --overwrite
 
   kvctl -n runs get run-42/latest --file latest.ours

@@ -17,6 +17,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -26,13 +27,19 @@ func newGet(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "get URL | KEY | --prefix (URL | PREFIX)",
 		Short: "Print a value, or all values with a prefix",
-		Long: `Write the raw value to standard output or a file. With -o json, the value is base64-encoded.
+		Long: `Write the raw value to standard output or to a file. With -o json, the value is
+base64-encoded. With -v, also say which transport carried the value, and why if
+the transport is a slow one.
 
-With --prefix, print each matching key on a line, followed by its value and a newline. With -o json,
-print one object for each. The values are read one at a time, and are not a snapshot.
+With --prefix, print each matching key on a line, followed by its value and a
+newline. With -o json, print one object for each key. The values are read one at
+a time, so they are not a snapshot.
 
-A linearizable read sees every acknowledged write. A stale read may return any committed value.`,
+A linearizable read sees every acknowledged write. A stale read may return any
+committed value. For example, after a put has replaced v1 with v2, a stale read
+may still return v1.`,
 		Example: `  kvctl get greeting
+  kvctl get -v greeting
   kvctl get s3://bucket/runs/model.bin --file /tmp/model.bin
   kvctl get --prefix config/
   kvctl get greeting --consistency stale --transport tcp
@@ -48,6 +55,8 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 	cmd.Flags().BoolVar(&g.prefix, "prefix", false, "treat the argument as a prefix, or as the URL of a directory")
 	cmd.Flags().StringVar(&g.file, "file", "",
 		"write the value to this file, replacing it atomically and keeping its permissions")
+	// This flag hides the global one, whose log lines would bury the value.
+	cmd.Flags().BoolVarP(&g.explain, "verbose", "v", false, "say on standard error how the value was read")
 	addConsistencyFlag(cmd, &consistency)
 	addRevisionFlag(cmd, &g.revision)
 	return cmd
@@ -56,9 +65,9 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 // getter holds the flags of "kvctl get".
 type getter struct {
 	*settings
-	prefix         bool
-	file, revision string
-	consistency    kvd.Consistency
+	prefix, explain bool
+	file, revision  string
+	consistency     kvd.Consistency
 }
 
 func (g getter) run(ctx context.Context, arg string) error {
@@ -76,7 +85,7 @@ func (g getter) run(ctx context.Context, arg string) error {
 	}
 	getAndExplain := func(ctx context.Context, c *core.Client) error {
 		err := get(ctx, c, arg)
-		if err == nil && g.verbose {
+		if err == nil && g.explain {
 			explainRead(g.command.ErrOrStderr(), c.Stats())
 		}
 		return err
@@ -91,6 +100,8 @@ func (g getter) getKey(ctx context.Context, c *core.Client, key string) error {
 	err := readCurrent(open, func(r *core.Reader) error { return g.writeValue(key, r) })
 	if errors.Is(err, kvd.ErrNotFound) && c.Origin() != "" && g.revision == "" {
 		err = fmt.Errorf("%w in %s", err, c.Origin()+c.Prefix())
+	} else if errors.Is(err, kvd.ErrNotFound) && c.Origin() == "" {
+		err = fmt.Errorf("%w in namespace %s", err, g.namespace)
 	} else if errors.Is(err, kvd.ErrChanged) && g.revision == "" {
 		err = fmt.Errorf("%w; run the command again to read the new version", err)
 	}
@@ -182,7 +193,7 @@ func (g getter) writeValue(key string, r *core.Reader) error {
 		var line lineTracker
 		err := write(io.MultiWriter(cmd.OutOrStdout(), &line))
 		// Whatever follows must start on a line of its own, and the value must stay exact.
-		if line.open && !g.prefix && (g.verbose || isTerminal(cmd.OutOrStdout())) {
+		if line.open && !g.prefix && (g.explain || terminal.Is(cmd.OutOrStdout())) {
 			fmt.Fprintln(cmd.ErrOrStderr())
 		}
 		return err
@@ -260,12 +271,47 @@ func explainRead(w io.Writer, st kvd.Stats) {
 			n.Resident+n.Memory, n.Disk, n.Peer, n.Origin)
 	}
 	for _, g := range st.Gets {
-		fmt.Fprintf(w, "%sserved via %s (%s), using %s, %s, %s, %s, %s\n", subject,
-			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"),
-			plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"),
-			plural(uint64(st.Queries), "server-side lookup"), plural(uint64(st.Confirmations), "leadership check"))
+		fmt.Fprintf(w, "%sserved via %s (%s)\n", subject, g.Transport, g.Consistency)
 	}
-	for reason, n := range st.Fallbacks {
-		fmt.Fprintf(w, "%sfell back to gRPC %s: %s\n", subject, plural(uint64(n), "time"), reason)
+	if steps := describeSteps(st); steps != "" {
+		fmt.Fprintf(w, "using %s\n", steps)
+	}
+	for _, reason := range slices.Sorted(maps.Keys(st.Fallbacks)) {
+		fmt.Fprintf(w, "%sfell back to gRPC %s: %s\n", subject, plural(st.Fallbacks[reason], "time"), reason)
+	}
+	explainSlowTransports(w, st.Peers)
+}
+
+// describeSteps counts the READs and other steps that gets have needed. It leaves out the kinds that were not used.
+func describeSteps(st kvd.Stats) string {
+	var steps []string
+	add := func(count uint64, noun string) {
+		if count > 0 {
+			steps = append(steps, plural(count, noun))
+		}
+	}
+	add(st.ObjectReads, "object READ")
+	add(st.BucketReads, "index bucket READ")
+	add(st.RecordReads, "control record READ")
+	add(st.Queries, "server-side lookup")
+	return strings.Join(steps, ", ")
+}
+
+// explainSlowTransports says why nodes are read over a transport that is not one-sided, such as TCP. Nodes that
+// share a transport and a reason share a line.
+func explainSlowTransports(w io.Writer, peers []kvd.PeerStats) {
+	nodes := map[string][]string{}
+	for _, p := range peers {
+		if p.Connected && !kvd.IsOneSided(p.Transport) {
+			why := p.Transport + ": " + p.Reason
+			nodes[why] = append(nodes[why], fmt.Sprint(p.NodeID))
+		}
+	}
+	for _, why := range slices.Sorted(maps.Keys(nodes)) {
+		subject := "node %s is"
+		if len(nodes[why]) > 1 {
+			subject = "nodes %s are"
+		}
+		fmt.Fprintf(w, subject+" read over %s\n", strings.Join(nodes[why], ", "), why)
 	}
 }

@@ -73,6 +73,17 @@ lookup fell back to gRPC 1 time: no_table
 $`, large.String())
 }
 
+func TestExplainReadSaysWhyATransportIsSlow(t *testing.T) {
+	var out strings.Builder
+	explainRead(&out, kvd.Stats{Peers: []kvd.PeerStats{
+		{NodeID: 1, Connected: true, Transport: "shm", Reason: "preferred"},
+		{NodeID: 2, Connected: true, Transport: "tcp", Reason: "verbs: no device"},
+		{NodeID: 3, Connected: true, Transport: "tcp", Reason: "verbs: no device"},
+		{NodeID: 4, Idle: true},
+	}})
+	require.Equal(t, "nodes 2, 3 are read over tcp: verbs: no device\n", out.String())
+}
+
 func TestGetPrefix(t *testing.T) {
 	withShell(t, func(t *testing.T, sh shell) {
 		for _, pair := range []string{"p/a 1", "p/b 2", "q 3"} {

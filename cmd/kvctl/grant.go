@@ -12,20 +12,26 @@ import (
 // boundaryHelp ends the help of the commands that can give a URL a namespace of its own.
 const boundaryHelp = `
 
-The URLs of all grants and named namespaces must be equal or disjoint: none may lie inside another.
-For a new URL, the command waits until what was written under it is in the bucket, with no limit
-unless --timeout is given. Open writers and unacknowledged losses there make it fail.`
+The URLs of all grants and named namespaces must be equal or disjoint: no URL
+may lie inside another. For example, once s3://b/runs is granted, a grant on
+s3://b/runs/a or on s3://b is refused.
+
+For a new URL, the command waits until the bucket has what was written under
+that URL. The wait has no limit unless you give --timeout. The command fails if
+the URL has open writers, or losses that nobody has acknowledged.`
 
 func newGrant(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "grant ACCOUNT URL:PERMISSION,... ...",
 		Short: "Give a Kubernetes service account access to data",
-		Long: `Set the permissions of a service account on the given URLs or namespaces, and keep the others. ACCOUNT is
-the account's Kubernetes namespace and name, such as team/default. Nodes need --auth-kubernetes.
+		Long: `Set the permissions of a service account on the given URLs or namespaces, and
+keep the account's other grants. ACCOUNT is the account's Kubernetes namespace
+and name, such as team/default. The nodes must run with --auth-kubernetes.
 
-The permissions are read, write and admin, or none to remove the grant. Taking a permission away
-interrupts the account's running requests. kvctl token ls lists accounts among the tokens, and
-kvctl token revoke removes all grants of one.` + boundaryHelp,
+The permissions are read, write and admin. The word none removes a grant. Taking
+a permission away interrupts the account's running requests. kvctl token ls
+lists accounts among the tokens, and kvctl token revoke removes all grants of an
+account.` + boundaryHelp,
 		Example: `  kvctl grant team/default s3://bucket/imagenet:read s3://bucket/runs:read,write
   kvctl grant team/default s3://bucket/runs:none`,
 		Args: func(_ *cobra.Command, args []string) error {
@@ -52,7 +58,7 @@ kvctl token revoke removes all grants of one.` + boundaryHelp,
 				if err != nil {
 					return err
 				}
-				return s.printTokens(cmd.OutOrStdout(), []admin.Token{token})
+				return s.printTokens(cmd, []admin.Token{token})
 			})
 		},
 	}

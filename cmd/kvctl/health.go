@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/jedib0t/go-pretty/v6/table"
-	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -22,7 +20,7 @@ var errDegraded = errors.New("degraded")
 func newCluster(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
-		Short: "Check the cluster's health and data, list its members, and move its shards",
+		Short: "Check the cluster, list its members, and move its shards",
 		Args:  cliflags.UnknownCommand,
 		RunE:  cliflags.RequireCommand,
 	}
@@ -35,11 +33,12 @@ func newHealth(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "health",
 		Short: "Check cluster health",
-		Long: `Query all nodes in parallel and print a verdict with reasons and remedies. Requires an
-operator token.
+		Long: `Query all nodes in parallel, and print a verdict with reasons and remedies.
+Requires an operator token.
 
   healthy      exit code 0: no problems; planned changes are listed as info
-  degraded     exit code 10: all keys are available, but the cluster needs attention
+  degraded     exit code 10: all keys are available, but the cluster needs
+               attention
   unavailable  exit code 5: some keys cannot be read or written from this host
 
 See docs/reference/health.md for the reason codes.`,
@@ -62,7 +61,7 @@ See docs/reference/health.md for the reason codes.`,
 				if s.output == "json" {
 					err = printJSON(cmd.OutOrStdout(), r)
 				} else {
-					err = printHealth(cmd.OutOrStdout(), r)
+					err = printHealth(s.textOut(cmd), r)
 				}
 				return errors.Join(err, verdictError(r))
 			})
@@ -83,16 +82,11 @@ func printHealth(w io.Writer, r health.Report) error {
 	if err != nil {
 		return err
 	}
-	if len(r.Reasons) == 0 {
-		return nil
+	for _, reason := range r.Reasons {
+		if _, err := fmt.Fprintf(w, "\n%s (%s):\n  %s\n", reason.Level, reason.Code, reason.Text); err != nil {
+			return err
+		}
 	}
-	t := newTable(w, "level", "code", "reason")
-	t.SetColumnConfigs([]table.ColumnConfig{{Number: 3, WidthMax: 110, WidthMaxEnforcer: text.WrapSoft}})
-	t.Style().Options.SeparateRows = true
-	for _, x := range r.Reasons {
-		t.AppendRow([]any{x.Level, x.Code, x.Text})
-	}
-	t.Render()
 	return nil
 }
 

@@ -26,11 +26,13 @@ func newLoad(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "load DIR | FILE.tar | -",
 		Short: "Store the files of a directory or tar archive",
-		Long: `Store each file under its relative path, in parallel. With -, read tar archives from standard
-input. Values that already match are not written again, so a second run resumes the first.
+		Long: `Store each file under its relative path, in parallel. If the argument is -, read
+tar archives from standard input. Values that already match are not written
+again, so a second run resumes the first.
 
-Symbolic links are followed in a directory and skipped in an archive. A file that cannot be
-loaded is reported and leaves its key unchanged. Requires read and write permission.` + uploadHelp,
+Symbolic links are followed in a directory, and skipped in an archive. If a file
+cannot be loaded, the command reports the file and leaves its key unchanged.
+Requires read and write permission.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
   kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,

@@ -22,14 +22,20 @@ func newLock(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "lock KEY -- COMMAND [ARG...]",
 		Short: "Run a command while holding a lock",
-		Long: `Wait for the lock of a key, run a command, release the lock, and exit with the command's exit code. The wait
-has no limit unless --timeout is given. The command finds the lock's fencing token in FENCING_TOKEN.
+		Long: `Wait for the lock of a key, run COMMAND, release the lock, and exit with the
+exit code of COMMAND. The wait has no limit unless you give --timeout. COMMAND
+finds the lock's fencing token in the variable FENCING_TOKEN, and cannot read
+from a terminal.
 
-If kvctl cannot renew the lock for the cluster's --lock-ttl, another may get it at any moment. kvctl then
-kills the command's process group with SIGKILL, and exits with 4. If kvctl is interrupted, it sends SIGTERM,
-and keeps the lock until the command has exited. The command cannot read from a terminal.
+If kvctl cannot renew the lock for as long as the cluster's --lock-ttl, another
+process may get the lock at any moment. kvctl then kills the process group of
+COMMAND with SIGKILL, and exits with code 4. If kvctl is interrupted, it sends
+SIGTERM to COMMAND, and keeps the lock until COMMAND has exited. The process
+group is also killed when COMMAND or kvctl ends.
 
-The process group is also killed when the command or kvctl ends. If kvctl is paused, only the token protects.`,
+If kvctl is paused, only the fencing token protects your data. For example, if
+kvctl gets SIGSTOP, COMMAND keeps running after another process has taken the
+lock.`,
 		Example: `  kvctl lock job-7/leader -- python coordinator.py
   kvctl lock cleanup --no-wait -- ./delete-old-runs.sh`,
 		Args: func(cmd *cobra.Command, args []string) error {

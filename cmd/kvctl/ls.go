@@ -4,15 +4,13 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
-	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -26,12 +24,15 @@ func newLs(s *settings) *cobra.Command {
 		Use:        "ls [URL | PREFIX]",
 		SuggestFor: []string{"list"},
 		Short:      "List keys by prefix",
-		Long: `List the keys that start with PREFIX in byte order. With -o json, print one object per line.
+		Long: `List the keys that start with PREFIX, in byte order. With -o json, print one
+object per line.
 
-The listing includes every write that completed before it began, but it is not a snapshot:
-concurrent writes may or may not appear.
+The listing includes every write that completed before the listing began, but it
+is not a snapshot. For example, a key that is written during the listing may or
+may not appear.
 
-The exit code is 3 if a URL has no objects, unless it is a whole bucket or --start-after is set.`,
+The exit code is 3 if a URL has no objects, unless the URL is a whole bucket or
+--start-after is set.`,
 		Example: `  kvctl ls s3://bucket/imagenet/train
   kvctl ls -l checkpoints/
   kvctl ls train/ --limit 100 --start-after train/000099
@@ -64,7 +65,7 @@ The exit code is 3 if a URL has no objects, unless it is a whole bucket or --sta
 			return s.withStreamingClient(cmd.Context(), s.atRevision(revision, prefix, l, func(
 				ctx context.Context, c *core.Client,
 			) error {
-				p := newListPrinter(cmd.OutOrStdout(), s.output, long, c.Origin() != "")
+				p := s.newListPrinter(cmd, long, c.Origin() != "")
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
 					if err != nil {
 						return fmt.Errorf("ls %q: %w", prefix, err)
@@ -88,7 +89,7 @@ The exit code is 3 if a URL has no objects, unless it is a whole bucket or --sta
 		},
 	}
 	cmd.Flags().BoolVarP(&long, "long", "l", false,
-		"also show the modification time, the ETag, and whether a written value is uploaded")
+		"show the modification time and whether a written value is uploaded; -o wide adds the version and the ETag")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
 	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys into directories at this separator, such as /")
@@ -100,32 +101,24 @@ The exit code is 3 if a URL has no objects, unless it is a whole bucket or --sta
 // listPrinter streams a listing in bounded memory.
 type listPrinter struct {
 	json       *json.Encoder
-	tab        *tabwriter.Writer
-	long       bool
+	table      *terminal.Table
 	writesBack bool
 	n          int
 }
 
 const listPage = 500 // rows buffered to compute column widths
 
-func newListPrinter(w io.Writer, output string, long, writesBack bool) *listPrinter {
-	if output == "json" {
-		return &listPrinter{json: json.NewEncoder(w), writesBack: writesBack}
+func (s *settings) newListPrinter(cmd *cobra.Command, long, writesBack bool) *listPrinter {
+	if s.output == "json" {
+		return &listPrinter{json: json.NewEncoder(cmd.OutOrStdout()), writesBack: writesBack}
 	}
-	p := &listPrinter{tab: tabwriter.NewWriter(w, 0, 4, 2, ' ', 0), long: long, writesBack: writesBack}
-	p.row("KEY", "SIZE", "VERSION", "MODIFIED", "ETAG", "EXPIRES", "UPLOADED")
-	return p
-}
-
-func (p *listPrinter) row(key, size, version, modified, etag, expires, uploaded string) {
-	cells := []string{key, size, version, expires}
-	switch {
-	case p.long && p.writesBack: // such values cannot expire
-		cells = []string{key, size, version, modified, etag, uploaded}
-	case p.long:
-		cells = []string{key, size, version, modified, etag, expires}
-	}
-	_, _ = fmt.Fprintln(p.tab, strings.Join(cells, "\t")) // flush reports write errors
+	out := s.textOut(cmd)
+	detailed := long || out.Wide
+	showsUploads := detailed && writesBack // such values cannot expire
+	table := out.Table(terminal.Text("KEY"), terminal.Number("SIZE"), terminal.Number("VERSION").If(out.Wide || !long),
+		terminal.Word("MODIFIED").If(detailed), terminal.Word("ETAG").Wide(), terminal.Word("EXPIRES").If(!showsUploads),
+		terminal.Word("UPLOADED").If(showsUploads))
+	return &listPrinter{table: table, writesBack: writesBack}
 }
 
 func (p *listPrinter) item(it kvd.Item) error {
@@ -134,22 +127,22 @@ func (p *listPrinter) item(it kvd.Item) error {
 	case p.json != nil:
 		return p.json.Encode(j)
 	case it.IsPrefix:
-		p.row(printableKey(it.Key), "-", "-", "-", "-", "", "-")
+		p.table.Append(printableKey(it.Key), "-", "-", "-", "-", "", "-")
 	default:
-		p.row(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), fmt.Sprint(it.Version), j.Modified,
+		p.table.Append(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), it.Version, j.Modified,
 			j.ETag, j.Expires, j.uploadedText())
 	}
 	if p.n%listPage == 0 {
-		return p.tab.Flush()
+		return p.table.Flush()
 	}
 	return nil
 }
 
 func (p *listPrinter) flush() error {
-	if p.tab == nil {
+	if p.table == nil {
 		return nil
 	}
-	return p.tab.Flush()
+	return p.table.Flush()
 }
 
 type listJSON struct {

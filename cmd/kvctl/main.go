@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -55,7 +56,7 @@ func main() {
 	}
 	stop()
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "kvctl:", err)
+		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvctl:", err)
 		os.Exit(exitCode(err))
 	}
 }
@@ -75,6 +76,7 @@ func runArgs(ctx context.Context, args []string) error {
 func execute(ctx context.Context, root *cobra.Command) error {
 	out := &errWriter{Writer: root.OutOrStdout()}
 	root.SetOut(out)
+	root.SetErr(terminal.NewWriter(root.ErrOrStderr()))
 	if err := root.ExecuteContext(ctx); err != nil {
 		return err
 	}
@@ -128,6 +130,9 @@ func exitCode(err error) int {
 // transports lists the valid values of --transport.
 var transports = []string{kvd.TransportAuto, "shm", "verbs", "tcp", kvd.TransportGRPC}
 
+// outputFormats lists the valid values of --output.
+var outputFormats = []string{"table", "wide", "json"}
+
 // settings holds the global flags.
 type settings struct {
 	endpoints      []string
@@ -158,12 +163,30 @@ func newRootWith(s *settings) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvctl",
 		Short: "Read, write and inspect a kvd cluster",
-		Long: `kvctl caches datasets, reads and writes keys, and administers a kvd cluster. It discovers all nodes
-from any one in --endpoints or KVD_ENDPOINTS. Without those, the commands that are given a URL use the
-local cache, and the others fail; see kvd status. To mount data or to run a node, use kvd.
+		Long: `kvctl caches datasets, reads and writes keys, and administers a kvd cluster. To
+mount data or to run a node, use the program kvd.
 
-Name data by its URL, such as s3://bucket/prefix, in which % and # stand for themselves. With -n URL or
--n NAME, arguments are instead keys, relative to that URL or namespace.
+Give kvctl the address of any node in --endpoints or KVD_ENDPOINTS, and it
+discovers the other nodes. If neither is set, a command that is given a URL uses
+this host's local cache (see kvd status), and the other commands fail.
+
+Name data by its URL, such as s3://bucket/prefix. The characters % and # have no
+special meaning in such a URL. With -n URL or -n NAME, the arguments are instead
+keys, relative to that URL or namespace. For example, these commands read the
+same object:
+
+  kvctl get s3://bucket/data/a.jpg
+  kvctl -n s3://bucket/data get a.jpg
+
+--timeout normally limits the whole command. Its default is 10s, or 1m for a
+URL. There are three exceptions:
+
+  - If the command transfers data, lists keys or is given --wait, the timeout
+    limits each request.
+  - The wait for a key, lock, flush, grant, job, drain or verification is not
+    limited by the default, but only by a --timeout that you give.
+  - While a write to a URL is being uploaded, the timeout limits the time
+    without progress, and its default is 2m.
 
 Exit codes:
   0   success
@@ -214,18 +237,17 @@ Exit codes:
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
-		"timeout for the whole command; when transferring data, listing keys or given --wait, for each request. "+
-			"The default is 1m for a URL, and does not limit the wait for a key, lock, flush, grant, job, drain "+
-			"or verification. For the upload of a write to a URL, it limits the time without progress, by default to 2m")
+		"timeout for the whole command, with the exceptions above")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
-	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
+	fs.StringVarP(&s.output, "output", "o", "table",
+		"output format: table, wide (tables with all of their columns) or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
-	fs.BoolVarP(&s.verbose, "verbose", "v", false, "print debug logs and read statistics to standard error")
+	fs.BoolVarP(&s.verbose, "verbose", "v", false, "print debug logs to standard error")
 	complete := func(flag string, parts ...string) {
 		_ = root.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(parts, cobra.ShellCompDirectiveNoFileComp))
 	}
 	complete("transport", transports...)
-	complete("output", "table", "json")
+	complete("output", outputFormats...)
 	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), s.withDataset(newJobs(s)))
 	cliflags.GroupCommands(root, "Manage a dataset's revisions",
 		s.withDataset(newRevisions(s)), s.withDataset(newTag(s)), s.withDataset(newDiff(s)))
@@ -292,10 +314,8 @@ func flagError(cmd *cobra.Command, err error) error {
 }
 
 func (s *settings) check(warn io.Writer) error {
-	switch s.output {
-	case "table", "json":
-	default:
-		return usagef("-o %s: must be table or json", s.output)
+	if !slices.Contains(outputFormats, s.output) {
+		return usagef("-o %s: must be table, wide or json", s.output)
 	}
 	if !slices.Contains(transports, s.transport) {
 		return usagef("--transport %s: must be one of %s", s.transport, strings.Join(transports, ", "))

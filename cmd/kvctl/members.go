@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -128,16 +129,6 @@ func rowOf(m *kvdv1.MemberStatus) memberRow {
 	return r
 }
 
-func (r memberRow) roleCell() string {
-	switch {
-	case r.Role == "cache":
-		return r.Role
-	case r.Voter:
-		return "voter"
-	}
-	return "learner"
-}
-
 // formatLastSeen formats an age in milliseconds as a table cell.
 func formatLastSeen(ms *uint64) string {
 	if ms == nil {
@@ -189,14 +180,21 @@ func newMembers(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "members",
 		Short: "List cluster members",
-		Long: `List the nodes as seen by the meta group leader. Requires an operator token.
+		Long: `List the nodes as the leader of the meta group sees them. The meta group is the
+Raft group that stores the cluster's members, namespaces and tokens. Requires an
+operator token.
 
-  STATE      joining, active, draining, decommissioning or removed
-  LIVE       whether the node is connected; a hung node stays connected for about 20s
-  LAST SEEN  time since the node's last message, normally under a second
-  ROLE       voter or learner (a server's role in the meta group), or cache
-  PROTOCOL   newest peer protocol version that the node supports
-  GOSSIP     advisory state: alive, suspect, dead, left, unknown or off`,
+  ROLE        server, or cache for a node that holds no replicas
+  STATE       joining, active, draining, decommissioning or removed
+  LIVE        whether the node is connected; a hung node stays connected for
+              about 20s
+  LAST SEEN   time since the node's last message, normally under a second
+
+-o wide adds more columns, including these:
+
+  META VOTER  whether the node votes in the meta group
+  PROTOCOL    newest peer protocol version that the node supports
+  GOSSIP      advisory state: alive, suspect, dead, left, unknown or off`,
 		Example: `  kvctl cluster members
   kvctl cluster members --all -o json`,
 		Args: exactArgs(),
@@ -216,32 +214,30 @@ func newMembers(s *settings) *cobra.Command {
 				if s.output == "json" {
 					return printJSON(cmd.OutOrStdout(), rows)
 				}
-				header := []any{
-					"node", "address", "state", "live", "last seen", "role",
-					"replicas", "leaders", "bytes", "zone", "rack", "host", "version", "protocol",
-				}
-				if gossips {
-					header = append(header, "gossip")
-				}
-				t := newTable(cmd.OutOrStdout(), header...)
-				for _, r := range rows {
-					row := []any{
-						r.Node, r.Address, r.State, r.Live, formatLastSeen(r.LastSeenMs), r.roleCell(), r.Replicas, r.Leaders,
-						humanize.IBytes(r.Bytes), r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol),
-					}
-					if gossips {
-						row = append(row, r.Gossip)
-					}
-					t.AppendRow(row)
-				}
-				t.Render()
-				fmt.Fprintln(cmd.OutOrStdout(), commonProtocol(rows))
-				return nil
+				return printMembers(s.textOut(cmd), rows, gossips)
 			})
 		},
 	}
 	cmd.Flags().BoolVar(&all, "all", false, "include removed nodes")
 	return cmd
+}
+
+func printMembers(out *terminal.Writer, rows []memberRow, gossips bool) error {
+	t := out.Table(
+		terminal.Number("NODE"), terminal.Text("ADDRESS"), terminal.Word("ROLE"), terminal.Word("STATE"),
+		terminal.Word("LIVE"), terminal.Number("LAST SEEN"), terminal.Number("REPLICAS"),
+		terminal.Number("LEADERS").Wide(), terminal.Number("BYTES").Wide(), terminal.Word("META VOTER").Wide(),
+		terminal.Text("ZONE").Wide(), terminal.Text("RACK").Wide(), terminal.Text("HOST").Wide(),
+		terminal.Text("VERSION").Wide(), terminal.Number("PROTOCOL").Wide(), terminal.Text("GOSSIP").Wide().If(gossips))
+	for _, r := range rows {
+		t.Append(r.Node, r.Address, r.Role, r.State, r.Live, formatLastSeen(r.LastSeenMs), r.Replicas,
+			r.Leaders, humanize.IBytes(r.Bytes), r.Voter, r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol), r.Gossip)
+	}
+	if err := t.Flush(); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintln(out, commonProtocol(rows))
+	return err
 }
 
 func parseNode(s string) (uint64, error) {

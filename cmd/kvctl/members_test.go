@@ -46,7 +46,7 @@ func TestMembersLastSeen(t *testing.T) {
 	columns := map[string][]string{}
 	for line := range strings.Lines(string(out)) {
 		if f := strings.Fields(strings.ReplaceAll(line, "LAST SEEN", "LAST_SEEN")); len(f) > 5 {
-			columns[f[1]] = f
+			columns[f[0]] = f
 		}
 	}
 	at := func(row, name string) string {
@@ -65,6 +65,15 @@ func TestMembersLastSeen(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(out), `"last_seen_ms": 4400`)
 	require.Equal(t, 2, strings.Count(string(out), `"last_seen_ms"`))
+}
+
+func TestMembersHaveOneRoleInTableAndJSON(t *testing.T) {
+	withShell(t, func(t *testing.T, sh shell) {
+		require.Contains(t, sh.run("cluster members -o json"), `"role": "server"`)
+		require.Regexp(t, `ROLE .*\n.* server `, sh.run("cluster members"))
+		require.NotContains(t, sh.run("cluster members"), "META VOTER")
+		require.Contains(t, sh.run("cluster members -o wide"), "META VOTER")
+	})
 }
 
 // A node with gossip disabled is shown as "off" rather than "unknown".

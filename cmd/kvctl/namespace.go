@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
@@ -22,8 +23,9 @@ func newNamespace(s *settings) *cobra.Command {
 		Use:     "namespace",
 		Aliases: []string{"ns"},
 		Short:   "Manage namespaces",
-		Long: `A namespace is the unit of access control and memory isolation. Values in an immutable
-namespace cannot be overwritten or deleted, so a get needs only one READ.`,
+		Long: `A namespace is the unit of access control and memory isolation. The values in an
+immutable namespace cannot be overwritten or deleted, so a get there needs only
+one READ.`,
 		Args: cliflags.UnknownCommand,
 		RunE: cliflags.RequireCommand,
 	}
@@ -36,10 +38,12 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create NAME | URL",
 		Short: "Create a namespace, or give a URL a name",
-		Long: `A URL needs no namespace to be created for it. Giving it a name lets S3 clients use it as a bucket. If
-the URL already has a namespace of its own, as for a grant, that keeps its cache.
+		Long: `Create a namespace. Without a URL, the namespace stores its values in the
+cluster itself.
 
-Without a URL, the namespace stores values in the cluster itself.` + boundaryHelp,
+You can use a URL without creating a namespace for it. Giving the URL a name
+lets S3 clients use the name as a bucket. If the URL already has a namespace of
+its own, for example because of a grant, that namespace keeps its cache.` + boundaryHelp,
 		Example: `  kvctl namespace create embeddings
   kvctl namespace create imagenet --origin s3://bucket/imagenet
   kvctl namespace create s3://bucket/runs --writable
@@ -80,7 +84,7 @@ Without a URL, the namespace stores values in the cluster itself.` + boundaryHel
 		"disable READs of memory and serve all reads over gRPC")
 	cmd.Flags().StringVar(&spec.Origin, "origin", "", "the `URL` that the namespace caches")
 	cmd.Flags().BoolVar(&spec.Writable, "writable", false,
-		"accept writes and deletes in a namespace with --origin, and repeat them there in the background")
+		"accept writes and deletes in a namespace with --origin, and upload them in the background")
 	cmd.Flags().BoolVar(&spec.Evict, "evict", false,
 		"keep values in the cache tier, which may evict or lose them; needs --storage-quota")
 	addLimitFlags(cmd, &spec)
@@ -96,9 +100,9 @@ func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f := cmd.Flags()
 	f.DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (0: no expiration)")
 	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit",
-		"how much written data the origin may lack before writes wait for it (0: follows the nodes' drives)")
+		"how much written data may await upload before further writes wait (0: derived from the nodes' drives)")
 	f.DurationVar(&spec.RollbackAfter, "rollback-after", 0,
-		"roll back, discarding the changes that wait, once a write has been reported lost for this long (0: never)")
+		"once a write has been reported lost for this long, discard it and the changes that wait for it (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota",
 		"maximum memory that the namespace may use on each node (0: no limit)")
 	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
@@ -118,8 +122,8 @@ func newNamespaceSet(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set NAME | URL",
 		Short: "Change a namespace's limits, default TTL or automatic rollback",
-		Long: `Change the given settings and keep the others. Lowering the storage quota deletes keys only if
-the namespace was created with --evict.`,
+		Long: `Change the given settings, and keep the other settings. Lowering the storage
+quota deletes keys only if the namespace was created with --evict.`,
 		Example: `  kvctl namespace set imagenet --memory-quota 32GiB
   kvctl namespace set checkpoints --storage-quota 0`,
 		Args: exactArgs("NAME"),
@@ -180,11 +184,15 @@ func newNamespaceDrop(s *settings) *cobra.Command {
 		Use:        "drop NAME | URL",
 		SuggestFor: []string{"del", "delete", "rm"},
 		Short:      "Delete a namespace and all its keys",
-		Long: `Permanently delete a namespace. Its memory and disk space are freed in the background. Objects
-in its origin are not affected. Grants stay, so they also apply to a new namespace with the same
-name or URL.
+		Long: `Permanently delete a namespace. Its memory and disk space are freed in the
+background. The objects in its origin are not affected.
 
-The exit code is 4 if the origin lacks some of the namespace's writes. Run kvctl flush first.`,
+Grants are kept, so they also apply to a new namespace with the same name or
+URL. For example, if you drop scratch and create it again, a token with
+scratch:read can read the new namespace.
+
+The exit code is 4 if the origin lacks some of the namespace's writes. In that
+case, run kvctl flush first.`,
 		Example: `  kvctl namespace drop scratch --yes`,
 		Args:    exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -213,9 +221,10 @@ func newRotateKeys(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "rotate-keys NAME | URL",
 		Short: "Rotate a namespace's memory access keys and close its sessions",
-		Long: `Re-register the namespace's memory with new access keys on every node and close its sessions.
-Clients reconnect automatically. An unreachable node keeps its old keys and makes the command
-fail. Requires admin permission on the namespace.`,
+		Long: `Register the namespace's memory with new access keys on every node, and close
+the namespace's sessions. Clients reconnect automatically. A node that is
+unreachable keeps its old keys, and makes the command fail. Requires admin
+permission on the namespace.`,
 		Args: exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
@@ -250,12 +259,19 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []admin.RotateResult) 
 		}
 		return printJSON(cmd.OutOrStdout(), rows)
 	}
-	t := newTable(cmd.OutOrStdout(), "node", "address", "rotated", "sessions closed", "error")
+	out := s.textOut(cmd)
+	t := out.Table(terminal.Number("NODE"), terminal.Text("ADDRESS"), terminal.Word("ROTATED"),
+		terminal.Number("SESSIONS CLOSED"))
 	for _, n := range nodes {
-		t.AppendRow([]any{n.NodeID, n.Address, n.Err == nil, n.Sessions, text(n.Err)})
+		t.Append(n.NodeID, n.Address, n.Err == nil, n.Sessions)
 	}
-	t.Render()
-	return nil
+	err := t.Flush()
+	for _, n := range nodes {
+		if n.Err != nil {
+			fmt.Fprintf(out, "node %d: %v\n", n.NodeID, n.Err)
+		}
+	}
+	return err
 }
 
 func newNamespaceLs(s *settings) *cobra.Command {
@@ -264,11 +280,18 @@ func newNamespaceLs(s *settings) *cobra.Command {
 		SuggestFor: []string{"list"},
 		Aliases:    []string{"list"},
 		Short:      "List namespaces with their usage and hit ratios",
-		Long: `Sizes are totals for the cluster. STORED counts each key and value once, regardless of
-replication. For a namespace with an origin, KEYS counts the origin's objects as of the last
-listing, and STORED is the size of the disk tier and what is left to upload. READS breaks down
-the bytes read since the nodes started by where they were found. For a namespace that evicts, it
-gives the hit rate of all gets since the namespace was created, and the number of evicted values.`,
+		Long: `List the namespaces with their usage. Sizes are totals for the cluster. -o wide
+adds each namespace's memory and settings.
+
+  KEYS    the number of keys; for a namespace with an origin, the number of
+          the origin's objects as of the last listing
+  STORED  the size of the keys and values, each counted once regardless of
+          replication; for a namespace with an origin, the size of the disk tier
+  READS   where the bytes were found that clients have read since the nodes
+          started; for a namespace that evicts, the hit rate of all gets since
+          the namespace was created, and the number of evicted values
+
+The lines below the table say what is left to upload to each origin.`,
 		Example: `  kvctl namespace ls -o json`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -378,37 +401,62 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 		}
 		return printJSON(cmd.OutOrStdout(), rows)
 	}
-	header := []any{"name", "settings", "keys", "stored", "memory", "reads"}
 	if usage == nil {
-		header = header[:2]
+		return printSettings(s.textOut(cmd), all)
 	}
-	t := newTable(cmd.OutOrStdout(), header...)
+	return printUsage(s.textOut(cmd), all, usage)
+}
+
+func printSettings(out *terminal.Writer, all []admin.Namespace) error {
+	t := out.Table(terminal.Text("NAME"), terminal.Text("SETTINGS"))
+	for _, n := range all {
+		t.Append(n.Name, strings.Join(append([]string{kindText(n)}, settingsOf(n)...), "\n"))
+	}
+	return t.Flush()
+}
+
+func printUsage(out *terminal.Writer, all []admin.Namespace, usage map[uint32]admin.Usage) error {
+	t := out.Table(terminal.Text("NAME"), terminal.Text("KIND"), terminal.Number("KEYS"), terminal.Number("STORED"),
+		terminal.Number("MEMORY").Wide(), terminal.Text("READS"), terminal.Text("SETTINGS").Wide())
+	var notes []string
 	for _, n := range all {
 		u := usage[n.ID]
 		if n.Origin != "" {
 			u.StoredBytes = u.DiskTierBytes
 		}
-		t.AppendRow([]any{
-			n.Name, settingsText(n), keysText(n, u),
-			storedText(u), humanize.IBytes(u.MemoryBytes), readsText(n, u),
-		}[:len(header)])
+		t.Append(n.Name, kindText(n), keysText(n, u), humanize.IBytes(u.StoredBytes), humanize.IBytes(u.MemoryBytes),
+			readsText(n, u), strings.Join(settingsOf(n), ", "))
+		if text := writesText(n, u); text != "" {
+			notes = append(notes, n.Name+": "+text)
+		}
 	}
-	t.Render()
-	return nil
+	err := t.Flush()
+	for _, note := range notes {
+		fmt.Fprintln(out, note)
+	}
+	return err
 }
 
-// settingsText lists a namespace's kind and its non-default settings, one per line.
-func settingsText(n admin.Namespace) string {
+func kindText(n admin.Namespace) string {
+	switch {
+	case n.Evict:
+		return "evicts"
+	case n.Origin == "":
+		return "replicated"
+	case n.Origin == n.Name:
+		return "cache"
+	}
+	return "cache of " + n.Origin
+}
+
+// settingsOf lists the settings of a namespace that differ from the defaults.
+func settingsOf(n admin.Namespace) []string {
 	var lines []string
 	add := func(set bool, text string) {
 		if set {
 			lines = append(lines, text)
 		}
 	}
-	add(n.Origin == "" && !n.Evict, "replicated")
-	add(n.Evict, "evicts")
-	add(n.Origin == n.Name, "cache")
-	add(n.Origin != "" && n.Origin != n.Name, "cache of "+n.Origin)
 	add(n.Writable, "writable")
 	add(n.PossibleLoss != "", "may have lost writes")
 	add(n.DirtyLimit > 0, "dirty limit "+humanize.IBytes(n.DirtyLimit))
@@ -420,7 +468,7 @@ func settingsText(n admin.Namespace) string {
 	add(n.StorageQuota > 0, "storage quota "+humanize.IBytes(n.StorageQuota))
 	add(n.RequireTLS, "TLS required")
 	add(n.PlaintextReads, "plaintext READs allowed")
-	return strings.Join(lines, "\n")
+	return lines
 }
 
 // keysText gives the number of keys, which a cache namespace knows only from its revisions.
@@ -431,16 +479,20 @@ func keysText(n admin.Namespace, u admin.Usage) string {
 	return humanize.Comma(int64(u.Keys))
 }
 
-// storedText gives the stored size and, for a writable cache namespace, what the origin lacks.
-func storedText(u admin.Usage) string {
-	text := humanize.IBytes(u.StoredBytes)
+// writesText says which writes of a namespace its origin lacks, and what the uploads have replaced.
+func writesText(n admin.Namespace, u admin.Usage) string {
+	var parts []string
+	if n.PossibleLoss != "" {
+		parts = append(parts, "may have lost writes")
+	}
 	if b := u.Backlog; b != nil && b.Changes > 0 {
-		text += fmt.Sprintf("\nto upload: %s\noldest: %v", backlogText(kvd.Backlog(*b)), b.Age.Round(time.Second))
+		age := b.Age.Round(time.Second)
+		parts = append(parts, fmt.Sprintf("to upload: %s, oldest: %v", backlogText(kvd.Backlog(*b)), age))
 	}
 	if b := u.Backlog; b != nil && b.Replaced > 0 {
-		text += "\nreplaced: " + plural(uint64(b.Replaced), "outside object")
+		parts = append(parts, "replaced: "+plural(uint64(b.Replaced), "outside object"))
 	}
-	return text
+	return strings.Join(parts, "; ")
 }
 
 // readsText gives the hit rate of a namespace that evicts. Where its bytes were found would say nothing about
@@ -471,7 +523,7 @@ func sourcesText(u admin.Usage) string {
 	add("disk", u.ReadFromDisk)
 	add("other nodes", u.ReadFromPeer)
 	add("origin", u.ReadFromOrigin)
-	return strings.Join(parts, ", ")
+	return strings.Join(parts, "\n")
 }
 
 func ttlText(d time.Duration) string {

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -13,14 +12,13 @@ import (
 	"unicode/utf8"
 
 	"github.com/dustin/go-humanize/english"
-	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 )
 
-// errWriter records the first write error, which the table renderer would otherwise discard.
+// errWriter records the first write error, so that commands need not check each write.
 type errWriter struct {
 	io.Writer
 	err error
@@ -34,13 +32,15 @@ func (w *errWriter) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// isTerminal reports whether stream is a terminal.
-func isTerminal(stream any) bool {
-	if o, ok := stream.(*errWriter); ok {
-		stream = o.Writer
-	}
-	f, ok := stream.(*os.File)
-	return ok && term.IsTerminal(int(f.Fd()))
+// Unwrap lets package terminal find the terminal behind w.
+func (w *errWriter) Unwrap() io.Writer { return w.Writer }
+
+// textOut returns the standard output for messages and tables, which it fits to the terminal. Their write
+// errors need no check, because execute reports them. Values, tokens and JSON must bypass it.
+func (s *settings) textOut(cmd *cobra.Command) *terminal.Writer {
+	out := terminal.NewWriter(cmd.OutOrStdout())
+	out.Wide = s.output == "wide"
+	return out
 }
 
 func printJSON(w io.Writer, v any) error {
@@ -55,17 +55,8 @@ func (s *settings) printResult(cmd *cobra.Command, v any, format string, args ..
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), v)
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), format+"\n", args...)
+	_, err := fmt.Fprintf(s.textOut(cmd), format+"\n", args...)
 	return err
-}
-
-func newTable(w io.Writer, header ...any) table.Writer {
-	t := table.NewWriter()
-	t.SetOutputMirror(w)
-	t.SetStyle(table.StyleLight)
-	t.Style().Options.SeparateRows = false
-	t.AppendHeader(header)
-	return t
 }
 
 // printableKey returns key as is if it is printable UTF-8, and quoted otherwise.

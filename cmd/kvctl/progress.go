@@ -8,10 +8,15 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/schollz/progressbar/v3"
+
+	"github.com/kvd-io/kvd/internal/base/terminal"
 )
 
 // progressInterval is the minimum time between progress messages.
 const progressInterval = 5 * time.Second
+
+// barWidth leaves room for the title, sizes and times beside a progress bar in a terminal of 80 columns.
+const barWidth = 15
 
 // progress reports bytes processed, as a bar on a terminal and as periodic lines otherwise.
 type progress struct {
@@ -28,7 +33,7 @@ type progress struct {
 }
 
 func newProgress(out io.Writer, title string) *progress {
-	return &progress{out: out, title: title, start: time.Now(), lastPrint: time.Now(), tty: isTerminal(out)}
+	return &progress{out: out, title: title, start: time.Now(), lastPrint: time.Now(), tty: terminal.Is(out)}
 }
 
 // newValueProgress returns a progress reporter for the transfer of one value. It shows no progress
@@ -56,7 +61,7 @@ func (p *progress) setTotal(bytes uint64) {
 		total = -1
 	}
 	p.bar = progressbar.NewOptions64(total, progressbar.OptionSetWriter(p.out), progressbar.OptionSetDescription(p.title),
-		progressbar.OptionShowBytes(true), progressbar.OptionUseIECUnits(true),
+		progressbar.OptionSetWidth(barWidth), progressbar.OptionShowBytes(true), progressbar.OptionUseIECUnits(true),
 		progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
 }
 

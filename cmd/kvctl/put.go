@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -25,15 +26,19 @@ func newPut(s *settings) *cobra.Command {
 		Use:        "put (URL | KEY) [VALUE | - | --file F]",
 		SuggestFor: []string{"set"},
 		Short:      "Store a value",
-		Long: `Store a value of any size from an argument, a file or standard input, and print its version.
-The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.
+		Long: `Store a value of any size from an argument, a file or standard input, and print
+its version. The value becomes visible atomically. A put is applied at most
+once, even if kvctl retries it.
 
-A VALUE that starts like a path or names a local file is refused unless -- comes before it.
-Standard input may be empty or a terminal only if VALUE is -.` + uploadHelp,
+A VALUE that starts like a path or names a local file is refused, unless --
+comes before it. For example, kvctl put k ./a is refused: write --file ./a to
+store the file, or -- ./a to store the text. Standard input may be empty or a
+terminal only if VALUE is -.` + uploadHelp,
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz
   kvctl put s3://bucket/runs/model.bin --file ./model.bin
-  kvctl put cat.jpg --file cat.jpg --content-type image/jpeg --metadata label=cat
+  kvctl put cat.jpg --file cat.jpg --content-type image/jpeg \
+    --metadata label=cat
   kvctl put run-7/owner me --if-absent
   kvctl put config v2 --if-version 41
   kvctl put token secret --ttl 10m`,
@@ -144,7 +149,7 @@ var errMissingValue = usagef("missing value: specify VALUE or --file, or pipe it
 // openPipedValue opens standard input for a put that names no source. The input must not be empty,
 // or a script with an unset variable for VALUE would erase the key's data.
 func openPipedValue(cmd *cobra.Command) (input, error) {
-	if isTerminal(cmd.InOrStdin()) {
+	if terminal.Is(cmd.InOrStdin()) {
 		return input{}, errMissingValue
 	}
 	r := bufio.NewReader(&contextReader{ctx: cmd.Context(), r: cmd.InOrStdin()})

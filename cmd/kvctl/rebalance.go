@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/drain"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -17,9 +18,9 @@ func newRebalance(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "rebalance",
 		Short: "Show and start replica and leader moves",
-		Long: `Show the next replica and leader moves, with the reason for each. The cluster makes these moves
-automatically; if its nodes run with --no-auto-balance, this command starts them. Requires an
-operator token.`,
+		Long: `Show the next replica and leader moves, with the reason for each move. The
+cluster normally makes these moves by itself. If its nodes run with
+--no-auto-balance, this command starts the moves. Requires an operator token.`,
 		Example: `  kvctl cluster rebalance --dry-run`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -80,17 +81,20 @@ func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, lef
 		problems := append([]string{}, r.GetProblems()...)
 		return printJSON(cmd.OutOrStdout(), map[string]any{"moves": moves, "problems": problems, "moving": r.GetMoving()})
 	}
+	out := s.textOut(cmd)
 	if len(moves) > 0 {
-		t := newTable(cmd.OutOrStdout(), "shard", "kind", "from", "to", "reason")
+		t := out.Table(terminal.Number("SHARD"), terminal.Word("KIND"), terminal.Number("FROM"), terminal.Number("TO"),
+			terminal.Text("REASON"))
 		for _, m := range moves {
-			t.AppendRow([]any{m.Shard, m.Kind, nodeOrNone(m.From), nodeOrNone(m.To), m.Reason})
+			t.Append(m.Shard, m.Kind, nodeOrNone(m.From), nodeOrNone(m.To), m.Reason)
 		}
-		t.Render()
+		if err := t.Flush(); err != nil {
+			return err
+		}
 	}
 	for _, p := range r.GetProblems() {
-		fmt.Fprintf(cmd.OutOrStdout(), "problem: %s\n", p)
+		fmt.Fprintf(out, "problem: %s\n", p)
 	}
-	out := cmd.OutOrStdout()
 	switch n := r.GetMoving(); {
 	case n == 1:
 		fmt.Fprintln(out, "1 shard is moving")

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -44,4 +45,10 @@ func TestHelpAndCompletion(t *testing.T) {
 		require.Contains(t, output(command+" --help"), "Examples:")
 	}
 	require.Contains(t, output("--help"), "Exit codes:")
+}
+
+func TestHelpFitsATerminal(t *testing.T) {
+	for line := range strings.Lines(cliflags.Reference(newRoot())) {
+		assert.LessOrEqual(t, len(line), 80+len("\n"), line)
+	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -27,12 +28,13 @@ func newRestore(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
 		Short: "Restore a backup into an empty cluster",
-		Long: `Restore FILE, or standard input if FILE is -, into a cluster that has no keys and only the default
-namespace. The shard and node counts may differ from the original. Requires an operator token.
+		Long: `Restore FILE, or standard input if FILE is -, into a cluster that has no keys
+and only the default namespace. The cluster may have other numbers of shards and
+nodes than the original. Requires an operator token.
 
-A file is verified before anything is written. Standard input is verified as it is read, so
-corruption can leave a partial restore. Keys get new versions, expired keys are skipped, and
-restored tokens are valid immediately.
+A file is verified before anything is written. Standard input is verified while
+it is read, so corrupt input can leave a partial restore. Keys get new versions,
+expired keys are skipped, and restored tokens are valid immediately.
 
 For this command, --timeout limits the time without progress and defaults to 1m.`,
 		Example: `  kvctl restore --dry-run kvd.kvdbak
@@ -243,7 +245,7 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, elapsed time
 			Expired  uint64 `json:"expired"`
 		}{r.clusterID, n.Shards, n.Applied, n.Identical, n.Conflicting, n.Expired})
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s in %v\n",
+	_, err := fmt.Fprintf(terminal.NewWriter(cmd.OutOrStdout()), "restored %s into cluster %s in %v\n",
 		plural(n.Applied, "key"), r.clusterID, elapsed.Round(time.Millisecond))
 	for _, more := range []struct {
 		n       uint64
@@ -254,7 +256,7 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, elapsed time
 		{n.Expired, "expired (skipped)"},
 	} {
 		if more.n > 0 && err == nil {
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s %s\n", plural(more.n, "key"), more.outcome)
+			_, err = fmt.Fprintf(terminal.NewWriter(cmd.OutOrStdout()), "%s %s\n", plural(more.n, "key"), more.outcome)
 		}
 	}
 	return err
@@ -307,15 +309,15 @@ func (s *settings) printSummary(cmd *cobra.Command, b *backup.Summary) error {
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), j)
 	}
-	out := cmd.OutOrStdout()
+	out := s.textOut(cmd)
 	fmt.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n",
 		j.ClusterID, j.Taken, j.Version, j.Checksum)
 	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", plural(j.Keys, "key"), humanize.IBytes(j.Bytes),
 		humanize.IBytes(uint64(j.FileBytes)), plural(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
-	t := newTable(out, "shard", "index", "term", "keys", "inline bytes")
+	t := out.Table(terminal.Number("SHARD"), terminal.Number("INDEX"), terminal.Number("TERM"), terminal.Number("KEYS"),
+		terminal.Number("INLINE BYTES"))
 	for _, sh := range j.Shards {
-		t.AppendRow([]any{sh.Shard, sh.Index, sh.Term, sh.Keys, sh.Bytes})
+		t.Append(sh.Shard, sh.Index, sh.Term, sh.Keys, sh.Bytes)
 	}
-	t.Render()
-	return nil
+	return t.Flush()
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -82,15 +83,17 @@ func newRevisions(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "revisions [URL]",
 		Short: "List the revisions of a dataset, or save one as a file",
-		Long: `A revision is an immutable listing of one URL. A dataset, snapshot, warm-up or tag that names
-no revision lists the bucket, and adds one if anything has changed.
+		Long: `A revision is an immutable listing of one URL. If a dataset, snapshot, warm-up
+or tag names no revision, kvd lists the bucket, and adds a revision if anything
+has changed.
 
-Tagged revisions are kept. Others are kept for 30 days after their last use, unless they take too
-much space.
+Tagged revisions are kept. Other revisions are kept for 30 days after their last
+use, unless they take too much space.
 
-With --save, write a revision to a file instead. Its path or URL works in place of a tag, on any host
-or cluster. A path must contain a slash, as in ./data.rev. A file that has another revision
-is not replaced, because a job may need it to resume.`,
+With --save, write a revision to a file instead of listing the revisions. The
+file's path or URL works in place of a tag, on any host or cluster. A path must
+then contain a slash, as in ./data.rev. A file that already holds a different
+revision is not replaced, because a job may need that file to resume.`,
 		Example: `  kvctl revisions s3://bucket/imagenet
   kvctl revisions s3://bucket/imagenet --save s3://bucket/runs/42/data.rev`,
 		Args: exactArgs(),
@@ -148,19 +151,16 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 }
 
 func (s *settings) printRevisions(cmd *cobra.Command, revisions []kvd.RevisionInfo) error {
-	out := cmd.OutOrStdout()
 	if s.output == "json" {
-		return printJSON(out, append([]kvd.RevisionInfo{}, revisions...))
+		return printJSON(cmd.OutOrStdout(), append([]kvd.RevisionInfo{}, revisions...))
 	}
-	t := newTable(out, "revision", "age", "objects", "size", "prefix", "tags")
+	t := s.textOut(cmd).Table(terminal.Word("REVISION"), terminal.Number("AGE"), terminal.Number("OBJECTS"),
+		terminal.Number("SIZE"), terminal.Text("PREFIX"), terminal.Text("TAGS"))
 	for _, r := range revisions {
-		t.AppendRow([]any{
-			r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), prefixText(r.Prefix),
-			strings.Join(r.Tags, "\n"),
-		})
+		t.Append(r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), prefixText(r.Prefix),
+			strings.Join(r.Tags, "\n"))
 	}
-	t.Render()
-	return nil
+	return t.Flush()
 }
 
 func newTag(s *settings) *cobra.Command {
@@ -168,12 +168,17 @@ func newTag(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "tag [URL] NAME [REVISION]",
 		Short: "Name a revision of a dataset",
-		Long: `Give a name to a revision, by default a new listing of the URL, and keep the revision until the name
-is deleted. Everyone who may read the URL, or a part of it, can use the tag there.
+		Long: `Give a name to a revision, and keep the revision until the name is deleted. By
+default, the revision is a new listing of the URL. Everyone who may read the
+URL, or a part of it, can use the tag for what they may read. Requires write
+permission.
 
-In a bucket with versioning, a tagged revision stays readable after its objects are
-replaced or deleted. The output says whether that holds. A tag fixes keys and bytes, but not content
-types or metadata. Requires write permission.`,
+In a bucket with versioning, a tagged revision stays readable after its objects
+are replaced or deleted. The output says whether your bucket keeps old versions.
+
+A tag fixes keys and bytes, but not content types or metadata. For example, a
+read at the tag may return a content type that was set after the tag was
+created.`,
 		Example: `  kvctl tag s3://bucket/imagenet run-42
   kvctl tag s3://bucket/imagenet --delete run-42`,
 		Args: oneOrTwoArgs("NAME", "REVISION"),
@@ -239,8 +244,9 @@ func newDiff(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "diff [URL] FROM [TO]",
 		Short: "Show the objects that differ between two revisions",
-		Long: `Print each object that was added, changed or removed between two revisions, named by ID, tag or
-file. TO is a new listing by default. With -o json, print one object per line.`,
+		Long: `Print each object that was added, changed or removed between two revisions. Name
+each revision by its ID, tag or file. By default, TO is a new listing of the
+bucket. With -o json, print one object per line.`,
 		Example: `  kvctl diff s3://bucket/imagenet run-42
   kvctl diff s3://bucket/imagenet run-41 run-42 --prefix train/`,
 		Args: oneOrTwoArgs("FROM", "TO"),
@@ -281,8 +287,9 @@ func newJobs(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "jobs [URL]",
 		Short: "Show or cancel the listings and warm-ups of a dataset",
-		Long: `Listings and warm-ups run on the nodes, and continue if the command that started them is
-interrupted. Canceling one requires write permission.`,
+		Long: `Show the listings and warm-ups of a dataset. These jobs run on the nodes, and
+continue if the command that started them is interrupted. Canceling a job
+requires write permission.`,
 		Example: `  kvctl jobs s3://bucket/imagenet
   kvctl jobs s3://bucket/imagenet --cancel 5f3a9c0d12e47b61`,
 		Args: exactArgs(),
@@ -311,24 +318,30 @@ func (s *settings) printJobs(cmd *cobra.Command, jobs []kvd.Job) error {
 		Error string `json:"error,omitempty"`
 	}
 	rows := []jobJSON{}
-	t := newTable(cmd.OutOrStdout(), "job", "kind", "prefix", "node", "age", "objects", "size", "state")
+	out := s.textOut(cmd)
+	t := out.Table(terminal.Word("JOB"), terminal.Word("KIND"), terminal.Text("PREFIX"), terminal.Number("NODE").Wide(),
+		terminal.Number("AGE"), terminal.Number("OBJECTS"), terminal.Number("SIZE"), terminal.Word("STATE"))
 	for _, j := range jobs {
 		row := jobJSON{Job: j}
 		state := "done"
 		if j.Err != nil {
 			row.Error = j.Err.Error()
-			state = row.Error
+			state = "failed"
 		} else if j.Finished.IsZero() {
 			state = "running"
 		}
 		rows = append(rows, row)
-		t.AppendRow([]any{
-			j.ID, j.Kind, prefixText(j.Prefix), j.Node, age(j.Started), humanize.Comma(j.Objects), sizeText(j.Bytes), state,
-		})
+		t.Append(j.ID, j.Kind, prefixText(j.Prefix), j.Node, age(j.Started), humanize.Comma(j.Objects),
+			sizeText(j.Bytes), state)
 	}
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), rows)
 	}
-	t.Render()
-	return nil
+	err := t.Flush()
+	for _, row := range rows {
+		if row.Error != "" {
+			fmt.Fprintf(out, "job %s: %s\n", row.ID, row.Error)
+		}
+	}
+	return err
 }

@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
@@ -44,11 +45,17 @@ func newShards(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "shards [SHARD...]",
 		Short: "Show each shard's leader, replicas, size and lag",
-		Long: `Show each shard as seen by its leader or, without one, by its most up-to-date replica. Shard 0 is
-the meta group. Lag is in log entries (? if unknown). Requires an operator token.
+		Long: `Show each shard as its leader sees it. A shard without a leader is shown as its
+most up-to-date replica sees it. Shard 0 is the meta group. Requires an operator
+token.
 
-A replica's state is leader, follower, learner, snapshot (receiving one), inactive (not responding
-to its leader) or unreachable (not responding to kvctl).`,
+REPLICA LAG gives each replica's node and lag in log entries. For example, 3:12
+means that the replica on node 3 is 12 entries behind, and 3:? means that its
+lag is unknown.
+
+A replica's state is leader, follower, learner, snapshot (receiving a snapshot),
+inactive (not responding to its leader) or unreachable (not responding to
+kvctl).`,
 		Example: `  kvctl cluster shards
   kvctl cluster shards 1 2 -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -177,8 +184,10 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 			_, _ = fmt.Fprintf(cmd.ErrOrStderr(), "node %d is unreachable: %v\n", n.NodeID, n.Err)
 		}
 	}
-	t := newTable(cmd.OutOrStdout(), "shard", "leader", "term", "config", "voters", "learners", "keys",
-		"size", "replica lag")
+	t := s.textOut(cmd).Table(
+		terminal.Number("SHARD"), terminal.Number("LEADER"), terminal.Number("TERM").Wide(),
+		terminal.Number("CONFIG").Wide(), terminal.Text("VOTERS"), terminal.Text("LEARNERS").Wide(),
+		terminal.Number("KEYS"), terminal.Number("SIZE"), terminal.Text("REPLICA LAG"))
 	for _, r := range rows {
 		voters := ids(r.Voters)
 		if len(r.Outgoing) > 0 {
@@ -195,13 +204,10 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 			}
 			lags = append(lags, lag)
 		}
-		t.AppendRow([]any{
-			r.Shard, nodeOrNone(r.Leader), r.Term, r.ConfigID, voters, ids(r.Learners),
-			r.Keys, humanize.IBytes(r.Bytes), strings.Join(lags, ", "),
-		})
+		t.Append(r.Shard, nodeOrNone(r.Leader), r.Term, r.ConfigID, voters, ids(r.Learners),
+			r.Keys, humanize.IBytes(r.Bytes), strings.Join(lags, ", "))
 	}
-	t.Render()
-	return nil
+	return t.Flush()
 }
 
 func ids(list []uint64) string {

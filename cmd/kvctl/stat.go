@@ -21,10 +21,12 @@ func newStat(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "stat URL | KEY",
 		Short: "Show a value's size, version and attributes",
-		Long: `Describe a value without downloading it. The ETag changes whenever the contents do. The digest is
-XXH3-128, as printed by xxh128sum. It is unknown for an object in a bucket, and for a value that was
-appended to or written in parts. In a writable cache namespace, "uploaded" tells whether the bucket
-has the value.`,
+		Long: `Describe a value without downloading it. The ETag changes whenever the value's
+contents change.
+
+The digest is XXH3-128, as printed by xxh128sum. The digest is unknown for an
+object in a bucket, and for a value that was appended to or written in parts. In
+a writable cache namespace, "uploaded" says whether the bucket has the value.`,
 		Example: `  kvctl stat s3://bucket/runs/model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -58,7 +60,7 @@ has the value.`,
 				if s.output == "json" {
 					return printJSON(cmd.OutOrStdout(), j)
 				}
-				printStat(cmd.OutOrStdout(), key, j)
+				printStat(s.textOut(cmd), key, j)
 				return nil
 			}))
 		},

@@ -1,13 +1,15 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"maps"
+	"math"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -15,49 +17,153 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/ops/status"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
 func newStatus(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show the status of nodes and uploads",
-		Long: `Show the status of each node, and warn of writes that lack copies or are not reaching their origin.
-For each URL that is being written, show how far its bucket is behind, and why.
-If a namespace is writable, also show how many pairs of partners, which hold the two copies of a
-large write, share a zone.
-The exit code is 5 if no node responds, and 6 if the endpoints belong to different clusters or do
-not match --cluster-id.`,
+		Short: "Show who is reading, why a job waits, and the nodes",
+		Long: `Say whether jobs are getting their data and, if a job waits, why. These findings
+are the same as on a node's status page. Then list the clients and the nodes.
+Rates cover the last ten seconds.
+
+Any token can see the jobs and clients in the namespaces that it may use. Only
+an operator token can see the cluster's health and the nodes' details.
+
+The command also warns of writes that lack copies or are not reaching their
+origin. For each URL that is being written, it shows how far the bucket is
+behind, and why. The two nodes that hold the copies of a large write are called
+partners. If a namespace is writable, the command shows how many pairs of
+partners share a zone.
+
+The exit code is 5 if no node responds. It is 6 if the endpoints belong to
+different clusters or do not match --cluster-id.`,
 		Example: `  kvctl status
-  kvctl status -o json`,
+  kvctl status -o wide
+  kvctl status -o json | jq -r '.findings[].title'`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				var report admin.ClusterReport
-				var reporting sync.WaitGroup
-				reporting.Go(func() { report, _ = a.Report(ctx) }) // the warnings are a courtesy
-				nodes, err := a.Status(ctx)
-				reporting.Wait()
+				st, err := s.collectStatus(ctx, a)
 				if err != nil {
 					return err
 				}
-				defer warnOfWrites(cmd, report)
 				if s.output == "json" {
-					return printStatusJSON(cmd, nodes, report)
+					return printStatusJSON(cmd.OutOrStdout(), st)
 				}
-				printNodes(cmd, nodes)
-				printMixedVersions(cmd, nodes)
-				printPairs(cmd, health.Pairs(report))
-				printUploads(cmd, health.Uploads(health.Backlogs(report)...))
+				printStatus(s.textOut(cmd), st)
 				return nil
 			})
 		},
 	}
 }
 
+// clusterStatus is what kvctl status shows.
+type clusterStatus struct {
+	nodes  []admin.NodeStatus
+	report admin.ClusterReport
+	// hasHealth is set if the findings cover the cluster's health, and so name the unreachable nodes.
+	hasHealth bool
+	findings  []status.Finding
+	clients   []clientRow
+}
+
+type clientRow struct {
+	Name       string   `json:"name"`
+	Namespace  string   `json:"namespace"`
+	Transports []string `json:"transports"`
+	Fallback   string   `json:"fallback,omitempty"` // why the client uses a slower transport
+	ReadRate   float64  `json:"read_bytes_per_second"`
+}
+
+// collectStatus fails only if the nodes cannot be listed. Whatever else is unknown becomes a finding.
+func (s *settings) collectStatus(ctx context.Context, a *admin.Client) (clusterStatus, error) {
+	nodes, err := a.Status(ctx)
+	if err != nil {
+		return clusterStatus{}, err
+	}
+	st := clusterStatus{nodes: nodes, clients: []clientRow{}}
+	// Asking for what only an operator may see would fill the nodes' audit logs with denials.
+	isOperator := slices.ContainsFunc(nodes, hasDetails)
+	snapshot, err := status.Collect(ctx, a, isOperator)
+	if err != nil {
+		st.findings = []status.Finding{status.Unknown(err)}
+		return st, nil
+	}
+	// The list of namespaces needs a quorum, and the command must be quick during an outage too.
+	ctx, cancel := context.WithTimeout(ctx, 2*s.connectTimeout)
+	defer cancel()
+	view := snapshot.OwnView(ctx, a)
+	st.report = snapshot.Cluster
+	st.hasHealth = snapshot.HasHealth()
+	st.findings = view.Findings
+	for _, c := range view.Clients {
+		st.clients = append(st.clients, clientRow{c.Name, c.Namespace, c.Transports, c.Fallback, c.ReadRate})
+	}
+	return st, nil
+}
+
+// hasDetails reports whether a node has answered with the details that it gives only to operators.
+func hasDetails(n admin.NodeStatus) bool { return n.Status.GetStartedUnixMs() != 0 }
+
+func printStatus(out *terminal.Writer, st clusterStatus) {
+	printed := map[string]bool{} // a blocked upload is a detail of its own finding, and of the cluster's
+	for _, f := range st.findings {
+		// Clients choose some of the names in a finding, which may thus have control characters.
+		fmt.Fprintln(out, printableKey([]byte(f.Title)))
+		for _, detail := range f.Details {
+			if !printed[detail] || f.Code != status.CodeCluster {
+				fmt.Fprintln(out, "  -", printableKey([]byte(detail)))
+			}
+			printed[detail] = true
+		}
+		fmt.Fprintln(out)
+	}
+	printClients(out, st.clients)
+	printNodes(out, st.nodes)
+	for _, n := range st.nodes {
+		if n.Err != nil && !st.hasHealth {
+			fmt.Fprintln(out, n.Err)
+		}
+	}
+	printMixedVersions(out, st.nodes)
+	printPairs(out, health.Pairs(st.report))
+	printUploads(out, health.Uploads(health.Backlogs(st.report)...))
+}
+
+// maxClientRows limits the default table of clients, so that a large job does not push the findings off the screen.
+const maxClientRows = 10
+
+// printClients lists the clients that have fallen back to a slower transport, and then the fastest readers.
+func printClients(out *terminal.Writer, clients []clientRow) {
+	if len(clients) == 0 {
+		return
+	}
+	shown := slices.SortedStableFunc(slices.Values(clients), func(a, b clientRow) int {
+		return cmp.Or(cmp.Compare(b.Fallback, a.Fallback), cmp.Compare(b.ReadRate, a.ReadRate))
+	})
+	if !out.Wide {
+		shown = shown[:min(len(shown), maxClientRows)]
+	}
+	t := out.Table(terminal.Text("CLIENT"), terminal.Text("NAMESPACE"), terminal.Text("TRANSPORTS"),
+		terminal.Number("READING"), terminal.Text("FALLBACK").Wide())
+	for _, c := range shown {
+		t.Append(printableKey([]byte(c.Name)), c.Namespace, printableKey([]byte(strings.Join(c.Transports, " "))),
+			humanize.IBytes(uint64(math.Ceil(c.ReadRate)))+"/s", printableKey([]byte(c.Fallback)))
+	}
+	_ = t.Flush()
+	if more := len(clients) - len(shown); more > 0 {
+		fmt.Fprintf(out, "and %d more, which -o wide shows\n", more)
+	}
+	fmt.Fprintln(out)
+}
+
 // printMixedVersions shows how far a rolling upgrade has come. It prints nothing if the nodes agree.
-func printMixedVersions(cmd *cobra.Command, nodes []admin.NodeStatus) {
+func printMixedVersions(out io.Writer, nodes []admin.NodeStatus) {
 	counts := map[string]uint64{}
 	for _, n := range nodes {
 		if n.Err == nil {
@@ -72,46 +178,39 @@ func printMixedVersions(cmd *cobra.Command, nodes []admin.NodeStatus) {
 	for _, version := range slices.Sorted(maps.Keys(counts)) {
 		groups = append(groups, version+" on "+plural(counts[version], "node"))
 	}
-	fmt.Fprintf(cmd.OutOrStdout(), "mixed versions: %s\n", strings.Join(groups, ", "))
+	fmt.Fprintf(out, "mixed versions: %s\n", strings.Join(groups, ", "))
 }
 
 // printPairs says how exposed the writes that await upload are to the loss of a zone.
-func printPairs(cmd *cobra.Command, pairs *kvdv1.PairCounts) {
+func printPairs(out io.Writer, pairs *kvdv1.PairCounts) {
 	if pairs.GetTotal() > 0 {
-		fmt.Fprintf(cmd.OutOrStdout(), "pairs of partners that share a zone: %d of %d\n",
+		fmt.Fprintf(out, "pairs of partners that share a zone: %d of %d\n",
 			pairs.GetSameZone(), pairs.GetTotal())
 	}
 }
 
-func printUploads(cmd *cobra.Command, uploads []health.Upload) {
+func printUploads(out *terminal.Writer, uploads []health.Upload) {
 	if len(uploads) == 0 {
 		return
 	}
-	fmt.Fprintln(cmd.OutOrStdout())
-	t := newTable(cmd.OutOrStdout(), "url", "not uploaded", "size", "oldest", "state", "reason")
+	fmt.Fprintln(out)
+	t := out.Table(terminal.Text("URL"), terminal.Number("NOT UPLOADED"), terminal.Number("SIZE"),
+		terminal.Number("OLDEST"), terminal.Word("STATE"))
+	// Writers choose the names, which may have control characters.
 	for _, u := range uploads {
 		age := (time.Duration(u.AgeMs) * time.Millisecond).Round(time.Second)
-		// Writers choose the names, which may have control characters.
-		t.AppendRow([]any{
-			printableKey([]byte(u.URL)), plural(uint64(u.Changes), "change"), humanize.IBytes(uint64(u.Bytes)),
-			age, u.State, printableKey([]byte(u.Reason)),
-		})
+		t.Append(printableKey([]byte(u.URL)), plural(uint64(u.Changes), "change"), humanize.IBytes(uint64(u.Bytes)),
+			age, u.State)
 	}
-	t.Render()
-}
-
-// warnOfWrites reports the writes that are at risk, which no single node's status shows.
-func warnOfWrites(cmd *cobra.Command, report admin.ClusterReport) {
-	for _, b := range health.Backlogs(report) {
-		for _, reason := range health.CheckBacklog(b) {
-			if reason.Level == health.Degraded {
-				fmt.Fprintf(cmd.ErrOrStderr(), "warning: %s\n", reason.Text)
-			}
+	_ = t.Flush()
+	for _, u := range uploads {
+		if u.Reason != "" {
+			fmt.Fprintf(out, "%s is %s: %s\n", printableKey([]byte(u.URL)), u.State, printableKey([]byte(u.Reason)))
 		}
 	}
 }
 
-func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus, report admin.ClusterReport) error {
+func printStatusJSON(out io.Writer, st clusterStatus) error {
 	type row struct {
 		NodeID  uint64          `json:"node"`
 		Address string          `json:"address"`
@@ -120,11 +219,11 @@ func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus, report admin.
 		Uploads []health.Upload `json:"uploads,omitempty"` // of the queues that the node leads
 	}
 	uploads := map[uint64][]health.Upload{}
-	for _, n := range report.Nodes {
+	for _, n := range st.report.Nodes {
 		uploads[n.NodeID] = health.Uploads(n.Backlogs...)
 	}
 	rows := []row{}
-	for _, n := range nodes {
+	for _, n := range st.nodes {
 		r := row{NodeID: n.NodeID, Address: n.Address, Uploads: uploads[n.NodeID]}
 		if n.Err != nil {
 			r.Error = n.Err.Error()
@@ -137,23 +236,26 @@ func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus, report admin.
 		}
 		rows = append(rows, r)
 	}
-	return printJSON(cmd.OutOrStdout(), rows)
+	return printJSON(out, map[string]any{"findings": st.findings, "clients": st.clients, "nodes": rows})
 }
 
-func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
-	t := newTable(cmd.OutOrStdout(), "node", "address", "state", "leaders", "keys in memory",
-		"memory", "transports", "uptime", "version")
+func printNodes(out *terminal.Writer, nodes []admin.NodeStatus) {
+	t := out.Table(terminal.Number("NODE"), terminal.Text("ADDRESS"), terminal.Word("STATE"),
+		terminal.Number("LEADERS").Wide(), terminal.Number("KEYS IN MEMORY").Wide(), terminal.Word("MEMORY"),
+		terminal.Text("TRANSPORTS"), terminal.Number("UPTIME").Wide(), terminal.Text("VERSION").Wide())
 	cluster := ""
+	lacksDetails := false
 	for _, n := range nodes {
 		if n.Err != nil {
-			t.AppendRow([]any{nodeOrNone(n.NodeID), n.Address, "unreachable: " + n.Err.Error()})
+			t.Append(nodeOrNone(n.NodeID), n.Address, "unreachable")
 			continue
 		}
 		st := n.Status
 		cluster = st.GetClusterId()
-		if st.GetStartedUnixMs() == 0 {
-			t.AppendRow([]any{st.GetNodeId(), st.GetAddress(), "reachable (details require an " +
-				"operator token)", "", "", "", strings.Join(st.GetTransports(), " "), "", st.GetVersion()})
+		if !hasDetails(n) {
+			lacksDetails = true
+			t.Append(st.GetNodeId(), st.GetAddress(), "reachable", "-", "-", "-", describeTransports(st), "-",
+				st.GetVersion())
 			continue
 		}
 		state := "serving"
@@ -172,15 +274,16 @@ func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
 			}
 		}
 		a := st.GetArena()
-		t.AppendRow([]any{
-			st.GetNodeId(), st.GetAddress(), state, leaders, humanize.Comma(int64(a.GetObjects())),
+		t.Append(st.GetNodeId(), st.GetAddress(), state, leaders, humanize.Comma(int64(a.GetObjects())),
 			fmt.Sprintf("%s of %s", humanize.IBytes(a.GetRegisteredBytes()), humanize.IBytes(a.GetLimitBytes())),
 			describeTransports(st), time.Since(time.UnixMilli(st.GetStartedUnixMs())).Round(time.Second),
-			st.GetVersion(),
-		})
+			st.GetVersion())
 	}
-	fmt.Fprintf(cmd.OutOrStdout(), "cluster %s\n", cluster)
-	t.Render()
+	fmt.Fprintf(out, "cluster %s\n", cluster)
+	_ = t.Flush()
+	if lacksDetails {
+		fmt.Fprintln(out, "the nodes' details and the cluster's health require an operator token")
+	}
 }
 
 // describeTransports lists a node's transports, and says if reads cannot use its RDMA devices.

@@ -25,3 +25,15 @@ func TestStatusOfTwoClusters(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(out), "cluster fake")
 }
+
+// A node that does not describe its load may well have readers.
+func TestStatusDoesNotGuessThatNobodyReads(t *testing.T) {
+	out, _, err := newFakeNode(t).run(t, nil, "status")
+	require.NoError(t, err)
+	require.Contains(t, string(out), "Cannot tell who is reading")
+	require.NotContains(t, string(out), "No job is reading")
+
+	withShell(t, func(t *testing.T, sh shell) {
+		require.Contains(t, sh.run("status"), "No job is reading")
+	})
+}

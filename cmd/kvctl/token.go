@@ -1,10 +1,10 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"strconv"
@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
@@ -23,8 +24,9 @@ func newToken(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "token",
 		Short: "Create, list and revoke tokens",
-		Long: `A token grants permissions on namespaces. Nodes started with --auth tokens require one on every
-request. Only a hash is stored, so a lost token cannot be recovered.`,
+		Long: `A token grants permissions on namespaces. Nodes that were started with --auth
+tokens require a token on every request. The cluster stores only a hash of each
+token, so a lost token cannot be recovered.`,
 		Args: cliflags.UnknownCommand,
 		RunE: cliflags.RequireCommand,
 	}
@@ -40,15 +42,19 @@ func newTokenCreate(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create NAME --grant URL:PERMISSION,...",
 		Short: "Create a token",
-		Long: `Create a token and print it. It cannot be displayed again.
+		Long: `Create a token and print it. The token cannot be displayed again.
 
-The permissions are read, write and admin. Admin includes the others and allows rotate-keys. Write
-allows tagging and evicting, and on a URL also writing to the bucket under it.
+The permissions are read, write and admin. Write allows tagging and evicting. On
+a URL, write also allows writing to the bucket under that URL. Admin includes
+read and write, and allows kvctl namespace rotate-keys.
 
-A grant applies to all that is under a URL, to a namespace by its name, or with * to all named
-namespaces. A token with *:admin is an operator token and has full access.` + boundaryHelp,
-		Example: `  kvctl token create trainer --grant s3://bucket/imagenet:read --grant s3://bucket/runs:read,write --expires 30d
-  kvctl token create loader --grant imagenet:read,write --grant scratch:admin --file loader.token
+A grant applies to everything under a URL, or to a namespace that you name. A
+grant on * applies to all named namespaces. A token with the grant *:admin is an
+operator token, and has full access.` + boundaryHelp,
+		Example: `  kvctl token create trainer --grant s3://bucket/imagenet:read \
+    --grant s3://bucket/runs:read,write --expires 30d
+  kvctl token create loader --grant imagenet:read,write --grant scratch:admin \
+    --file loader.token
   kvctl token create alice --grant '*:admin'`,
 		Args: exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -225,26 +231,30 @@ func newTokenLs(s *settings) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return s.printTokens(cmd.OutOrStdout(), all)
+				return s.printTokens(cmd, all)
 			})
 		},
 	}
 }
 
-func (s *settings) printTokens(out io.Writer, all []admin.Token) error {
+func (s *settings) printTokens(cmd *cobra.Command, all []admin.Token) error {
 	rows := []tokenJSON{}
 	for _, t := range all {
 		rows = append(rows, tokenRow(t))
 	}
 	if s.output == "json" {
-		return printJSON(out, rows)
+		return printJSON(cmd.OutOrStdout(), rows)
 	}
-	t := newTable(out, "id", "name", "grants", "created", "expires")
+	t := s.textOut(cmd).Table(terminal.Word("ID"), terminal.Text("NAME"), terminal.Text("GRANTS"),
+		terminal.Word("CREATED").Wide(), terminal.Text("EXPIRES"))
 	for _, r := range rows {
-		t.AppendRow([]any{r.ID, r.Name, strings.Join(r.Grants, " "), r.Created, r.Expires})
+		expires := r.Expires
+		if s.output != "wide" {
+			expires, _, _ = strings.Cut(expires, "T") // the date alone leaves room for the grants
+		}
+		t.Append(r.ID, r.Name, strings.Join(r.Grants, "\n"), r.Created, cmp.Or(expires, "never"))
 	}
-	t.Render()
-	return nil
+	return t.Flush()
 }
 
 func newTokenRevoke(s *settings) *cobra.Command {
@@ -252,8 +262,9 @@ func newTokenRevoke(s *settings) *cobra.Command {
 		Use:        "revoke ID",
 		SuggestFor: []string{"del", "delete", "rm"},
 		Short:      "Revoke a token and close its sessions",
-		Long: `Permanently revoke a token. Each node closes the token's sessions, connections and streams when
-it applies the change. A partitioned node does so after it reconnects.`,
+		Long: `Permanently revoke a token. Each node closes the token's sessions, connections
+and streams when the node applies the change. A node that is cut off from the
+cluster closes them after it reconnects.`,
 		Args: exactArgs("ID"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
@@ -269,15 +280,20 @@ it applies the change. A partitioned node does so after it reconnects.`,
 func newTokenGenerate(s *settings) *cobra.Command {
 	var file string
 	cmd := &cobra.Command{
-		Use:     "generate",
-		Short:   "Generate a root token",
-		Long:    `Generate a root token locally. Pass it to every node with --auth-root-token-file.`,
+		Use:   "generate",
+		Short: "Generate a root token",
+		Long: `Generate a root token without contacting a cluster. Pass the token's file to
+every node with --auth-root-token-file.`,
 		Example: `  kvctl token generate --file root.token`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			token := admin.NewRootToken()
+			if file == "" && s.output == "json" {
+				return printJSON(cmd.OutOrStdout(), map[string]string{"token": token})
+			}
 			if file == "" {
-				return s.printResult(cmd, map[string]string{"token": token}, "%s", token)
+				_, err := fmt.Fprintln(cmd.OutOrStdout(), token)
+				return err
 			}
 			f, err := newSecretFile(file)
 			if err != nil {

@@ -16,11 +16,15 @@ func newTransfer(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "transfer SHARD NODE",
 		Short: "Transfer a shard's leadership",
-		Long: `Transfer the leadership of SHARD (0 for the meta group) to NODE. In-flight writes complete first,
-and clients retry automatically. The cluster balances its leaders, and so may move this one again at
-once, unless its nodes run with --no-auto-balance. Requires an operator token.
+		Long: `Transfer the leadership of SHARD (0 for the meta group) to NODE. Writes that are
+in flight complete first, and clients retry automatically. Requires an operator
+token.
 
-The exit code is 3 if the shard or node does not exist, and 4 if NODE is not a voter.`,
+The cluster balances its leaders, so it may move this leader again at once,
+unless its nodes run with --no-auto-balance.
+
+The exit code is 3 if the shard or node does not exist, and 4 if NODE is not a
+voter of the shard.`,
 		Example: `  kvctl cluster transfer 7 2
   kvctl cluster shards 7`,
 		Args: exactArgs("SHARD", "NODE"),

@@ -1,10 +1,12 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -16,12 +18,14 @@ func newVerify(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "verify",
 		Short: "Check stored checksums and compare replicas",
-		Long: `Verify the checksums of all replicated data on every node, then compare the replicas of
-each shard at one log index. The cluster keeps serving. All data is read twice, so there is no
-time limit unless you give --timeout. Requires an operator token.
+		Long: `Verify the checksums of all replicated data on every node, and then compare the
+replicas of each shard at one log index. The cluster keeps serving. All data is
+read twice, so there is no time limit unless you give --timeout. Requires an
+operator token.
 
-A corrupt node is rebuilt from its peers. A replica that differs from the others is halted.
-The exit code is 10 if anything is damaged or could not be checked.
+A corrupt node is rebuilt from its peers. A replica that differs from the other
+replicas is halted. The exit code is 10 if anything is damaged or could not be
+checked.
 
 See docs/reference/integrity.md.`,
 		Args: exactArgs(),
@@ -37,7 +41,7 @@ See docs/reference/integrity.md.`,
 				case s.output == "json":
 					err = printJSON(cmd.OutOrStdout(), v)
 				default:
-					err = printVerification(cmd.OutOrStdout(), v)
+					err = printVerification(s.textOut(cmd), v)
 				}
 				if err != nil || len(v.Findings) == 0 {
 					return err
@@ -55,17 +59,18 @@ func printVerification(w io.Writer, v admin.Verification) error {
 			plural(v.Shards, "shard"), plural(v.Nodes, "node"))
 		return err
 	}
-	t := newTable(w, "problem", "node", "shard", "detail")
 	for _, f := range v.Findings {
-		node, shard := "-", "-"
+		var places []string
 		if f.Node != 0 {
-			node = fmt.Sprint(f.Node)
+			places = append(places, fmt.Sprint("node ", f.Node))
 		}
 		if f.Shard != nil {
-			shard = health.FormatShards([]uint32{*f.Shard})
+			places = append(places, health.FormatShards([]uint32{*f.Shard}))
 		}
-		t.AppendRow([]any{f.Kind, node, shard, f.Detail})
+		place := cmp.Or(strings.Join(places, ", "), "cluster")
+		if _, err := fmt.Fprintf(w, "%s (%s):\n  %s\n", f.Kind, place, f.Detail); err != nil {
+			return err
+		}
 	}
-	t.Render()
 	return nil
 }

@@ -13,8 +13,9 @@ func newWait(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "wait (URL | KEY)",
 		Short: "Wait for a key to exist or to change",
-		Long: `Wait until a key exists or, with --version, until it has another version. Print the new version, which is
-0 if the key was deleted. The wait outlasts outages, and has no limit unless --timeout is given.`,
+		Long: `Wait until a key exists. With --version, wait until the key has a different
+version. Print the new version, which is 0 if the key was deleted. The wait
+continues through outages, and has no limit unless you give --timeout.`,
 		Example: `  kvctl wait job-7/ready --timeout 10m
   kvctl wait s3://bucket/runs/latest --version 41`,
 		Args: exactArgs("KEY"),

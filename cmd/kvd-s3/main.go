@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/cmd/kvd-s3/internal/s3gateway"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -21,7 +22,7 @@ var version, commit = "dev", "unknown"
 
 func main() {
 	if err := newRoot().Execute(); err != nil {
-		fmt.Fprintln(os.Stderr, "kvd-s3:", err)
+		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd-s3:", err)
 		os.Exit(1)
 	}
 }
@@ -31,9 +32,14 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvd-s3",
 		Short: "Serve a cluster's namespaces as S3 buckets",
-		Long: `Serve a cluster's namespaces as S3 buckets, and print the variables that point S3 clients at them.
-The bucket NAMESPACE--at-REVISION is one revision of a cache namespace. Given a token, kvd-s3 accepts
-only the S3 credentials that derive from it.`,
+		Long: `Serve a cluster's namespaces as S3 buckets, and print the environment variables
+that point S3 clients at these buckets.
+
+The bucket NAMESPACE--at-REVISION is one revision of a cache namespace. For
+example, imagenet--at-run-42 is the namespace imagenet at the tag run-42.
+
+If kvd-s3 is given a token, it accepts only the S3 credentials that derive from
+that token.`,
 		Example:           "  kvd-s3 --endpoints node1:7400 --token-file job.token",
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 		RunE:              func(cmd *cobra.Command, _ []string) error { return s.serve(cmd.Context(), cmd.OutOrStdout()) },
@@ -50,9 +56,11 @@ func newCredentials() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "credentials",
 		Short: "Print the S3 credentials for a token",
-		Long: `Print the S3 credentials for a token. They have the token's rights and end when it is revoked.
-With --gateway-key-file they are valid at every kvd-s3 that has the same key, and otherwise at those
-that have the same token. The cluster is not contacted.`,
+		Long: `Print the S3 credentials for a token, without contacting the cluster. The
+credentials have the token's rights, and stop working when the token is revoked.
+
+With --gateway-key-file, the credentials are valid at every kvd-s3 that has the
+same key. Otherwise they are valid at every kvd-s3 that has the same token.`,
 		Example: "  kvd-s3 credentials --token-file team.token --gateway-key-file gateway.key",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 
@@ -142,4 +143,10 @@ func TestReference(t *testing.T) {
 	got, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.Equal(t, want, string(got), "the reference is stale; rerun with KVD_UPDATE_DOCS=1")
+}
+
+func TestHelpFitsATerminal(t *testing.T) {
+	for line := range strings.Lines(cliflags.Reference(newRoot())) {
+		assert.LessOrEqual(t, len(line), 80+len("\n"), line)
+	}
 }

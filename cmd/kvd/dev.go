@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/ownuser"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
@@ -33,6 +34,9 @@ const defaultDevPort = 7400
 
 // devStartTimeout is how long the nodes may take to start.
 const devStartTimeout = time.Minute
+
+// maxShownEndpoints keeps the export line within 80 columns. A client discovers the other nodes by itself.
+const maxShownEndpoints = 3
 
 const secondClusterRemedy = "stop the cluster that is running, or start a second one with --temporary, " +
 	"or with --port and --dir"
@@ -54,15 +58,18 @@ func newDev() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a local development cluster",
-		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The data is kept in --dir, so
-the same command starts the same cluster again.
+		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The
+data is kept in --dir, so the same command starts the same cluster again.
 
-It prints a line that exports KVD_ENDPOINTS. Programs use the cluster only where that is set.
+The command prints a line that exports KVD_ENDPOINTS. A program uses the cluster
+only if that variable is set in its environment.
 
-The cluster reaches every bucket and directory that you can, and so accepts only your own programs.
-With --store, --hosts or --insecure, it reaches only the given object stores.
+The cluster can reach every bucket and directory that you can reach, so it
+accepts only your own programs. With --store, --hosts or --insecure, the cluster
+reaches only the object stores that you name with --store.
 
-Before it stops, it waits for writable namespaces to reach their origins.`,
+Before the cluster stops, it waits until the origins of writable namespaces have
+all writes.`,
 		Example: `  kvd dev
   kvd dev --store s3://bucket/prefix
 
@@ -296,12 +303,15 @@ func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir
 		kvctl = filepath.Join(filepath.Dir(self), kvctl)
 	}
 	fmt.Fprint(out, "\nThe cluster is up. In another terminal, try:\n\n")
-	fmt.Fprintf(out, "  export KVD_ENDPOINTS=%s\n", strings.Join(c.Endpoints(), ","))
+	// The commands are meant to be pasted, so they are never wrapped.
+	endpoints := c.Endpoints()[:min(s.nodes, maxShownEndpoints)]
+	fmt.Fprintf(out, "  export KVD_ENDPOINTS=%s\n", strings.Join(endpoints, ","))
 	if len(s.stores) > 0 {
 		fmt.Fprintf(out, "  %s warm %s\n", kvctl, s.exampleURL())
 	}
 	fmt.Fprintf(out, "  %[1]s put greeting hello\n  %[1]s get greeting\n  %[1]s bench\n", kvctl)
 	fmt.Fprintf(out, "\nStatus page: %s\n", c.Node(1).StatusPage())
+	out = terminal.NewWriter(out)
 	if s.temporary {
 		fmt.Fprintf(out, "Press Ctrl-C to stop. That DELETES all data, which is in %s.\n", dir)
 	} else {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/localcache/node"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
@@ -51,7 +52,8 @@ func printHost(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	var aligned strings.Builder // out can wrap only whole lines, and w writes one cell at a time
+	w := tabwriter.NewWriter(&aligned, 0, 0, 2, ' ', 0)
 	var mounts []string
 	for _, m := range ownMounts() {
 		mounts = append(mounts, m.Path+"\t"+m.Source)
@@ -63,7 +65,11 @@ func printHost(ctx context.Context, out io.Writer) error {
 		contents = append(contents, describeCache(ctx, path)...)
 	}
 	printSection(w, fmt.Sprintf("Local cache (%s in %s)", humanize.IBytes(node.Size(root)), root), contents)
-	return w.Flush()
+	if err := w.Flush(); err != nil {
+		return err
+	}
+	_, err = io.WriteString(out, aligned.String())
+	return err
 }
 
 func printSection(w io.Writer, title string, lines []string) {
@@ -126,12 +132,16 @@ func newClean() *cobra.Command {
 	return &cobra.Command{
 		Use:   "clean",
 		Short: "Delete your local cache on this host",
-		Long: `Stop the local cache and delete it, with its tags, and delete the logs of mounts that have ended.
+		Long: `Stop the local cache and delete it, including its tags. Also delete the logs of
+mounts that have ended.
 
-The command leaves what a mount or job is using, and then fails.
-To free the space of one bucket and keep the tags, run kvctl evict URL.`,
+If a mount or job is using a cache, the command leaves that cache in place, and
+then fails. To free the space of one bucket and keep the tags, run kvctl evict
+URL.`,
 		Args: cliflags.ExactArgs(),
-		RunE: func(cmd *cobra.Command, _ []string) error { return clean(cmd.Context(), cmd.OutOrStdout()) },
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return clean(cmd.Context(), terminal.NewWriter(cmd.OutOrStdout()))
+		},
 	}
 }
 
@@ -187,12 +197,17 @@ func newUnmount() *cobra.Command {
 		Use:     "unmount DIRECTORY",
 		Aliases: []string{"umount"},
 		Short:   "Unmount a file system",
-		Long: `Unmount DIRECTORY. Without a cluster, the bucket already has every file that was closed. A cluster goes on
-uploading by itself; to wait for that, run kvctl flush.
+		Long: `Unmount DIRECTORY. Without a cluster, the bucket already has every file that was
+closed. A cluster continues to upload by itself. To wait for its uploads, run
+kvctl flush.
 
-The command fails, and leaves the directory mounted, if a program is using the mount. It unmounts and then
-fails if the cluster has lost writes under a writable mount's URL, or if it cannot find that out, because
-the cluster does not answer or the mount has stopped.`,
+If a program is using the mount, the command fails and leaves the directory
+mounted.
+
+If the cluster has lost writes under the URL of a writable mount, the command
+unmounts the directory and then fails. It does the same if it cannot find out
+whether writes were lost, because the cluster does not answer or the mount has
+stopped.`,
 		Args: cliflags.ExactArgs("DIRECTORY"),
 		RunE: func(_ *cobra.Command, args []string) error {
 			point, err := mount.Find(args[0])

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
@@ -47,7 +48,7 @@ func main() {
 		err = restart()
 	}
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "kvd:", err)
+		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd:", err)
 		os.Exit(exitCode(err))
 	}
 }
@@ -59,6 +60,7 @@ func runArgs(ctx context.Context, args []string) error {
 		return cliflags.Usagef("%w", err)
 	}
 	root.SetArgs(args)
+	root.SetErr(terminal.NewWriter(os.Stderr))
 	return root.ExecuteContext(ctx)
 }
 
@@ -98,10 +100,12 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvd",
 		Short: "A replicated key-value store with one-sided RDMA reads",
-		Long: `kvd caches datasets for ML training jobs, and stores their checkpoints until a bucket has them.
-Clients read values directly from a node's memory, bypassing its CPU.
+		Long: `kvd caches datasets for ML training jobs, and stores the jobs' checkpoints until
+a bucket has them. Clients read values directly from a node's memory, without
+using the node's CPU.
 
-This program runs nodes and mounts. To warm, list or flush data, or to administer a cluster, use kvctl.
+This program runs nodes and mounts. To warm, list or flush data, or to
+administer a cluster, use kvctl.
 
 Exit codes:
   0  success

@@ -57,17 +57,24 @@ func newMount() *cobra.Command {
                       ` + cloud.Schemes() + `
   NAMESPACE[/PREFIX]  a namespace of the cluster
 
-The cluster is the one in --endpoints or KVD_ENDPOINTS. It serves a URL through the namespace that covers it,
-and creates one if you may do that. If no cluster is configured, a URL uses the local cache; see kvd status.
+The cluster is the one in --endpoints or KVD_ENDPOINTS. The cluster serves a URL
+through the namespace that covers the URL, and creates that namespace if your
+token allows it. If no cluster is configured, a URL uses the local cache; see
+kvd status.
 
-A written file becomes visible and durable when it is closed or synced. Calls wait through an
-outage, and while kvd replaces the process that serves them: after a crash, or on SIGHUP for an upgrade.
+The mount shows what the bucket had when the mount started, and shows later
+changes within --max-age. With --writable, opening a file always checks for a
+newer version.
 
-On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
-until you mount again or run kvd unmount, so that a job cannot write to the local disk by mistake.
+A written file becomes visible and durable when it is closed or synced. Without
+a cluster, closing a file waits until the bucket has the file.
 
-The mount shows what the bucket had when it started, and later changes within --max-age. With --writable, opening
-a file always checks for a newer version. Without a cluster, closing one waits until the bucket has it.`,
+Calls wait through an outage. They also wait while kvd replaces the process that
+serves the mount, which kvd does after a crash, or on SIGHUP for an upgrade.
+
+On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. All
+calls in DIRECTORY then fail until you mount again or run kvd unmount, so that a
+job cannot write to the local disk by mistake.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
   kvd mount hf://org/model /mnt/model

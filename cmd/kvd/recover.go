@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/server"
 )
@@ -18,12 +19,17 @@ func newRecover() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "recover DIR...",
 		Short: "Salvage data directories into a new cluster after quorum loss",
-		Long: `Build the first node of a new cluster from the surviving data directories of a cluster that has
-permanently lost its quorum. Stop all nodes first. The data in DIR is not changed.
+		Long: `Build the first node of a new cluster from the surviving data directories of a
+cluster that has permanently lost its quorum. Stop all nodes first. The data in
+DIR is not changed.
 
-Each shard is taken from its newest readable replica. The report lists the shards that may have
-lost acknowledged writes, and the files that awaited upload and have lost a piece. Also name each
---write-dir of the nodes, and the data directories of cache nodes, because they hold pieces.`,
+A large write that awaits upload is stored in pieces. To recover the pieces,
+also name each --write-dir of the nodes, and the data directories of cache
+nodes.
+
+Each shard is taken from its newest readable replica. The report lists the
+shards that may have lost acknowledged writes, and the files that awaited upload
+and have lost a piece.`,
 		Example: `  kvd recover --dry-run /var/lib/kvd /mnt/node2
   kvd recover --into /var/lib/kvd.new /var/lib/kvd /mnt/node2`,
 		RunE: func(cmd *cobra.Command, dirs []string) error {
@@ -37,7 +43,7 @@ lost acknowledged writes, and the files that awaited upload and have lost a piec
 			}
 			report, err := server.Recover(cmd.Context(), dirs, into)
 			if err == nil {
-				printRecovery(cmd.OutOrStdout(), report, into)
+				printRecovery(terminal.NewWriter(cmd.OutOrStdout()), report, into)
 			}
 			return err
 		},

@@ -4,8 +4,10 @@ package main
 
 import (
 	"os"
+	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -20,4 +22,10 @@ func TestReference(t *testing.T) {
 	got, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.Equal(t, want, string(got), "the reference is stale; rerun with KVD_UPDATE_DOCS=1")
+}
+
+func TestHelpFitsATerminal(t *testing.T) {
+	for line := range strings.Lines(cliflags.Reference(newRoot())) {
+		assert.LessOrEqual(t, len(line), 80+len("\n"), line)
+	}
 }

@@ -160,8 +160,9 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.Auth.Kubernetes.URL, "auth-kubernetes", "",
 			"accept the service accounts of the Kubernetes cluster with this API server, "+
 				"such as https://kubernetes.default.svc")
-		fs.StringVar(&s.Auth.Kubernetes.CredentialsDir, "auth-kubernetes-credentials",
-			"/var/run/secrets/kubernetes.io/serviceaccount", "directory with ca.crt and token for --auth-kubernetes")
+		fs.StringVar(&s.Auth.Kubernetes.CredentialsDir, "auth-kubernetes-credentials", "",
+			"directory with ca.crt and token for --auth-kubernetes (default: where Kubernetes mounts them in a pod)")
+		s.Auth.Kubernetes.CredentialsDir = "/var/run/secrets/kubernetes.io/serviceaccount" // too long for the help
 		fs.StringVar(&s.Auth.Kubernetes.Audience, "auth-audience", "kvd",
 			"audience that the token of a service account must have")
 	})
@@ -213,26 +214,36 @@ func newStart() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "start",
 		Short: "Run a node",
-		Long: `Run a node. On SIGTERM or SIGINT, the node serves the saves that need it, and waits until other nodes
-or the origins have all writes. Then it transfers leadership, finishes in-flight requests and exits,
-with status 5 if it had to give up. A second signal ends the wait. A node with a --store that is
-stopped before it serves cannot tell what its data is needed for, and exits with status 5 if it has any.
+		Long: `Run a node.
 
-A node with a --store lends its credentials to its clients. Without --credentials or --insecure, it
-therefore listens only on loopback, and admits only the user who runs it and root.
+Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or
+in the --config file (shards: 64). Flags override the environment, and the
+environment overrides the file.
 
-Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or in the --config
-file (shards: 64). Flags override the environment, which overrides the file.`,
+A node with a --store lets its clients use the node's credentials for that
+store. Without --credentials or --insecure, such a node therefore listens only
+on loopback, and admits only root and the user who runs the node.
+
+On SIGTERM or SIGINT, the node keeps serving the saves that need it, and waits
+until other nodes or the origins have all writes. A second signal ends the wait.
+The node then transfers its leadership, finishes the requests in flight, and
+exits. The exit code is 5 if the node had to give up waiting.
+
+If a node with a --store is stopped before it has begun to serve, it cannot tell
+whether its data is still needed. It then exits with code 5 if it has any data.`,
 		Example: `  # Run a single node.
   kvd start --data-dir /var/lib/kvd
 
-  # Run a cluster, with credentials from kvctl cert node. Use the same command for every start.
-  kvd start --data-dir /var/lib/kvd --listen :7400 --advertise $(hostname) --join kvd-1,kvd-2,kvd-3 \
-    --credentials certs/node --store s3:// --bootstrap-expect 3
+  # Run a cluster, with credentials from kvctl cert node. Use the same command
+  # for every start.
+  kvd start --data-dir /var/lib/kvd --listen :7400 --advertise $(hostname) \
+    --join kvd-1,kvd-2,kvd-3 --credentials certs/node --store s3:// \
+    --bootstrap-expect 3
 
-  # Add the memory and drives of any other host to it.
-  kvd start --data-dir /var/lib/kvd --listen :7400 --advertise $(hostname) --join kvd-1,kvd-2,kvd-3 \
-    --credentials certs/node --store s3:// --role cache`,
+  # Add the memory and drives of any other host to the cluster.
+  kvd start --data-dir /var/lib/kvd --listen :7400 --advertise $(hostname) \
+    --join kvd-1,kvd-2,kvd-3 --credentials certs/node --store s3:// \
+    --role cache`,
 		Args: cliflags.ExactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error { return s.run(cmd.Context(), cmd.Flags()) },
 	}

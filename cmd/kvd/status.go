@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -26,27 +27,34 @@ func newStatus() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show your mounts, local cache and cluster",
-		Long: `Show your mounts on this host, and what the local cache holds and who uses it.
+		Long: `Show your mounts on this host, what the local cache holds, and who uses the
+local cache.
 
-If a cluster is configured, also show how many of its nodes answer, and fail unless all do. Any valid
-token will do. To learn whether the cluster is healthy, an operator runs kvctl cluster health.
+If a cluster is configured, also show how many of its nodes answer, and fail
+unless all of them answer. Any valid token is enough. To see who is reading from
+the cluster, run kvctl status. To learn whether the cluster is healthy, an
+operator runs kvctl cluster health.
 
-Without a cluster, your mounts, Python jobs and kvctl share the local cache. The first of them starts it,
-and it stops a minute after the last. It takes its settings from the program that starts it:
+Without a cluster, your mounts, Python jobs and kvctl share the local cache. The
+first of these programs starts the cache, and the cache stops a minute after the
+last program has ended. The cache takes its settings from the environment of the
+program that starts it:
 
   KVD_CACHE_DIR     a directory on a local disk (default: /var/tmp)
-  KVD_CACHE_SIZE    the limit on all of its files (default: a quarter of the volume, at most 100GiB)
-  KVD_CACHE_MEMORY  the limit on memory (default: a quarter of the cgroup's or the host's, from 512MiB to 2GiB,
-                    or to 128MiB per core if that is more)`,
+  KVD_CACHE_SIZE    the limit on all of the cache's files (default: a quarter
+                    of the volume, at most 100GiB)
+  KVD_CACHE_MEMORY  the limit on memory (default: a quarter of the cgroup's or
+                    the host's memory, but at least 512MiB, and at most 2GiB
+                    or 128MiB per core, whichever is more)`,
 		Args: cliflags.ExactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			out := cmd.OutOrStdout()
+			out := terminal.NewWriter(cmd.OutOrStdout())
 			hostErr := printHost(cmd.Context(), out)
 			if !cliflags.NamesCluster(cmd.Flags(), &credentials) {
 				return hostErr
 			}
 			nodes, err := askNodes(cmd.Context(), endpoints, &credentials)
-			title := fmt.Sprintf("Cluster (%s)", strings.Join(endpoints, ","))
+			title := fmt.Sprintf("Cluster (%s)", strings.Join(endpoints, ", "))
 			if err != nil {
 				fmt.Fprintf(out, "%s: cannot be used\n", title)
 				return errors.Join(hostErr, cliflags.WithRemedy(err, ""))

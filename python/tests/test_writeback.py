@@ -139,7 +139,7 @@ def test_front_ends_declare_directories(cluster, runs, store, key):
     for job in "client", "fsspec", "kvctl":
         runs.flush(f"{job}/")
         assert (store / key / job / "step/model").exists()
-    assert re.search(f"{key}/stuck/ .* blocked .*taken", cluster.kvctl("status"))
+    assert re.search(f"{key}/stuck/ is blocked: .*taken", cluster.kvctl("status"))
 
     # These declare only their keys, although their directory contains the job that is stuck.
     cluster.kvctl("put", f"{root}/config", "x")

@@ -55,7 +55,6 @@ func requireRead(t *testing.T, c *container, args, want, transport string) {
 	t.Helper()
 	require.Equal(t, want, await(t, c.sh("kvctl get "+args)...))
 	explain := "kvctl get -v " + args + " 2>&1 >/dev/null"
-	require.Contains(t, run(t, c.sh(explain)...), "node is read over "+transport)
 	// kvctl reports the path of a small stored value in one way, and that of chunks in another.
 	served := "^served via " + transport + "|^data: [^,]* via " + transport
 	await(t, c.sh(explain+" | grep -E '"+served+"'")...)

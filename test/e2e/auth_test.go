@@ -37,7 +37,7 @@ func TestTokensAndTLS(t *testing.T) {
 	s.as(t, forged, "get", "k").failed(t, 6, "invalid")
 
 	require.Zero(t, s.kvctl(t, "namespace", "create", "secrets", "--require-tls").code)
-	ls := s.kvctl(t, "namespace", "ls")
+	ls := s.kvctl(t, "namespace", "ls", "-o", "wide")
 	require.Contains(t, ls.stdout, "required")
 	reads, id := s.token(t, "reads", "secrets:read")
 	writes, _ := s.token(t, "writes", "secrets:write", "default:read,write")

@@ -54,6 +54,8 @@ type debianHost struct {
 	name string
 	dir  string // the working directory, which all hosts share in place of copying files
 	env  []string
+
+	origin *s3test.Server // the object store that all hosts reach
 }
 
 // newDebianHosts returns hosts with the given names, which reach the bucket as s3://my-bucket.
@@ -81,7 +83,7 @@ func newDebianHosts(t *testing.T, bucket s3test.Bucket, names ...string) (hosts 
 		host, err := network.Add(fmt.Sprint("10.77.0.", i+1))
 		require.NoError(t, err)
 		require.NoError(t, host.Isolate(name, privateDir))
-		hosts = append(hosts, debianHost{Host: host, name: name, dir: dir, env: env})
+		hosts = append(hosts, debianHost{Host: host, name: name, dir: dir, env: env, origin: s3})
 	}
 	for _, h := range hosts {
 		etcHosts := "127.0.0.1 localhost\n127.0.1.1 " + h.name + "\n"

@@ -36,7 +36,7 @@ func TestCopyAndMoveKey(t *testing.T) {
 		succeeded(t, c.kvctlIn(t, []byte(value), "put", "cp/a", "-", "--content-type", "a/b", "--metadata", "k=v=w"))
 		source := c.stat(t, "cp/a")
 		require.Equal(t, map[string]string{"k": "v=w"}, source.Metadata)
-		for _, args := range [][]string{{"ls", "-l", "cp/a"}, {"stat", "cp/a"}} {
+		for _, args := range [][]string{{"ls", "-o", "wide", "cp/a"}, {"stat", "cp/a"}} {
 			out := succeeded(t, c.kvctl(t, args...)).stdout
 			require.Contains(t, out, source.Modified)
 			require.Contains(t, out, source.ETag)

@@ -43,8 +43,8 @@ func TestGuideKvctl(t *testing.T) {
 	c := sharedNodes(t)
 	// Versions depend on the cluster's earlier writes.
 	version := regexp.MustCompile(`^\d+$|version \d+`)
-	// So do the numbers of READs. The guides show an ellipsis in place of logs.
-	omitted := regexp.MustCompile(`(?m)time=\S+ level=.*\n|^\.\.\.\n|, using \d+ object READ.*`)
+	// So do the numbers of READs.
+	omitted := regexp.MustCompile(`(?m)^using \d+ object READ.*`)
 	normalize := func(output string) string {
 		output = omitted.ReplaceAllString(output, "")
 		return version.ReplaceAllString(strings.TrimSpace(output), "VERSION")

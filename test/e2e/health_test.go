@@ -96,9 +96,9 @@ func TestClusterHealth(t *testing.T) {
 	require.Contains(t, table(0).stdout,
 		fmt.Sprintf("healthy: 3 of 3 nodes reachable, %d of %d shards serving\n", shards, shards))
 
-	// With gossip enabled, the member table has a GOSSIP column.
+	// With gossip enabled, the wide member table has a GOSSIP column.
 	await(t, "gossip reports all nodes alive", func() error {
-		members := c.kvctl(t, "cluster", "members")
+		members := c.kvctl(t, "cluster", "members", "-o", "wide")
 		require.Zero(t, members.code, members.text())
 		require.Contains(t, members.stdout, "GOSSIP")
 		if n := strings.Count(members.stdout, "alive since "); n != 3 {

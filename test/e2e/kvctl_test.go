@@ -83,16 +83,18 @@ func TestKvctlJSON(t *testing.T) {
 	require.Equal(t, "value", string(value))
 	require.Equal(t, put.Version, got.Version)
 	require.WithinDuration(t, time.Now().Add(time.Hour), got.Expires, time.Minute)
-	var nodes []struct {
-		NodeID uint64 `json:"node"`
-		Status struct {
-			ClusterID string `json:"cluster_id"`
-			Shards    []any
+	var status struct {
+		Nodes []struct {
+			NodeID uint64 `json:"node"`
+			Status struct {
+				ClusterID string `json:"cluster_id"`
+				Shards    []any
+			}
 		}
 	}
-	decode(t, c.kvctl(t, "-o", "json", "status"), &nodes)
-	require.Len(t, nodes, 3)
-	for i, n := range nodes {
+	decode(t, c.kvctl(t, "-o", "json", "status"), &status)
+	require.Len(t, status.Nodes, 3)
+	for i, n := range status.Nodes {
 		require.Equal(t, uint64(i+1), n.NodeID)
 		require.Len(t, n.Status.ClusterID, 32)
 		require.Len(t, n.Status.Shards, 5)
@@ -190,7 +192,7 @@ func TestKvctlBadInput(t *testing.T) {
 			words: "linearizable or stale",
 		},
 		{name: "bad transport", args: []string{"get", "x", "--transport", "pigeon"}, code: 2, words: "auto, shm"},
-		{name: "bad output", args: []string{"get", "x", "-o", "xml"}, code: 2, words: "table or json"},
+		{name: "bad output", args: []string{"get", "x", "-o", "xml"}, code: 2, words: "table, wide or json"},
 		{name: "bad timeout", args: []string{"get", "x", "--timeout", "0"}, code: 2, words: "timeout"},
 		{name: "bad limit", args: []string{"ls", "--limit", "-1"}, code: 2, words: "limit"},
 		{name: "bad version", args: []string{"put", "x", "y", "--if-version", "z"}, code: 2, words: "if-version"},
@@ -327,7 +329,7 @@ func TestKvctlWithoutQuorum(t *testing.T) {
 	}
 	r := c.kvctl(t, "status", "--timeout", "5s")
 	require.Zero(t, r.code)
-	require.Equal(t, 2, strings.Count(r.stdout, "unreachable:"), r.stdout)
+	require.Equal(t, 2, strings.Count(r.stdout, "  unreachable\n"), r.stdout)
 	require.NoError(t, c.Node(3).Kill())
 	c.kvctl(t, "get", "key", "--timeout", timeout.String()).failed(t, 5, "connection refused")
 	c.kvctl(t, "status", "--timeout", timeout.String()).failed(t, 5, "connection refused")

@@ -135,7 +135,7 @@ func TestChangedSettings(t *testing.T) {
 	checkValues(t, cl, values)
 	checkValues(t, cl, fill(t, cl, "new", 2, 200<<10))
 	await(t, "the new zone is recorded", func() error {
-		if r := c.kvctl(t, "cluster", "members"); !strings.Contains(r.stdout, "east") {
+		if r := c.kvctl(t, "cluster", "members", "-o", "wide"); !strings.Contains(r.stdout, "east") {
 			return fmt.Errorf("%s", r.text())
 		}
 		return nil

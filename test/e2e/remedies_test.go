@@ -160,6 +160,29 @@ func TestRemedyForADenial(t *testing.T) {
 	outsider.run("kvctl put greeting x")
 }
 
+// The likely remedy for a wrong name comes before those that need an operator, and a token cannot tell a
+// namespace that it may not use from one that does not exist.
+func TestRemedyForAWrongName(t *testing.T) {
+	s := newSite(t, devcluster.Config{Nodes: 1})
+	operator := s.operator()
+	operator.run("kvctl namespace create vision && kvctl namespace create hidden")
+	team := s.newTeam("team", "vision")
+	for line, want := range map[string]string{
+		"kvctl -n vison get k":           `check the spelling; you have grants on vision; .*kvctl token create`,
+		"kvctl get k":                    `name a URL or a namespace \(-n in kvctl\); .*vision.*kvctl token create`,
+		"kvctl ls s3://my-bucket/visoin": `check the spelling; you have grants on vision; .*kvctl token create`,
+		"kvctl ls s3://my-buckte/data":   `check the spelling of the URL; .*--store`,
+	} {
+		require.Regexp(t, `^[^;]*; `+want, team.fail(line), line)
+	}
+	absent := team.fail("kvctl -n absent get k")
+	require.Equal(t, strings.ReplaceAll(absent, "absent", "hidden"), team.fail("kvctl -n hidden get k"))
+	require.NotContains(t, team.fail("kvctl namespace rotate-keys vision"), "spelling", "the name is right")
+
+	require.Regexp(t, `^[^;]*; check the spelling with kvctl namespace ls`, operator.fail("kvctl -n vison get k"))
+	require.Contains(t, operator.fail("kvctl get k"), "not found in namespace default")
+}
+
 func TestRemediesForLimits(t *testing.T) {
 	testutil.Slow(t)
 	s := newSite(t, devcluster.Config{Nodes: 1})

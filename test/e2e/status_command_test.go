@@ -3,11 +3,18 @@
 package e2e
 
 import (
+	"errors"
+	"fmt"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
 // kvd status shows a cluster to a job, and every command says which setting is missing.
@@ -43,4 +50,55 @@ func TestClientSettings(t *testing.T) {
 	r := status.run(t)
 	require.NotZero(t, r.code)
 	require.Contains(t, r.stdout, "Cluster ("+c.Endpoints()[0]+"): cannot be used")
+}
+
+// kvctl status says why a job waits, and tells each token only about its own namespaces.
+func TestStatusSaysWhyAJobWaits(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	c := newCluster(t, devcluster.Config{Nodes: 1})
+	jobs := map[string]*core.Client{}
+	for _, name := range []string{"vision", "secret"} {
+		succeeded(t, c.kvctl(t, "namespace", "create", name))
+		jobs[name] = c.dial(t, func(cfg *core.Config) {
+			cfg.Namespace = name
+			cfg.ClientName = name + "-reader"
+		})
+	}
+	awaitWithin(t, waitTimeout, time.Second, "the operator sees both jobs", func() error {
+		for name, job := range jobs {
+			require.NoError(t, job.ReportLoaders(t.Context(), []core.LoaderUsage{{
+				Job:         name,
+				Samples:     100,
+				Elapsed:     time.Second,
+				Transform:   900 * time.Millisecond,
+				LoopElapsed: time.Second,
+				LoopWait:    500 * time.Millisecond,
+			}}))
+		}
+		out := c.kvctl(t, "status").stdout
+		if strings.Count(out, "is limited by its own transform") != len(jobs) || strings.Count(out, "-reader") != len(jobs) {
+			return errors.New(out)
+		}
+		return nil
+	})
+
+	tokenFile, _ := c.token(t, "team", "vision:read")
+	for _, format := range []string{"table", "wide", "json"} {
+		out := succeeded(t, c.as(t, tokenFile, "status", "-o", format)).text()
+		require.Contains(t, out, "Job vision is limited by its own transform")
+		require.Contains(t, out, "vision-reader")
+		require.NotContains(t, out, "secret")
+	}
+
+	require.NotContains(t, c.logOf(t, 1), "PermissionDenied")
+
+	// The node itself withholds the other namespace, whatever the client does with the response.
+	team, err := admin.Dial(c.config(strings.TrimSpace(readFile(t, tokenFile))).Config)
+	require.NoError(t, err)
+	defer func() { _ = team.Close() }()
+	activity := fmt.Sprint(team.Activity(t.Context(), team.BacklogReport(t.Context()).Nodes))
+	require.Contains(t, activity, "vision-reader")
+	require.NotContains(t, activity, "secret")
+	require.NotContains(t, activity, "process_cpu")
 }

@@ -38,22 +38,20 @@ func TestRequireRDMA(t *testing.T) {
 	c.kvctl(t, "get", "transport/x", "--require-rdma", "--transport", "shm").failed(t, 2, `transport "shm"`)
 }
 
-// TestVerboseTransport checks that kvctl -v reports the transport chosen for each node and the
-// transport that served the get.
+// TestVerboseTransport checks that kvctl get -v reports the transport that served the get, and
+// why that transport is a slow one.
 func TestVerboseTransport(t *testing.T) {
 	testutil.Slow(t)
 	c := sharedNodes(t)
 	require.Zero(t, c.kvctl(t, "put", "transport/x", "y").code)
 	for transport, words := range map[string][]string{
-		"auto": {"node is read over shm", "reason=preferred", "served via shm"},
-		"shm":  {"node is read over shm", "reason=configured", "served via shm"},
-		"tcp":  {"node is read over tcp", "reason=configured", "served via tcp"},
-		"grpc": {"node is read over grpc", "served via grpc", "configured"},
+		"auto": {"served via shm"},
+		"shm":  {"served via shm"},
+		"tcp":  {"served via tcp", "read over tcp: configured"},
+		"grpc": {"served via grpc", "configured"},
 	} {
 		r := c.awaitVerboseGet(t, transport, words...)
-		for _, n := range c.Nodes() {
-			require.LessOrEqual(t, strings.Count(r.stderr, "address="+n.Address), 1, r.stderr)
-		}
+		require.NotContains(t, r.stderr, "level=", "no log lines surround the value")
 	}
 	if hasDevice() {
 		return

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -122,7 +123,7 @@ func testRollingUpgrade(t *testing.T, old, next release, packages string) {
 			succeeded(t, command{bin: tool, args: []string{"put", key, value}, env: c.env()}.run(t))
 			written[key] = value
 			r := succeeded(t, command{bin: tool, args: []string{"status"}, env: c.env()}.run(t))
-			require.Equal(t, 3, strings.Count(r.stdout, "serving"), r.stdout)
+			require.Len(t, regexp.MustCompile(`:\d+\W+serving`).FindAllString(r.stdout, -1), 3, r.stdout)
 			progress := fmt.Sprintf("next (protocol %d) on %d node", next.protocol.Max, upgraded)
 			require.Equal(t, upgraded == 1 || upgraded == 2, strings.Contains(r.stdout, progress), r.stdout)
 

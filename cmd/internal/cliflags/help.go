@@ -12,7 +12,7 @@ import (
 
 const (
 	groupAnnotation = "group"
-	helpWidth       = 100
+	helpWidth       = 80
 )
 
 // Group calls define(), which adds flags to fs. The help lists those flags under the given title.
@@ -125,7 +125,7 @@ func groupedFlags(fs *pflag.FlagSet) string {
 	return b.String()
 }
 
-// Reference returns the help of root and all its subcommands as a Markdown document.
+// Reference returns the help of root and all its visible subcommands as a Markdown document.
 func Reference(root *cobra.Command) string {
 	var b strings.Builder
 	b.WriteString("<!-- Generated from the command definitions by \"make generate\". Do not edit. -->\n")
@@ -134,7 +134,9 @@ func Reference(root *cobra.Command) string {
 		fmt.Fprintf(&b, "\n%s %s\n\n```text\n%s\n\n%s```\n",
 			heading, cmd.CommandPath(), cmp.Or(cmd.Long, cmd.Short), usage(cmd))
 		for _, sub := range cmd.Commands() {
-			write(sub, heading+"#")
+			if !sub.Hidden {
+				write(sub, heading+"#")
+			}
 		}
 	}
 	write(root, "#")

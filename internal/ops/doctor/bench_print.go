@@ -9,15 +9,14 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
-	"github.com/jedib0t/go-pretty/v6/table"
-	"github.com/jedib0t/go-pretty/v6/text"
 
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/bench"
 )
 
 // PrintBench writes what AddBench has measured, followed by the findings.
 func (r *Report) PrintBench(w io.Writer) {
-	p := printer{w}
+	p := newPrinter(w)
 	p.measurements(r)
 	p.findings(r)
 }
@@ -35,26 +34,18 @@ func (p printer) measurements(r *Report) {
 }
 
 func (p printer) workloads(measurements []bench.Measurement) {
-	t := p.table("call", "callers", "served by", "values/s", "MiB/s", "p50", "p99", "node CPU")
-	var columns []table.ColumnConfig
-	for _, name := range []string{"values/s", "MiB/s", "p50", "p99", "node CPU"} {
-		columns = append(columns, table.ColumnConfig{Name: name, Align: text.AlignRight, AlignHeader: text.AlignRight})
-	}
-	t.SetColumnConfigs(columns)
-	t.Style().Format.Header = text.FormatDefault // the case of a unit matters
-	for i, m := range measurements {
-		if i > 0 && m.Call() != measurements[i-1].Call() {
-			t.AppendSeparator()
-		}
+	t := p.w.Table(
+		terminal.Word("CALL"), terminal.Number("CALLERS"), terminal.Text("SERVED BY"), terminal.Number("VALUES/s"),
+		terminal.Number("MiB/s"), terminal.Number("P50"), terminal.Number("P99").Wide(), terminal.Number("NODE CPU"))
+	for _, m := range measurements {
 		mebibytes := m.ValuesPerSecond * float64(m.ValueBytes) / humanize.MiByte
-		t.AppendRow(table.Row{
-			m.Call(), m.Callers, servedBy(m), formatNumber(m.ValuesPerSecond), formatNumber(mebibytes),
-			formatLatency(m.P50), formatP99(m), formatCPUTime(m.NodeCPU),
-		})
+		t.Append(m.Call(), m.Callers, servedBy(m), formatNumber(m.ValuesPerSecond), formatNumber(mebibytes),
+			formatLatency(m.P50), formatP99(m), formatCPUTime(m.NodeCPU))
 	}
-	t.Render()
-	p.line("p50 and p99 are per call. Node CPU is the time that all nodes spend per value.")
-	p.line("It is an upper bound (<) where the calls cost them less than their other work.")
+	_ = t.Flush()
+	p.line("")
+	p.line("Latency is per call. NODE CPU is the time that all nodes spend per value.")
+	p.line("It is an upper bound (<) where the calls cost less than the nodes' other work.")
 }
 
 func (p printer) verifications(verifications []bench.Verification) {

@@ -33,9 +33,9 @@ func TestFailedBenchIsAProblem(t *testing.T) {
 
 func TestRowNamesWhatServedIt(t *testing.T) {
 	for want, bytes := range map[string]map[string]uint64{
-		"│ verbs ":              {"verbs": 1e6},
-		"│ 99% verbs, 1% grpc":  {"verbs": 1e6, "grpc": 1},
-		"│ 0% verbs, 100% grpc": {"grpc": 1e6},
+		"  verbs  ":             {"verbs": 1e6},
+		"  99% verbs, 1% grpc":  {"verbs": 1e6, "grpc": 1},
+		"  0% verbs, 100% grpc": {"grpc": 1e6},
 	} {
 		m := bench.Measurement{
 			Workload: bench.Workload{Operation: bench.Get},

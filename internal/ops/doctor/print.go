@@ -12,19 +12,15 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
-	"github.com/jedib0t/go-pretty/v6/table"
-	"github.com/jedib0t/go-pretty/v6/text"
 
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// textWidth is the width at which table cells wrap.
-const textWidth = 60
-
 // Print writes each host's report, and then their summaries and the errors.
 func (r *SiteReport) Print(w io.Writer) {
-	p := printer{w}
+	p := newPrinter(w)
 	for _, host := range r.Hosts {
 		p.line("== %s", host.Host.Name)
 		host.Print(w)
@@ -38,9 +34,10 @@ func (r *SiteReport) Print(w io.Writer) {
 	}
 }
 
-// Print writes the findings as a table, followed by the underlying facts.
+// Print writes the findings, followed by the underlying facts. To choose the columns of the tables, pass a
+// [terminal.Writer].
 func (r *Report) Print(w io.Writer) {
-	p := printer{w}
+	p := newPrinter(w)
 	p.findings(r)
 	p.host(r.Host)
 	p.rdma(r)
@@ -68,46 +65,32 @@ func (r *Report) Summary() string {
 	return english.Plural(problems, "problem", "") + ", " + english.Plural(notices, "notice", "")
 }
 
-type printer struct{ w io.Writer }
+// A printer ignores write errors, which the caller's writer can record.
+type printer struct{ w *terminal.Writer }
+
+func newPrinter(w io.Writer) printer { return printer{terminal.NewWriter(w)} }
 
 func (p printer) line(format string, args ...any) { fmt.Fprintf(p.w, format+"\n", args...) }
 
-func (p printer) table(header ...any) table.Writer {
-	t := table.NewWriter()
-	t.SetOutputMirror(p.w)
-	t.SetStyle(table.StyleLight)
-	t.AppendHeader(header)
-	return t
-}
-
-// wrapColumns wraps the text in the given columns, numbered from 1.
-func wrapColumns(t table.Writer, columns ...int) {
-	var c []table.ColumnConfig
-	for _, n := range columns {
-		c = append(c, table.ColumnConfig{Number: n, WidthMax: textWidth, WidthMaxEnforcer: text.WrapSoft})
-	}
-	t.SetColumnConfigs(c)
+// flush prints a table after an empty line.
+func (p printer) flush(t *terminal.Table) {
+	p.line("")
+	_ = t.Flush()
 }
 
 func (p printer) findings(r *Report) {
 	p.line("%s", r.Summary())
-	if len(r.Findings) == 0 {
-		return
-	}
-	t := p.table("level", "area", "finding", "remedy")
-	wrapColumns(t, 3, 4)
-	t.Style().Options.SeparateRows = true
 	for _, f := range r.Findings {
-		t.AppendRow(table.Row{f.Level, f.Area, f.Message, f.Remedy})
+		p.line("\n%s (%s):\n  %s", f.Level, f.Area, f.Message)
+		if f.Remedy != "" {
+			p.line("  remedy: %s", f.Remedy)
+		}
 	}
-	t.Render()
 }
 
 func (p printer) host(h Host) {
-	p.line("\nTHIS HOST")
-	t := p.table("", "")
-	t.ResetHeaders()
-	row := func(name, format string, args ...any) { t.AppendRow(table.Row{name, fmt.Sprintf(format, args...)}) }
+	t := p.w.Table(terminal.Word("THIS HOST"), terminal.Text(""))
+	row := func(name, format string, args ...any) { t.Append(name, fmt.Sprintf(format, args...)) }
 	row("kernel", "%s", orNone(h.Kernel))
 	row("user", "%d", h.UID)
 	row("container", "%s", orNone(h.Container))
@@ -151,7 +134,7 @@ func (p printer) host(h Host) {
 	if len(h.CgroupRDMA) > 0 {
 		row("cgroup limits", "%s", strings.Join(h.CgroupRDMA, "; "))
 	}
-	t.Render()
+	p.flush(t)
 }
 
 func orNone(s string) string { return cmp.Or(s, "none") }
@@ -167,47 +150,48 @@ func (p printer) rdma(r *Report) {
 	v := r.RDMA
 	p.line("\nRDMA DEVICES")
 	p.line("%s", v.Verdict)
-	t := p.table("library", "found", "version", "file")
-	wrapColumns(t, 4)
-	for _, l := range v.Libraries {
-		t.AppendRow(table.Row{l.Name, yesNo(l.Found), l.Version, l.Path + l.Problem})
-	}
-	t.Render()
 	p.line("%s; memlock limit: %s", v.Build, v.Memlock.Verdict)
+	t := p.w.Table(terminal.Text("LIBRARY"), terminal.Word("FOUND"), terminal.Text("VERSION").Wide(),
+		terminal.Text("FILE"))
+	for _, l := range v.Libraries {
+		t.Append(l.Name, yesNo(l.Found), l.Version, l.Path+l.Problem)
+	}
+	p.flush(t)
 	if len(v.Devices) == 0 {
 		return
 	}
-	devices := p.table("device", "used", "kind", "driver", "firmware", "NUMA", "queue pairs",
-		"regions", "READs in/out", "verdict")
-	ports := p.table("device", "port", "used", "state", "link", "rate", "MTU", "LID", "verdict")
-	gids := p.table("device", "port", "index", "GID", "type", "interface", "rank", "used", "verdict")
-	wrapColumns(devices, 10)
-	wrapColumns(ports, 9)
-	wrapColumns(gids, 9)
+	devices := p.w.Table(
+		terminal.Text("DEVICE"), terminal.Word("USED"), terminal.Word("KIND"), terminal.Text("DRIVER"),
+		terminal.Word("FIRMWARE").Wide(), terminal.Word("NUMA"), terminal.Number("QUEUE PAIRS").Wide(),
+		terminal.Number("REGIONS").Wide(), terminal.Number("READS IN/OUT").Wide(), terminal.Text("VERDICT"))
+	ports := p.w.Table(
+		terminal.Text("DEVICE"), terminal.Number("PORT"), terminal.Word("USED"), terminal.Text("STATE"),
+		terminal.Word("LINK"), terminal.Word("RATE"), terminal.Word("MTU").Wide(), terminal.Number("LID").Wide(),
+		terminal.Text("VERDICT"))
+	gids := p.w.Table(
+		terminal.Text("DEVICE"), terminal.Number("PORT"), terminal.Number("INDEX"), terminal.Text("GID"),
+		terminal.Word("TYPE").Wide(), terminal.Word("INTERFACE").Wide(), terminal.Number("RANK").Wide(),
+		terminal.Word("USED"), terminal.Text("VERDICT"))
 	for _, d := range v.Devices {
 		numa := "unknown"
 		if d.NUMANode >= 0 {
 			numa = strconv.Itoa(d.NUMANode)
 		}
-		devices.AppendRow(table.Row{d.Name, yesNo(d.Used), d.Transport, d.Driver, d.Firmware, numa,
+		devices.Append(d.Name, yesNo(d.Used), d.Transport, d.Driver, d.Firmware, numa,
 			d.Limits.QueuePairs, d.Limits.Regions,
-			fmt.Sprintf("%d/%d", d.Limits.ReadsServed, d.Limits.ReadsOutbound), d.Verdict})
+			fmt.Sprintf("%d/%d", d.Limits.ReadsServed, d.Limits.ReadsOutbound), d.Verdict)
 		for _, port := range d.Ports {
-			ports.AppendRow(table.Row{
-				d.Name, port.Number, yesNo(port.Used), port.State + ", " + port.PhysicalState, port.LinkLayer,
-				rate(port), fmt.Sprintf("%d of %d", port.MTU, port.MaxMTU), port.LID, port.Verdict,
-			})
+			ports.Append(d.Name, port.Number, yesNo(port.Used), port.State+", "+port.PhysicalState, port.LinkLayer,
+				rate(port), fmt.Sprintf("%d of %d", port.MTU, port.MaxMTU), port.LID, port.Verdict)
 			for _, g := range port.GIDs {
-				gids.AppendRow(table.Row{
-					d.Name, port.Number, g.Index, g.Address, g.Type, g.Netdev, g.Rank, yesNo(g.Used), g.Verdict,
-				})
+				gids.Append(d.Name, port.Number, g.Index, g.Address, g.Type, g.Netdev, g.Rank, yesNo(g.Used), g.Verdict)
 			}
 		}
 	}
-	devices.Render()
-	ports.Render()
-	if gids.Length() > 0 {
-		gids.Render()
+	p.flush(devices)
+	p.flush(ports)
+	if gids.Len() > 0 {
+		p.flush(gids)
 	}
 }
 
@@ -226,15 +210,13 @@ func (p printer) cluster(c *Cluster) {
 		p.line("%s", c.Error)
 		return
 	}
-	t := p.table("node", "address", "same host", "transport", "usable", "READ p50",
-		"p99", "connect", "confidential", "detail")
-	wrapColumns(t, 10)
-	for i, n := range c.Nodes {
-		if i > 0 {
-			t.AppendSeparator()
-		}
+	t := p.w.Table(
+		terminal.Number("NODE"), terminal.Text("ADDRESS").Wide(), terminal.Word("SAME HOST").Wide(),
+		terminal.Word("TRANSPORT"), terminal.Word("USABLE"), terminal.Number("READ P50"), terminal.Number("P99").Wide(),
+		terminal.Number("CONNECT").Wide(), terminal.Word("CONFIDENTIAL").Wide(), terminal.Text("DETAIL"))
+	for _, n := range c.Nodes {
 		if n.Error != "" {
-			t.AppendRow(table.Row{n.ID, n.Address, "", "", "no", "", "", "", "", n.Error})
+			t.Append(n.ID, n.Address, "", "", "no", "", "", "", "", n.Error)
 			continue
 		}
 		for _, path := range n.Paths {
@@ -248,24 +230,25 @@ func (p printer) cluster(c *Cluster) {
 			for _, r := range path.Rails {
 				why = strings.TrimSpace(fmt.Sprintf("%s\nrail %s:%d to %s:%d", why, r.Device, r.Port, r.RemoteDevice, r.RemotePort))
 			}
-			t.AppendRow(table.Row{
-				n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable),
+			t.Append(n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable),
 				formatLatency(path.P50), formatLatency(path.P99), formatLatency(path.Connect),
-				yesNo(path.Confidential), why,
-			})
+				yesNo(path.Confidential), why)
 		}
 	}
-	t.Render()
-	p.line("Latency is measured with %d READs of 64 bytes per transport after a warm-up (RPCs for grpc).", c.ReadsMeasured)
+	p.flush(t)
+	p.line("Latency is measured with %d READs of 64 bytes after a warm-up (RPCs for grpc).", c.ReadsMeasured)
 }
 
 func (p printer) network(n *Network) {
 	p.line("NETWORK")
-	t := p.table("node", "path", "p50", "p99", "bandwidth", "of link", "retransmits", "congestion")
+	t := p.w.Table(
+		terminal.Number("NODE"), terminal.Text("PATH"), terminal.Number("P50"), terminal.Number("P99"),
+		terminal.Number("BANDWIDTH"), terminal.Text("OF LINK"), terminal.Number("RETRANSMITS").Wide(),
+		terminal.Number("CONGESTION").Wide())
 	for _, result := range n.Results {
-		t.AppendRow(result.row())
+		t.Append(result.row()...)
 	}
-	t.Render()
+	_ = t.Flush()
 	for _, result := range n.Results {
 		if result.Error != "" {
 			p.line("node %d, %s: %s", result.NodeID, result.path(), result.Error)
@@ -275,9 +258,9 @@ func (p printer) network(n *Network) {
 
 const unknown = "-"
 
-func (r *Measurement) row() table.Row {
+func (r *Measurement) row() []any {
 	if r.Error != "" {
-		return table.Row{r.NodeID, r.path(), "failed", unknown, unknown, unknown, unknown, unknown}
+		return []any{r.NodeID, r.path(), "failed", unknown, unknown, unknown, unknown, unknown}
 	}
 	bandwidth := unknown
 	ofLink := unknown
@@ -293,7 +276,7 @@ func (r *Measurement) row() table.Row {
 		retransmits = fmt.Sprint(r.Counters.sum(retransmissionCounters))
 		congestion = fmt.Sprint(r.Counters.sum(congestionCounters))
 	}
-	return table.Row{
+	return []any{
 		r.NodeID, r.path(), formatLatency(r.P50), formatLatency(r.P99),
 		bandwidth, ofLink, retransmits, congestion,
 	}
