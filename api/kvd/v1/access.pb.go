@@ -2091,6 +2091,112 @@ func (x *NamespaceInfo) GetBucketDefault() bool {
 	return false
 }
 
+// NamespaceDrops records the drops of writable namespaces that had a name, so that gateways can be fenced. See
+// server/internal/cluster/meta/drops.go.
+type NamespaceDrops struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Latest        []*NamespaceDrops_Drop `protobuf:"bytes,1,rep,name=latest,proto3" json:"latest,omitempty"` // The latest drop of each name, in order of their numbers.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NamespaceDrops) Reset() {
+	*x = NamespaceDrops{}
+	mi := &file_kvd_v1_access_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NamespaceDrops) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NamespaceDrops) ProtoMessage() {}
+
+func (x *NamespaceDrops) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NamespaceDrops.ProtoReflect.Descriptor instead.
+func (*NamespaceDrops) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *NamespaceDrops) GetLatest() []*NamespaceDrops_Drop {
+	if x != nil {
+		return x.Latest
+	}
+	return nil
+}
+
+type NamespaceDrops_Drop struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"` // Counts the drops of the cluster and its predecessors, from 1.
+	NamespaceId   uint32                 `protobuf:"varint,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"` // Empty if the drop stands for all earlier ones too, and so matches any name.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NamespaceDrops_Drop) Reset() {
+	*x = NamespaceDrops_Drop{}
+	mi := &file_kvd_v1_access_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NamespaceDrops_Drop) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NamespaceDrops_Drop) ProtoMessage() {}
+
+func (x *NamespaceDrops_Drop) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NamespaceDrops_Drop.ProtoReflect.Descriptor instead.
+func (*NamespaceDrops_Drop) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{23, 0}
+}
+
+func (x *NamespaceDrops_Drop) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *NamespaceDrops_Drop) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *NamespaceDrops_Drop) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
@@ -2289,7 +2395,13 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x124\n" +
 	"\townership\x18Z \x01(\v2\x16.kvd.v1.WriteOwnershipR\townership\x12#\n" +
 	"\rcollection_id\x18[ \x01(\x06R\fcollectionId\x12%\n" +
-	"\x0ebucket_default\x18\\ \x01(\bR\rbucketDefault*'\n" +
+	"\x0ebucket_default\x18\\ \x01(\bR\rbucketDefault\"\x9c\x01\n" +
+	"\x0eNamespaceDrops\x123\n" +
+	"\x06latest\x18\x01 \x03(\v2\x1b.kvd.v1.NamespaceDrops.DropR\x06latest\x1aU\n" +
+	"\x04Drop\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12!\n" +
+	"\fnamespace_id\x18\x02 \x01(\rR\vnamespaceId\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name*'\n" +
 	"\x04Role\x12\x0f\n" +
 	"\vROLE_SERVER\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -2314,7 +2426,7 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_kvd_v1_access_proto_goTypes = []any{
 	(Role)(0),                   // 0: kvd.v1.Role
 	(*OpenSessionRequest)(nil),  // 1: kvd.v1.OpenSessionRequest
@@ -2340,17 +2452,19 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*ClientUsage)(nil),         // 21: kvd.v1.ClientUsage
 	(*ReportReadsResponse)(nil), // 22: kvd.v1.ReportReadsResponse
 	(*NamespaceInfo)(nil),       // 23: kvd.v1.NamespaceInfo
-	(*Timeline)(nil),            // 24: kvd.v1.Timeline
-	(*WriteOwnership)(nil),      // 25: kvd.v1.WriteOwnership
+	(*NamespaceDrops)(nil),      // 24: kvd.v1.NamespaceDrops
+	(*NamespaceDrops_Drop)(nil), // 25: kvd.v1.NamespaceDrops.Drop
+	(*Timeline)(nil),            // 26: kvd.v1.Timeline
+	(*WriteOwnership)(nil),      // 27: kvd.v1.WriteOwnership
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
-	24, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
+	26, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
 	3,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
 	6,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
 	4,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
 	5,  // 4: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
 	16, // 5: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
-	24, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
+	26, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
 	5,  // 7: kvd.v1.Topology.members:type_name -> kvd.v1.Member
 	14, // 8: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
 	0,  // 9: kvd.v1.Member.role:type_name -> kvd.v1.Role
@@ -2363,22 +2477,23 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	20, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
 	17, // 17: kvd.v1.ReportReadsRequest.key_reads:type_name -> kvd.v1.KeyRead
 	19, // 18: kvd.v1.ReportReadsRequest.gets:type_name -> kvd.v1.GetCounts
-	25, // 19: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
-	1,  // 20: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	7,  // 21: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	9,  // 22: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	12, // 23: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	18, // 24: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	2,  // 25: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	8,  // 26: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	10, // 27: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	13, // 28: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	22, // 29: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	25, // [25:30] is the sub-list for method output_type
-	20, // [20:25] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	27, // 19: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
+	25, // 20: kvd.v1.NamespaceDrops.latest:type_name -> kvd.v1.NamespaceDrops.Drop
+	1,  // 21: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	7,  // 22: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	9,  // 23: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	12, // 24: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	18, // 25: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 26: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	8,  // 27: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	10, // 28: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	13, // 29: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	22, // 30: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	26, // [26:31] is the sub-list for method output_type
+	21, // [21:26] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -2399,7 +2514,7 @@ func file_kvd_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

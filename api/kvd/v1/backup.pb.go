@@ -36,6 +36,7 @@ type BackupCluster struct {
 	TakenUnixMs     int64            `protobuf:"varint,9,opt,name=taken_unix_ms,json=takenUnixMs,proto3" json:"taken_unix_ms,omitempty"`
 	MaxInlineBytes  uint64           `protobuf:"varint,10,opt,name=max_inline_bytes,json=maxInlineBytes,proto3" json:"max_inline_bytes,omitempty"`    // Inline size limit of the exporting node.
 	LastNamespaceId uint32           `protobuf:"varint,11,opt,name=last_namespace_id,json=lastNamespaceId,proto3" json:"last_namespace_id,omitempty"` // The highest ID ever issued.
+	Drops           *NamespaceDrops  `protobuf:"bytes,12,opt,name=drops,proto3" json:"drops,omitempty"`                                               // For a successor. A restore ignores it, because it fences all gateways anyway.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -145,6 +146,13 @@ func (x *BackupCluster) GetLastNamespaceId() uint32 {
 		return x.LastNamespaceId
 	}
 	return 0
+}
+
+func (x *BackupCluster) GetDrops() *NamespaceDrops {
+	if x != nil {
+		return x.Drops
+	}
+	return nil
 }
 
 // StateSnapshot is what a cluster keeps in its state.
@@ -1017,7 +1025,7 @@ var File_kvd_v1_backup_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x10kvd/v1/log.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\x85\x03\n" +
+	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x10kvd/v1/log.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xb3\x03\n" +
 	"\rBackupCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -1033,7 +1041,8 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\rtaken_unix_ms\x18\t \x01(\x03R\vtakenUnixMs\x12(\n" +
 	"\x10max_inline_bytes\x18\n" +
 	" \x01(\x04R\x0emaxInlineBytes\x12*\n" +
-	"\x11last_namespace_id\x18\v \x01(\rR\x0flastNamespaceId\"\xe2\x03\n" +
+	"\x11last_namespace_id\x18\v \x01(\rR\x0flastNamespaceId\x12,\n" +
+	"\x05drops\x18\f \x01(\v2\x16.kvd.v1.NamespaceDropsR\x05drops\"\xe2\x03\n" +
 	"\rStateSnapshot\x12/\n" +
 	"\acluster\x18\x01 \x01(\v2\x15.kvd.v1.BackupClusterR\acluster\x12?\n" +
 	"\bcatalogs\x18\x02 \x03(\v2#.kvd.v1.StateSnapshot.CatalogsEntryR\bcatalogs\x12<\n" +
@@ -1150,43 +1159,45 @@ var file_kvd_v1_backup_proto_goTypes = []any{
 	nil,                           // 18: kvd.v1.StateSnapshot.LossesEntry
 	(*NamespaceInfo)(nil),         // 19: kvd.v1.NamespaceInfo
 	(*TokenRecord)(nil),           // 20: kvd.v1.TokenRecord
-	(*Catalog)(nil),               // 21: kvd.v1.Catalog
-	(*StateFile)(nil),             // 22: kvd.v1.StateFile
-	(*Losses)(nil),                // 23: kvd.v1.Losses
+	(*NamespaceDrops)(nil),        // 21: kvd.v1.NamespaceDrops
+	(*Catalog)(nil),               // 22: kvd.v1.Catalog
+	(*StateFile)(nil),             // 23: kvd.v1.StateFile
+	(*Losses)(nil),                // 24: kvd.v1.Losses
 }
 var file_kvd_v1_backup_proto_depIdxs = []int32{
 	19, // 0: kvd.v1.BackupCluster.namespaces:type_name -> kvd.v1.NamespaceInfo
 	20, // 1: kvd.v1.BackupCluster.tokens:type_name -> kvd.v1.TokenRecord
-	0,  // 2: kvd.v1.StateSnapshot.cluster:type_name -> kvd.v1.BackupCluster
-	16, // 3: kvd.v1.StateSnapshot.catalogs:type_name -> kvd.v1.StateSnapshot.CatalogsEntry
-	17, // 4: kvd.v1.StateSnapshot.indexes:type_name -> kvd.v1.StateSnapshot.IndexesEntry
-	18, // 5: kvd.v1.StateSnapshot.losses:type_name -> kvd.v1.StateSnapshot.LossesEntry
-	3,  // 6: kvd.v1.BackupItems.items:type_name -> kvd.v1.BackupItem
-	2,  // 7: kvd.v1.OpenExportResponse.shard:type_name -> kvd.v1.BackupShard
-	0,  // 8: kvd.v1.OpenExportResponse.cluster:type_name -> kvd.v1.BackupCluster
-	3,  // 9: kvd.v1.ReadExportResponse.items:type_name -> kvd.v1.BackupItem
-	3,  // 10: kvd.v1.ImportRequest.items:type_name -> kvd.v1.BackupItem
-	19, // 11: kvd.v1.ImportClusterRequest.namespaces:type_name -> kvd.v1.NamespaceInfo
-	20, // 12: kvd.v1.ImportClusterRequest.tokens:type_name -> kvd.v1.TokenRecord
-	19, // 13: kvd.v1.ImportClusterResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	21, // 14: kvd.v1.StateSnapshot.CatalogsEntry.value:type_name -> kvd.v1.Catalog
-	22, // 15: kvd.v1.StateSnapshot.IndexesEntry.value:type_name -> kvd.v1.StateFile
-	23, // 16: kvd.v1.StateSnapshot.LossesEntry.value:type_name -> kvd.v1.Losses
-	6,  // 17: kvd.v1.Backup.OpenExport:input_type -> kvd.v1.OpenExportRequest
-	8,  // 18: kvd.v1.Backup.ReadExport:input_type -> kvd.v1.ReadExportRequest
-	10, // 19: kvd.v1.Backup.CloseExport:input_type -> kvd.v1.CloseExportRequest
-	12, // 20: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
-	14, // 21: kvd.v1.Backup.ImportCluster:input_type -> kvd.v1.ImportClusterRequest
-	7,  // 22: kvd.v1.Backup.OpenExport:output_type -> kvd.v1.OpenExportResponse
-	9,  // 23: kvd.v1.Backup.ReadExport:output_type -> kvd.v1.ReadExportResponse
-	11, // 24: kvd.v1.Backup.CloseExport:output_type -> kvd.v1.CloseExportResponse
-	13, // 25: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
-	15, // 26: kvd.v1.Backup.ImportCluster:output_type -> kvd.v1.ImportClusterResponse
-	22, // [22:27] is the sub-list for method output_type
-	17, // [17:22] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	21, // 2: kvd.v1.BackupCluster.drops:type_name -> kvd.v1.NamespaceDrops
+	0,  // 3: kvd.v1.StateSnapshot.cluster:type_name -> kvd.v1.BackupCluster
+	16, // 4: kvd.v1.StateSnapshot.catalogs:type_name -> kvd.v1.StateSnapshot.CatalogsEntry
+	17, // 5: kvd.v1.StateSnapshot.indexes:type_name -> kvd.v1.StateSnapshot.IndexesEntry
+	18, // 6: kvd.v1.StateSnapshot.losses:type_name -> kvd.v1.StateSnapshot.LossesEntry
+	3,  // 7: kvd.v1.BackupItems.items:type_name -> kvd.v1.BackupItem
+	2,  // 8: kvd.v1.OpenExportResponse.shard:type_name -> kvd.v1.BackupShard
+	0,  // 9: kvd.v1.OpenExportResponse.cluster:type_name -> kvd.v1.BackupCluster
+	3,  // 10: kvd.v1.ReadExportResponse.items:type_name -> kvd.v1.BackupItem
+	3,  // 11: kvd.v1.ImportRequest.items:type_name -> kvd.v1.BackupItem
+	19, // 12: kvd.v1.ImportClusterRequest.namespaces:type_name -> kvd.v1.NamespaceInfo
+	20, // 13: kvd.v1.ImportClusterRequest.tokens:type_name -> kvd.v1.TokenRecord
+	19, // 14: kvd.v1.ImportClusterResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	22, // 15: kvd.v1.StateSnapshot.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	23, // 16: kvd.v1.StateSnapshot.IndexesEntry.value:type_name -> kvd.v1.StateFile
+	24, // 17: kvd.v1.StateSnapshot.LossesEntry.value:type_name -> kvd.v1.Losses
+	6,  // 18: kvd.v1.Backup.OpenExport:input_type -> kvd.v1.OpenExportRequest
+	8,  // 19: kvd.v1.Backup.ReadExport:input_type -> kvd.v1.ReadExportRequest
+	10, // 20: kvd.v1.Backup.CloseExport:input_type -> kvd.v1.CloseExportRequest
+	12, // 21: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
+	14, // 22: kvd.v1.Backup.ImportCluster:input_type -> kvd.v1.ImportClusterRequest
+	7,  // 23: kvd.v1.Backup.OpenExport:output_type -> kvd.v1.OpenExportResponse
+	9,  // 24: kvd.v1.Backup.ReadExport:output_type -> kvd.v1.ReadExportResponse
+	11, // 25: kvd.v1.Backup.CloseExport:output_type -> kvd.v1.CloseExportResponse
+	13, // 26: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
+	15, // 27: kvd.v1.Backup.ImportCluster:output_type -> kvd.v1.ImportClusterResponse
+	23, // [23:28] is the sub-list for method output_type
+	18, // [18:23] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_backup_proto_init() }

@@ -963,7 +963,10 @@ func (x *PlannedMove) GetReason() string {
 }
 
 type StatusRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node first tries to learn of all changes of namespaces that have been acknowledged. It answers
+	// without them if the meta group has no quorum.
+	CatchUp       bool `protobuf:"varint,1,opt,name=catch_up,json=catchUp,proto3" json:"catch_up,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -996,6 +999,13 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *StatusRequest) GetCatchUp() bool {
+	if x != nil {
+		return x.CatchUp
+	}
+	return false
 }
 
 type StatusResponse struct {
@@ -1049,7 +1059,7 @@ type StatusResponse struct {
 	CertificateExpiresUnixMs int64        `protobuf:"varint,62,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`
 	RootTokenFingerprint     string       `protobuf:"bytes,63,opt,name=root_token_fingerprint,json=rootTokenFingerprint,proto3" json:"root_token_fingerprint,omitempty"` // Equal on nodes with the same root token; empty without one.
 	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`                                                             // Unset if the cluster keeps no state.
-	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // That of a namespace which has not been rolled back.
+	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // For a gateway that starts now.
 	Pairs                    *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
 	Protocol                 uint32       `protobuf:"varint,64,opt,name=protocol,proto3" json:"protocol,omitempty"`                      // The newest protocol version that the node supports.
 	Rdma                     *RDMAStatus  `protobuf:"bytes,70,opt,name=rdma,proto3" json:"rdma,omitempty"`                               // Unset if the node is configured not to use RDMA.
@@ -3657,8 +3667,9 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x03add\x18\x02 \x01(\x04R\x03add\x12\x16\n" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\x90\r\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"*\n" +
+	"\rStatusRequest\x12\x19\n" +
+	"\bcatch_up\x18\x01 \x01(\bR\acatchUp\"\x90\r\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +

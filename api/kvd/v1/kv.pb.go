@@ -931,7 +931,8 @@ type Timeline struct {
 	NamespaceId  uint32                 `protobuf:"varint,85,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`   // The namespace whose rollbacks last_rollback counts; zero until a gateway opens one.
 	// The client relays the changes of jobs that it cannot tell apart. No rollback fences it. Instead, it may
 	// change nothing in the directory of an unresolved Loss.
-	Gateway       bool `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`
+	Gateway       bool   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`
+	LastDrop      uint64 `protobuf:"varint,86,opt,name=last_drop,json=lastDrop,proto3" json:"last_drop,omitempty"` // For a gateway, the number of the latest drop before it started. See NamespaceDrops.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1006,6 +1007,13 @@ func (x *Timeline) GetGateway() bool {
 		return x.Gateway
 	}
 	return false
+}
+
+func (x *Timeline) GetLastDrop() uint64 {
+	if x != nil {
+		return x.LastDrop
+	}
+	return 0
 }
 
 type PutRequest struct {
@@ -2603,8 +2611,9 @@ type ListResponse_Item struct {
 	OriginVersion  []byte                 `protobuf:"bytes,9,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // Set by Cache.Browse, and for a clean write-back key.
 	Deleted        bool                   `protobuf:"varint,10,opt,name=deleted,proto3" json:"deleted,omitempty"`                                // The key has a tombstone, or the common prefix has nothing else.
 	// The key has a queued change. For a common prefix, its first key has, and is not deleted.
-	Dirty         bool `protobuf:"varint,11,opt,name=dirty,proto3" json:"dirty,omitempty"`
-	Foreign       bool `protobuf:"varint,12,opt,name=foreign,proto3" json:"foreign,omitempty"` // The write-back key stands for an object that was not written through the cluster.
+	Dirty         bool   `protobuf:"varint,11,opt,name=dirty,proto3" json:"dirty,omitempty"`
+	Foreign       bool   `protobuf:"varint,12,opt,name=foreign,proto3" json:"foreign,omitempty"`                           // The write-back key stands for an object that was not written through the cluster.
+	GatewayEtag   string `protobuf:"bytes,13,opt,name=gateway_etag,json=gatewayEtag,proto3" json:"gateway_etag,omitempty"` // See layout.Attributes.GatewayETag.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2716,6 +2725,13 @@ func (x *ListResponse_Item) GetForeign() bool {
 	return false
 }
 
+func (x *ListResponse_Item) GetGatewayEtag() string {
+	if x != nil {
+		return x.GatewayEtag
+	}
+	return ""
+}
+
 var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
@@ -2782,7 +2798,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
 	"ackedBelow\x12\x1b\n" +
-	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\xc8\x01\n" +
+	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\xe5\x01\n" +
 	"\bTimeline\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -2792,7 +2808,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"generation\x12#\n" +
 	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\x12!\n" +
 	"\fnamespace_id\x18U \x01(\rR\vnamespaceId\x12\x18\n" +
-	"\agateway\x18P \x01(\bR\agateway\"\xa7\x05\n" +
+	"\agateway\x18P \x01(\bR\agateway\x12\x1b\n" +
+	"\tlast_drop\x18V \x01(\x04R\blastDrop\"\xa7\x05\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2891,12 +2908,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xb3\x04\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xd6\x04\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x19\n" +
 	"\blast_key\x18\x04 \x01(\fR\alastKey\x128\n" +
-	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xba\x02\n" +
+	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xdd\x02\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
@@ -2909,7 +2926,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\adeleted\x18\n" +
 	" \x01(\bR\adeleted\x12\x14\n" +
 	"\x05dirty\x18\v \x01(\bR\x05dirty\x12\x18\n" +
-	"\aforeign\x18\f \x01(\bR\aforeign\x1aL\n" +
+	"\aforeign\x18\f \x01(\bR\aforeign\x12!\n" +
+	"\fgateway_etag\x18\r \x01(\tR\vgatewayEtag\x1aL\n" +
 	"\vErrorsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"R\n" +

@@ -1174,6 +1174,7 @@ type StateOp struct {
 	LastNamespaceId uint32                 `protobuf:"varint,5,opt,name=last_namespace_id,json=lastNamespaceId,proto3" json:"last_namespace_id,omitempty"` // IDs up to this one are never issued.
 	ReplaceTokens   bool                   `protobuf:"varint,6,opt,name=replace_tokens,json=replaceTokens,proto3" json:"replace_tokens,omitempty"`
 	Tokens          []*TokenRecord         `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	Drops           *NamespaceDrops        `protobuf:"bytes,8,opt,name=drops,proto3" json:"drops,omitempty"` // Replaces the cluster's record if it has a later drop.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1253,6 +1254,13 @@ func (x *StateOp) GetReplaceTokens() bool {
 func (x *StateOp) GetTokens() []*TokenRecord {
 	if x != nil {
 		return x.Tokens
+	}
+	return nil
+}
+
+func (x *StateOp) GetDrops() *NamespaceDrops {
+	if x != nil {
+		return x.Drops
 	}
 	return nil
 }
@@ -2020,7 +2028,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +
 	"\thash_seed\x18\x03 \x01(\x04R\bhashSeed\x12\x1f\n" +
 	"\vshard_count\x18\x04 \x01(\rR\n" +
-	"shardCount\"\xb4\x02\n" +
+	"shardCount\"\xe2\x02\n" +
 	"\aStateOp\x12.\n" +
 	"\bprevious\x18\x01 \x01(\v2\x12.kvd.v1.StateLeaseR\bprevious\x12(\n" +
 	"\x05lease\x18\x02 \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x125\n" +
@@ -2030,7 +2038,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\adropped\x18\x04 \x03(\rR\adropped\x12*\n" +
 	"\x11last_namespace_id\x18\x05 \x01(\rR\x0flastNamespaceId\x12%\n" +
 	"\x0ereplace_tokens\x18\x06 \x01(\bR\rreplaceTokens\x12+\n" +
-	"\x06tokens\x18\a \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\"\xae\x01\n" +
+	"\x06tokens\x18\a \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\x12,\n" +
+	"\x05drops\x18\b \x01(\v2\x16.kvd.v1.NamespaceDropsR\x05drops\"\xae\x01\n" +
 	"\aTokenOp\x12+\n" +
 	"\x06create\x18\x01 \x01(\v2\x13.kvd.v1.TokenRecordR\x06create\x12\x16\n" +
 	"\x06revoke\x18\x02 \x01(\tR\x06revoke\x12+\n" +
@@ -2122,10 +2131,11 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*OwnershipOp)(nil),            // 34: kvd.v1.OwnershipOp
 	(*CollectionOp)(nil),           // 35: kvd.v1.CollectionOp
 	(*StateLease)(nil),             // 36: kvd.v1.StateLease
-	(*GrantAccountRequest)(nil),    // 37: kvd.v1.GrantAccountRequest
-	(*TokenInfo)(nil),              // 38: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 39: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 40: kvd.v1.NodeState
+	(*NamespaceDrops)(nil),         // 37: kvd.v1.NamespaceDrops
+	(*GrantAccountRequest)(nil),    // 38: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 39: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 40: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 41: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -2167,23 +2177,24 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	36, // 36: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
 	32, // 37: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
 	11, // 38: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
-	11, // 39: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	12, // 40: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	37, // 41: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
-	38, // 42: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	39, // 43: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	39, // 44: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	14, // 45: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	40, // 46: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	16, // 47: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	17, // 48: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	16, // 49: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	17, // 50: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	51, // [51:51] is the sub-list for method output_type
-	51, // [51:51] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	37, // 39: kvd.v1.StateOp.drops:type_name -> kvd.v1.NamespaceDrops
+	11, // 40: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	12, // 41: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	38, // 42: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	39, // 43: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	40, // 44: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	40, // 45: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	14, // 46: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	41, // 47: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	16, // 48: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	17, // 49: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	16, // 50: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	17, // 51: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	52, // [52:52] is the sub-list for method output_type
+	52, // [52:52] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }

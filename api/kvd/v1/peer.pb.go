@@ -1845,6 +1845,7 @@ type Metadata struct {
 	Nodes           []*NodeRecord           `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"` // Sorted by ID.
 	Shards          map[uint32]*ShardRecord `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Lease           *StateLease             `protobuf:"bytes,7,opt,name=lease,proto3" json:"lease,omitempty"`
+	Drops           *NamespaceDrops         `protobuf:"bytes,8,opt,name=drops,proto3" json:"drops,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1924,6 +1925,13 @@ func (x *Metadata) GetShards() map[uint32]*ShardRecord {
 func (x *Metadata) GetLease() *StateLease {
 	if x != nil {
 		return x.Lease
+	}
+	return nil
+}
+
+func (x *Metadata) GetDrops() *NamespaceDrops {
+	if x != nil {
+		return x.Drops
 	}
 	return nil
 }
@@ -2737,7 +2745,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x13GetMetadataResponse\x12,\n" +
 	"\bmetadata\x18\x01 \x01(\v2\x10.kvd.v1.MetadataR\bmetadata\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
-	"leaderNode\"\x8a\x03\n" +
+	"leaderNode\"\xb8\x03\n" +
 	"\bMetadata\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x125\n" +
 	"\n" +
@@ -2747,7 +2755,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x06tokens\x18\x04 \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x124\n" +
 	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x12(\n" +
-	"\x05lease\x18\a \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x1aN\n" +
+	"\x05lease\x18\a \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x12,\n" +
+	"\x05drops\x18\b \x01(\v2\x16.kvd.v1.NamespaceDropsR\x05drops\x1aN\n" +
 	"\vShardsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.ShardRecordR\x05value:\x028\x01\"\xbc\x01\n" +
@@ -2904,11 +2913,12 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*NamespaceInfo)(nil),            // 50: kvd.v1.NamespaceInfo
 	(*TokenRecord)(nil),              // 51: kvd.v1.TokenRecord
 	(*StateLease)(nil),               // 52: kvd.v1.StateLease
-	(*ShardReport)(nil),              // 53: kvd.v1.ShardReport
-	(*ShardRecord)(nil),              // 54: kvd.v1.ShardRecord
-	(*GetRequest)(nil),               // 55: kvd.v1.GetRequest
-	(*GetResponse)(nil),              // 56: kvd.v1.GetResponse
-	(*WriteResponse)(nil),            // 57: kvd.v1.WriteResponse
+	(*NamespaceDrops)(nil),           // 53: kvd.v1.NamespaceDrops
+	(*ShardReport)(nil),              // 54: kvd.v1.ShardReport
+	(*ShardRecord)(nil),              // 55: kvd.v1.ShardRecord
+	(*GetRequest)(nil),               // 56: kvd.v1.GetRequest
+	(*GetResponse)(nil),              // 57: kvd.v1.GetResponse
+	(*WriteResponse)(nil),            // 58: kvd.v1.WriteResponse
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
 	47, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
@@ -2946,55 +2956,56 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	49, // 32: kvd.v1.Metadata.nodes:type_name -> kvd.v1.NodeRecord
 	40, // 33: kvd.v1.Metadata.shards:type_name -> kvd.v1.Metadata.ShardsEntry
 	52, // 34: kvd.v1.Metadata.lease:type_name -> kvd.v1.StateLease
-	1,  // 35: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	1,  // 36: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	35, // 37: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
-	1,  // 38: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
-	1,  // 39: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
-	1,  // 40: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	53, // 41: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	53, // 42: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	41, // 43: kvd.v1.ReplicaStats.copies:type_name -> kvd.v1.ReplicaStats.CopiesEntry
-	42, // 44: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
-	38, // 45: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
-	43, // 46: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
-	44, // 47: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
-	45, // 48: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
-	46, // 49: kvd.v1.StoredBytes.unneeded:type_name -> kvd.v1.StoredBytes.UnneededEntry
-	3,  // 50: kvd.v1.PeerProgressMap.ByNodeEntry.value:type_name -> kvd.v1.PeerProgress
-	54, // 51: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
-	38, // 52: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
-	5,  // 53: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	8,  // 54: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	13, // 55: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	19, // 56: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	21, // 57: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	24, // 58: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	26, // 59: kvd.v1.Peer.GetMetadata:input_type -> kvd.v1.GetMetadataRequest
-	29, // 60: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	31, // 61: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	33, // 62: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	36, // 63: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
-	55, // 64: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
-	0,  // 65: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
-	6,  // 66: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	12, // 67: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	18, // 68: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	20, // 69: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	22, // 70: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	25, // 71: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	27, // 72: kvd.v1.Peer.GetMetadata:output_type -> kvd.v1.GetMetadataResponse
-	30, // 73: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	32, // 74: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	34, // 75: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	37, // 76: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
-	56, // 77: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
-	57, // 78: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
-	66, // [66:79] is the sub-list for method output_type
-	53, // [53:66] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	53, // 35: kvd.v1.Metadata.drops:type_name -> kvd.v1.NamespaceDrops
+	1,  // 36: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
+	1,  // 37: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	35, // 38: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	1,  // 39: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
+	1,  // 40: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
+	1,  // 41: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
+	54, // 42: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	54, // 43: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	41, // 44: kvd.v1.ReplicaStats.copies:type_name -> kvd.v1.ReplicaStats.CopiesEntry
+	42, // 45: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
+	38, // 46: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
+	43, // 47: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
+	44, // 48: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
+	45, // 49: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
+	46, // 50: kvd.v1.StoredBytes.unneeded:type_name -> kvd.v1.StoredBytes.UnneededEntry
+	3,  // 51: kvd.v1.PeerProgressMap.ByNodeEntry.value:type_name -> kvd.v1.PeerProgress
+	55, // 52: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
+	38, // 53: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	5,  // 54: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	8,  // 55: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	13, // 56: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	19, // 57: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	21, // 58: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	24, // 59: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	26, // 60: kvd.v1.Peer.GetMetadata:input_type -> kvd.v1.GetMetadataRequest
+	29, // 61: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	31, // 62: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	33, // 63: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	36, // 64: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	56, // 65: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
+	0,  // 66: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
+	6,  // 67: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	12, // 68: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	18, // 69: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	20, // 70: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	22, // 71: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	25, // 72: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	27, // 73: kvd.v1.Peer.GetMetadata:output_type -> kvd.v1.GetMetadataResponse
+	30, // 74: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	32, // 75: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	34, // 76: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	37, // 77: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	57, // 78: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
+	58, // 79: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
+	67, // [67:80] is the sub-list for method output_type
+	54, // [54:67] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }

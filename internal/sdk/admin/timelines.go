@@ -11,12 +11,12 @@ import (
 // timeline on which that opens its clients. It is valid in all namespaces, and needs no quorum.
 //
 // A later replacement of the cluster fences the clients that have it, but a rollback does not. Instead, their
-// changes fail with kvd.ErrPossibleLoss under the URL of any writer whose loss is still reported. The
-// timeline of such a client is also fenced by a drop of its namespace, so pass that on to the namespace's next client.
+// changes fail with kvd.ErrPossibleLoss under the URL of any writer whose loss is still reported. A later
+// drop of a writable namespace fences the clients of its name, even if they are opened after it was created again.
 func (a *Client) GatewayTimeline(ctx context.Context) (string, error) {
 	var timeline *kvdv1.Timeline
 	err := a.callMeta(ctx, "get the timeline", func(ctx context.Context, r *conn.Remote) error {
-		status, err := r.Cluster.Status(ctx, &kvdv1.StatusRequest{})
+		status, err := r.Cluster.Status(ctx, &kvdv1.StatusRequest{CatchUp: true})
 		timeline = status.GetTimeline()
 		if err == nil && timeline == nil {
 			return conn.FromDetail(r.Addr, nil, "the node is starting")

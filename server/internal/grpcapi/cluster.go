@@ -23,9 +23,20 @@ type clusterService struct {
 	*Server
 }
 
+// catchUpTimeout is how long Status waits for the meta group's leader.
+const catchUpTimeout = time.Second
+
+// tryCatchUp updates this node's copy of the namespaces, unless the meta group has no quorum. A gateway
+// that starts with an outdated copy is fenced needlessly by the drops that it lacks, which is safe.
+func (s clusterService) tryCatchUp(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
+	defer cancel()
+	_ = s.backend().Meta.CatchUp(ctx)
+}
+
 // Status returns the node's identity, the cluster's members, and the node's CPU time, which its metrics
 // show to anyone. The other fields of the response are set only if the caller is an operator.
-func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
+func (s clusterService) Status(ctx context.Context, req *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
 	ready := s.cfg.Life.Ready()
 	self := s.cfg.Members.Self()
 	resp := &kvdv1.StatusResponse{
@@ -37,9 +48,12 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		Address:   s.cfg.Members.Address(),
 		CpuTimeNs: cpuTime().Nanoseconds(),
 	}
+	if ready && req.GetCatchUp() {
+		s.tryCatchUp(ctx)
+	}
 	if ready {
 		resp.Members, _ = s.cfg.Members.Members()
-		resp.Timeline = s.backend().State.InitialTimeline()
+		resp.Timeline = s.backend().State.GatewayTimeline()
 	}
 	if !auth.FromContext(ctx).IsOperator() {
 		return resp, nil

@@ -352,7 +352,12 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 	}
 	saved := slices.DeleteFunc(all.Namespaces, func(ns *kvdv1.NamespaceInfo) bool { return !meta.IsSavedInState(ns) })
 	snapshot := &kvdv1.StateSnapshot{
-		Cluster:  &kvdv1.BackupCluster{Namespaces: saved, Tokens: all.Tokens, LastNamespaceId: all.LastNamespaceId},
+		Cluster: &kvdv1.BackupCluster{
+			Namespaces:      saved,
+			Tokens:          all.Tokens,
+			LastNamespaceId: all.LastNamespaceId,
+			Drops:           all.Drops,
+		},
 		Catalogs: map[uint32]*kvdv1.Catalog{},
 		Indexes:  map[uint64]*kvdv1.StateFile{},
 	}

@@ -208,6 +208,7 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 		return err
 	}
 	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
+	op.Drops = snapshot.GetCluster().GetDrops()
 	op.ReplaceTokens = true
 	op.Tokens = snapshot.GetCluster().GetTokens()
 	// This cluster was rebuilt by "kvd recover". Either its recovered data or the snapshot in the

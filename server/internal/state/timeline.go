@@ -40,7 +40,10 @@ import (
 //
 // A gateway such as kvd-s3 does not know when its jobs began, so its timeline says nothing about them.
 // Step 3 instead refuses its changes in the directories that have lost some, until those losses are
-// resolved, and everywhere while there is a possible loss.
+// resolved, and everywhere while there is a possible loss. A gateway gets one timeline for all
+// namespaces when it starts (Service.GatewayTimeline). If a name has been dropped since then,
+// Service.ContinueTimeline binds the gateway's clients of that name to the dropped namespace, so that
+// step 2 refuses them.
 //
 // For example, a job saves step-2/shard, and all servers are wiped before its upload. The successor
 // takes over from a record that is not released, and raises min_generation to its own generation.
@@ -81,6 +84,14 @@ func (s *Service) InitialTimeline() *kvdv1.Timeline {
 	}
 }
 
+// GatewayTimeline returns the timeline for a gateway that starts now.
+func (s *Service) GatewayTimeline() *kvdv1.Timeline {
+	timeline := s.InitialTimeline()
+	timeline.Gateway = true
+	timeline.LastDrop = s.cfg.Meta.Namespaces.LastDrop()
+	return timeline
+}
+
 // NewTimeline returns the timeline for a client that opens a writable namespace now.
 func (s *Service) NewTimeline(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kvdv1.Timeline, error) {
 	ctx, cancel := context.WithTimeout(ctx, lastRollbackTimeout)
@@ -104,8 +115,11 @@ func (s *Service) ContinueTimeline(t *kvdv1.Timeline, ns *kvdv1.NamespaceInfo) *
 	next := proto.CloneOf(t)
 	previous := s.cfg.Meta.Namespaces.ByID(t.GetNamespaceId())
 	switch {
-	case t.GetNamespaceId() == 0: // that of a gateway
+	case t.GetNamespaceId() == 0: // a gateway's timeline
 		next.NamespaceId = ns.GetId()
+		if id, dropped := s.cfg.Meta.Namespaces.DroppedSince(meta.PreferredName(ns), t.GetLastDrop()); dropped {
+			next.NamespaceId = id
+		}
 	case meta.Overrides(ns, previous):
 		next.NamespaceId = ns.GetId()
 		next.LastRollback = math.MaxUint64 // a namespace fences the clients of a rollback that it does not know

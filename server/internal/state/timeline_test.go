@@ -28,6 +28,22 @@ func TestClientsAreFencedByAnyLossSinceTheirCluster(t *testing.T) {
 	})
 }
 
+func TestSuccessorFencesGatewaysFromBeforeADrop(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		old := startCluster(t)
+		before := old.first.GatewayTimeline()
+		old.ChangeNamespace(&kvdv1.NamespaceOp{Drop: runs})
+		after := old.first.GatewayTimeline()
+		old.save()
+		old.stop()
+
+		next := old.replace()
+		ns := next.CreateNamespace(&kvdv1.NamespaceInfo{Name: "runs", Origin: "s3://data/runs/", Writable: true})
+		requireReason(t, reasonFenced, next.first.CheckTimeline(next.first.ContinueTimeline(before, ns)))
+		require.NoError(t, next.first.CheckTimeline(next.first.ContinueTimeline(after, ns)))
+	})
+}
+
 func TestFlushAfterACleanStopLooksForASuccessor(t *testing.T) {
 	type test struct {
 		whileStopped func(*cluster)

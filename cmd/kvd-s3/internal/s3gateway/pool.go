@@ -92,7 +92,7 @@ func (p *pool) dial(e *entry, serial int) {
 	defer close(e.dialed)
 	cfg := p.config(e.key.token)
 	cfg.Namespace = e.key.namespace
-	cfg.Timeline, e.err = p.timeline.of(p.ctx, cfg)
+	cfg.Timeline, e.err = p.timeline.get(p.ctx, cfg)
 	if e.err == nil {
 		e.client, e.err = core.Dial(p.ctx, cfg)
 	}
@@ -106,7 +106,6 @@ func (p *pool) dial(e *entry, serial int) {
 		p.evict(e)
 		return
 	}
-	p.timeline.keep(e.key.namespace, e.client)
 	labels := prometheus.Labels{"namespace": e.key.namespace, "client": strconv.Itoa(serial)}
 	registry := prometheus.WrapRegistererWith(labels, p.registry)
 	collector := promstats.Collector(e.client.Stats)

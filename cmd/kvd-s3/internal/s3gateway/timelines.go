@@ -3,7 +3,6 @@ package s3gateway
 import (
 	"context"
 	"errors"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -24,26 +23,9 @@ const timelineRetryInterval = time.Second
 // It is safe for concurrent use.
 type sharedTimeline struct {
 	first atomic.Pointer[kvd.Timeline]
-	// opened has the timeline of the first writer of each namespace, by name. A drop of that namespace fences it.
-	opened sync.Map
 }
 
-// of returns the timeline for a new client of cfg.Namespace.
-func (t *sharedTimeline) of(ctx context.Context, cfg core.Config) (kvd.Timeline, error) {
-	if opened, ok := t.opened.Load(cfg.Namespace); ok {
-		return opened.(kvd.Timeline), nil
-	}
-	return t.get(ctx, cfg)
-}
-
-// keep makes later clients of a namespace continue the timeline of c, if that is its first writer.
-func (t *sharedTimeline) keep(namespace string, c *core.Client) {
-	if c.WritesBack() {
-		t.opened.LoadOrStore(namespace, c.Timeline())
-	}
-}
-
-// get returns the timeline for a namespace's first client. It asks the cluster if no call has succeeded yet.
+// get returns the timeline for a new client. It asks the cluster if no call has succeeded yet.
 func (t *sharedTimeline) get(ctx context.Context, cfg core.Config) (kvd.Timeline, error) {
 	if first := t.first.Load(); first != nil {
 		return *first, nil

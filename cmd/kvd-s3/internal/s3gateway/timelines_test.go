@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/sdk/admin"
+	"github.com/kvd-io/kvd/test/framework/s3test"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -76,4 +77,34 @@ func TestDropFencesTheGateway(t *testing.T) {
 			require.NoError(t, c.serve(t, Config{}).put("runs", "done", nil))
 		})
 	}
+}
+
+func TestDropFencesGatewaysThatHaveNotUsedTheName(t *testing.T) {
+	t.Parallel()
+	c := startNode(t, false)
+	start := func() *endpoint {
+		e := c.serve(t, Config{})
+		testutil.Eventually(t, "the gateway has its timeline", func() bool {
+			return e.gateway.clients.timeline.first.Load() != nil
+		})
+		return e
+	}
+	create := func(name, url string) { c.create(t, admin.NamespaceSpec{Name: name, Origin: url, Writable: true}) }
+
+	beforeCreation := start()
+	create("runs", "s3://data/runs")
+	used := start()
+	unused := start()
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable, Suffix: "shard"})
+	require.NoError(t, used.put("runs", "shard", []byte("data")))
+	require.NoError(t, c.admin.ForceDropNamespace(t.Context(), "runs"))
+	afterDrop := start()
+	create("runs", "s3://data/runs")
+	create("other", "s3://data/other")
+
+	for _, e := range []*endpoint{beforeCreation, used, unused} {
+		requireCode(t, "ClientFenced", e.put("runs", "done", nil))
+		require.NoError(t, e.put("other", "done", nil))
+	}
+	require.NoError(t, afterDrop.put("runs", "done", nil))
 }

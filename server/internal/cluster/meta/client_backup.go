@@ -34,6 +34,7 @@ func (c *Client) Export(ctx context.Context) (_ *kvdv1.BackupCluster, err error)
 		Namespaces:      md.GetNamespaces(),
 		Tokens:          md.GetTokens(),
 		LastNamespaceId: max(md.GetLastNamespaceId(), highestID(md.GetNamespaces())),
+		Drops:           md.GetDrops(),
 	}, nil
 }
 

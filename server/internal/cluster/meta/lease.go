@@ -77,7 +77,14 @@ func (n *Namespaces) load(b *engine.Batch, op *kvdv1.StateOp) error {
 	all := slices.SortedFunc(maps.Values(byID), func(a, b *kvdv1.NamespaceInfo) int {
 		return cmp.Compare(a.GetId(), b.GetId())
 	})
-	n.set(all, max(n.LastID(), op.GetLastNamespaceId()))
+	drops := n.known.Load().drops
+	if lastDrop(op.GetDrops()) > lastDrop(drops) {
+		drops = op.GetDrops()
+		if err := putRecord(b, auxDrops, nil, drops); err != nil {
+			return err
+		}
+	}
+	n.set(all, max(n.LastID(), op.GetLastNamespaceId()), drops)
 	return putRecord(b, auxLastID, nil, &kvdv1.NamespaceInfo{Id: n.LastID()})
 }
 

@@ -29,6 +29,11 @@ func readMetadata(index uint64, scan scanFunc) (md *kvdv1.Metadata, err error) {
 		return nil, err
 	}
 	md.LastNamespaceId = highestID(lastID)
+	drops, err := readRecords(scan, auxDrops, decodeDrops)
+	if err != nil {
+		return nil, err
+	}
+	md.Drops = cmp.Or(drops...)
 	if md.Tokens, err = readRecords(scan, auxToken, decodeToken); err != nil {
 		return nil, err
 	}
@@ -64,7 +69,7 @@ func readRecords[R any](scan scanFunc, kind byte, decode func(key, value []byte)
 // install replaces the in-memory namespaces, tokens, shard map and registry with the ones in md.
 // The caller must not modify md afterward.
 func (s State) install(md *kvdv1.Metadata) {
-	s.Namespaces.set(md.GetNamespaces(), md.GetLastNamespaceId())
+	s.Namespaces.set(md.GetNamespaces(), md.GetLastNamespaceId(), md.GetDrops())
 	s.Tokens.set(md.GetTokens())
 	s.Shards.set(md.GetShards())
 	s.StateLease.known.Store(md.GetLease())

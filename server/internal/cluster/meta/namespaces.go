@@ -106,6 +106,7 @@ type namespaceSet struct {
 	byID   map[uint32]*kvdv1.NamespaceInfo
 	byName map[string]*kvdv1.NamespaceInfo
 	lastID uint32 // the highest namespace ID ever issued
+	drops  *kvdv1.NamespaceDrops
 }
 
 // NewNamespaces returns an empty set of namespaces whose memory comes from the given arena.
@@ -151,7 +152,7 @@ func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 }
 
 // set replaces the namespaces. lastID is a lower bound on the highest ID ever issued.
-func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
+func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32, drops *kvdv1.NamespaceDrops) {
 	next := &namespaceSet{byID: map[uint32]*kvdv1.NamespaceInfo{}, byName: map[string]*kvdv1.NamespaceInfo{}}
 	for _, ns := range all {
 		next.byID[ns.GetId()] = ns
@@ -162,6 +163,7 @@ func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
 		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 	}
 	next.lastID = max(lastID, highestID(all))
+	next.drops = drops
 	n.known.Store(next)
 }
 
@@ -258,7 +260,8 @@ func (n *Namespaces) recordLoss(b *engine.Batch, loss *kvdv1.ShardLoss) error {
 }
 
 func (n *Namespaces) store(b *engine.Batch, info *kvdv1.NamespaceInfo) error {
-	n.set(append(n.without(info.GetId()), info), n.known.Load().lastID)
+	known := n.known.Load()
+	n.set(append(n.without(info.GetId()), info), known.lastID, known.drops)
 	return putRecord(b, auxNamespace, uint32Key(info.GetId()), info)
 }
 
@@ -268,7 +271,14 @@ func (n *Namespaces) drop(b *engine.Batch, id uint32) (NamespaceResult, error) {
 	if err := putRecord(b, auxLastID, nil, &kvdv1.NamespaceInfo{Id: lastID}); err != nil {
 		return r, err
 	}
-	n.set(n.without(id), lastID)
+	drops := n.known.Load().drops
+	if ns := n.ByID(id); ns.GetWritable() && !IsUnnamed(ns) {
+		drops = withDrop(drops, ns)
+		if err := putRecord(b, auxDrops, nil, drops); err != nil {
+			return r, err
+		}
+	}
+	n.set(n.without(id), lastID, drops)
 	return r, b.DeleteAux(auxNamespace, uint32Key(id))
 }
 

@@ -15,6 +15,7 @@ import (
 const (
 	auxNamespace = 'n' // namespace ID -> NamespaceInfo
 	auxLastID    = 'i' // empty key -> NamespaceInfo with the highest ID issued, to prevent reuse
+	auxDrops     = 'd' // empty key -> NamespaceDrops
 	auxToken     = 't' // token ID -> TokenRecord
 	auxNode      = 'm' // node ID -> NodeRecord
 	auxLastNode  = 'l' // empty key -> highest node ID issued when a NodeRecord was last deleted
@@ -74,6 +75,8 @@ func (State) Validate(it engine.Item) (err error) {
 	switch it.Aux {
 	case auxNamespace, auxLastID:
 		_, err = decodeNamespace(it.Key, it.Value)
+	case auxDrops:
+		_, err = decodeDrops(it.Key, it.Value)
 	case auxToken:
 		_, err = decodeToken(it.Key, it.Value)
 	case auxLastNode:
