@@ -258,8 +258,8 @@ test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/P
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
 	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./cmd/kvd-s3/internal/s3gateway
 
-test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket
-	@$(call with_programs,aws s5cmd rclone duckdb) cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
+test-s3-clients: python-env-s3clients ## run eleven unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket (needs s3cmd)
+	@$(call with_programs,aws s5cmd rclone duckdb minio) cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 .PHONY: mount-smoke test-mount
 mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)

@@ -64,6 +64,9 @@ type Attributes struct {
 	// ETag, if set, replaces the entity tag that would be derived from the value. Only nodes set it,
 	// for a value that they store in a different form than the original.
 	ETag string
+	// GatewayETag is the entity tag that kvd-s3 gave the contents when they were written through it,
+	// such as their MD5 hash. Only a write with the same contents may inherit it. Origins do not store it.
+	GatewayETag string
 }
 
 // Validate checks the limits on a's fields. All text must be UTF-8 without control characters, so
@@ -75,7 +78,7 @@ func (a Attributes) Validate() error {
 	if !isText(a.ContentType) {
 		return fmt.Errorf("content type %q must be UTF-8 without control characters", a.ContentType)
 	}
-	if len(a.ETag) > maxETagSize || !isText(a.ETag) {
+	if !isETag(a.ETag) || !isETag(a.GatewayETag) {
 		return errors.New("entity tag is malformed")
 	}
 	size := 0
@@ -134,17 +137,28 @@ func (a Attributes) Storable() Attributes {
 	return kept
 }
 
+func isETag(s string) bool { return len(s) <= maxETagSize && isText(s) }
+
 func isText(s string) bool { return utf8.ValidString(s) && !strings.ContainsFunc(s, unicode.IsControl) }
 
-// Encode returns the stored form of a, which must be valid: the entity tag, the content type, the
-// names and values of the headers, and those of the metadata in order of name. Each is preceded by its
-// length as a varint. A header's name is its position in HeaderNames, which is a control character.
+// gatewayETagName precedes an encoded GatewayETag. It is a control character beyond HeaderNames, so it is the name
+// of neither a header nor metadata.
+const gatewayETagName = "\x1f"
+
+// Encode returns the stored form of a, which must be valid: the entity tag, the content type, and then
+// pairs of a name and a value for any GatewayETag, the headers, and the metadata in order of name. Each
+// string is preceded by its length as a varint. A header's name is its position in HeaderNames, which
+// is a control character.
 func (a Attributes) Encode() []byte {
-	if a.ETag == "" && a.ContentType == "" && len(a.Metadata) == 0 && len(a.Headers) == 0 {
+	if a.ETag == "" && a.GatewayETag == "" && a.ContentType == "" && len(a.Metadata) == 0 && len(a.Headers) == 0 {
 		return nil
 	}
 	b := appendString(nil, a.ETag)
 	b = appendString(b, a.ContentType)
+	if a.GatewayETag != "" {
+		b = appendString(b, gatewayETagName)
+		b = appendString(b, a.GatewayETag)
+	}
 	for i, name := range HeaderNames {
 		if value, ok := a.Headers[name]; ok {
 			b = appendString(b, string(rune(i)))
@@ -188,9 +202,12 @@ func DecodeAttributes(b []byte) (Attributes, error) {
 	}
 	a := Attributes{ETag: fields[0], ContentType: fields[1]}
 	for pair := range slices.Chunk(fields[2:], 2) {
-		if name := pair[0]; len(name) == 1 && int(name[0]) < len(HeaderNames) {
+		switch name := pair[0]; {
+		case name == gatewayETagName:
+			a.GatewayETag = pair[1]
+		case len(name) == 1 && int(name[0]) < len(HeaderNames):
 			a.Headers = with(a.Headers, HeaderNames[name[0]], pair[1])
-		} else {
+		default:
 			a.Metadata = with(a.Metadata, name, pair[1])
 		}
 	}

@@ -14,6 +14,7 @@ func TestAttributes(t *testing.T) {
 	largest := Attributes{
 		ContentType: strings.Repeat("t", MaxContentTypeSize), ETag: ETag([16]byte{}), Metadata: map[string]string{},
 	}
+	largest.GatewayETag = strings.Repeat("e", maxETagSize)
 	for r, size := ' ', 0; size+len(string(r)) <= MaxMetadataSize; r++ {
 		if isText(string(r)) {
 			largest.Metadata[string(r)] = ""
@@ -25,7 +26,7 @@ func TestAttributes(t *testing.T) {
 		largest.Headers[name] = strings.Repeat("h", MaxHeadersSize/len(HeaderNames))
 	}
 	for _, a := range []Attributes{
-		{}, {ContentType: "image/jpeg"}, {Metadata: map[string]string{"é": "", "b": "c"}}, largest,
+		{}, {ContentType: "image/jpeg"}, {GatewayETag: "e"}, {Metadata: map[string]string{"é": "", "b": "c"}}, largest,
 	} {
 		require.NoError(t, a.Validate())
 		got, err := DecodeAttributes(a.Encode())

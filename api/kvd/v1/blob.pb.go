@@ -571,6 +571,7 @@ type Part struct {
 	Number         uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	Manifest       []byte                 `protobuf:"bytes,2,opt,name=manifest,proto3" json:"manifest,omitempty"`                                      // Its ID is that of the part's own blob.
 	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Set by the node.
+	GatewayEtag    string                 `protobuf:"bytes,4,opt,name=gateway_etag,json=gatewayEtag,proto3" json:"gateway_etag,omitempty"`             // See layout.Attributes.GatewayETag.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -624,6 +625,13 @@ func (x *Part) GetModifiedUnixMs() int64 {
 		return x.ModifiedUnixMs
 	}
 	return 0
+}
+
+func (x *Part) GetGatewayEtag() string {
+	if x != nil {
+		return x.GatewayEtag
+	}
+	return ""
 }
 
 type CommitPartRequest struct {
@@ -1625,11 +1633,12 @@ const file_kvd_v1_blob_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\fR\x02id\x12\x15\n" +
 	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12%\n" +
-	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"d\n" +
+	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"\x87\x01\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1a\n" +
 	"\bmanifest\x18\x02 \x01(\fR\bmanifest\x12(\n" +
-	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\"\x83\x01\n" +
+	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12!\n" +
+	"\fgateway_etag\x18\x04 \x01(\tR\vgatewayEtag\"\x83\x01\n" +
 	"\x11CommitPartRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x17\n" +

@@ -29,6 +29,12 @@ type Info struct {
 	Headers           map[string]string // what S3 calls system-defined metadata
 	AttributesUnknown bool
 	Dirty             bool
+
+	// The remaining fields are only for kvd-s3. GatewayETag is the entity tag that was stored with the
+	// contents (see core.GatewayETag), if any. S3ETag is the entity tag of the value's object in its origin,
+	// if that is S3 and has the value. It is set only on request, and only if GatewayETag is empty.
+	GatewayETag string
+	S3ETag      string
 }
 
 // The names in Info.Headers. They and their values are those of S3, whatever the origin is.
@@ -85,6 +91,9 @@ type Item struct {
 	// Handle makes Client.GetMany read this version of an origin object and no other. It is opaque,
 	// and valid in any Client of the namespace. It is empty in a replicated namespace.
 	Handle []byte
+	// GatewayETag and S3ETag are as in [Info].
+	GatewayETag string
+	S3ETag      string
 }
 
 // Skipped is the internal form of client.Skipped.
@@ -122,6 +131,8 @@ type Part struct {
 	Size    int64     // in bytes
 	ETag    string    // as in Info
 	ModTime time.Time // set only by Multipart.Parts
+	// GatewayETag is as in [Info], and set only by Multipart.Parts. Multipart.Complete accepts it in ETag.
+	GatewayETag string
 }
 
 // MultipartInfo describes an open multipart blob.

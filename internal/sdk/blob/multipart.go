@@ -26,9 +26,12 @@ type Part struct {
 	Number   int
 	Manifest layout.Manifest
 	ModTime  int64 // Unix milliseconds
+	// GatewayETag is as in layout.Attributes.
+	GatewayETag string
 }
 
-// Selection names a part to include in a value. A zero ETag or Size matches any.
+// Selection names a part to include in a value. A zero ETag or Size matches any. The ETag may be the
+// part's GatewayETag.
 type Selection struct {
 	Number int
 	ETag   string
@@ -51,10 +54,10 @@ func (m *Multipart) BeginPart(ctx context.Context) (*Writer, error) {
 }
 
 // CommitPart adds a finished blob as the part with the given number.
-func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Manifest) error {
+func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Manifest, gatewayETag string) error {
 	resp, err := call(ctx, m.Client, m.shard(), kvdv1.BlobsClient.CommitPart, &kvdv1.CommitPartRequest{
 		NamespaceId: m.Client.Namespace, Key: m.Key, PartOf: m.ID[:],
-		Part: &kvdv1.Part{Number: uint32(number), Manifest: part.Encode()},
+		Part: &kvdv1.Part{Number: uint32(number), Manifest: part.Encode(), GatewayEtag: gatewayETag},
 	})
 	switch resp.GetOutcome() {
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
@@ -86,7 +89,12 @@ func (m *Multipart) Parts(ctx context.Context) (parts []Part, attributes []byte,
 			if err != nil {
 				return nil, nil, fmt.Errorf("%w: part %d: %w", kvd.ErrIncompatible, p.GetNumber(), err)
 			}
-			parts = append(parts, Part{Number: int(p.GetNumber()), Manifest: manifest, ModTime: p.GetModifiedUnixMs()})
+			parts = append(parts, Part{
+				Number:      int(p.GetNumber()),
+				Manifest:    manifest,
+				ModTime:     p.GetModifiedUnixMs(),
+				GatewayETag: p.GetGatewayEtag(),
+			})
 			after = p.GetNumber()
 		}
 		if !resp.GetMore() {
@@ -124,7 +132,7 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 		switch {
 		case used[i]:
 			return layout.Manifest{}, fmt.Errorf("%w: part %d is listed twice", kvd.ErrInvalidPart, want.Number)
-		case want.ETag != "" && want.ETag != part.ETag():
+		case want.ETag != "" && want.ETag != part.ETag() && want.ETag != parts[i].GatewayETag:
 			return layout.Manifest{}, fmt.Errorf("%w: part %d has ETag %s, not %s",
 				kvd.ErrInvalidPart, want.Number, part.ETag(), want.ETag)
 		case want.Size != 0 && want.Size != part.Size:

@@ -115,9 +115,12 @@ func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Rea
 
 // Stat describes a key's value.
 func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (kvd.Info, error) {
-	askOrigin := slices.ContainsFunc(opts, func(o ReadOption) bool { return o.attributes })
+	wanted := object.StatOptions{
+		OriginAttributes: slices.ContainsFunc(opts, func(o ReadOption) bool { return o.attributes }),
+		S3ETag:           slices.ContainsFunc(opts, func(o ReadOption) bool { return o.s3ETag }),
+	}
 	return withReader(ctx, c, func(c *Client) (kvd.Info, error) {
-		return c.objects.Stat(ctx, c.fullKey(key), c.readOptions(opts).Consistency, askOrigin)
+		return c.objects.Stat(ctx, c.fullKey(key), c.readOptions(opts).Consistency, wanted)
 	})
 }
 

@@ -134,6 +134,9 @@ func (c *Client) itemOf(it object.Item) kvd.Item {
 		Handle:     it.Handle,
 		Dirty:      it.Dirty,
 		WriteOrder: it.WriteOrder,
+
+		GatewayETag: it.GatewayETag,
+		S3ETag:      c.objects.S3ETagOf(it),
 	}
 }
 
@@ -157,6 +160,8 @@ func (c *Client) readValues(ctx context.Context, items []kvd.Item, opt ReadOptio
 				it.Handle = nil
 				it.ModTime = time.Time{}
 				it.ETag = ""
+				it.GatewayETag = ""
+				it.S3ETag = ""
 			}
 			it.Value = v.Data
 			it.Version = v.Version

@@ -15,12 +15,17 @@ import (
 type ReadOption struct {
 	consistency kvd.Consistency
 	attributes  bool
+	s3ETag      bool
 	uncounted   bool
 	prefix      string
 }
 
 // WithAttributes makes [Client.Stat] return the attributes of an origin object too.
 func WithAttributes() ReadOption { return ReadOption{attributes: true} }
+
+// WithS3ETag makes [Client.Stat] set [kvd.Info.S3ETag]. For a value that was written to the cluster, that
+// costs a request to a node.
+func WithS3ETag() ReadOption { return ReadOption{s3ETag: true} }
 
 // Uncounted keeps a read from counting as a hit or a miss. It is for a read that continues a get which has been
 // counted, as when a key is opened again after kvd.ErrChanged.
@@ -40,6 +45,7 @@ type WriteOption struct {
 	contentType string
 	metadata    map[string]string
 	headers     map[string]string
+	gatewayETag string
 	modTime     time.Time
 
 	ifSourceVersion uint64
@@ -64,6 +70,7 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.Log = cmp.Or(p.log, o.Log)
 		o.TTL = cmp.Or(p.ttl, o.TTL)
 		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)
+		o.Attributes.GatewayETag = cmp.Or(p.gatewayETag, o.Attributes.GatewayETag)
 		if p.metadata != nil {
 			o.Attributes.Metadata = maps.Clone(p.metadata) // a Writer uses it after the call has returned
 		}
@@ -155,6 +162,10 @@ func Metadata(m map[string]string) WriteOption { return WriteOption{metadata: m}
 func AttributesOf(info kvd.Info) WriteOption {
 	return WriteOption{contentType: info.ContentType, metadata: info.Metadata, headers: info.Headers}
 }
+
+// GatewayETag stores the entity tag that kvd-s3 reports for the value. Copies and renames keep it, and all
+// other writes drop it. It does not reach an origin, so it ends when the cluster forgets the value.
+func GatewayETag(etag string) WriteOption { return WriteOption{gatewayETag: etag} }
 
 // ModTime sets the value's modification time, truncated to a millisecond.
 func ModTime(t time.Time) WriteOption { return WriteOption{modTime: t} }

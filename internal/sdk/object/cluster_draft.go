@@ -19,7 +19,7 @@ type clusterDraft struct {
 	ns  *Namespace
 	ctx context.Context
 	put *put
-	// These are set instead of put if the draft is a part.
+	// These are set if the draft is a part. Only the GatewayETag of put applies to a part.
 	multipart *blob.Multipart
 	part      int
 
@@ -138,7 +138,7 @@ func (d *clusterDraft) send() (info Info, err error) {
 	}
 	info = Info{Size: m.Size, Digest: m.Digest, ETag: m.ETag()}
 	if d.multipart != nil {
-		return info, d.multipart.CommitPart(d.ctx, d.part, m)
+		return info, d.multipart.CommitPart(d.ctx, d.part, m, d.put.Attributes.GatewayETag)
 	}
 	info.Version, err = d.ns.commit(d.ctx, d.put, nil, &m)
 	if d.baseBytes > 0 && errors.Is(err, kvd.ErrValueLost) && !errors.Is(err, kvd.ErrOutcomeUnknown) {

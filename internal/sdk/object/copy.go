@@ -127,6 +127,7 @@ func (c *copyCall) run(ctx context.Context) error {
 func (c *copyCall) newPut(from Info) put {
 	p := put{key: c.dst, WriteOptions: c.opts.WriteOptions, sourceKey: c.src}
 	p.inherit(attributesOf(&from))
+	p.Attributes.GatewayETag = cmp.Or(p.Attributes.GatewayETag, from.GatewayETag) // the contents are the same
 	p.keepExpiry(&from)
 	if c.renames && p.ModTime.IsZero() {
 		p.ModTime = from.ModTime

@@ -143,5 +143,7 @@ func entryItem(scope layout.CacheScope, e index.Entry) Item {
 		ModTime: e.ModTime,
 		ETag:    r.Manifest.ETag(),
 		Handle:  r.Manifest.Encode(),
+
+		originVersion: e.Version,
 	}
 }

@@ -18,24 +18,36 @@ type Info = kvd.Info
 func setAttributes(info *Info, encoded string) {
 	attributes, _ := layout.DecodeAttributes([]byte(encoded)) // validated before they were stored
 	info.ETag = cmp.Or(attributes.ETag, info.ETag)
+	info.GatewayETag = attributes.GatewayETag
 	info.ContentType = attributes.ContentType
 	info.Metadata = attributes.Metadata
 	info.Headers = attributes.Headers
 }
 
+// attributesOf returns the attributes that a value with other contents may inherit.
 func attributesOf(info *Info) layout.Attributes {
 	return layout.Attributes{ContentType: info.ContentType, Metadata: info.Metadata, Headers: info.Headers}
 }
 
-// Stat describes a key's value without reading it. With askOrigin, that includes the attributes that
-// only an origin has.
-func (ns *Namespace) Stat(ctx context.Context, key []byte, consistency read.Consistency, askOrigin bool) (Info, error) {
+// StatOptions selects the parts of an Info that can cost further requests.
+type StatOptions struct {
+	OriginAttributes bool // the attributes that only an origin has
+	S3ETag           bool
+}
+
+// Stat describes a key's value without reading it.
+func (ns *Namespace) Stat(
+	ctx context.Context, key []byte, consistency read.Consistency, opts StatOptions,
+) (Info, error) {
 	o, err := ns.Lookup(ctx, key, read.Options{Consistency: consistency, Attributes: true, OmitValue: true})
 	if err != nil {
 		return Info{}, err
 	}
 	info, err := ns.describe(ctx, &o, consistency)
-	if err != nil || !askOrigin {
+	if err == nil && opts.S3ETag {
+		info, err = ns.withS3ETag(ctx, &o, info)
+	}
+	if err != nil || !opts.OriginAttributes {
 		return info, err
 	}
 	return ns.withOriginAttributes(ctx, &o, info)

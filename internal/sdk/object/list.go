@@ -65,11 +65,12 @@ type Item struct {
 	Size            int64
 	Expiry, ModTime int64 // Unix milliseconds, or zero
 	ETag            string
+	GatewayETag     string
 	Handle          []byte // set in a revision; see Batch.Add
 	WriteOrder      uint64 // zero unless written through a namespace that writes back
 	Dirty           bool   // the key has a change that the origin lacks
 
-	originVersion string // set by a listing of the origin itself, and for a clean record
+	originVersion string // set unless the item is a record that the origin lacks
 	originTime    int64  // in a direct namespace, the origin's time, from which ModTime may differ
 	listed        stamp  // set by a listing of the origin itself
 }
@@ -129,6 +130,7 @@ func listedItem(it *kvdv1.ListResponse_Item) Item {
 		ETag:     it.GetEtag(),
 		Dirty:    it.GetDirty(),
 
+		GatewayETag:   it.GetGatewayEtag(),
 		originVersion: string(it.GetOriginVersion()),
 	}
 }

@@ -28,13 +28,12 @@ type overlayItem struct {
 	deleted bool
 }
 
-func (f *liveFinder) readOverlay(ctx context.Context, q Query) (overlay, error) {
+// readOverlay returns the first of the records that q selects, up to the given number. It ignores q.Limit.
+func (f *liveFinder) readOverlay(ctx context.Context, q Query, limit uint32) (overlay, error) {
 	req := q.request(f.cluster.Namespace().ID)
 	req.Prefix = f.cluster.Namespace().StoredKey(q.Prefix)
 	req.StartAfter = f.cluster.Namespace().StoredKey(q.StartAfter)
-	// The caller's limit is ignored. A small page might hold only tombstones and yield nothing, and
-	// each further page of records starts a new listing of the origin.
-	req.Limit = listPageSize
+	req.Limit = limit
 	_, shard := f.cluster.Namespace().HashKey(req.Prefix)
 	req.Shards = []uint32{shard.ID}
 	page, err := readShards(ctx, f.cluster, req)
@@ -83,7 +82,9 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 	q.Consistency = forRecords(q.Consistency)
 	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: yield}
 	for !m.done {
-		m.pending, err = f.readOverlay(ctx, m.query)
+		// The caller's limit is ignored. A small page might hold only tombstones and yield nothing, and
+		// each further page of records starts a new listing of the origin.
+		m.pending, err = f.readOverlay(ctx, m.query, listPageSize)
 		if err != nil {
 			return err
 		}

@@ -103,14 +103,16 @@ func (m *Multipart) CreatePart(ctx context.Context, number int) (*Writer, error)
 	if err == nil && (number < 1 || number > layout.MaxParts) {
 		err = fmt.Errorf("%w: its number must be 1 to %d", kvd.ErrInvalidPart, layout.MaxParts)
 	}
-	part := &clusterDraft{ns: m.ns, ctx: ctx, put: &put{}, multipart: &m.blob, part: number}
+	w := &Writer{}
+	part := &clusterDraft{ns: m.ns, ctx: ctx, put: &w.put, multipart: &m.blob, part: number}
 	if err == nil {
 		part.blob, err = m.blob.BeginPart(ctx)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("put part %d: %w", number, err)
 	}
-	return &Writer{draft: part}, nil
+	w.draft = part
+	return w, nil
 }
 
 // Parts returns the committed parts in order of their numbers.
@@ -129,6 +131,8 @@ func (m *Multipart) Parts(ctx context.Context) ([]kvd.Part, error) {
 			Size:    p.Manifest.Size,
 			ETag:    p.Manifest.ETag(),
 			ModTime: time.UnixMilli(p.ModTime),
+
+			GatewayETag: p.GatewayETag,
 		}
 	}
 	return parts, nil
@@ -164,6 +168,7 @@ func (m *Multipart) complete(ctx context.Context, parts []kvd.Part, opts WriteOp
 		return Info{}, err
 	}
 	info := Info{Size: manifest.Size, ETag: manifest.ETag(), Digest: manifest.Digest, Dirty: m.ns.WritesBack()}
+	info.GatewayETag = opts.Attributes.GatewayETag
 	info.Version, err = m.ns.commit(ctx, &put{key: m.key, WriteOptions: opts}, nil, &manifest)
 	if errors.Is(err, blob.ErrExpired) {
 		return Info{}, kvd.ErrNoSuchMultipart

@@ -93,6 +93,10 @@ func (w *Writer) SetModTime(t time.Time) {
 	_ = w.abortOn(w.put.check()) // Close returns any error
 }
 
+// SetGatewayETag stores an entity tag for kvd-s3 with the value or part. Call it after the last write, because
+// the tag must describe all of the contents.
+func (w *Writer) SetGatewayETag(etag string) { w.put.Attributes.GatewayETag = etag }
+
 // Size returns the length in bytes of the value so far.
 func (w *Writer) Size() int64 { return max(w.draft.size(), w.info.Size) }
 

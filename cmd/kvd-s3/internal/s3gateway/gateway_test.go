@@ -74,9 +74,7 @@ func TestObjects(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "br", *head.ContentEncoding)
 		require.Equal(t, map[string]string{"label": "cat"}, head.Metadata)
-		info, err := c.dial(t, "store").Stat(ctx, []byte(*key))
-		require.NoError(t, err)
-		require.Equal(t, quote(info.ETag), head.ETag)
+		require.Equal(t, quote(md5Of([]byte("no form"))), head.ETag)
 
 		_, err = e.GetObject(ctx, &s3.GetObjectInput{Bucket: store, Key: key, IfModifiedSince: head.LastModified})
 		requireCode(t, "NotModified", err)

@@ -60,11 +60,13 @@ func startNode(t *testing.T, tokens bool) *cluster {
 	t.Cleanup(c.origin.Close)
 	store, err := cloud.NewStore(c.origin.BucketURL("data"), cloud.Messages{})
 	require.NoError(t, err)
+	directories, err := cloud.NewStore("file:///", cloud.Messages{})
+	require.NoError(t, err)
 	cfg := server.Config{
 		DataDir:     t.TempDir(),
 		ListenAddr:  "127.0.0.1:0",
 		Shards:      2,
-		Stores:      []origin.Store{store},
+		Stores:      []origin.Store{store, directories},
 		ArenaBytes:  256 * mib,
 		MinFreeDisk: 1,
 		Logger:      slog.New(slog.DiscardHandler),

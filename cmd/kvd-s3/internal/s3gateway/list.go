@@ -76,7 +76,7 @@ func (p page) entries(e keyEncoding) (objects []s3response.Object, prefixes []ty
 		objects = append(objects, s3response.Object{
 			Key:          key,
 			Size:         aws.Int64(item.Size),
-			ETag:         quote(item.ETag),
+			ETag:         quote(etagOfItem(item)),
 			LastModified: aws.Time(httpTime(item.ModTime)),
 			StorageClass: types.ObjectStorageClassStandard,
 		})

@@ -1,6 +1,7 @@
 package s3gateway
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -66,10 +67,11 @@ func (bucketBackend) UploadPart(ctx context.Context, in *s3.UploadPartInput) (*s
 	if err != nil {
 		return nil, err
 	}
-	if err := r.receive(w, in.Body, *in.ContentLength); err != nil {
+	etag, err := r.receive(w, in.Body, *in.ContentLength)
+	if err != nil {
 		return nil, err
 	}
-	return &s3.UploadPartOutput{ETag: quote(w.Info().ETag)}, nil
+	return &s3.UploadPartOutput{ETag: quote(etag)}, nil
 }
 
 func (bucketBackend) UploadPartCopy(
@@ -119,8 +121,9 @@ func (bucketBackend) CompleteMultipartUpload(
 	if err != nil {
 		return out, "", err
 	}
-	info, err := m.Complete(r.ctx, parts, condition)
-	return s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quote(info.ETag)}, "", err
+	// Complete verifies the ETags of the parts, so the object's ETag can be computed from the request.
+	info, err := m.Complete(r.ctx, parts, condition, core.GatewayETag(multipartETag(parts)))
+	return s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quote(etagOf(info))}, "", err
 }
 
 func parseParts(listed []types.CompletedPart) ([]kvd.Part, error) {
@@ -255,8 +258,9 @@ func (bucketBackend) ListParts(ctx context.Context, in *s3.ListPartsInput) (out 
 			out.IsTruncated = true
 			break
 		}
+		etag := cmp.Or(p.GatewayETag, p.ETag)
 		out.Parts = append(out.Parts,
-			s3response.Part{PartNumber: p.Number, Size: p.Size, ETag: *quote(p.ETag), LastModified: httpTime(p.ModTime)})
+			s3response.Part{PartNumber: p.Number, Size: p.Size, ETag: *quote(etag), LastModified: httpTime(p.ModTime)})
 		out.NextPartNumberMarker = p.Number
 	}
 	return out, err

@@ -3,6 +3,7 @@ package s3gateway
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"time"
@@ -26,7 +27,7 @@ func (r *request) stat(bucket, key string) (kvd.Info, error) {
 	if err != nil {
 		return kvd.Info{}, err
 	}
-	return c.Stat(r.ctx, []byte(key), core.WithAttributes())
+	return c.Stat(r.ctx, []byte(key), core.WithAttributes(), core.WithS3ETag())
 }
 
 // open returns a Reader that is closed with r.
@@ -46,12 +47,19 @@ func (r *request) open(bucket, key string) (*core.Reader, error) {
 type selection struct {
 	offset, length int64
 	contentRange   *string // nil for the whole object
+	etag           string  // the ETag that the request's conditions were checked against
 }
 
 // selectBytes applies a request's conditions and range to an object. Every object consists of one
 // part, however it was uploaded.
-func selectBytes(info kvd.Info, conditions backend.PreConditions, byteRange string, part *int32) (selection, error) {
+func (r *request) selectBytes(
+	info kvd.Info, conditions backend.PreConditions, byteRange string, part *int32,
+) (selection, error) {
+	etag := etagFor(info, conditions.IfMatch, conditions.IfNoneMatch)
 	if err := checkConditions(info, conditions); err != nil {
+		if errors.Is(err, s3err.GetAPIError(s3err.ErrNotModified)) {
+			r.http.Set("ETag", *quote(etag))
+		}
 		return selection{}, err
 	}
 	if part != nil {
@@ -63,7 +71,7 @@ func selectBytes(info kvd.Info, conditions backend.PreConditions, byteRange stri
 		}
 	}
 	offset, length, partial, err := backend.ParseObjectRange(info.Size, byteRange)
-	s := selection{offset: offset, length: length}
+	s := selection{offset: offset, length: length, etag: etag}
 	if partial {
 		s.contentRange = aws.String(fmt.Sprintf("bytes %d-%d/%d", offset, offset+length-1, info.Size))
 	}
@@ -75,15 +83,17 @@ func checkConditions(info kvd.Info, conditions backend.PreConditions) error {
 		// versitygw's comparison is strict, but an object is unmodified since its own time.
 		conditions.IfUnmodeSince = aws.Time(t.Add(time.Nanosecond))
 	}
-	return backend.EvaluatePreconditions(info.ETag, httpTime(info.ModTime), conditions)
+	etag := etagFor(info, conditions.IfMatch, conditions.IfNoneMatch)
+	return backend.EvaluatePreconditions(etag, httpTime(info.ModTime), conditions)
 }
 
 func (bucketBackend) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s3.HeadObjectOutput, error) {
-	info, err := requestOf(ctx).stat(*in.Bucket, *in.Key)
+	r := requestOf(ctx)
+	info, err := r.stat(*in.Bucket, *in.Key)
 	if err != nil {
 		return nil, err
 	}
-	s, err := selectBytes(info, backend.PreConditions{
+	s, err := r.selectBytes(info, backend.PreConditions{
 		IfMatch:       in.IfMatch,
 		IfNoneMatch:   in.IfNoneMatch,
 		IfModSince:    in.IfModifiedSince,
@@ -92,7 +102,7 @@ func (bucketBackend) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s
 	if err != nil {
 		return nil, err
 	}
-	setEncryptionHeaders(requestOf(ctx).http, info)
+	setEncryptionHeaders(r.http, info)
 	o := describe(info, s)
 	return &s3.HeadObjectOutput{
 		AcceptRanges:            o.AcceptRanges,
@@ -127,7 +137,11 @@ func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.
 	if err != nil {
 		return nil, err
 	}
-	s, err := selectBytes(reader.Info(), backend.PreConditions{
+	info, err := reader.InfoWithS3ETag(r.ctx)
+	if err != nil {
+		return nil, err
+	}
+	s, err := r.selectBytes(info, backend.PreConditions{
 		IfMatch:       in.IfMatch,
 		IfNoneMatch:   in.IfNoneMatch,
 		IfModSince:    in.IfModifiedSince,
@@ -141,7 +155,7 @@ func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.
 		return nil, err
 	}
 	r.onClose(release)
-	info, err := reader.Stat(r.ctx)
+	info, err = reader.Stat(r.ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -161,7 +175,7 @@ func describe(info kvd.Info, s selection) *s3.GetObjectOutput {
 		AcceptRanges:       aws.String("bytes"),
 		ContentLength:      &s.length,
 		ContentRange:       s.contentRange,
-		ETag:               quote(info.ETag),
+		ETag:               quote(s.etag),
 		LastModified:       aws.Time(httpTime(info.ModTime)),
 		StorageClass:       cmp.Or(types.StorageClass(info.Headers[kvd.HeaderStorageClass]), types.StorageClassStandard),
 		TagCount:           tagCount,

@@ -1,7 +1,10 @@
 package s3gateway
 
 import (
+	"cmp"
 	"context"
+	"crypto/md5"
+	"encoding/hex"
 	"encoding/xml"
 	"errors"
 	"io"
@@ -48,10 +51,11 @@ func (bucketBackend) PutObject(
 	if err != nil {
 		return out, err
 	}
-	if err := r.receive(w, in.Body, *in.ContentLength); err != nil {
+	etag, err := r.receive(w, in.Body, *in.ContentLength)
+	if err != nil {
 		return out, err
 	}
-	out = s3response.PutObjectOutput{ETag: *quote(w.Info().ETag), Size: in.ContentLength}
+	out = s3response.PutObjectOutput{ETag: *quote(etag), Size: in.ContentLength}
 	if in.ChecksumAlgorithm != "" {
 		out.ChecksumType = types.ChecksumTypeFullObject
 	}
@@ -86,39 +90,43 @@ func (r *request) writeCondition(c *core.Client, key string) (core.WriteOption, 
 	case ifMatch == nil:
 		return core.WriteOption{}, nil
 	}
-	info, err := c.Stat(r.ctx, []byte(key), core.WithConsistency(kvd.Linearizable))
+	info, err := c.Stat(r.ctx, []byte(key), core.WithConsistency(kvd.Linearizable), core.WithS3ETag())
 	if err == nil && *ifMatch != "*" {
-		err = backend.EvaluateObjectPutPreconditions(info.ETag, ifMatch, nil, true)
+		err = backend.EvaluateObjectPutPreconditions(etagFor(info, ifMatch), ifMatch, nil, true)
 	}
 	return core.IfVersion(info.Version), err
 }
 
 // receive copies an upload's body to w. It commits only if the body has the declared length and
-// matches every checksum and signature, which the readers verify when they reach its end.
-func (r *request) receive(w *core.Writer, body io.Reader, length int64) error {
+// matches every checksum and signature, which the readers verify when they reach its end. It returns
+// the ETag, which is the body's MD5 hash.
+func (r *request) receive(w *core.Writer, body io.Reader, length int64) (etag string, err error) {
 	trailer, _ := body.(middlewares.ChecksumReader)
 	algorithm, sums, err := utils.ParseChecksumHeadersAndSdkAlgo(r.http)
 	if err != nil {
-		return err
+		return "", err
 	}
 	sum := sums[algorithm]
 	if sum != "" {
 		body, err = utils.NewHashReader(body, sum, hashType(algorithm))
 		if err != nil {
-			return err
+			return "", err
 		}
 	}
 	buf := bodyBuffers.Get().(*[bodyBufferBytes]byte)
 	defer bodyBuffers.Put(buf)
-	n, err := io.CopyBuffer(struct{ io.Writer }{w}, upload{r, body}, buf[:])
+	hash := md5.New()
+	n, err := io.CopyBuffer(io.MultiWriter(w, hash), upload{r, body}, buf[:])
 	if err != nil {
-		return err
+		return "", err
 	}
 	if n != length {
-		return s3err.GetAPIError(s3err.ErrContentLengthMismatch)
+		return "", s3err.GetAPIError(s3err.ErrContentLengthMismatch)
 	}
+	etag = hex.EncodeToString(hash.Sum(nil))
+	w.SetGatewayETag(etag)
 	if err := w.Close(); err != nil {
-		return err
+		return "", err
 	}
 	// Clients take the checksum of a part from the response, to repeat it in CompleteMultipartUpload.
 	if trailer != nil && trailer.Checksum() != "" {
@@ -128,7 +136,7 @@ func (r *request) receive(w *core.Writer, body io.Reader, length int64) error {
 	if sum != "" {
 		r.http.Set("X-Amz-Checksum-"+string(hashType(algorithm)), sum)
 	}
-	return nil
+	return etag, nil
 }
 
 func hashType(algorithm types.ChecksumAlgorithm) utils.HashType {
@@ -162,6 +170,8 @@ func (u upload) Read(p []byte) (int, error) {
 type copySource struct {
 	*core.Reader
 	bucket, key string
+	// etag is the ETag for a copy of the whole object to keep. It is empty if the object has only the SDK's.
+	etag string
 }
 
 func (r *request) openSource(header string, conditions backend.PreConditions) (copySource, error) {
@@ -180,11 +190,15 @@ func (r *request) openSource(header string, conditions backend.PreConditions) (c
 	if err != nil {
 		return copySource{}, err
 	}
-	err = checkConditions(reader.Info(), conditions)
+	info, err := reader.InfoWithS3ETag(r.ctx)
+	if err != nil {
+		return copySource{}, err
+	}
+	err = checkConditions(info, conditions)
 	if errors.Is(err, s3err.GetAPIError(s3err.ErrNotModified)) {
 		err = s3err.GetAPIError(s3err.ErrPreconditionFailed) // clients would take 304 for success
 	}
-	return copySource{reader, bucket, key}, err
+	return copySource{Reader: reader, bucket: bucket, key: key, etag: cmp.Or(info.GatewayETag, info.S3ETag)}, err
 }
 
 // copy fills w with a range of src and commits it. Within a namespace, no data moves.
@@ -243,7 +257,7 @@ func (bucketBackend) CopyObject(
 	if err != nil {
 		return out, err
 	}
-	opts := []core.WriteOption{core.AttributesOf(attributesOfCopy(original, requested, in))}
+	opts := []core.WriteOption{core.AttributesOf(attributesOfCopy(original, requested, in)), core.GatewayETag(src.etag)}
 	if src.bucket == *in.Bucket && src.key == *in.Key {
 		if !replace {
 			return out, s3err.GetAPIError(s3err.ErrInvalidCopyDest)
@@ -256,7 +270,7 @@ func (bucketBackend) CopyObject(
 		return out, err
 	}
 	out.CopyObjectResult = &s3response.CopyObjectResult{
-		ETag: quote(info.ETag), LastModified: aws.Time(httpTime(time.Now())),
+		ETag: quote(cmp.Or(src.etag, info.ETag)), LastModified: aws.Time(httpTime(time.Now())),
 	}
 	return out, nil
 }
@@ -278,14 +292,15 @@ func (r *request) delete(c *core.Client, key string, conditions backend.ObjectDe
 		_, err := c.Delete(r.ctx, []byte(key))
 		return err
 	}
-	info, err := c.Stat(r.ctx, []byte(key), core.WithConsistency(kvd.Linearizable))
+	info, err := c.Stat(r.ctx, []byte(key), core.WithConsistency(kvd.Linearizable), core.WithS3ETag())
 	if err != nil {
 		return err
 	}
 	if aws.ToString(conditions.IfMatch) == "*" {
 		conditions.IfMatch = nil
 	}
-	if err := backend.EvaluateObjectDeletePreconditions(info.ETag, info.ModTime, info.Size, conditions); err != nil {
+	etag := etagFor(info, conditions.IfMatch)
+	if err := backend.EvaluateObjectDeletePreconditions(etag, info.ModTime, info.Size, conditions); err != nil {
 		return err
 	}
 	_, err = c.Delete(r.ctx, []byte(key), core.IfVersion(info.Version))

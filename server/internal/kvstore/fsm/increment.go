@@ -30,6 +30,7 @@ func (s *Shard) increment(b *engine.Batch, index uint64, now int64, op *kvdv1.Pu
 		}
 		attributes, _ := layout.DecodeAttributes(old.Attributes) // validated before they were proposed
 		attributes.ETag = ""                                     // a restored value may have one
+		attributes.GatewayETag = ""
 		put.Attributes = attributes.Encode()
 		put.ExpiresUnixMs = old.Expiry
 	}

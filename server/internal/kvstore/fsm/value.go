@@ -47,8 +47,8 @@ func arenaItem(key []byte, v engine.Value) arena.Item {
 	}
 }
 
-// sameAttributes reports whether two encoded sets of attributes agree in all fields that a client
-// can set.
+// sameAttributes reports whether two encoded sets of attributes agree in all fields but the entity
+// tags, which depend on how the contents were written.
 func sameAttributes(a, b []byte) bool {
 	x, _ := layout.DecodeAttributes(a) // validated before they were proposed
 	y, _ := layout.DecodeAttributes(b)

@@ -61,15 +61,15 @@ func (s *Service) describeInline(r *replica.Replica, term uint64, req *kvdv1.Get
 func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
 	v := it.Value
 	item := &kvdv1.ListResponse_Item{Key: it.Key, Version: v.Version, ExpiresUnixMs: v.Expiry, ModifiedUnixMs: v.ModTime}
+	// The attributes and any manifest were validated before they were stored, so decoding cannot fail.
+	attributes, _ := layout.DecodeAttributes(v.Attributes)
+	item.GatewayEtag = attributes.GatewayETag
 	if v.Flags&layout.FlagManifest == 0 {
 		item.Size = uint64(it.Size)
 		item.Etag = layout.ETag(v.Digest)
 		return item
 	}
-	// The manifest and the attributes were validated before they were stored, so decoding cannot
-	// fail.
 	m, _ := layout.DecodeManifest(v.Data)
-	attributes, _ := layout.DecodeAttributes(v.Attributes)
 	item.Size = uint64(m.Size)
 	item.Deleted = m.IsTombstone()
 	item.Etag = cmp.Or(attributes.ETag, m.ETag())

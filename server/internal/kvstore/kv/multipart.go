@@ -38,6 +38,10 @@ func (s *Service) CommitPart(
 	case m.Size > layout.MaxPartSize:
 		return nil, rpcerr.Invalid("part %d has %d bytes; the limit is %d", number, m.Size, int64(layout.MaxPartSize))
 	}
+	attributes := layout.Attributes{GatewayETag: req.GetPart().GetGatewayEtag()}
+	if err := attributes.Validate(); err != nil {
+		return nil, rpcerr.Invalid("part %d: %v", number, err)
+	}
 	if err := s.cfg.Quotas.Check(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
 		return nil, err
 	}
@@ -46,7 +50,12 @@ func (s *Service) CommitPart(
 	}
 	op := &kvdv1.BlobOp{
 		Action: kvdv1.BlobOp_ACTION_COMMIT_PART, Id: m.ID[:], PartOf: req.GetPartOf(),
-		Part: &kvdv1.Part{Number: number, Manifest: req.GetPart().GetManifest(), ModifiedUnixMs: s.nowMs()},
+		Part: &kvdv1.Part{
+			Number:         number,
+			Manifest:       req.GetPart().GetManifest(),
+			ModifiedUnixMs: s.nowMs(),
+			GatewayEtag:    attributes.GatewayETag,
+		},
 	}
 	return s.updateBlob(ctx, p, req, op, multipartTTL)
 }

@@ -1,0 +1,60 @@
+package s3gateway
+
+import (
+	"cmp"
+	"crypto/md5"
+	"encoding/hex"
+	"fmt"
+	"strings"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+)
+
+// # ETags
+//
+// S3 clients take an ETag without a hyphen for the MD5 hash of the contents. They use it to verify
+// transfers and to find changed files, and some compare only sizes if there is none. An object
+// therefore has the first of these ETags that exists:
+//
+//  1. The ETag that a gateway stored with the contents. As in S3, that is the MD5 hash of a PUT, or
+//     the multipartETag of parts that were uploaded. A copy has the ETag of its source.
+//  2. The ETag of the object in an S3 origin.
+//  3. The SDK's ETag, which has a hyphen.
+//
+// A file that is written through a mount thus has the third ETag until its upload, and then the
+// second. A download that began before the upload still names the third in If-Match, and must not
+// fail. Conditions therefore accept the SDK's ETag too, which identifies the contents just as well.
+
+// etagOf returns an object's ETag, without quotes. info must have been asked to include S3ETag.
+func etagOf(info kvd.Info) string { return cmp.Or(info.GatewayETag, info.S3ETag, info.ETag) }
+
+// etagOfItem is like etagOf for a listed object.
+func etagOfItem(item kvd.Item) string {
+	return etagOf(kvd.Info{GatewayETag: item.GatewayETag, S3ETag: item.S3ETag, ETag: item.ETag})
+}
+
+// etagFor is like etagOf, but returns the SDK's ETag if one of a request's conditions names it. The
+// conditions may be nil.
+func etagFor(info kvd.Info, conditions ...*string) string {
+	for _, condition := range conditions {
+		if condition != nil && strings.Trim(*condition, `"`) == info.ETag {
+			return info.ETag
+		}
+	}
+	return etagOf(info)
+}
+
+// multipartETag returns the ETag that S3 gives an object with the given parts: the MD5 hash of their
+// hashes, a hyphen, and their number. It returns "" if a part's ETag is no MD5 hash, as for a part
+// that was copied without reading it.
+func multipartETag(parts []kvd.Part) string {
+	var hashes []byte
+	for _, part := range parts {
+		hash, err := hex.DecodeString(part.ETag)
+		if err != nil || len(hash) != md5.Size {
+			return ""
+		}
+		hashes = append(hashes, hash...)
+	}
+	return fmt.Sprintf("%x-%d", md5.Sum(hashes), len(parts))
+}
