@@ -15,17 +15,20 @@ import (
 	"time"
 )
 
-// FS returns a read-only file system of the Client's keys. Each key is a file, and a directory exists while some
-// key begins with its name and a slash. The file system of a view from [Client.At] never changes. ctx covers
-// all of its operations, including reads of open files.
+// FS returns a read-only file system of the Client's keys. Each key is a file. A directory exists
+// as long as some key begins with the directory's name and a slash. For example, the key "a/b.txt"
+// implies the directory "a". The file system of a view from [Client.At] never changes. ctx applies
+// to all operations of the file system, including reads of open files.
 //
-// It implements [fs.StatFS], [fs.ReadDirFS] and [fs.GlobFS]. Unlike on other file systems, [fs.Glob] fails if it
-// cannot read a directory. Files implement [io.ReaderAt], [io.Seeker] and [io.WriterTo] as a [Reader] does, and
-// the Sys method of their FileInfo returns an [Info].
+// The file system implements [fs.StatFS], [fs.ReadDirFS] and [fs.GlobFS]. Unlike on other file
+// systems, [fs.Glob] fails if it cannot read a directory. Files implement [io.ReaderAt],
+// [io.Seeker] and [io.WriterTo] as a [Reader] does, and the Sys method of their FileInfo returns an
+// [Info].
 //
-// Some keys cannot be files: those that are not [fs.ValidPath], such as "a//b", and those below another key, such
-// as "a/b" if "a" exists. Reading the directory in which they would be returns its other entries and [ErrInvalid],
-// so that a walk does not silently miss them.
+// Two kinds of keys cannot be files: keys that [fs.ValidPath] rejects, such as "a//b", and keys
+// below another key, such as "a/b" if the key "a" exists. Reading a directory that would contain
+// such a key returns the other entries together with [ErrInvalid], so that a walk does not silently
+// miss the key.
 func (c *Client) FS(ctx context.Context) fs.FS { return &fileSystem{ctx: ctx, client: c} }
 
 // The file system's methods take no context, so it keeps one.

@@ -10,73 +10,90 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// At returns a view that reads exactly one revision: the keys and versions that a dataset had when it
-// was listed. The dataset is the Client's URL, or the prefix given to [ForPrefix]. The name is one of:
+// At returns a view, which is a Client that reads exactly one revision. A revision consists of the
+// keys and versions that a dataset had when it was listed. The dataset is everything under the
+// Client's URL, or only the prefix that is given to [ForPrefix]. The name is one of:
 //
-//   - Empty, for what the origin has now. At lists it, as [Client.Listing] does.
-//   - A tag of the dataset, or of a URL that contains it. If two of them have the tag, At returns
-//     [ErrInvalid].
-//   - An ID. That is a hash of a URL and its objects, and so is the same on every host and cluster. If
-//     the cache does not know it, At lists the origin, and succeeds if nothing has changed there.
+//   - The empty string, which selects what the origin has now. At lists the origin, as
+//     [Client.Listing] does.
+//   - A tag of the dataset, or of a URL that contains the dataset. If two such URLs have the tag,
+//     At returns [ErrInvalid]. For example, "v1" is ambiguous for s3://b/data/train if both that
+//     URL and s3://b/data have a tag "v1".
+//   - A revision ID. An ID is a hash of a URL and its objects, so it is the same on every host and
+//     cluster. If the cache does not know the ID, At lists the origin, and succeeds if nothing has
+//     changed there.
 //
-// At returns [ErrUnknownRevision] if there is no such revision, or no objects to make one of. If the revision is
-// of a wider URL, the view has the ID of the part under the Client's.
+// At returns [ErrUnknownRevision] if there is no such revision, or if there are no objects from
+// which to create one. If the named revision belongs to a URL that contains the Client's URL, the
+// view has the ID of the part under the Client's URL.
 //
-// Gets, listings and readers of the view see the revision's keys and versions, whatever happens to
-// the origin. An object that was replaced or deleted, and is not cached, is [ErrChanged], unless the
-// revision has a tag and the origin has kept that version.
-// A key outside the revision's prefix is [ErrNotListed], and so is a prefix of which the revision lists
-// only a part. A revision does not fix attributes: if the same bytes were written to a key more than
-// once, the view may report the content type and metadata of any of those writes.
+// The view's gets, listings and Readers see the revision's keys and versions, whatever happens to
+// the origin. Reading an object that was replaced or deleted, and is not cached, returns
+// [ErrChanged], unless the revision has a tag and the origin has kept the old version.
+//
+// A key outside the revision's prefix returns [ErrNotListed], and so does a prefix that the
+// revision lists only in part. For example, a revision of "train/" can list "train/cats/", but can
+// neither get "test/a.jpg" nor list "t".
+//
+// A revision does not record attributes. If the same bytes were written to a key more than once,
+// the view may report the content type and metadata of any of those writes.
 //
 // The view shares c's connections and caches. It is valid until c is closed, and its own Close does
-// nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only to
-// store a new revision, or if the consistency is Linearizable and the name is not an ID.
+// nothing. Using the view keeps the revision from being garbage collected. The view needs no
+// quorum. At itself needs a quorum only to store a new revision, or if the consistency is
+// Linearizable and the name is not an ID.
 func (c *Client) At(ctx context.Context, name string, opts ...AtOption) (*Client, error) {
 	unwrapped := convert(opts, func(o *AtOption) core.ReadOption { return (*o).atOption() })
 	return newClient(c.core.At(ctx, name, unwrapped...))
 }
 
-// AtFile is like [Client.At] for the revision in a file that [Listing.Save] has written, on any host or
-// cluster. It needs neither a quorum nor a listing of the origin. It reads all of the file, and keeps an
-// index of about 35 bytes per object in the directory for temporary files. It returns [ErrInvalid] if
-// the file is damaged or its URL does not overlap the Client's.
+// AtFile is like [Client.At], but reads the revision from a file that [Listing.Save] has written on
+// any host or cluster. AtFile needs neither a quorum nor a listing of the origin. It reads the
+// whole file, and keeps an index of about 35 bytes per object in the directory for temporary files.
+// It returns [ErrInvalid] if the file is damaged, or if the file's URL does not overlap the
+// Client's URL.
 //
-// Only the view, and views made from it, learn the revision. The file thus affects no other reader and
-// grants no access. [Client.Tag] and [Client.Warm] work only if the cache can find the revision by its ID.
+// Only the returned view, and the views that are created from it, learn the revision. The file
+// therefore affects no other reader, and grants no access. [Client.Tag] and [Client.Warm] work on
+// the view only if the cache can find the revision by its ID.
 func (c *Client) AtFile(ctx context.Context, file io.Reader) (*Client, error) {
 	return newClient(c.core.AtFile(ctx, file))
 }
 
 // Revision returns the ID of the revision that a view from [Client.At] reads. It returns "" for a
-// Client from [Dial], which is live.
+// Client from [Dial], which reads current data instead of a revision.
 func (c *Client) Revision() string { return c.core.Revision() }
 
-// A Listing numbers the objects with one prefix in one revision, from zero and in key order. It reads
-// the revision's index as needed, so its size and the time to open it do not depend on the number of
-// objects. It is safe for concurrent use.
+// A Listing numbers the objects that have one prefix in one revision. The numbers, called
+// positions, start at zero and follow the order of the keys. A Listing reads the revision's index
+// as needed, so neither its memory nor the time to open it depends on the number of objects. It is
+// safe for concurrent use.
 type Listing struct{ core *core.Listing }
 
-// Listing returns a revision of a prefix under a URL, from a listing of the origin that began
-// after the call. Concurrent callers share listings, but can get different revisions if the origin is
-// changing. Read permission is enough. Listing logs the progress if it takes long. During an outage it
-// waits, and names the stored revisions.
+// Listing returns a revision of a prefix under a URL. The revision comes from a listing of the
+// origin that began after the call. Concurrent callers share listings, but they can get different
+// revisions if the origin is changing. Read permission is enough. If listing the origin takes long,
+// Listing logs its progress. During an outage, Listing waits, and names the revisions that are
+// already stored.
 //
-// The revision has every write and delete under the prefix that the cluster acknowledged before the call,
-// under any grant, unless a rollback or the loss of a cluster has discarded it. Listing waits for those
-// uploads, and returns their error if they are stuck. Without a quorum it cannot learn of them, and succeeds
-// only if the origin equals a stored revision.
+// The revision includes every write and delete under the prefix that the cluster acknowledged
+// before the call, under any grant, unless a rollback or the loss of a cluster has discarded the
+// change. For example, if another job has just put "train/new.jpg", Listing waits until that object
+// has been uploaded. If the uploads are stuck, Listing returns their error. Without a quorum,
+// Listing cannot learn which uploads are pending, so it succeeds only if the origin's contents
+// equal a stored revision.
 //
-// If c is a view of one revision, Listing returns what that has under the prefix, or [ErrNotListed] if it
-// does not list all of the prefix.
+// If c is a view of one revision, Listing returns the objects that this revision has under the
+// prefix. It returns [ErrNotListed] if the revision does not list the whole prefix.
 //
-// To open the same listing in another process, pass its Revision to [Client.At], with [ForPrefix].
+// To open the same listing in another process, pass [Listing.Revision] to [Client.At], together
+// with [ForPrefix].
 func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption) (*Listing, error) {
 	return wrap[Listing](c.core.Listing(ctx, prefix, readOptions(opts)...))
 }
 
-// Revision returns the ID of the listing's revision, which depends only on the objects under its prefix.
-// It may be empty if there are none.
+// Revision returns the ID of the listing's revision. The ID depends only on the objects under the
+// listing's prefix, and may be empty if there are no objects.
 func (l *Listing) Revision() string { return l.core.Revision() }
 
 // Len returns the number of objects.
@@ -88,11 +105,12 @@ func (l *Listing) Size() int64 { return l.core.Size() }
 // Save writes the listing's revision to w, as a file for [Client.AtFile].
 func (l *Listing) Save(ctx context.Context, w io.Writer) error { return l.core.Save(ctx, w) }
 
-// Digest returns a hash of the objects' URLs, sizes and versions. It is longer than the ID of a revision.
+// Digest returns a hash of the objects' URLs, sizes and versions. The hash is longer than the ID of
+// a revision.
 func (l *Listing) Digest() string { return l.core.Digest() }
 
-// Skipped describes the names with the prefix that the origin had, but that the listing lacks. Unless its
-// Count is zero, the listing is not the whole dataset.
+// Skipped describes the names that the origin had under the prefix, but that the listing omits
+// because kvd cannot serve them. If Count is not zero, the listing is not the whole dataset.
 func (l *Listing) Skipped(ctx context.Context) (Skipped, error) {
 	skipped, err := l.core.Skipped(ctx)
 	return Skipped(skipped), err
@@ -110,10 +128,12 @@ func (l *Listing) Position(ctx context.Context, key []byte) (int64, error) {
 	return l.core.Position(ctx, key)
 }
 
-// Diff iterates over the objects with the prefix that differ between two revisions, in key order,
-// stopping after the first error. The revisions are named as for [Client.At]. Its cost depends on
-// the number of changes rather than on the size of the revisions. If one revision is of a longer prefix,
-// only the objects under that are compared.
+// Diff iterates over the objects with the prefix that differ between two revisions, in key order.
+// The iteration stops after the first error. from and to name the revisions as for [Client.At]. The
+// cost of Diff depends on the number of changes, not on the size of the revisions.
+//
+// If one revision lists a longer prefix, Diff compares only the objects under the longer prefix.
+// For example, if one revision lists only "train/", changes under "test/" are not reported.
 func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.Seq2[Change, error] {
 	optional := func(it *kvd.Item) *Item {
 		if it == nil {
@@ -134,7 +154,7 @@ func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.
 type Change struct {
 	Key []byte
 	Old *Item // nil if the object was added
-	New *Item // nil if it was removed
+	New *Item // nil if the object was removed
 }
 
 // RevisionInfo describes a revision.
@@ -145,43 +165,53 @@ type RevisionInfo struct {
 	Created    time.Time
 	Objects    int64
 	Bytes      int64
-	IndexBytes int64 // the size of one replica of the revision's index, which it may share with others
+	IndexBytes int64 // the size of one replica of the index, which revisions may share
 }
 
-// Revisions returns the revisions of the Client's URL and of the prefixes under it. Those of one prefix
-// start with the latest. Of a revision of a wider URL, it describes the part under the Client's.
+// Revisions returns the revisions of the Client's URL and of the prefixes under that URL. The
+// revisions of each prefix start with the latest. If a revision belongs to a URL that contains the
+// Client's URL, the result describes only the part under the Client's URL.
 func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionInfo, error) {
 	revisions, err := c.core.Revisions(ctx, readOptions(opts)...)
 	return convert(revisions, func(r *kvd.RevisionInfo) RevisionInfo { return RevisionInfo(*r) }), err
 }
 
-// Tag gives a name to a revision, which is named as for [Client.At], and returns its ID. A tagged
-// revision is never collected. A tag does not move: Tag returns [ErrConflict] if the name
-// belongs to another revision, and [ErrInvalid] if it is not valid. It requires write permission.
+// Tag gives a name to a revision, and returns the revision's ID. The argument revision selects the
+// revision as for [Client.At]. A tagged revision is never garbage collected. Tag requires write
+// permission.
 //
-// The tag belongs to the Client's URL. Everyone in the cluster who may read that URL, or a part of it,
-// can use the tag there.
+// A tag does not move: Tag returns [ErrConflict] if the name already belongs to another revision.
+// It returns [ErrInvalid] if the name is not a valid tag.
 //
-// A Client of a URL returns [ErrNotListed] unless the revision lists all of that URL, because jobs could
-// not read the tag. The name of a namespace does not say what jobs will read, so a part will do.
-// A revision without objects is always [ErrNotListed], because it usually predates the dataset.
+// The tag belongs to the Client's URL. Everyone in the cluster who may read that URL, or a part of
+// it, can use the tag there. For example, a tag of s3://b/data also works for a Client of
+// s3://b/data/train.
+//
+// If the Client was opened with a URL, the revision must list all of that URL, because jobs could
+// not read the tag otherwise. For example, a Client of s3://b/data gets [ErrNotListed] for a
+// revision of only "train/". A Client that was opened with a namespace's name may tag a revision of
+// any prefix, because the name does not say what jobs will read. A revision without objects always
+// returns [ErrNotListed], because such a revision usually predates the dataset.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
 	return c.core.Tag(ctx, name, revision)
 }
 
-// DeleteTag removes a tag of the Client's URL, or returns [ErrUnknownRevision]. It requires write permission.
+// DeleteTag removes a tag of the Client's URL. It returns [ErrUnknownRevision] if there is no such
+// tag. It requires write permission.
 func (c *Client) DeleteTag(ctx context.Context, name string) error {
 	return c.core.DeleteTag(ctx, name)
 }
 
-// Warm makes the nodes fetch the objects with the prefix, in parallel. No data passes through the
-// caller, and cached chunks are skipped. Like [Client.Listing], it first lists the origin.
-// A view from [Client.At] warms its own revision instead, or
-// returns [ErrNotListed]. If the revision has a tag, the nodes also fetch the versions that the origin
-// has kept of replaced and deleted objects.
+// Warm makes the nodes fetch the objects with the prefix into the cache, in parallel. No data
+// passes through the caller, and chunks that are already cached are skipped. Like [Client.Listing],
+// Warm first lists the origin.
 //
-// Warm continues past objects that cannot be read. It then returns their number in Job.Failed,
-// together with the first error.
+// A view from [Client.At] warms its own revision instead, and returns [ErrNotListed] if the
+// revision does not list the prefix. If the revision has a tag, the nodes also fetch the old
+// versions of replaced and deleted objects, where the origin has kept those versions.
+//
+// If some objects cannot be read, Warm continues with the others. It then returns the number of
+// unreadable objects in Job.Failed, together with the first error.
 func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job, error) {
 	unwrapped := kvd.WarmOptions{BytesPerSecond: opts.BytesPerSecond, MeasureOnly: opts.MeasureOnly}
 	if opts.Progress != nil {
@@ -193,17 +223,20 @@ func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job
 
 // WarmOptions configures [Client.Warm].
 type WarmOptions struct {
-	// BytesPerSecond limits the average rate at which the cluster reads the origin. Zero is unlimited.
+	// BytesPerSecond limits the average rate at which the cluster reads the origin. Zero means no
+	// limit.
 	BytesPerSecond int64
-	// MeasureOnly fetches nothing and only reports Job.CachedBytes.
+	// MeasureOnly makes Warm fetch nothing, and only report Job.CachedBytes.
 	MeasureOnly bool
-	// Progress, if set, is called several times per second and never concurrently. It must not block.
+	// Progress, if set, is called with the job's state several times per second. The calls are
+	// never concurrent. Progress must not block.
 	Progress func(Job)
 }
 
-// A Job is the state of a listing or warm-up that a node performs. A job continues if its client goes
-// away, and another node takes it over if its node fails. Ending the context of the call that started it
-// therefore only stops the wait; see [Client.CancelJob].
+// A Job is the state of a listing or a warm-up that a node performs. A job continues if its client
+// goes away, and another node takes the job over if its node fails. Canceling the context of the
+// call that started a job therefore only stops the caller from waiting. To stop the job itself, use
+// [Client.CancelJob].
 type Job struct {
 	ID       string
 	Kind     string // list, warm, measure or find
@@ -212,26 +245,28 @@ type Job struct {
 	Started  time.Time
 	Finished time.Time // zero while the job is running
 	Err      error
-	Revision string // the ID of the revision of Prefix that the job has listed, warmed or looked for
+	Revision string // the ID of the revision of Prefix that the job listed, warmed or looked for
 
 	Objects, Bytes int64  // listed or warmed so far
 	Skipped        int64  // the origin's names that are not valid keys
-	SkippedExample string // explains one of them
-	PendingUploads int64  // the writes and deletes that must reach the origin before a warm-up lists it
+	SkippedExample string // one skipped name, and the reason why it was skipped
+	PendingUploads int64  // changes that must be uploaded before a warm-up lists the origin
 
-	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
+	// The remaining fields describe a warm-up. While the warm-up is still listing the origin, only
+	// TotalObjects is set.
 	TotalObjects, TotalBytes int64
 	Failed                   int64 // objects that could not be fetched
 	FetchedBytes             int64 // the part of Bytes that was not cached already
 	CachedBytes              int64 // the part of TotalBytes that was cached at the end
 }
 
-// Jobs returns the running jobs that overlap the Client's URL, and those that finished last.
+// Jobs returns the running jobs that overlap the Client's URL, and the jobs that finished most
+// recently.
 func (c *Client) Jobs(ctx context.Context) ([]Job, error) {
 	jobs, err := c.core.Jobs(ctx)
 	return convert(jobs, func(job *kvd.Job) Job { return Job(*job) }), err
 }
 
-// CancelJob stops a job, whose error then matches [context.Canceled]. It does nothing if the job has
-// finished. It requires write permission.
+// CancelJob stops a job. The job's error then matches [context.Canceled]. CancelJob does nothing if
+// the job has already finished. It requires write permission.
 func (c *Client) CancelJob(ctx context.Context, id string) error { return c.core.CancelJob(ctx, id) }

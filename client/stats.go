@@ -7,18 +7,21 @@ type Stats struct {
 	WriteRetries    uint64 // repeated attempts of writes
 	UnknownOutcomes uint64 // writes that returned ErrOutcomeUnknown
 
-	// Hits and Misses count the gets that returned a value and those that found none, if the namespace evicts.
-	// Each key or range of a batch is one get. So is Open, which counts as a miss if a read fails with ErrChanged,
-	// and as a hit when the Reader is closed. A get that fails for another reason counts as neither.
+	// In a namespace that evicts, Hits counts the gets that returned a value, and Misses counts the
+	// gets that found no value. Each key or range of a batch is one get. Each Open is also one get:
+	// it counts as a miss if a read fails with ErrChanged, and otherwise as a hit when the Reader
+	// is closed. A get that fails for another reason is neither a hit nor a miss.
 	Hits, Misses uint64
 
 	// Bytes counts the bytes of values that were read, by the transport that carried them.
 	Bytes map[string]uint64
-	// Chunks counts the reads of large values and of an origin's objects, in chunks of up to about 1 MiB, by
-	// where they were found: "memory" or "disk" of the node that was asked, "peer" or "origin".
+	// Chunks counts the reads of large values and of an origin's objects, in chunks of up to about
+	// 1 MiB. The map's key says where the chunk was found: in the "memory" or on the "disk" of the
+	// node that was asked, on another node ("peer"), or in the "origin".
 	Chunks map[string]uint64
-	// Transports has the transport by which each node is read now, by the node's address. It lacks the nodes that
-	// no call has needed yet. Some reads take gRPC whatever the transport is; see Bytes.
+	// Transports maps each node's address to the transport by which the Client currently reads from
+	// that node. Nodes that no call has needed yet are missing. Some reads use gRPC whatever the
+	// transport is, so see Bytes for how the data was actually transferred.
 	Transports map[string]string
 }
 

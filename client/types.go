@@ -13,58 +13,68 @@ const (
 	MaxMetadataSize    = 2 << 10 // of all names and values together
 )
 
-// An Item is a key with one version of its value. Gets and listings return items, and batches take them.
+// An Item is a key with one version of its value. Gets and listings return items, and batch calls
+// such as [Client.GetMany] take items as their argument.
 type Item struct {
-	// Key aliases the caller's argument, if the call has one for it.
+	// Key aliases the key that the caller passed, if the call takes a key for this item.
 	Key []byte
-	// Value is owned by the caller. It aliases the destination of GetInto or GetMany, and is nil in a listing
-	// with KeysOnly.
+	// Value is owned by the caller. If GetInto or GetMany has stored the value in the caller's
+	// buffer, Value aliases that buffer. Value is nil in a listing with KeysOnly.
 	Value []byte
-	// Info has the value's Version, Size and Expires, and in a listing also ModTime, ETag and Dirty.
+	// Info has the value's Version, Size and Expires. In a listing, it also has ModTime, ETag and
+	// Dirty.
 	Info
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See Delimiter.
 	IsPrefix bool
-	// Handle makes GetMany read this version of an origin's object and no other. It is set in the listings of a
-	// revision. It is opaque, and valid in any Client of the namespace.
+	// Handle makes GetMany read exactly this version of an origin's object. It is set in the
+	// listings of a revision. A handle is opaque, and is valid in any Client of the namespace.
 	Handle []byte
 }
 
-// Info describes one version of a value. The caller owns its map.
+// Info describes one version of a value. The caller owns the Metadata map.
 type Info struct {
-	// Version identifies this value among those that the key has had, and is never zero. It is opaque:
-	// compare it only for equality, or pass it to IfVersion or Wait. Other keys may have the same version.
+	// Version identifies this value among the values that the key has had, and is never zero. It is
+	// opaque: compare it only for equality, or pass it to IfVersion or Wait. For example, do not
+	// assume that a greater version is newer. Different keys may have the same version.
 	Version uint64
 	Size    int64     // in bytes
 	Expires time.Time // zero if the value does not expire; see TTL
 
-	// Gets leave the remaining fields zero. Listings have the next three, except that ModTime and ETag are zero
-	// if the value was replaced between the listing of its key and the read.
+	// Gets leave the remaining fields zero. Listings set ModTime, ETag and Dirty. However, ModTime
+	// and ETag are zero if the value was replaced after its key was listed and before the value
+	// was read.
 
-	// ModTime is when the value was written, in whole milliseconds by the clock of a node or the origin,
-	// unless the writer chose a time. Clocks can go backward, so it does not order writes.
+	// ModTime is when the value was written, in whole milliseconds, by the clock of a node or of
+	// the origin. A writer can also choose the time with the option ModTime. Clocks can go
+	// backward, so do not use ModTime to order writes.
 	ModTime time.Time
-	// ETag changes whenever the contents do. Unlike Version, it survives a rename and a restore
-	// from backup. It is an opaque string of ASCII letters, digits and hyphens, without the quotes
-	// that HTTP requires. Different tags do not imply different contents.
+	// ETag changes whenever the contents change, but different ETags do not imply different
+	// contents. Unlike Version, the ETag stays the same after a rename or a restore from backup. It
+	// is an opaque string of ASCII letters, digits and hyphens, without the quotes that HTTP
+	// requires.
 	ETag string
 	// Dirty means that the origin does not have this value yet.
 	Dirty bool
 
 	// Digest is the big-endian 128-bit XXH3 hash of the contents. It detects accidental
-	// differences, not deliberate ones. It is zero if it is unknown, as for an origin's object.
+	// differences, but not deliberate ones. Digest is zero if the hash is unknown, as it is for an
+	// origin's object.
 	Digest [16]byte
-	// ContentType and Metadata are the value's attributes, as set by the options of those names. For those of
-	// an origin's object, use WithAttributes or Reader.Stat.
+	// ContentType and Metadata are the value's attributes, which a writer sets with the options of
+	// the same names. To get the attributes of an origin's object, use WithAttributes or
+	// Reader.Stat.
 	ContentType string
 	Metadata    map[string]string
-	// AttributesUnknown means that they were asked for, but the origin failed to answer.
+	// AttributesUnknown means that the caller asked for the attributes, but the origin failed to
+	// answer.
 	AttributesUnknown bool
 }
 
 // A Result is the outcome for one key of a batch.
 type Result struct {
-	// Item always has the Key. After a read it is as Get returns it, and after a write it has the new Version.
-	// With ErrTooSmall, it has the Size of the value.
+	// Item always has the Key. After a successful read, Item has the same fields as a result of
+	// Get. After a successful write, it has the new Version. If Err is ErrTooSmall, Size is the
+	// number of bytes that the value needs.
 	Item
 	Err error
 }

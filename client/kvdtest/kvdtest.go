@@ -1,5 +1,5 @@
-// Package kvdtest runs a kvd cluster inside a test, as [net/http/httptest] runs an HTTP server. It needs no other
-// program, and no network but loopback.
+// Package kvdtest runs a kvd cluster inside a test, as [net/http/httptest] runs an HTTP server. The
+// cluster needs no other program, and uses only the loopback network.
 //
 //	func TestGreeting(t *testing.T) {
 //		cluster := kvdtest.NewCluster()
@@ -9,7 +9,7 @@
 //		}
 //	}
 //
-// It links the server, so import it only in tests.
+// The package links the whole server into the program, so import it only in tests.
 //
 // This package is public: it is part of the Go SDK.
 package kvdtest
@@ -31,18 +31,19 @@ import (
 // timeout limits each step. It is generous, because tests often share a busy machine.
 const timeout = time.Minute
 
-// A Cluster is an empty cluster of one real node, without TLS or tokens. It keeps its data in a temporary
-// directory, so clusters are independent and tests can run in parallel. It is safe for concurrent use.
+// A Cluster is a cluster of one real node, without TLS or tokens. It starts empty, and keeps its
+// data in its own temporary directory, so clusters are independent and tests can run in parallel. A
+// Cluster is safe for concurrent use.
 type Cluster struct {
 	endpoint string
 	client   *client.Client
 	close    func() error // takes effect once
 }
 
-// NewCluster starts a cluster, which the caller must close. It panics if that fails.
+// NewCluster starts a cluster, which the caller must close. It panics if the cluster cannot start.
 //
-// Each of the given directories can stand in for a bucket. For an absolute path dir, set Config.Namespace to
-// "file://" + dir, or to a URL below it.
+// Each of the given directories can stand in for a bucket. To use a directory with the absolute
+// path dir, set Config.Namespace to "file://" + dir, or to a URL below that directory.
 func NewCluster(dirs ...string) *Cluster {
 	c, err := start(dirs)
 	if err != nil {
@@ -92,17 +93,18 @@ func start(dirs []string) (*Cluster, error) {
 	return c, nil
 }
 
-// Client returns a client of the namespace "default". It is the same on each call, and is closed with the cluster.
+// Client returns a client of the namespace "default". Every call returns the same client, which is
+// closed together with the cluster.
 func (c *Cluster) Client() *client.Client { return c.client }
 
-// Config returns a configuration with which [client.Dial] reaches the cluster. Use it for another
-// namespace, or for a client that stands for another process.
+// Config returns a configuration with which [client.Dial] reaches the cluster. Use it to open
+// another namespace, or to create a second client that plays the role of another process.
 func (c *Cluster) Config() client.Config {
 	return client.Config{Endpoints: []string{c.endpoint}, Transport: "grpc", CallTimeout: timeout}
 }
 
-// Close stops the cluster and deletes its data, including writes that have not been flushed. It panics if that
-// fails. Further calls do nothing.
+// Close stops the cluster and deletes its data, including writes that have not been flushed. It
+// panics if either step fails. Further calls do nothing.
 func (c *Cluster) Close() {
 	if err := c.close(); err != nil {
 		panic(fmt.Sprintf("kvdtest: stop the cluster: %v", err))
