@@ -72,35 +72,43 @@ _REVISION_ID = re.compile("[0-9a-f]{16}")
 class Client:
     """Reads and writes one namespace of a kvd cluster.
 
-    A client can be shared by threads, inherited through fork and pickled. Pickles include the
-    token. Keys are `bytes` or `str`, which is encoded as UTF-8.
+    A client can be shared by threads, inherited through fork, and pickled. A pickled client
+    includes the token, so keep it as secret as the token itself. A key is either `bytes` or a
+    `str`, which is encoded as UTF-8. Timeouts and other durations are seconds or a `timedelta`.
 
-    Without a `revision`, the client of a bucket is *live*. It sees its namespace's writes at once,
-    and otherwise what the bucket had after the client was created, and at most a minute ago.
+    A client of a bucket that has no `revision` is called *live*. A live client sees the writes to
+    its namespace immediately. It can miss a change that another program makes directly in the
+    bucket, but for at most a minute, and only if the change was made after the client was created.
+    For example, an object that is replaced at 12:00 may be read in its old version until 12:01.
 
-    Arguments that are omitted default to the environment variable in parentheses.
+    If an argument is omitted, it defaults to the environment variable that is named in parentheses.
 
     Args:
-        namespace: A URL such as "s3://bucket/prefix", to which keys are then relative, or the name
-            of a namespace. A cluster serves a URL through the namespace that covers it, and creates
-            one if the token allows that. Without endpoints or a cluster's credentials, the client
-            reads a URL through this host's local cache, and each write waits for the bucket.
-        writable: Allow writes under the URL. Fail unless the token and the bucket permit them.
-        endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS). A namespace's name and a
-            cluster's credentials need them.
-        consistency: The guarantee of reads that do not specify one. By default they are
+        namespace: The name of a namespace, or a URL such as "s3://bucket/prefix". Keys are relative
+            to the URL. A cluster serves a URL through the namespace that covers the URL, and
+            creates that namespace if the token allows it. If there are neither endpoints nor
+            credentials for a cluster, the client reads the URL through this host's local cache, and
+            each write waits until the bucket has the value.
+        writable: Allow writes under the URL. Creating the client fails unless both the token and
+            the bucket permit writes.
+        endpoints: The `host:port` of one or more nodes (KVD_ENDPOINTS). Endpoints are required if
+            `namespace` is a name, or if credentials for a cluster are given.
+        consistency: The guarantee of the reads that do not specify their own. By default, reads are
             linearizable, except that a read-only cache namespace stays readable without a quorum.
         revision: The ID, tag or file of the revision to read. See `at`.
         timeout: Seconds to wait for the connection, and for each request of a call. A call makes
-            one request for each batch of keys, or for each few MiB of a large value. A listing,
-            or a read into the shared memory of `kvd.torch`, may take longer for as long as it makes
-            progress. Such a read also waits until the nodes give up on a bucket that hangs.
-            The default is 60 seconds, which pause while a bucket that has worked is down. Calls
-            then log the reason, and wait until it is back or they are interrupted.
+            one request for each batch of keys, or for each few MiB of a large value. A listing, or
+            a read into the shared memory of `kvd.torch`, may take longer as long as it makes
+            progress. If the bucket hangs, a read into shared memory also waits until the nodes give
+            up on the bucket. The default is 60 seconds, not counting the time during which a bucket
+            that has worked before is down. With the default, a call logs the reason for such an
+            outage, and waits until the bucket is back or the call is interrupted.
         allow_unavailable: Return a client even if the cluster cannot be reached within five
             seconds, so that a job that uses `get_or_compute` can start during an outage. Later
-            calls then connect, and raise the errors below. It needs the name of a namespace.
-        transport: How values are read. Fallbacks are reported to the logger "kvd".
+            calls then try to connect, and raise the errors listed below. `namespace` must be a
+            name, not a URL.
+        transport: How values are read: "auto", "shm" (shared memory), "verbs" (RDMA), "tcp" or
+            "grpc". Fallbacks to another transport are reported to the logger "kvd".
         require_rdma: Fail unless every reachable node can be read through an RDMA device.
         cluster_id: Fail unless the cluster has this ID.
         token: The access token (KVD_TOKEN).
@@ -219,7 +227,11 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Release all locks and connections. Memory views and pickled copies stay valid."""
+        """Release all of the client's locks and connections.
+
+        Memory views that the client has returned stay valid, and so do pickled copies of the
+        client.
+        """
         if not self._is_view:
             self._computed.close()
             self._pool.close()
@@ -229,7 +241,7 @@ class Client:
     @overload
     def get(self, key: Key, default: T, *, consistency: Consistency | None = None) -> bytes | T: ...
     def get(self, key: Key, default: Any = RAISE, *, consistency: Consistency | None = None) -> Any:
-        """Return the value of `key`.
+        """Return the value of `key` as `bytes`, or `default` if the key does not exist.
 
         Raises:
             NotFoundError: The key does not exist and no `default` is given.
@@ -251,7 +263,11 @@ class Client:
     def get_many(
         self, keys: Iterable[Key], default: Any = RAISE, *, consistency: Consistency | None = None
     ) -> builtins.list[Any]:
-        """Like `get` for each key, but batched. The result is not a snapshot."""
+        """Like `get` for each key, but read the keys in batches and return a list in their order.
+
+        The result is not a snapshot. For example, if another client writes "a" and then "b" during
+        the call, the result may have the old value of "a" and the new value of "b".
+        """
         return Fetcher(self._pool, self._scope_for(consistency), default).fetch_all(
             encode_keys(keys)
         )
@@ -263,29 +279,34 @@ class Client:
         *,
         device: object = "cpu",
     ) -> builtins.list[Any]:
-        """Return the value of each key, computing and storing those that the cluster lacks.
+        """Return the value of each key, computing and storing the values that the cluster lacks.
 
-        A value is `bytes`, a NumPy array, a PyTorch tensor, or a dictionary from strings to those.
-        It is stored as a safetensors file. Hits and misses both return the decoded form of that
-        file: a contiguous copy that belongs to the caller, and has no gradient.
+        A value is `bytes`, a NumPy array, a PyTorch tensor, or a dictionary from strings to values
+        of these three types. Each value is stored as a safetensors file. Both a hit and a miss
+        return the decoded form of that file, which is a contiguous copy that belongs to the caller
+        and has no gradient.
 
-        If the cluster is down or full, or makes no progress for five seconds, the call computes
-        the values, logs one warning, and counts them in `Stats.bypassed`. Later calls skip the
-        cluster until a probe in the background succeeds. A full cluster is skipped only for
-        the puts of values that are at least as large as one that it has refused. See also the
-        client's `allow_unavailable`.
+        If the cluster is down or full, or makes no progress for five seconds, the call computes the
+        values anyway, logs one warning, and counts the values in `Stats.bypassed`. Later calls skip
+        the cluster until a probe in the background succeeds. If the cluster is merely full, they
+        skip only the puts of values that are at least as large as a value that the cluster has
+        refused. See also the client's argument `allow_unavailable`.
 
         Args:
-            keys: The keys, each of which must name all that its value depends on.
-            compute: Is called at most once, with a list of the missing keys in order, without
-                duplicates. It must not change the list, and returns or yields one value for each
-                key. An array or tensor counts as the list of its rows.
+            keys: The keys to look up. Each key must name everything that its value depends on. For
+                example, the key of an embedding must identify the model as well as the input, or a
+                new model would get the old model's embeddings.
+            compute: A function that is called at most once, with a list of the missing keys in
+                order and without duplicates. It must not change the list, and must return or yield
+                one value for each key. A returned array or tensor counts as the list of its rows,
+                so a tensor of shape (3, 512) gives three keys one value of shape (512,) each.
             device: The PyTorch device of the returned tensors.
 
         Raises:
             DeniedError, UnknownNamespaceError: As for `get` and `put`.
-            TypeError, InvalidError: `compute` returned the wrong number of values, or one that
-                cannot be encoded. Nothing is stored then, or if `compute` raises an exception.
+            TypeError, InvalidError: `compute` returned the wrong number of values, or a value that
+                cannot be encoded. In these cases, and if `compute` raises an exception, nothing is
+                stored.
             FormatError: A key has a value that this method did not store.
         """
         if isinstance(keys, str | bytes):
@@ -318,17 +339,18 @@ class Client:
     ) -> builtins.list[Any]:
         """Like `get_many`, but return views of the memory that the values were read into.
 
-        The batch's memory is leased for as long as any view, or any array or tensor made from one,
-        is referenced, so views never become invalid. Drop them promptly: while three batches are
-        leased, further batches are copied. Writing to a view does not change the stored value.
+        A view never becomes invalid, because the memory of its batch stays reserved as long as any
+        view of the batch is referenced. An array or tensor that was created from a view counts as
+        such a reference. Drop the views promptly: while three batches are reserved, the values of
+        further batches have to be copied. Writing to a view does not change the stored value.
         """
         fetcher = Fetcher(self._pool, self._scope_for(consistency), default, views=True)
         return fetcher.fetch_all(encode_keys(keys))
 
     def get_into(self, key: Key, out: Memory, *, consistency: Consistency | None = None) -> int:
-        """Store the value of `key` at the start of `out`, and return its size in bytes.
+        """Store the value of `key` at the start of `out`, and return the value's size in bytes.
 
-        See `get_many_into`.
+        See `get_many_into` for what `out` can be, and for the errors.
         """
         return self.get_many_into([key], out, consistency=consistency)[0]
 
@@ -355,26 +377,30 @@ class Client:
     ) -> builtins.list[Any]:
         """Store the values of `keys` back to back in `out`, and return their sizes in bytes.
 
-        Values may have any size, and are verified. They are read straight into a tensor from
-        `kvd.torch.empty` or a view of one, and are copied once into any other memory.
+        For example, values of 3 and 5 bytes fill the first 8 bytes of `out`, and the result is `[3,
+        5]`. Values may have any size, and are checked for corruption. If `out` is a tensor from
+        `kvd.torch.empty` or a view of such a tensor, the values are read directly into it. Any
+        other memory costs one copy.
 
-        Nothing writes to `out` after the call ends, so an interrupted call first waits until the
-        agent has stopped writing or has died. If it raises, the contents of `out` are undefined. So
-        are those after the last value, if `out` is from `kvd.torch.empty` or a key is missing.
+        Nothing writes to `out` after the call has ended. An interrupted call therefore first waits
+        until the agent, which is the helper process that performs the reads, has stopped writing or
+        has died. If the call raises an exception, the contents of `out` are undefined. The bytes
+        after the last value are also undefined if `out` is from `kvd.torch.empty`, or if a key is
+        missing.
 
         Args:
-            keys: The keys to read. The result is not a snapshot.
-            out: Contiguous, writable memory of any shape and element type: a buffer such as a
-                `bytearray` or NumPy array, or a PyTorch tensor on the CPU, which may be pinned.
-                Autograd sees the read as a change in place, like `copy_`.
-            default: What to return in place of the size of a key that does not exist. Such a key
-                takes no room in `out`, so the next value follows the previous one.
+            keys: The keys to read. As with `get_many`, the result is not a snapshot.
+            out: Contiguous, writable memory of any shape and element type. It can be a buffer such
+                as a `bytearray` or NumPy array, or a PyTorch tensor on the CPU, which may be
+                pinned. Autograd treats the read as an in-place change, like `copy_`.
+            default: What to return in place of the size of a key that does not exist. A missing key
+                takes no room in `out`, so the next value directly follows the previous value.
             consistency: The guarantee of the reads.
 
         Raises:
             NotFoundError: A key does not exist and no `default` is given.
-            InvalidError: `out` is too small, not contiguous, or on a GPU. Or it is not a plain,
-                dense tensor, or requires a gradient outside `torch.no_grad`.
+            InvalidError: `out` is too small, is not contiguous, is on a GPU, is not a plain, dense
+                tensor, or requires a gradient outside `torch.no_grad`.
         """
         scope = self._scope_for(consistency)
         return read_values(self._pool, scope, encode_keys(keys), writable_bytes(out), default)
@@ -384,12 +410,14 @@ class Client:
     ) -> builtins.list[bytes]:
         """Like `get_many` for parts of values, each given as `(key, offset, length)` in bytes.
 
-        Only the 32 KiB blocks that a range overlaps are transferred. The result is not a snapshot,
-        even for one key, unless this client reads one revision; see `at`.
+        Only the 32 KiB blocks that a range overlaps are transferred. The result is not a snapshot
+        unless this client reads one revision; see `at`. Even two ranges of the same key may
+        otherwise come from different versions of the value.
 
         Raises:
             NotFoundError: A key does not exist.
-            InvalidError: A range is not entirely within its value.
+            InvalidError: A range is not entirely within its value. For example, `(key, 90, 20)` of
+                a 100-byte value is an error, not a short read.
         """
         fetcher = RangeFetcher(self._pool, self._scope_for(consistency))
         return fetcher.fetch_all(encode_ranges(ranges))
@@ -401,9 +429,9 @@ class Client:
         *,
         consistency: Consistency | None = None,
     ) -> int:
-        """Like `get_ranges`, but store them back to back in `out`, and return their total size.
+        """Like `get_ranges`, but store the ranges back to back in `out`.
 
-        See `get_many_into` for what `out` can be.
+        Return the total size of the ranges in bytes. See `get_many_into` for what `out` can be.
         """
         scope = self._scope_for(consistency)
         return read_ranges(self._pool, scope, encode_ranges(ranges), writable_bytes(out))
@@ -416,7 +444,12 @@ class Client:
         depth: int = 2,
         consistency: Consistency | None = None,
     ) -> Iterator[bytes]:
-        """Yield the values of `keys` in order, reading `depth` batches ahead in the background."""
+        """Yield the values of `keys` in order, while reading ahead in the background.
+
+        The keys are read in batches of up to `batch_size` keys, and up to `depth` batches are read
+        ahead of the batch that the caller is consuming. If a key does not exist, the iteration
+        raises `NotFoundError`.
+        """
         require_positive(batch_size=batch_size, depth=depth)
         batches = batched(encode_keys(keys), min(batch_size, MAX_KEYS))
         fetcher = Fetcher(self._pool, self._scope_for(consistency))
@@ -434,22 +467,24 @@ class Client:
         content_type: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> int:
-        """Store `value` durably and return its version.
+        """Store `value` durably under `key`, and return the value's version.
 
         Args:
             key: The key to write.
             value: A buffer of any size, such as `bytes` or a NumPy array, or a PyTorch tensor on
-                the CPU. Its elements are stored in C order, without their shape or type.
-            ttl: Seconds until the value expires. The default is that of the namespace.
+                the CPU. Only the elements are stored, in C order, without their shape or type. For
+                example, a float32 array of shape (2, 3) is read back as 24 bytes.
+            ttl: Seconds until the value expires. The default is the namespace's TTL.
             if_absent: Write only if the key does not exist.
             if_version: Write only if the key has this version.
             content_type: A media type to store with the value, such as "image/jpeg".
-            metadata: Names and values to store with the value, up to 2 KiB in total. Nothing is
-                kept from the key's previous value.
+            metadata: Names and values to store with the value, up to 2 KiB in total. A put keeps
+                none of the metadata of the key's previous value.
 
         Raises:
-            ConflictError: The condition failed.
-            OutcomeUnknownError: The write may have been applied. Other kvd errors mean it was not.
+            ConflictError: The condition `if_absent` or `if_version` failed.
+            OutcomeUnknownError: The write may or may not have been applied. After any other kvd
+                error, the write was not applied.
         """
         options = write_options(ttl, if_absent, if_version, content_type, metadata)
         pair = _encode_new_key(key), encode_value(value)
@@ -477,11 +512,14 @@ class Client:
         if_absent: bool = False,
         return_exceptions: bool = False,
     ) -> builtins.list[Any]:
-        """Store a mapping, or an iterable of keys and values, and return the versions in order.
+        """Store a mapping or an iterable of `(key, value)` pairs, and return the versions in order.
 
-        Writes are concurrent and not atomic. Iterables are consumed gradually, so they may exceed
-        memory. The first error is raised, although later items may have been written. With
-        `return_exceptions`, every item is attempted and errors take the place of versions.
+        The writes are concurrent, and the batch is not atomic. An iterable is consumed gradually,
+        so its values need not fit in memory together.
+
+        By default, the call raises the first error, although later items may already have been
+        written. With `return_exceptions=True`, the call attempts every item, and the result has the
+        error of each failed item in place of its version.
         """
         options = write_options(ttl, if_absent)
         pairs = items.items() if isinstance(items, Mapping) else items
@@ -513,12 +551,13 @@ class Client:
     ) -> int:
         """Store the value of `source` under `destination`, and return the copy's version.
 
-        A large value is not transferred: both keys share its stored bytes. The copy has the
-        source's content type, metadata and expiry time unless they are given. The options are
-        those of `put` and apply to `destination`, but `if_source_version` applies to `source`.
+        A large value is not transferred, because both keys share its stored bytes. The copy has the
+        source's content type, metadata and expiry time, unless the call sets them.
+        `if_source_version` is a condition on `source`. The other options are the same as for `put`,
+        and apply to `destination`.
 
         Raises:
-            NotFoundError: `source` does not exist. Other errors are as for `put`.
+            NotFoundError: `source` does not exist. The other errors are the same as for `put`.
         """
         options = write_options(ttl, if_absent, if_version, content_type, metadata)
         return self._copy(source, destination, if_source_version, options)
@@ -534,17 +573,18 @@ class Client:
     ) -> int:
         """Like `copy`, but keep the modification time, and then delete `source`.
 
-        `destination` changes atomically, but readers can briefly find the value under both keys.
-        `source` is kept if it has been written to in the meantime.
+        `destination` changes atomically, but readers can briefly find the value under both keys. If
+        someone writes to `source` between the copy and the delete, `source` is not deleted.
 
         Raises:
-            OutcomeUnknownError: The value is under either key, or both.
+            OutcomeUnknownError: The value may be under `source`, under `destination`, or under
+                both.
         """
         options = write_options(if_absent=if_absent, if_version=if_version)
         return self._copy(source, destination, if_source_version, {**options, "rename": True})
 
     def delete(self, key: Key, *, if_version: int | None = None) -> bool:
-        """Remove `key` and report whether it existed. Raises the same errors as `put`."""
+        """Remove `key`, and return whether it existed. The errors are the same as for `put`."""
         if if_version is not None:
             require_positive(if_version=if_version)
         return self._delete([encode_key(key)], write_options(if_version=if_version)) > 0
@@ -555,13 +595,14 @@ class Client:
         return sum(self._delete(batch, write_options()) for batch in batches)
 
     def wait(self, key: Key, version: int = 0, *, timeout: Duration | None = None) -> int:
-        """Wait until the version of `key` differs from `version`, and return the new one.
+        """Wait until the version of `key` differs from `version`, and return the new version.
 
-        Version 0 stands for an absent key, so by default this waits for the key to exist. It
-        may skip versions, and outlasts outages of the cluster.
+        Version 0 stands for an absent key, so by default the call waits for the key to exist. The
+        call may skip versions. For example, if the key is written twice in quick succession, the
+        call may return only the second version. It keeps waiting through outages of the cluster.
 
         Raises:
-            TimedOutError: `timeout` seconds have passed. The client's timeout does not apply.
+            TimedOutError: `timeout` seconds have passed. The client's own timeout does not apply.
         """
         if not 0 <= operator.index(version) < 1 << 64:
             raise InvalidError(f"{version} is not a version")
@@ -570,13 +611,14 @@ class Client:
         return int(trailer["result"])
 
     def add(self, key: Key, delta: int = 1, *, ttl: Duration | None = None) -> int:
-        """Atomically add `delta` to the value of `key`, a decimal integer, and return the sum.
+        """Atomically add `delta` to the value of `key`, and return the sum.
 
-        An absent key counts as 0, and `ttl` applies only then.
+        The value is an integer in decimal text. For example, adding 1 to `b"41"` stores `b"42"`. An
+        absent key counts as 0, and `ttl` applies only if the call creates the key.
 
         Raises:
-            InvalidError: The value or the sum is no signed 64-bit integer, or the namespace has
-                an origin or is immutable. Other errors are as for `put`.
+            InvalidError: The value or the sum is not a signed 64-bit integer, or the namespace has
+                an origin or is immutable. The other errors are the same as for `put`.
         """
         if not -(1 << 63) <= operator.index(delta) < 1 << 63:
             raise InvalidError(f"delta must fit in a signed 64-bit integer, got {delta}")
@@ -585,14 +627,16 @@ class Client:
         return int(trailer["result"])
 
     def lock(self, key: Key, *, blocking: bool = True, timeout: Duration | None = None) -> Lock:
-        """Take the exclusive, advisory lock of `key`, which need not exist. It is not reentrant.
+        """Take the exclusive, advisory lock of `key`. The key need not exist.
 
-        Callers that wait get the lock in the order of their calls. A suspended process is passed
-        over, but keeps the locks that it has.
+        The lock is not reentrant, so a caller that asks again for a lock that it holds waits for
+        itself. Waiting callers get the lock in the order of their calls. A suspended process is
+        skipped when its turn comes, but keeps the locks that it already holds.
 
         The lock is renewed until it is released, the client is closed or the process exits. If
-        someone else takes it over, writes raise `LockLostError` until it is released. So do those
-        of this host's other clients with the same settings, which share one lease.
+        someone else takes the lock over, this client's writes raise `LockLostError` until the lock
+        is released. The writes of other clients on this host that have the same settings also raise
+        that error, because these clients share one lease.
 
         Raises:
             InvalidError: The namespace has an origin.
@@ -605,10 +649,11 @@ class Client:
     def stat(
         self, key: Key, *, attributes: bool = False, consistency: Consistency | None = None
     ) -> Info:
-        """Describe the value of `key`, or raise `NotFoundError`.
+        """Describe the value of `key`, or raise `NotFoundError` if the key does not exist.
 
-        An object of an origin has its content type and metadata only with `attributes=True`, which
-        may take a request to the origin, and raises `OriginError` if that fails.
+        For an object of an origin, the result includes the content type and metadata only with
+        `attributes=True`. Getting these attributes may take a request to the origin, and the call
+        raises `OriginError` if that request fails.
         """
         scope = self._scope_for(consistency)
         return self._pool.run(describe, Op.STAT, encode_key(key), scope, {"attributes": attributes})
@@ -622,12 +667,14 @@ class Client:
         limit: int | None = None,
         consistency: Consistency | None = None,
     ) -> Iterator[Info]:
-        """Yield the keys that start with `prefix`, in byte order.
+        """Yield an `Info` for each key that starts with `prefix`, in byte order.
 
-        With a `delimiter`, keys that contain it after the prefix are grouped like directories.
+        With a `delimiter`, the keys that contain the delimiter after the prefix are grouped like
+        directories. For example, with the delimiter "/", the keys "a/1", "a/2" and "b" are listed
+        as "a/" and "b", and the entry "a/" has `is_prefix` set.
 
-        The result is not a snapshot, unless this client reads one revision; see `at`. A live client
-        asks the bucket each time.
+        The result is not a snapshot unless this client reads one revision; see `at`. A live client
+        asks the bucket for a new listing on each call.
         """
         fields = [encode_key(prefix), encode_key(start_after), encode_key(delimiter)]
         args = {"limit": operator.index(limit or 0)}
@@ -690,10 +737,15 @@ class Client:
     ) -> Reader | Writer:
         """Open `key` as a binary file, to stream a value of any size in bounded memory.
 
-        Mode "rb" reads the current version. "wb" replaces the value atomically when the file is
-        closed, and "xb" does so only if the key does not exist. "ab" adds to the end of the
-        value without transferring it, and fails with `ConflictError` if the key changes before
-        the file is closed. The options of a write are those of `put`.
+        The modes are:
+
+        - "rb" reads the current version.
+        - "wb" replaces the value atomically when the file is closed.
+        - "xb" is like "wb", but writes only if the key does not exist.
+        - "ab" appends to the value without transferring the existing bytes. It fails with
+          `ConflictError` if the key changes before the file is closed.
+
+        The options for writing are the same as for `put`.
         """
         if mode in ("wb", "xb", "ab"):
             options = write_options(ttl, mode == "xb", if_version, content_type, metadata)
@@ -706,7 +758,7 @@ class Client:
 
     @property
     def origin(self) -> str | None:
-        """The URL that the namespace caches, or None if it is replicated."""
+        """The URL that the namespace caches, or None if the namespace has no origin."""
         return self._pool.origin or None
 
     def flush(
@@ -718,18 +770,20 @@ class Client:
     ) -> None:
         """Wait until the origin has every write and delete under `prefix` that has returned.
 
-        That includes those of other clients. The nodes upload them whether or not anybody waits,
-        and keep them if this call fails. It also covers what other clients have written.
+        The call also waits for the writes and deletes of other clients. The nodes upload these
+        changes whether or not anybody calls `flush`, and keep the changes if the call fails.
 
         Args:
-            prefix: The keys to wait for.
-            progress: Is called with what is left, a few times per second.
-            timeout: Seconds to wait. By default the call also waits out an outage of the origin.
+            prefix: The prefix of the keys to wait for.
+            progress: A function that is called a few times per second with the remaining `Backlog`.
+            timeout: Seconds to wait. By default there is no limit, even during an outage of the
+                origin.
 
         Raises:
-            OriginConflictError, OriginDeniedError, OriginFullError: An operator has to act.
-            ValueLostError: No node that answers has the data of a write.
-            PossibleLossError: Writes may have been lost, and nobody has acknowledged that. A
+            OriginConflictError, OriginDeniedError, OriginFullError: An upload cannot continue until
+                an operator acts.
+            ValueLostError: No responding node has the data of a write.
+            PossibleLossError: Writes may have been lost, and nobody has acknowledged the loss. A
                 client with `writable=True` ignores the rollbacks from before it was opened.
             FencedError: Writes may have been lost since this client was opened.
         """
@@ -740,28 +794,36 @@ class Client:
 
     @property
     def revision(self) -> str | None:
-        """The ID of the revision that this client reads, or None if it is live."""
+        """The ID of the revision that this client reads, or None if the client is live."""
         return self._scope.revision_id
 
     def at(self, revision: StrPath = "", *, prefix: Key = "") -> Client:
-        """Return a client that reads one revision of its URL, or of a `prefix` under it.
+        """Return a client that reads one revision of this client's URL, or of a `prefix` under it.
 
-        `revision` is an ID, a tag, or the path or URL of a file from `save_revision`. A path that
-        is a string must contain a slash. By default, the call lists the bucket. An ID works on any
-        host or cluster while the dataset is unchanged, and a file also after it has grown.
+        A revision is an immutable listing of keys and their versions. `revision` is an ID, a tag,
+        or the path or URL of a file from `save_revision`. A path that is given as a string must
+        contain a slash. For example, "./v1" names a file, whereas "v1" names a tag. By default, the
+        call lists the bucket to create a revision. An ID works on any host or cluster as long as
+        the dataset is unchanged. A file also works after the dataset has grown.
 
-        It sees that revision's keys and versions whatever happens to the origin. An object that
-        was replaced or deleted, and is not cached, raises `ChangedError`, unless the revision has
-        a tag and the bucket has kept that version. A key outside the listed prefix, or a prefix
-        that is listed only in part, raises `NotListedError`. A revision does not fix attributes:
-        if the same bytes were written to a key more than once, they may be those of any write.
+        The returned client sees the revision's keys and versions, whatever happens to the origin.
+        Reading an object that was replaced or deleted, and is not cached, raises `ChangedError`,
+        unless the revision has a tag and the bucket has kept the old version.
 
-        The result shares this client's connections, so closing it does nothing.
+        A key outside the listed prefix raises `NotListedError`, and so does a prefix that the
+        revision lists only in part. For example, a revision of "train/" can list "train/cats/", but
+        can neither get "test/a.jpg" nor list "t".
+
+        A revision does not record attributes. If the same bytes were written to a key more than
+        once, the client may report the content type and metadata of any of those writes.
+
+        The returned client shares this client's connections, so closing the returned client does
+        nothing.
 
         Raises:
             UnknownRevisionError: There is no such revision.
-            InvalidError: The file is damaged or belongs to another URL, or two URLs that contain
-                the dataset have the tag.
+            InvalidError: The file is damaged or belongs to another URL. Or the tag is ambiguous,
+                because two URLs that contain the dataset both have a tag of that name.
         """
         name = _name_for_agent(revision)
         view = self._view(revision=self._call(Op.RESOLVE, name, prefix).encode())
@@ -769,15 +831,15 @@ class Client:
         return view
 
     def save_revision(self, file: StrPath, *, prefix: Key = "") -> str:
-        """Save the revision that this client reads as a file, and return its ID.
+        """Save the revision that this client reads as a file, and return the revision's ID.
 
-        `file` is a path or URL, which then works in place of a tag on any host or cluster. It
-        appears atomically, and lists the keys, sizes and versions under `prefix`, by default all
-        that the revision has. A live client lists the bucket first.
+        `file` is a path or a URL. Afterwards, it can be passed in place of a tag on any host or
+        cluster. The file appears atomically, and lists the keys, sizes and versions under `prefix`.
+        By default, it lists everything that the revision has. A live client lists the bucket first.
 
         Raises:
-            ConflictError: The file exists, and does not have this revision. It is never
-                replaced, because a job may need it to resume.
+            ConflictError: The file exists and does not contain this revision. An existing file is
+                never replaced, because a job may need it to resume.
         """
         return str(self._call(Op.SAVE_REVISION, _file_name(file), prefix))
 
@@ -786,16 +848,19 @@ class Client:
         return list(map(decode_revision, self._call(Op.REVISIONS)))
 
     def tag(self, name: str, revision: StrPath | None = None) -> str:
-        """Name a revision, which keeps it from being collected, and return its ID.
+        """Give a revision a name, and return the revision's ID.
 
-        The tag belongs to this client's URL, and works there and in any directory under it.
+        A tagged revision is never garbage collected. The tag belongs to this client's URL, and also
+        works in any directory under that URL. For example, a tag of s3://b/data also works for a
+        client of s3://b/data/train.
 
-        The default is the revision that this client reads, or else a new listing. In a bucket with
-        versioning, a tagged revision stays readable after its objects are replaced or deleted. If
-        that is not so, or the cluster cannot tell, the logger "kvd" gets a warning.
+        `revision` defaults to the revision that this client reads or, for a live client, to a new
+        listing. In a bucket with versioning, a tagged revision stays readable after its objects are
+        replaced or deleted. If the revision would not stay readable, or if the cluster cannot tell,
+        the call logs a warning to the logger "kvd".
 
         Raises:
-            ConflictError: The tag names another revision. Tags do not move.
+            ConflictError: The tag already names another revision. Tags do not move.
             InvalidError: `name` is not a valid tag.
             NotListedError: The revision is empty, or lists only a part of this client's URL.
         """
@@ -805,15 +870,16 @@ class Client:
         return str(result["revision"])
 
     def delete_tag(self, name: str) -> None:
-        """Remove a tag, or raise `UnknownRevisionError`."""
+        """Remove a tag, or raise `UnknownRevisionError` if there is no such tag."""
         self._call(Op.DELETE_TAG, name)
 
     def diff(
         self, old: StrPath, new: StrPath | None = None, *, prefix: Key = ""
     ) -> Iterator[Change]:
-        """Yield the objects that differ between two revisions, in the order of their keys.
+        """Yield a `Change` for each object that differs between two revisions, in key order.
 
-        `new` defaults to the revision that this client reads, or else a new listing.
+        `old` and `new` name revisions as for `at`. `new` defaults to the revision that this client
+        reads or, for a live client, to a new listing.
         """
         names = _name_for_agent(old), _name_for_agent(new or self.revision or "")
         fields = [*map(encode_key, names), encode_key(prefix)]
@@ -831,18 +897,20 @@ class Client:
     ) -> Job:
         """Make the nodes fetch the objects under `prefix` in the revision that this client reads.
 
-        It continues past objects that cannot be read, and then raises the first error. The nodes
-        also continue if the call is interrupted or times out.
+        If some objects cannot be read, the call continues with the other objects, and then raises
+        the first error. The nodes keep fetching even if the call is interrupted or times out.
 
         Args:
-            prefix: The keys to fetch. A live client lists them first.
+            prefix: The prefix of the keys to fetch. A live client first lists these keys in the
+                bucket.
             bytes_per_second: Limits the rate at which the cluster reads the origin.
             measure_only: Fetch nothing, and only report `cached_bytes`.
-            progress: Is called with the job's state, a few times per second.
+            progress: A function that is called a few times per second with the state of the `Job`.
             timeout: Seconds to wait. By default the call waits until the job has finished.
 
         Raises:
-            NotListedError: This client reads one revision, which does not list the prefix.
+            NotListedError: This client reads one revision, and that revision does not list the
+                prefix.
             NotFoundError: No key has the prefix.
         """
         args = {"measure_only": bool(measure_only), "wait": _encode_wait(timeout)}

@@ -15,11 +15,15 @@ class NotFoundError(Error, KeyError):
 
 
 class NotListedError(Error):
-    """The revision does not list the key, or all of the prefix, so it may or may not exist."""
+    """The key, or a part of the prefix, is outside what the revision lists.
+
+    For example, "test/a.jpg" is outside a revision of "train/". The revision does not say whether
+    such a key exists.
+    """
 
 
 class UnknownRevisionError(Error):
-    """No revision has this ID or tag. It may have been collected."""
+    """No revision has this ID or tag. The revision may have been garbage collected."""
 
 
 class RevisionMismatchError(Error):
@@ -27,10 +31,14 @@ class RevisionMismatchError(Error):
 
 
 class ConflictError(Error):
-    """A condition failed, an immutable key would change, or a tag or revision file is taken."""
+    """A write conflicts with what is already stored.
+
+    A condition such as `if_version` failed, the write would change an immutable key, or a tag or a
+    revision file already names another revision.
+    """
 
     version: int = 0
-    """The key's current version, or 0 if it does not exist or the conflict is not about a key."""
+    """The key's current version, or 0 if the key is absent or the conflict is not about a key."""
 
 
 class LockedError(Error):
@@ -38,13 +46,14 @@ class LockedError(Error):
 
 
 class LockLostError(Error):
-    """Someone else may have taken over a lock. A write that raises this had no effect."""
+    """Someone else may have taken over a lock. A write that raises this error had no effect."""
 
 
 class ChangedError(Error):
     """The version being read was replaced or deleted.
 
-    Open the key again. For a dataset, create it again at a new revision.
+    To read the current version, open the key again. If a dataset raised the error, create the
+    dataset again at a new revision.
     """
 
 
@@ -76,9 +85,11 @@ class PossibleLossError(Error):
 
 
 class FencedError(Error):
-    """The client was opened before writes may have been lost, so it cannot write or flush.
+    """Writes may have been lost since the client was opened, so it can no longer write or flush.
 
-    Its reads go on. Restart the job from its last complete checkpoint, with a new client.
+    Otherwise, for example, rank 0 could mark a checkpoint as complete although the file of rank 1
+    was lost. The client can still read. Restart the job from its last complete checkpoint, with a
+    new client.
     """
 
 
@@ -95,11 +106,11 @@ class UnknownNamespaceError(Error):
 
 
 class WrongClusterError(Error):
-    """A node belongs to another cluster than the client's, or to one that a successor replaced."""
+    """A node belongs to a different cluster than the client, or its cluster has been replaced."""
 
 
 class IncompatibleError(Error):
-    """The server is not kvd, or it or something stored has an unsupported version."""
+    """The server is not kvd, or the server or some stored data has an unsupported version."""
 
 
 class CorruptError(Error):
@@ -135,13 +146,13 @@ class OriginUnavailableError(OriginError, UnavailableError):
 
 
 class FormatError(Error):
-    """A file of samples or tensors is damaged or compressed, or its index does not fit it."""
+    """A file of samples or tensors is damaged or compressed, or does not match its index."""
 
 
 class BadSampleError(Error):
     """One sample cannot be decoded or transformed. See the loader's `max_bad_samples`.
 
-    If a dataset's transform raised an exception, that is the `__cause__` of this one.
+    If a dataset's transform raised an exception, that exception is the `__cause__` of this error.
     """
 
 

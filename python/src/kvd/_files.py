@@ -136,12 +136,24 @@ class _RawReader(io.RawIOBase):
 class Reader(io.BufferedReader):
     """A seekable binary file that reads one version of a value. See `Client.open`.
 
-    If the key is overwritten or deleted, that version stays readable for a grace period. After
-    that, reads raise `ChangedError`. In a namespace that evicts, they may do so at any time.
+    If that version is no longer available, reads raise `ChangedError`. They never continue in
+    another version.
+
+    The cluster keeps a value that it stores itself until the file is closed, even if the key is
+    overwritten or deleted. It may drop the old value earlier if the client cannot reach the key's
+    shard for half a minute, or if a read-only token has too many replaced values open. Once an
+    object of a bucket has been replaced or deleted there, only its cached parts remain available.
+    In a namespace that evicts, reads may raise `ChangedError` at any time.
+
+    After a fork, the child opens the key again, so its reads raise `ChangedError` if the key has
+    changed. The same happens if the agent, which is the helper process that performs the reads,
+    exits.
     """
 
     info: Info
+    """Describes the version that the file reads."""
     size: int
+    """The length of the value in bytes."""
 
     def __init__(self, pool: Pool, key: bytes, scope: Scope, again: bool = False) -> None:
         # A get that opens its key `again` has already been counted as a hit or a miss.
@@ -176,8 +188,9 @@ else:
 class Writer(_BinaryFile):
     """A binary file that replaces a value atomically when it is closed. See `Client.open`.
 
-    The key is left unchanged if a write fails, the `with` block raises an exception or the file is
-    never closed. Writes are buffered, so a failure may be raised by a later write or by `close`.
+    The key is left unchanged if a write fails, if the `with` block raises an exception, or if the
+    file is never closed. Writes are buffered, so the failure of one write may be raised by a later
+    write or by `close`.
     """
 
     version = 0
@@ -224,7 +237,7 @@ class Writer(_BinaryFile):
         return len(view)
 
     def close(self) -> None:
-        """Commit the value. Raises the same errors as `Client.put`."""
+        """Commit the value. The errors are the same as for `Client.put`."""
         if not self.closed:
             self._commit()
 

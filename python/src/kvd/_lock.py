@@ -18,13 +18,18 @@ _POLL_NS = 100_000_000  # for a loss that comes before the deadline
 
 
 class Lock:
-    """A lock that `Client.lock` has taken. Release it, or use `with`, even if it is lost.
+    """A lock that `Client.lock` has taken.
 
-    It belongs to the process that took it: a forked child sees it as lost.
+    Always release the lock, by calling `release` or by using `with`, even if the lock has been
+    lost. The lock belongs to the process that took it, so a forked child sees the lock as lost.
     """
 
     token: int
-    """The fencing token, which is greater than those of the key's earlier lock holders."""
+    """The fencing token, which is greater than the token of every earlier holder of the key's lock.
+
+    To protect another system, send the token with each request, and make the system reject tokens
+    below the highest one that it has seen. For example, after token 34 it must reject token 33.
+    """
 
     def __init__(self, pool: Pool, key: bytes, args: dict[str, Any]) -> None:
         self._pool = pool
@@ -49,7 +54,10 @@ class Lock:
 
     @property
     def lost(self) -> bool:
-        """Whether the lock may be lost, or is released. It is true before another can get it."""
+        """Whether the lock may have been lost, or has been released.
+
+        This property becomes true before anyone else can get the lock.
+        """
         if self._connection.closed or self._remaining_ns() <= 0:
             self._lost = True
         return self._lost
@@ -67,7 +75,7 @@ class Lock:
         """Release the lock. Further calls do nothing.
 
         Raises:
-            LockLostError: The lock may have been lost before. It is released all the same.
+            LockLostError: The lock may have been lost before the call. The lock is released anyway.
         """
         if self._connection.closed:
             return

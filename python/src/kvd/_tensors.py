@@ -30,13 +30,15 @@ _CPU_LOAD_HEADROOM = 1 << 30
 def empty(shape: int | Sequence[int], dtype: torch.dtype | None = None) -> torch.Tensor:
     """Like `torch.empty`, but return a CPU tensor that an RDMA device can write to.
 
-    `Client.get_into`, `get_many_into` and `get_ranges_into` read straight into it, or into any
-    contiguous view of it. A client's first read registers the memory, which then stays registered
-    until the tensor is freed or the client is closed. So allocate once, and read many times.
+    `Client.get_into`, `get_many_into` and `get_ranges_into` read directly into the tensor, or into
+    any contiguous view of the tensor. A client's first read into the tensor registers its memory,
+    and the memory stays registered until the tensor is freed or the client is closed. To pay for
+    the registration only once, allocate one tensor and read into it many times.
 
-    The tensor is in shared memory, outside /dev/shm, and forked children share it. It needs neither
-    a client nor the agent to stay valid, and is freed with its last view. It keeps a file
-    descriptor open, so take views of one tensor instead of allocating thousands.
+    The tensor is in shared memory, but not in /dev/shm, and forked children share it with their
+    parent. It stays valid without a client or kvd's agent process, and is freed together with its
+    last view. Each such tensor keeps a file descriptor open, so take views of one large tensor
+    instead of allocating thousands of small tensors.
 
     Raises:
         ExhaustedError: The host lacks the memory, or the process has too many open files.
@@ -66,32 +68,39 @@ def load_safetensors(
 ) -> dict[str, torch.Tensor]:
     """Return the tensors of a model by name, as `safetensors.torch.load_file` does.
 
-    On the CPU, they are read straight into shared memory, outside /dev/shm, and forked children
-    share them. Each is aligned to 64 bytes and has its own storage. None stays registered or keeps
-    a file open. A tensor's memory is freed with its last view. If the process has forked since the
-    load, that also waits for its neighbors, which have about 1 GiB more than the largest tensor.
+    On the CPU, the tensors are read directly into shared memory, which is not in /dev/shm, and
+    forked children share the tensors with their parent. Each tensor is aligned to 64 bytes and has
+    its own storage. No tensor stays registered with an RDMA device or keeps a file open.
 
-    For another device, each tensor is copied there while the next ones are being read, so the host
-    needs only the memory of `stream_safetensors`. That has not been run on a GPU.
+    A tensor's memory is freed together with its last view. However, if the process has forked since
+    the load, the memory is freed only once the neighboring tensors in the same block of shared
+    memory have been freed too. Such a block is about 1 GiB larger than the largest tensor.
 
-    All files are read at one version. Only the 32 KiB blocks that hold headers and the chosen rows
-    are transferred. With a single file, a caller needs no right to list its directory.
+    For another device, each tensor is copied to the device while the next tensors are being read,
+    so the host needs only as much memory as for `stream_safetensors`. This path has not been run on
+    a GPU.
+
+    All files are read at one version of the model. Only the 32 KiB blocks that hold the headers and
+    the chosen rows are transferred. To load a single file, the caller needs no permission to list
+    the file's directory.
 
     Args:
         url: The URL of a `.safetensors` file, of the `.json` index of a model's shards, or of a
-            directory that has exactly one model. It may also be a client.
-        path: The file, index or directory, if that is under `url`.
+            directory that has exactly one model. It may also be a `kvd.Client`.
+        path: The path of the file, index or directory relative to `url`, if `url` does not name it.
         device: Where to put the tensors, such as "cuda:0", or the number of a GPU.
-        names: The tensors to load. The default is all that the index or the file names.
-        rows: For some of those tensors, the part to load, as in `tensor[start:stop]`.
+        names: The names of the tensors to load. The default is all tensors in the index or file.
+        rows: Maps the names of some of the loaded tensors to the slice of the first dimension to
+            load. For example, `{"embed.weight": slice(0, 1000)}` loads the first 1000 rows of that
+            tensor.
         revision: The ID, tag or file of the directory's revision; see `Client.at`. The default is
-            the client's, or else what the bucket has now.
+            the client's revision or, if the client has none, what the bucket has now.
 
     Raises:
         NotFoundError: A file or a named tensor does not exist.
         FormatError: A header or the index is invalid.
         InvalidError: The directory has several models, `rows` does not fit the tensors, or PyTorch
-            lacks the dtype of one.
+            lacks the dtype of a tensor.
         ChangedError: A file was replaced during the load.
     """
     device = torch.device(device)
@@ -118,18 +127,21 @@ def stream_safetensors(
     rows: Mapping[str, slice] | None = None,
     revision: str | os.PathLike[str] | None = None,
 ) -> Generator[tuple[str, torch.Tensor], None, None]:
-    """Yield `(name, tensor)` for each tensor of a model, while the next ones are being read.
+    """Yield `(name, tensor)` for each tensor of a model, while the next tensors are being read.
 
-    The arguments, CPU tensors and errors are those of `load_safetensors`, but nothing is read or
-    raised until the iteration begins. The order is that of the files, whatever that of `names`, and
-    so is the same on all ranks. All tensors that are yielded belong to one version of the model.
+    The arguments, the CPU tensors and the errors are the same as for `load_safetensors`, but
+    nothing is read or raised until the iteration begins. The tensors are yielded in the order in
+    which they are stored in the files, whatever the order of `names` is, so all ranks get the same
+    order. All yielded tensors belong to one version of the model.
 
-    A tensor stays valid for as long as it or any view of it is alive, even after the stream ends.
-    Its memory is then reused, so an address from `data_ptr` alone is not enough. Apart from the
-    tensors that are kept, a stream reads into at most twice its largest tensor plus 192 MiB.
+    A tensor stays valid as long as the tensor or any view of it is referenced, even after the
+    stream ends. Once the last reference is gone, the tensor's memory is reused. For example,
+    keeping only the address from `data_ptr` does not keep the data valid. Apart from the tensors
+    that the caller keeps, a stream reads into at most twice the size of its largest tensor plus 192
+    MiB.
 
-    Closing or dropping the generator cancels its reads, and frees that memory. So does an error.
-    A forked child keeps the tensors that it inherits, but cannot continue the iteration.
+    Closing or dropping the generator cancels its reads and frees the stream's memory, and so does
+    an error. A forked child keeps the tensors that it inherits, but cannot continue the iteration.
     """
     with _open_model(url, path, revision) as model:
         parts = _select(model, names, rows or {})

@@ -33,24 +33,25 @@ class Info:
     """Describes one version of a value."""
 
     key: str
-    """Bytes that are not UTF-8 appear as surrogate escapes, as in file names."""
+    """The key. Bytes that are not UTF-8 appear as surrogate escapes, as they do in file names."""
     size: int
     """The length of the value in bytes."""
     version: int
-    """Identifies this value among those that the key has had. Compare it only for equality."""
+    """Identifies this value among the values that the key has had. Compare it only for equality."""
     expires: datetime | None
+    """When the value expires, in UTC, or None if it does not expire."""
     is_prefix: bool
     """Whether `key` is a common prefix in a listing with a delimiter."""
     pin: bytes = field(repr=False)
-    """Opaque data from a revision's listing. Lets datasets skip the metadata lookup."""
+    """Opaque data from a revision's listing, with which a dataset skips the metadata lookup."""
     modified: datetime | None = None
-    """When the value was written. In a cache namespace, this is the origin's time."""
+    """When the value was written, in UTC. In a cache namespace, this is the origin's time."""
     etag: str = ""
-    """An opaque tag that changes whenever the contents do. It survives a rename and a restore."""
+    """An opaque string that changes whenever the contents change. A rename or restore keeps it."""
     content_type: str | None = None
-    """As given when the value was written. Listings do not report it; see `Client.stat`."""
+    """The media type that the writer gave. Listings do not report it; see `Client.stat`."""
     metadata: dict[str, str] | None = None
-    """As given when the value was written. Listings do not report it; see `Client.stat`."""
+    """The names and values that the writer gave. Listings do not report them; see `Client.stat`."""
     revision: str | None = field(default=None, compare=False)
     """The ID of the revision that `Client.list` read, unless the client is live."""
     dirty: bool = field(default=False, compare=False)
@@ -64,13 +65,13 @@ class Revision:
     id: str
     tags: list[str]
     prefix: str
-    """Relative to the client's URL, as keys are."""
+    """The prefix that the revision lists. Like a key, it is relative to the client's URL."""
     created: datetime
     objects: int
     bytes: int
-    """The total size of the objects."""
+    """The total size of the objects in bytes."""
     index_bytes: int
-    """The size of one replica of the listing itself, which revisions may share."""
+    """The size in bytes of one replica of the listing itself. Revisions may share these bytes."""
 
     @property
     def age(self) -> timedelta:
@@ -83,9 +84,9 @@ class Change:
 
     key: str
     old: Info | None
-    """None if the object was added."""
+    """The object in the old revision, or None if the object was added."""
     new: Info | None
-    """None if the object was removed."""
+    """The object in the new revision, or None if the object was removed."""
 
 
 @dataclass(frozen=True)
@@ -98,18 +99,19 @@ class Job:
     objects: int
     """How many objects have been listed or warmed."""
     bytes: int
+    """The total size of the objects that have been listed or warmed."""
     skipped: int
-    """Names in the origin that are not valid keys."""
+    """How many names in the origin are not valid keys."""
     total_objects: int
     total_bytes: int
     failed: int
-    """Objects that could not be fetched."""
+    """How many objects could not be fetched."""
     fetched_bytes: int
     """The part of `bytes` that was not cached already."""
     cached_bytes: int
     """The part of `total_bytes` that was cached at the end."""
     pending_uploads: int = 0
-    """The writes and deletes that must reach the bucket before it is listed."""
+    """How many writes and deletes must reach the bucket before the job can list the bucket."""
 
 
 @dataclass(frozen=True)
@@ -117,20 +119,22 @@ class Backlog:
     """The writes and deletes that `Client.flush` is still waiting for."""
 
     changes: int
+    """The number of writes and deletes."""
     bytes: int
+    """The total size of the changes."""
     sent_bytes: int
     """The part of `bytes` that has been sent ahead, as parts of large values."""
     age_seconds: float
     """The age of the oldest change."""
     error: str | None
-    """Why the uploads are failing, if they are."""
+    """Why the uploads are failing, or None if they are not failing."""
 
 
 @dataclass(frozen=True)
 class Peer:
-    """The connection to one node. `reason` explains the choice of `transport`.
+    """The connection to one node. `reason` explains why `transport` was chosen.
 
-    A client connects to a node when it first needs it. Until then, `transport` is empty.
+    A client connects to a node when it first needs that node. Until then, `transport` is empty.
     """
 
     node: int
@@ -152,11 +156,11 @@ class LoaderStats:
     """Time spent waiting for kvd."""
     transform_seconds: float
     elapsed_seconds: float
-    """The workers' whole time. A worker that has been idle for ten seconds stops counting."""
+    """The workers' total time. A worker stops counting once it has been idle for ten seconds."""
     loop_wait_seconds: float
     """Time that the training loop has spent waiting for its `DataLoader`'s next batch."""
     loop_elapsed_seconds: float
-    """The loop's whole time, or zero if kvd cannot see the loop."""
+    """The training loop's total time, or zero if kvd cannot observe the loop."""
 
 
 @dataclass(frozen=True)
@@ -164,11 +168,11 @@ class Stats:
     """Cumulative counters, shared by the clients of a job that have the same settings."""
 
     gets: dict[str, int]
-    """Completed gets by transport. In a cache namespace, these are only the metadata lookups."""
+    """Completed gets by transport. In a cache namespace, only metadata lookups are counted here."""
     hits: int
     """Gets that returned a value, if the namespace evicts. Each key of a batch is one get."""
     misses: int
-    """Gets that found no value, if the namespace evicts. One that fails is neither hit nor miss."""
+    """Gets that found no value, if the namespace evicts. A failed get is neither hit nor miss."""
     bytes: dict[str, int]
     """Bytes of values by the transport that carried them, such as "verbs", "tcp" or "grpc"."""
     chunks: dict[str, int]
@@ -177,17 +181,19 @@ class Stats:
     "peer" means that the node that was asked got the data from another node's cache.
     """
     fallbacks: dict[str, int]
-    """Gets served over gRPC instead of by READs of a node's memory, by reason."""
+    """Gets that were served over gRPC instead of directly from a node's memory, by reason."""
     retries: dict[str, int]
-    """Retried READs of a node's memory, by reason."""
+    """Direct reads of a node's memory that had to be repeated, by reason."""
     writes: int
     peers: list[Peer]
     loaders: list[LoaderStats]
     """One entry for each rank that shares this process's agent and has loaded samples."""
     agent_pid: int
     bypassed: int = 0
-    """Values that `Client.get_or_compute` has computed but not stored, because the cluster was down
-    or full. It covers this client, and its forked and pickled copies on this host."""
+    """Values that `Client.get_or_compute` did not store because the cluster was down or full.
+
+    The count covers this client, and its forked and pickled copies on this host.
+    """
 
 
 def encode_key(key: Key) -> bytes:

@@ -1,4 +1,7 @@
-"""The fsspec file system for `kvd://s3://bucket/key` and the like. Installing kvd registers it."""
+"""The fsspec file system for URLs such as `kvd://s3://bucket/key`.
+
+Installing kvd registers the file system with fsspec.
+"""
 
 from __future__ import annotations
 
@@ -69,26 +72,30 @@ class _UnknownFileError(DeniedError):
 
 
 class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
-    """Reads and writes through kvd what follows `kvd://`.
+    """Reads and writes files through kvd.
 
-    That is a URL, as in `kvd://s3://bucket/key`, or the name of a namespace and a key, as in
-    `kvd://imagenet/key`. Listings write the former as `s3:/bucket/key`.
+    A path consists of `kvd://` followed either by a URL, as in `kvd://s3://bucket/key`, or by the
+    name of a namespace and a key, as in `kvd://imagenet/key`. In listings, a URL appears with a
+    single slash, as in `s3:/bucket/key`.
 
-    As in object stores, a directory exists while it contains a file. A directory made with
-    `mkdir` is visible only to this process until a file is written in it. Listings are not cached.
+    As in object stores, a directory exists as long as it contains a file. A directory that was
+    created with `mkdir` is visible only to this process until a file is written in the directory.
+    Listings are not cached.
 
-    A file that another program replaces may be read in its old version for up to a minute, as with
-    any `kvd.Client`. fsspec reuses file systems, so call `invalidate_cache` to see it at once.
+    As with any `kvd.Client`, a file that another program replaces may be read in its old version
+    for up to a minute. Asking fsspec for the file system again does not help, because fsspec reuses
+    its instances. To see the new version immediately, call `invalidate_cache`.
 
-    `kvd://namespace@revision/key` reads one revision of a cache namespace, given by its ID or tag.
-    The option `revision` does the same for all paths.
+    `kvd://namespace@revision/key` reads one revision of a cache namespace, where the revision is an
+    ID or a tag. The option `revision` selects a revision for all paths.
 
     Args:
-        batch_size: The number of files that bulk operations transfer at the same time.
+        batch_size: The number of files that bulk operations transfer at the same time. The default
+            is 32.
         default_block_size, default_cache_type: Defaults for `open`. By default there is no fsspec
             cache, because kvd reads ahead itself.
-        writable: The URL of a directory to open as writable, such as "s3://bucket/runs". Other
-            URLs are read-only.
+        writable: The URL of a directory to open as writable, such as "s3://bucket/runs". URLs
+            outside that directory are read-only.
         options: Keyword arguments of `kvd.Client`.
     """
 
@@ -193,7 +200,10 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     # Metadata
 
     def invalidate_cache(self, path: str | None = None) -> None:
-        """Ask the bucket about each file again, whatever `path` is. Unchanged bytes stay cached."""
+        """Make later reads ask the bucket again whether each file has changed.
+
+        The call applies to all files, whatever `path` is. The bytes of unchanged files stay cached.
+        """
         # New grants may have given directories namespaces of their own.
         self._roots = Roots(self._probe, self._writable, self._options.get("revision"))
         for client in list(self._clients.values()):
@@ -242,7 +252,10 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
 
     def modified(self, path: str, **_: Any) -> datetime:
-        """Return when the file was written, in UTC. In a cache namespace, the bucket's time."""
+        """Return when the file was written, in UTC.
+
+        In a cache namespace, the result is the time that the bucket reports.
+        """
         return self._stat(path).modified or datetime.fromtimestamp(0, timezone.utc)
 
     def ukey(self, path: str) -> str:
@@ -254,18 +267,23 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return int(self.ukey(path).partition("-")[0], 16)
 
     def metadata(self, path: str, **_: Any) -> dict[str, str]:
-        """Return the user metadata of a file. Pass `Metadata` to `open` or `pipe` to set it."""
+        """Return the user metadata of a file.
+
+        To set the metadata, pass `Metadata` to `open` or `pipe`.
+        """
         return self._stat(path, attributes=True).metadata or {}
 
     def getxattr(self, path: str, attr_name: str, **_: Any) -> str | None:
-        """Return one value of the file's `metadata`, or None."""
+        """Return the value of `attr_name` in the file's `metadata`, or None if it is not set."""
         return self.metadata(path).get(attr_name)
 
     def setxattr(self, path: str, copy_kwargs: Any = None, **attributes: str | None) -> None:
         """Update the file's `metadata`, removing the names whose value is None.
 
-        As in s3fs, `copy_kwargs` may hold a new `ContentType`. The file keeps its expiry time. If
-        another writer changes it meanwhile, the call raises `ConflictError`.
+        For example, `setxattr(path, owner="ann", draft=None)` sets "owner", removes "draft", and
+        keeps all other names. As in s3fs, `copy_kwargs` may hold a new `ContentType`. The file
+        keeps its expiry time. If another writer changes the file during the call, the call raises
+        `ConflictError`.
         """
         info = self._stat(path, attributes=True)
         merged = {**(info.metadata or {}), **attributes}
@@ -398,7 +416,12 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         prefix: str = "",
         **_: Any,
     ) -> Any:
-        """List a tree. As in s3fs, `prefix` selects by the start of the name below `path`."""
+        """List all files below `path`.
+
+        As in s3fs, `prefix` selects files by the start of their name relative to `path`. For
+        example, `find("ns/runs", prefix="step-1")` finds ns/runs/step-10/model, but not
+        ns/runs/step-20/model.
+        """
         if maxdepth is not None and maxdepth < 1:
             raise InvalidError(f"maxdepth must be at least 1, not {maxdepth}")
         root = self._strip_protocol(path)
@@ -689,10 +712,10 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
-        """Rename files. Each target changes atomically, but a directory moves file by file.
+        """Rename files. Each target changes atomically, but a directory is moved file by file.
 
-        It takes effect at once, even in a transaction. If a directory has names that kvd cannot
-        serve, such as a broken link, it raises `InvalidError` and moves nothing.
+        The move takes effect immediately, even in a transaction. If a directory contains names that
+        kvd cannot serve, such as a broken link, the call raises `InvalidError` and moves nothing.
         """
         # Do not use the base class's mv. After copying, it deletes everything that matches path1,
         # which can include the new copies.
@@ -824,7 +847,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return key
 
     def rm_file(self, path: str) -> None:
-        """Delete a file. As in object stores, it is not an error if there is none."""
+        """Delete a file. As in object stores, it is not an error if the file does not exist."""
         with self._resolve(path) as (client, key):
             deleted = key and client.delete(key)
         if not deleted and self.isdir(path):

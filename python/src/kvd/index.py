@@ -1,9 +1,10 @@
 """Builds the indexes that TarDataset, JsonLinesDataset and ParquetDataset need.
 
-It first prints which files it has selected. It then reads each .tar, .jsonl and .ndjson file that
-has no index yet, checks it, and stores the offsets of its samples. Parquet files, and JSON Lines
-files that end in .gz or .zst, also need a copy, which --unpack stores. Run it again if it is
-interrupted, or if files are added or replaced.
+The command first prints which files it has selected. It then reads each .tar, .jsonl and .ndjson
+file that has no index yet, checks the file, and stores the offsets of the file's samples. Parquet
+files, and JSON Lines files that end in .gz or .zst, cannot be read one sample at a time, so they
+also need a copy, which --unpack stores. Run the command again if it is interrupted, or if files are
+added or replaced.
 """
 
 from __future__ import annotations

@@ -69,16 +69,18 @@ for _name in (
 
 
 class DataModule(_DataModule):
-    """Creates the training loader once the ranks exist, and keeps its state in checkpoints.
+    """Creates the training loader once the ranks exist, and saves its state in checkpoints.
 
-    Resuming from a checkpoint that lacks this state raises `InvalidError`. A run that was stopped
-    within an epoch, as by `max_time`, resumes with the rest of that epoch. The exception is one
-    that has reached its `max_steps`, and resumes with only `max_epochs`: as with PyTorch's loader,
-    Lightning counts that epoch as complete, and begins the next.
+    Resuming from a checkpoint that lacks the loader's state raises `InvalidError`.
+
+    A run that was stopped in the middle of an epoch, for example by `max_time`, resumes with the
+    rest of that epoch. There is one exception. If a run has stopped because it reached `max_steps`,
+    and is resumed with only `max_epochs`, Lightning counts the interrupted epoch as complete and
+    begins the next epoch. Lightning does the same with PyTorch's loader.
 
     Args:
-        dataset, options: As for `kvd.torch.DataLoader`. The group is the strategy's. As with
-            PyTorch's loader, `overfit_batches` turns shuffling off.
+        dataset, options: As for `kvd.torch.DataLoader`, except that `group` comes from the
+            trainer's strategy. As with PyTorch's loader, `overfit_batches` turns shuffling off.
     """
 
     loader: _Loader
@@ -96,7 +98,11 @@ class DataModule(_DataModule):
 
     @property
     def group(self) -> dist.ProcessGroup | None:
-        """The data-parallel group. Give it to other loaders, or override it for a new strategy."""
+        """The data-parallel process group.
+
+        Pass this group to other loaders, such as the one for validation. To support a strategy that
+        kvd does not know, override this property.
+        """
         if self.trainer is None:
             raise InvalidError("the group exists only once a trainer uses the data module")
         strategy = self.trainer.strategy

@@ -1,8 +1,9 @@
-"""PyTorch datasets whose samples are the values of kvd keys, or parts of them.
+"""PyTorch datasets whose samples are the values of kvd keys, or parts of those values.
 
-`DataLoader` shuffles and shards them, reads ahead, and resumes in mid-epoch. They are map-style, so
-any other loader can read them too. `load_safetensors`, `stream_safetensors` and `empty` read into
-tensors without a copy.
+`DataLoader` shuffles a dataset, divides it among the ranks, reads ahead, and can resume in the
+middle of an epoch. The datasets are map-style, so any other loader can read them too.
+`load_safetensors`, `stream_safetensors` and `empty` let kvd read into tensors without a copy.
+
 Importing this module changes nothing in PyTorch.
 """
 
@@ -101,29 +102,37 @@ _current_batch = contextvars.ContextVar[_Batch | None]("kvd_batch", default=None
 class Dataset(torch.utils.data.Dataset[T], BaseDataset):
     """A map-style dataset that fetches each batch with one call.
 
-    The dataset of a bucket or directory reads one revision, and keeps no copy of a prefix's keys.
-    `DataLoader` checks that all ranks have the same samples. Other loaders cannot, so with them, a
-    job of several ranks must give `revision`, or reading raises `InvalidError`. Without a cluster
-    that must be an ID or a file, because each host has its own tags.
+    A dataset of a bucket or directory reads one revision, which is an immutable listing of the
+    files. If `keys` is a prefix, such a dataset does not keep a copy of the keys in memory.
 
-    The dataset reports the time that it waits for kvd and the time that it spends in `transform`;
-    see `Stats.loaders`.
+    All ranks of a job must have the same samples. kvd's `DataLoader` checks this, but other loaders
+    cannot. A job with several ranks that uses another loader must therefore pass `revision`, or
+    reading raises `InvalidError`. For example, two ranks that list a growing bucket a second apart
+    could otherwise have different samples at the same index. Without a cluster, `revision` must be
+    an ID or a file, because each host has its own tags.
+
+    The dataset reports how long it waits for kvd, and how long it spends in `transform`; see
+    `Stats.loaders`.
 
     Args:
-        url: A URL such as "s3://bucket/prefix", or a client for one or for a namespace.
-        keys: A prefix to list, or an iterable of keys or results of `Client.list`.
-        transform: Makes a sample from a key and its value. By default, the value is the sample. If
-            it raises an exception, the dataset raises a `BadSampleError` that names the key.
-            Errors of kvd, a system call, a GPU or a bucket's client are raised as they are.
+        url: A URL such as "s3://bucket/prefix", or a `kvd.Client` of a URL or a namespace.
+        keys: A prefix to list, or an iterable of keys or of results of `Client.list`.
+        transform: A function that is called as `transform(key, value)` and returns the sample. By
+            default, the sample is the value itself. If the function raises an exception, the
+            dataset raises a `BadSampleError` that names the key. However, errors of kvd, a system
+            call, a GPU or a bucket's client library are raised unchanged.
         revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
-            client's, or else what the bucket has once the earlier writes have been uploaded.
-        timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
-            retries, and logs the reason to the logger "kvd". The default is ten minutes. Unless the
-            client has a timeout, there is then no limit for a bucket that has worked.
+            client's revision. If the client has none, the dataset waits until earlier writes have
+            been uploaded, and reads what the bucket has then.
+        timeout: Seconds to wait for an origin or a cluster that is unavailable. Meanwhile the
+            dataset retries, and logs the reason to the logger "kvd". The default is ten minutes. If
+            neither the dataset nor its client is given a timeout, the dataset waits without limit
+            for a bucket that has worked before.
         views: Pass values to `transform` as `memoryview` instead of `bytes`, which saves a copy.
-            See `Client.get_views`. Views that remain in the sample are copied to `bytes`.
+            See `Client.get_views`. If the returned sample still contains views, they are copied to
+            `bytes`.
         skip_invalid: Start even if the origin has names under the prefix that kvd cannot serve,
-            such as broken links. The dataset then lacks them, and logs a warning.
+            such as broken links. The dataset then omits those names, and logs a warning.
         mix_splits: Read all selected files, even if their names suggest several splits. For
             example, a corpus may have books-0.jsonl beside code-train-0.jsonl.
 
@@ -131,10 +140,11 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         NotFoundError: No key has the prefix.
         UnknownRevisionError: The revision does not exist.
         NotListedError: The revision does not list the whole prefix.
-        InvalidError: The prefix has names that kvd cannot serve, or lacks the slash that would tell
-            a directory from its siblings; or `keys` were listed with other versions. Or the prefix
-            has several splits, such as train/ and test/, a README.md with several configurations,
-            a Delta Lake, Iceberg or Hudi table, or the _temporary/ of an unfinished Spark job.
+        InvalidError: The prefix has names that kvd cannot serve, or `keys` were listed with other
+            versions than the revision has. Or the prefix lacks a slash that it needs, as "train"
+            does if both train/ and train_heldout/ exist. Or the prefix contains several splits such
+            as train/ and test/, a README.md with several configurations, a Delta Lake, Iceberg or
+            Hudi table, or the _temporary/ directory of an unfinished Spark job.
     """
 
     def __init__(
@@ -203,29 +213,32 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
 
     @property
     def revision(self) -> str | None:
-        """The ID of the revision that the dataset reads, if it reads one."""
+        """The ID of the revision that the dataset reads, or None if it reads no revision."""
         return self._source.revision
 
     @property
     def digest(self) -> str:
-        """Identifies the keys and their order and, in a revision, their versions."""
+        """A string that identifies the keys, their order and, in a revision, their versions."""
         return self._source.digest
 
     def save_revision(self, file: str | os.PathLike[str]) -> str:
-        """Save the dataset's revision to a path or URL, and return its ID.
+        """Save the dataset's revision to a path or URL, and return the revision's ID.
 
         Pass the file as `revision` to get the same samples on any host or cluster, even after the
-        dataset has grown. If the file exists with another revision, it is kept, and the call raises
-        `ConflictError`.
+        dataset has grown. If the file already exists and contains another revision, the call leaves
+        the file unchanged and raises `ConflictError`.
         """
         if not self.revision:
             raise InvalidError("cannot save the revision: the dataset's keys belong to none")
         return self._outages.run(self._source.dataset_client.save_revision, file)
 
     def with_transform(self: D, transform: Callable[..., Any] | None) -> D:
-        """Return a copy that has the same samples, as if it had been created with `transform`.
+        """Return a copy of the dataset that has the same samples, but uses `transform`.
 
-        It lists and reads nothing. Give each split its transform with a `Subset` of such a copy.
+        Creating the copy lists and reads nothing. To give each split its own transform, take a
+        `Subset` of such a copy:
+
+            train = Subset(dataset.with_transform(augment), train_indices)
         """
         other = object.__new__(type(self))  # copy.copy would omit what cannot be pickled
         vars(other).update(vars(self))
@@ -261,7 +274,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         return {"format": LOADER_STATE.newest, "revision": self.revision, "digest": self.digest}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Raise `InvalidError` unless the dataset has the samples that it had in `state`."""
+        """Raise `InvalidError` if the samples have changed since `state` was saved."""
         check_state(state)
         if state["digest"] != self.digest:
             advice = advise_revisions([state["revision"]], [self.revision])
@@ -416,21 +429,25 @@ def _load_image(file: BinaryIO) -> Any:
 class ImageFolder(Dataset[tuple[Any, Any]]):
     """Pairs of image and class index, from keys of the form ROOT/CLASS/NAME.
 
-    It replaces `torchvision.datasets.ImageFolder`, and has the same samples in the same order.
+    This class replaces `torchvision.datasets.ImageFolder`, and has the same samples in the same
+    order.
 
-    To select the images, it reads through all keys once, but keeps only the ranges that it selects.
+    To select the images, the dataset reads through all keys once. It does not keep the keys in
+    memory, but only the ranges of the listing that it has selected.
 
     Args:
         url: As for `Dataset`.
         root: The directory that contains one directory for each class.
-        transform: Is applied to each image.
-        target_transform: Is applied to each class index.
-        loader: Decodes an image from a binary file, where torchvision passes a path. The default
-            returns an RGB image from Pillow.
-        is_valid_file: Selects the samples by key. The default selects the `extensions`.
+        transform: A function that is applied to each image.
+        target_transform: A function that is applied to each class index.
+        loader: A function that decodes an image. It receives a binary file, whereas torchvision
+            passes a path. The default returns an RGB image from Pillow.
+        is_valid_file: A function that receives a key and returns whether the key is a sample. The
+            default accepts the keys that end in one of the `extensions`.
         allow_empty: Accept classes that have no valid file.
-        all_files: Take every file in the class directories as an image. In a cache namespace, no
-            key is then read in advance, and the images of a class are in the order of their keys.
+        all_files: Treat every file in the class directories as an image. In a cache namespace, the
+            dataset then reads no keys in advance, and the images of a class are in the order of
+            their keys.
         revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
@@ -537,10 +554,10 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
 
     @property
     def samples(self) -> tuple[tuple[str, int], ...]:
-        """The key and class index of each sample. Using it copies all keys into memory.
+        """The key and class index of each sample. Reading this copies all keys into memory.
 
-        Unlike torchvision's list, it is read-only. Select samples with `is_valid_file` or a
-        `Subset`, and change labels with `target_transform`.
+        Unlike torchvision's list, this tuple is read-only. To select samples, use `is_valid_file`
+        or a `Subset`. To change labels, use `target_transform`.
         """
         if self._samples is None:
             keys = self._outages.run(lambda: list(self._source.keys()))
@@ -674,28 +691,35 @@ class _IndexedDataset(_FileDataset[T]):
 class TarDataset(_IndexedDataset[T]):
     """The samples in uncompressed .tar files, in the format of WebDataset.
 
-    A sample is a run of members whose names are equal up to the first dot of their last component.
-    As in WebDataset, it is a dictionary from the lowercase rest of each name, such as "jpg", to the
-    member's bytes. "__key__" is the common part of the names, and "__url__" is the key of the file.
-    Directories, names without an extension and the metadata that macOS adds are skipped.
+    A sample consists of consecutive members of a tar file whose names are equal up to the first dot
+    of their last path component. As in WebDataset, the sample is a dictionary that maps the rest of
+    each name, in lowercase, to the member's bytes. "__key__" is the common part of the names, and
+    "__url__" is the key of the tar file. For example, the members a/001.JPG and a/001.cls of
+    shard-0.tar become:
+
+        {"__key__": "a/001", "__url__": "shard-0.tar", "jpg": b"...", "cls": b"..."}
+
+    Directories, names without an extension, and the metadata that macOS adds are skipped.
 
     Args:
-        url: The URL of a bucket or directory, or a client for it.
-        keys: A prefix, or the files themselves.
-        transform: Is applied to each sample.
+        url: The URL of a bucket or directory, or a client of that URL.
+        keys: A prefix, or the keys of the tar files.
+        transform: A function that is applied to each sample.
         index: The URL at which `python -m kvd.index` has stored the indexes of the files, or a
-            client for it. A URL is opened with the settings of the data's client.
-        pattern: Selects the files by what follows the prefix, such as "train-*.tar". As in
-            `fnmatch`, a star also matches slashes. A list selects the files that match any.
-        views: Give `transform` the members as `memoryview`; see `Dataset`.
+            client of that URL. A URL is opened with the same settings as the client of the data.
+        pattern: Selects the files by the part of their key that follows the prefix, such as
+            "train-*.tar". As in `fnmatch`, a star also matches slashes. A list of patterns selects
+            the files that match any of the patterns.
+        views: Pass the members to `transform` as `memoryview`; see `Dataset`.
         revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
-        InvalidError: There is no pattern, and a file with another suffix may hold samples. Or the
-            files belong to several splits, or to several configurations of the dataset's README.md,
-            and `keys` does not name them.
-        NotFoundError: There are no such files, or one has no index.
-        FormatError: A file is compressed or, when a sample is read, its index does not fit it.
+        InvalidError: There is no `pattern`, and a file with another suffix may also hold samples.
+            Or the files belong to several splits, or to several configurations of the dataset's
+            README.md, and `keys` does not name the files individually.
+        NotFoundError: There are no tar files, or one of the files has no index.
+        FormatError: A file is compressed. Reading a sample also raises this error if the file does
+            not match its index.
     """
 
     _format = TAR
@@ -705,13 +729,16 @@ class TarDataset(_IndexedDataset[T]):
 
 
 class JsonLinesDataset(_IndexedDataset[T]):
-    """The values in .jsonl or .ndjson files, one for each line that is not blank.
+    """The JSON values in .jsonl or .ndjson files. Each line that is not blank is one sample.
 
-    If the names also end in .gz or .zst, it reads the copies that `python -m kvd.index --unpack`
-    has stored under `index`, and needs kvd's extra [zstd]. Either all files are compressed or none.
+    If the files' names also end in .gz or .zst, the dataset reads the copies that `python -m
+    kvd.index --unpack` has stored under `index`, and needs kvd's extra [zstd]. Either all files
+    must be compressed, or none of them. For example, one dataset cannot have both a.jsonl and
+    b.jsonl.gz.
 
-    Reading a line that is not JSON raises `BadSampleError`. Only `--allow-bad-lines` indexes those.
-    The arguments and other errors are those of `TarDataset`, but `views` has no effect.
+    `python -m kvd.index` accepts lines that are not JSON only with `--allow-bad-lines`. Reading
+    such a line raises `BadSampleError`. The arguments and the other errors are the same as for
+    `TarDataset`, except that `views` has no effect.
     """
 
     _format = JSON_LINES
@@ -725,25 +752,29 @@ class JsonLinesDataset(_IndexedDataset[T]):
 class ParquetDataset(_IndexedDataset[T]):
     """The rows of Parquet files, as the dictionaries that pyarrow's `to_pylist` returns.
 
-    Directories such as lang=en/ after the prefix add a column. If the files differ, each column has
-    one type, and is None in the files that lack it. A value that does not fit raises `FormatError`.
+    A directory such as lang=en/ after the prefix adds a column, in this case "lang". Even if the
+    files have different schemas, each column has one type in the whole dataset. A column is None in
+    the rows of a file that lacks the column. A value that does not fit its column's type raises
+    `FormatError`.
 
-    It reads the copies that `python -m kvd.index --unpack` has stored under `index`, and needs
-    kvd's extra [parquet].
+    The dataset reads the copies that `python -m kvd.index --unpack` has stored under `index`, and
+    needs kvd's extra [parquet].
 
     Args:
-        url: The URL of a bucket or directory, or a client for it.
-        columns: The top-level columns that were unpacked with `--columns`. The default is all.
+        url: The URL of a bucket or directory, or a client of that URL.
+        columns: The top-level columns that were unpacked with `--columns`. The default is all
+            columns.
         arrays: Return each list of numbers as a NumPy array of the column's type, which is much
-            faster for long ones. Reading a list that has a null is then an error.
+            faster for long lists. Reading a list that contains a null is then an error.
         keys, transform, index, pattern: As for `TarDataset`.
         revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
-        NotFoundError: There are no such files, or one has no copy with exactly these columns.
+        NotFoundError: There are no Parquet files, or one of the files has no copy with exactly
+            these columns. For example, a copy of "text" and "id" does not serve `columns=["text"]`.
         InvalidError: As for `TarDataset`.
-        FormatError: Two files conflict in one of these columns or, when a sample is read, its copy
-            is damaged.
+        FormatError: Two files conflict in one of the selected columns. Reading a sample also raises
+            this error if the copy of its file is damaged.
     """
 
     _format = PARQUET
@@ -787,32 +818,39 @@ class ParquetDataset(_IndexedDataset[T]):
 
 
 class TokenDataset(_FileDataset[T]):
-    """Sequences of tokens from .bin, .ds or .npy files, as tensors of `torch.int64`.
+    """Sequences of tokens from .bin, .ds or .npy files.
 
-    It needs no index. No sequence crosses the end of a file, so tokens after a file's last whole
-    sequence are unused. If an .npy file has rows, sequences that would cross them are an error.
+    Each sample is a tensor of `torch.int64` with the shape `(length,)`. The dataset needs no index.
+
+    No sequence crosses the end of a file, so the tokens after a file's last whole sequence are not
+    used. For example, with `length=4`, a file of 10 tokens yields two sequences, and its last two
+    tokens are unused. If an .npy file has rows, it is an error if a sequence would cross from one
+    row into the next.
 
     Args:
-        url: The URL of a bucket or directory, or a client for it.
-        keys: A prefix, or the files themselves.
-        transform: Is applied to each sequence.
+        url: The URL of a bucket or directory, or a client of that URL.
+        keys: A prefix, or the keys of the files.
+        transform: A function that is applied to each sequence.
         length: The number of tokens in a sequence.
         stride: The number of tokens from the start of one sequence to the start of the next. The
-            default is `length`. To predict every next token, use one less.
-        dtype: The NumPy type of the tokens, such as "uint16". NumPy's header makes it optional.
+            default is `length`. To predict every next token, use `length - 1`, so that the last
+            token of each sequence is also the first token of the next sequence.
+        dtype: The NumPy type of the stored tokens, such as "uint16". It is optional if the files
+            have NumPy's header, which names the type.
         header: The number of bytes before the tokens in each file. By default, .npy files have
-            NumPy's header and others have none.
-        vocab_size: The number of distinct tokens. Reading one outside `range(vocab_size)` is an
+            NumPy's header, and other files have no header.
+        vocab_size: The number of distinct tokens. Reading a token outside `range(vocab_size)` is an
             error, which usually reveals a wrong `dtype` or `header`.
         pattern: As for `TarDataset`.
         revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
-        NotFoundError: There are no such files.
-        FormatError: A file is compressed, has a damaged header or another type, or is truncated.
-            A .bin file that ends after a whole token cannot be told from a shorter one. Its first
-            bytes are checked for compression and well-known headers when it is first read, and its
-            type against the metadata of Megatron or datatrove.
+        NotFoundError: There are no token files.
+        FormatError: A file is compressed, has a damaged header, has another type than `dtype`, or
+            is truncated. A .bin file that was truncated after a whole token looks like a shorter
+            file, so this damage is not detected. When a .bin file is first read, its first bytes
+            are checked for compression and for well-known headers, and its type is checked against
+            the metadata of Megatron or datatrove.
     """
 
     _source: TokenSamples

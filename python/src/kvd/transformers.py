@@ -53,7 +53,12 @@ _UNSUPPORTED = {
 def last_complete_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     """Return the path of the latest checkpoint that any Trainer has finished saving, or None.
 
-    Transformers' `get_last_checkpoint` also returns one whose save was interrupted.
+    In contrast, Transformers' `get_last_checkpoint` can return a checkpoint whose save was
+    interrupted. For example, if a job was killed early in saving checkpoint-200, this function logs
+    a warning and returns the path of the previous checkpoint.
+
+    Raises:
+        InvalidError: `output_dir` is a URL. Mount the URL, and pass the path of the mount.
     """
     if "://" in os.fspath(output_dir):
         raise InvalidError(f"cannot find checkpoints in {output_dir}: mount it, and pass the path")
@@ -82,23 +87,27 @@ def _is_complete(checkpoint: Path) -> bool:
 
 
 class Trainer(transformers.Trainer):
-    """A Trainer that takes its batches from `train_loader`, and keeps its state in checkpoints.
+    """A Trainer that reads from `train_loader`, and saves the loader's state in checkpoints.
 
-    A job can resume with other ranks, batch sizes and gradient accumulation, as long as a step of
-    the optimizer has the same number of samples. With `ignore_data_skip`, the state is not used.
-    `resume_from_checkpoint=True` selects the `last_complete_checkpoint`.
+    A job can resume with another number of ranks, batch size and gradient accumulation, as long as
+    each step of the optimizer has the same number of samples as before. For example, a job that ran
+    on 8 ranks can resume on 4 ranks with twice the `gradient_accumulation_steps`. With
+    `ignore_data_skip`, the loader's saved state is not used. `resume_from_checkpoint=True` selects
+    the `last_complete_checkpoint`.
 
-    `evaluate` and `predict` take map-style datasets, and give the results of one process with the
-    same `per_device_eval_batch_size`. All ranks must be data-parallel for that.
+    `evaluate` and `predict` take map-style datasets. They return the same results as a single
+    process with the same `per_device_eval_batch_size` would. Both methods require all ranks to be
+    data-parallel.
 
     Args:
-        train_loader: Replaces `train_dataset`, `data_collator` and the `dataloader_` arguments.
-            Evaluation also uses its `collate_fn`, its `max_bad_samples` and its options for
-            workers. Batches go to the model as they are, with all their columns.
+        train_loader: Replaces `train_dataset`, `data_collator` and the arguments that begin with
+            `dataloader_`. Evaluation also uses the loader's `collate_fn`, `max_bad_samples` and
+            options for workers. Batches are passed to the model unchanged, with all their columns.
         model, args, kwargs: As for `transformers.Trainer`.
 
     Raises:
-        InvalidError: An argument would have no effect, or the loader has another batch size.
+        InvalidError: An argument such as `dataloader_num_workers` would have no effect, or the
+            loader's batch size differs from the batch size in `args`.
     """
 
     def __init__(

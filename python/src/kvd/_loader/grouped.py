@@ -22,23 +22,29 @@ T = TypeVar("T")
 class GroupedDataset(torch.utils.data.Dataset[T]):
     """Groups of the samples of a dataset, such as the frames of a clip, or short documents.
 
-    To `kvd.torch.DataLoader`, each group is one sample, which it shuffles, gives to a rank and
-    counts in its position. It reads the members in batches and ahead of their use, and refuses to
-    resume with other groups. It cannot use `window` or `local`. If it skips a bad member, the group
-    keeps the others.
+    `kvd.torch.DataLoader` treats each group as one sample: it shuffles whole groups, gives each
+    group to one rank, and counts its position in groups. The loader reads the members of the groups
+    in batches and ahead of their use. It refuses to resume if the groups have changed, and its
+    options `window` and `local` cannot be used with groups. If the loader skips a bad member, the
+    group keeps its other members.
 
-    As with a `Subset`, the indices belong to one revision, so save that revision to resume.
+    As with a `Subset`, the indices are valid for only one revision of the dataset. To be able to
+    resume, save that revision, for example with `Dataset.save_revision`.
 
     Args:
         dataset: A map-style dataset.
-        groups: The members of each group. A member is an index, or `(index, start, stop)` for the
-            part `dataset[index][start:stop]`. All members must have the same form. They are copied,
-            which takes 8 or 24 bytes each.
-        transform: Makes an item from the list of a group's members. By default, that is the item.
+        groups: The members of each group. A member is either an index, or `(index, start, stop)`
+            for the part `dataset[index][start:stop]`. For example, `[[0, 1], [2]]` defines two
+            groups, and the first is `[dataset[0], dataset[1]]`. All members of all groups must have
+            the same form. The members are copied, which takes 8 bytes for an index and 24 bytes for
+            a part.
+        transform: A function that receives the list of a group's members and returns the item. By
+            default, the item is the list itself.
 
     Raises:
-        InvalidError: A group is empty or malformed or, when it is read, a part exceeds its sample.
-        IndexError: An index is beyond the dataset.
+        InvalidError: A group is empty or malformed. Reading a group also raises this error if a
+            part extends beyond its sample.
+        IndexError: An index is beyond the end of the dataset.
     """
 
     def __init__(

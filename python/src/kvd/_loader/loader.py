@@ -38,65 +38,88 @@ from .reader import Batch, Reader, Task, Tasks, collate_batch
 class DataLoader:
     """Shuffles a dataset, divides it among ranks, reads ahead, and resumes in mid-epoch.
 
-    Each iteration is an epoch, in a new order. The samples of a step, over all ranks, depend only
-    on the dataset, `shuffle`, `seed`, `window` and the global batch size. The order takes no memory
-    per sample.
+    Each iteration over the loader is one epoch, and with `shuffle`, each epoch has a new order. In
+    one step, each rank gets one batch. The samples of a step, taken over all ranks, depend only on
+    the dataset, `shuffle`, `seed`, `window` and the global batch size. For example, 8 ranks with a
+    batch size of 32 get the same 256 samples in each step as 4 ranks with a batch size of 64. The
+    order takes no memory per sample.
 
-    All ranks get equally many batches, of equal sizes, so that no collective waits forever. The
-    last step of an epoch therefore repeats fewer samples than there are ranks; see `padding`.
+    All ranks get the same number of batches, and the batches of a step have the same size, so that
+    no collective waits forever. The last step of an epoch may therefore repeat some samples, but
+    always fewer than there are ranks. For example, if 10 samples remain for 4 ranks, each rank gets
+    3 samples, and 2 of these 12 are repeats. `padding` marks the repeats.
 
-    After `break` or Ctrl-C, the next iteration of a shuffled loader is the next epoch, unless
-    `set_epoch` selects one. Until it begins, `state_dict` has the position in the unfinished epoch.
-    An iteration that takes only one batch is a *look*, and the next begins with that batch again.
-    After three looks in a row, iterating raises `InvalidError` until `set_epoch` is called. So do
-    ranks that take steps together in different epochs. A loader that does not shuffle starts again.
+    If the caller leaves an iteration early, with `break` or Ctrl-C, the next iteration of a
+    shuffled loader is the next epoch, unless `set_epoch` selects another epoch. Until the next
+    iteration begins, `state_dict` still has the position in the unfinished epoch. A loader that
+    does not shuffle starts again from the beginning.
 
-    A *bad sample* is one that its dataset fails to decode or transform. The loader puts another in
-    its place, which is the same with any ranks and workers, and marks that in `padding`. Errors of
-    kvd, a system call, a GPU or a bucket's client are never skipped: the iterator raises them, and
-    then tries the same batch again. After an error of `collate_fn`, it goes on to the next batch,
-    as PyTorch's does, if there is one rank. One of several would then be a batch behind the others,
-    so it raises an error that is not an `Exception`.
+    An iteration that takes only one batch, such as `next(iter(loader))`, is called a *look*. After
+    a look, the next iteration begins with the same batch again. After three looks in a row,
+    iterating over a shuffled loader raises `InvalidError` until `set_epoch` is called. Iterating
+    also raises `InvalidError` if ranks take steps together while they are in different epochs.
 
-    Creating the loader and `load_state_dict` are collectives among `peers`. With NCCL, call
-    `torch.cuda.set_device` first. Peers that list a changing dataset can get different revisions.
-    In a cluster, the loader moves all to those of the first peer, as `load_state_dict` would.
+    A *bad sample* is a sample that its dataset fails to decode or transform, such as a truncated
+    JPEG file. The loader replaces a bad sample with another sample, and marks the replacement in
+    `padding`. The replacement does not depend on the number of ranks or workers. Errors of kvd, a
+    system call, a GPU or a bucket's client library are never skipped. The iterator raises such an
+    error, and tries the same batch again when the caller asks for the next batch.
+
+    If `collate_fn` raises an error and there is only one rank, the iterator continues with the next
+    batch, as PyTorch's iterator does. With several ranks, the failed rank would then be one batch
+    behind the others. The iterator therefore raises an error that is not an `Exception`, which
+    `except Exception` does not catch.
+
+    Creating the loader and calling `load_state_dict` are collectives, so all `peers` must make
+    these calls. With NCCL, call `torch.cuda.set_device` first. Peers that list a dataset while it
+    is changing can get different revisions. In a cluster, the loader then moves all peers to the
+    first peer's revisions, as `load_state_dict` would.
 
     Args:
         dataset: Any map-style dataset. The loader finds kvd's datasets inside a `Mixture`,
-            `GroupedDataset`, `Subset` or `ConcatDataset`. Of others it can check only the length,
-            and a string `digest`. With several ranks, one that reads a dataset of kvd's must have
-            that digest.
+            `GroupedDataset`, `Subset` or `ConcatDataset`. For any other dataset, the loader can
+            check only the length and, if the dataset has one, the string attribute `digest`. With
+            several ranks, a wrapper of your own that reads one of kvd's datasets must have a
+            `digest`.
         batch_size: The number of samples in a batch of one rank. With None, as in PyTorch, each
-            sample is a batch by itself. That counts as a batch size of one.
+            sample is a batch by itself, and the batch size counts as one.
         shuffle: Use a different random order in each epoch.
-        seed: Determines the orders.
-        group: The data-parallel process group, whose ranks get different samples. A job of several
-            ranks must give it. For DDP and FSDP, it is `torch.distributed.group.WORLD`.
-        peers: The process group of all ranks that create this loader, by default the world. Pass it
-            if some do not, such as the middle stages of a pipeline.
-        drop_last: Omit the last step of an epoch unless all its batches are full.
-        window: For tar, JSON Lines, Parquet or token files larger than the cache, the number of
-            bytes to shuffle at a time. The datasets of a mixture share it. The nodes fetch the next
-            window during the current one, so use at most a third of the cache.
-        local: Give each sample of a step to a rank on the host that caches it, as far as possible,
-            according to the nodes that exist now. `group` must have all of `peers`.
-        allow_batch_change: Accept a state that was saved with another global batch size. That is
-            exact unless the caller also counts the batches of an epoch, as most frameworks do.
-        allow_mixture_change: Accept the state of a shuffled `Mixture` that had other weights,
-            another length, or only the first of these datasets. Each dataset continues where it
-            was, and so does the epoch, up to its new length. A dataset keeps its share of `window`,
-            so that of a new one is additional. A mixture inside the mixture cannot change.
-        max_bad_samples: How many bad samples each rank may skip in one iteration; see `skipped`.
-            A batch that exceeds this raises `BadSampleError` once. A caller that catches the error
-            gets that batch next, with the samples replaced, so that the ranks stay in step.
+        seed: Determines the random order of every epoch.
+        group: The data-parallel process group, whose ranks get different samples. A job with
+            several ranks must pass this argument. For DDP and FSDP, pass
+            `torch.distributed.group.WORLD`.
+        peers: The process group of all ranks that create this loader. The default is the world.
+            Pass this argument if some ranks do not create the loader, such as the middle stages of
+            a pipeline.
+        drop_last: Omit the last step of an epoch unless all of that step's batches are full.
+        window: The number of bytes to shuffle at a time, for tar, JSON Lines, Parquet or token
+            files that are larger than the cache. The datasets of a mixture share the window. The
+            nodes fetch the next window while the job reads the current window, so use at most a
+            third of the cache. For example, use at most 100 GiB with a cache of 300 GiB.
+        local: As far as possible, give each sample of a step to a rank on the host that caches the
+            sample, according to the nodes that exist when the loader is created. `group` must
+            contain all of `peers`.
+        allow_batch_change: Accept a state that was saved with another global batch size. The loader
+            then resumes at exactly the right sample, unless the caller also counts the batches of
+            an epoch, as most frameworks do.
+        allow_mixture_change: Accept the state of a shuffled `Mixture` that had other weights, had
+            another length, or had fewer datasets. New datasets must come last. For example, a
+            mixture of [a, b] can resume as [a, b, c], but not as [c, a, b]. Each dataset continues
+            where it was, and the epoch continues up to its new length. Each old dataset keeps its
+            share of `window`, so the share of a new dataset comes on top of `window`. A mixture
+            inside the mixture cannot change.
+        max_bad_samples: How many bad samples each rank may skip in one iteration; see `skipped`. A
+            batch that exceeds the limit raises `BadSampleError` once. If the caller catches the
+            error, it gets the same batch next, with the bad samples replaced, so that the ranks
+            stay in step.
         num_workers, options: As for PyTorch's loader, such as `collate_fn`, `pin_memory` and
-            `persistent_workers`. Those that would change the order are refused.
+            `persistent_workers`. Options that would change the order, such as `sampler`, are
+            refused.
 
     Raises:
         RevisionMismatchError: The peers have different samples, and cannot move to one revision.
-        InvalidError: They differ in anything else that determines the batches, `group` is
-            missing, or an option cannot be used with the dataset.
+        InvalidError: The peers differ in something else that determines the batches, such as
+            `seed`. Or `group` is missing, or an option cannot be used with the dataset.
     """
 
     _informs_accelerate = True
@@ -167,14 +190,15 @@ class DataLoader:
 
     @property
     def global_batch_size(self) -> int:
-        """The number of samples in one batch of each rank of the group."""
+        """The number of samples in a full step, which is `batch_size` times the size of `group`."""
         return self._options.global_batch_size
 
     @property
     def epoch(self) -> int:
         """The epoch of the next batch, counting from zero.
 
-        While the iterator of an unfinished epoch exists, it is that epoch.
+        As long as the iterator of an unfinished epoch exists, this property is the unfinished
+        epoch.
         """
         return self._pipeline.progress.epoch
 
@@ -182,11 +206,14 @@ class DataLoader:
     def padding(self) -> torch.Tensor:
         """Which samples of the latest batch are repeats, and must be left out of a metric.
 
-        It is a boolean tensor on the CPU, with an element for each sample that `collate_fn` got.
-        Padding fills an epoch's last step, and replaces bad samples. It can be all of a batch.
-        Code that fetches batches ahead of their use must read this along with each.
+        The result is a one-dimensional boolean tensor on the CPU, with one element for each sample
+        that `collate_fn` received. For example, `losses[~loader.padding].sum()` adds up only the
+        losses of the real samples. The loader uses padding to fill the last step of an epoch, and
+        to replace bad samples. A batch can consist entirely of padding. Code that fetches batches
+        ahead of their use must read this property right after it fetches each batch.
 
-        A loader that does not shuffle warns once if nothing reads this for a batch with padding.
+        A loader that does not shuffle warns once if a batch has padding and nothing reads this
+        property for that batch.
         """
         return torch.from_numpy(self._padding.read())
 
@@ -194,13 +221,14 @@ class DataLoader:
     def skipped(self) -> int:
         """The number of bad samples that this rank has skipped in the latest iteration.
 
-        Each is also logged. The number is not part of the state, which is equal on all ranks.
+        Each skipped sample is also logged. The number is not part of `state_dict`, because the
+        state must be equal on all ranks.
         """
         return self._pipeline.skipped
 
     @property
     def sampler(self) -> NoReturn:
-        """Refuses code that would build another loader from this one's parts."""
+        """Raises `AttributeError`, to stop code that would build another loader from this one."""
         raise AttributeError(
             "kvd.torch.DataLoader has no sampler, and must not be sharded again or skip batches; "
             "iterate over it directly, and use its set_epoch and load_state_dict. With accelerate, "
@@ -223,9 +251,11 @@ class DataLoader:
         return _Pass(lambda: self._pipeline, self._padding, self._informs_accelerate, gathers_step)
 
     def set_epoch(self, epoch: int) -> None:
-        """Select the epoch of the next iteration. A restored position in that epoch is kept.
+        """Select the epoch of the next iteration.
 
-        All ranks must select the same. This is not a collective, so only iterating checks that.
+        If `load_state_dict` has restored a position in the selected epoch, the position is kept.
+        All ranks must select the same epoch. This method is not a collective, so a mismatch is
+        detected only when the ranks iterate.
         """
         if epoch < 0:
             raise InvalidError(f"epoch must not be negative, got {epoch}")
@@ -233,10 +263,10 @@ class DataLoader:
         self._pipeline.epoch_check.resolve()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state after the batches that the caller has received.
+        """Return the loader's state after the batches that the caller has received.
 
-        It consists of values that JSON can hold, and is equal on all ranks, so any can save it. It
-        does not include the state of random transforms.
+        The state consists of values that JSON can hold. It is equal on all ranks, so any rank can
+        save it. It does not include the state of random transforms.
         """
         if self._pipeline.progress.counts_look:
             log.warning(
@@ -253,16 +283,18 @@ class DataLoader:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`, which may have been saved with other ranks and workers.
+        """Continue from `state`, which may have been saved with other numbers of ranks and workers.
 
-        kvd's datasets return to the revisions in the state, which may change their lengths, unless
-        they were given a revision, or are inside a `GroupedDataset`, `Subset` or `ConcatDataset`.
+        kvd's datasets return to the revisions that are recorded in the state, which may change
+        their lengths. For example, files that were added since the state was saved are left out. A
+        dataset does not change its revision if it was created with `revision`, or if it is inside a
+        `GroupedDataset`, `Subset` or `ConcatDataset`.
 
         Raises:
             InvalidError: The state has other samples, another order or another global batch size,
                 or the peers have different states.
             IncompatibleError: This version of kvd does not support the format of the state.
-            UnknownRevisionError: The cache does not have a revision of the state.
+            UnknownRevisionError: The cache does not have one of the state's revisions.
         """
         self._agree_on(lambda: self._restore(state))
 

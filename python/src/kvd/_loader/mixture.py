@@ -22,25 +22,28 @@ T = TypeVar("T")
 class Mixture(torch.utils.data.Dataset[T]):
     """The samples of several datasets, one after another or in given proportions.
 
-    With weights, every stretch of the mixture has each dataset's share, to within a few samples.
-    A dataset supplies its samples in order, and starts again once it has supplied all. The mixture
-    takes no memory per sample.
+    With weights, every run of consecutive samples has each dataset's share, to within a few
+    samples. For example, with the weights 3 and 1, any 100 consecutive samples include about 75
+    from the first dataset. Each dataset supplies its samples in order, and starts over once it has
+    supplied all of them. The mixture takes no memory per sample.
 
-    `kvd.torch.DataLoader` shuffles a weighted mixture by shuffling each dataset, and continues each
-    where the previous epoch left it. The shares thus still hold, and no sample is repeated before
-    its dataset is used up. To resume with another mixture, see the loader's
-    `allow_mixture_change`.
+    `kvd.torch.DataLoader` shuffles a weighted mixture by shuffling each dataset separately. In each
+    epoch, every dataset continues where the previous epoch left it. The shares therefore still
+    hold, and no sample is repeated before its dataset is used up. To resume with a different
+    mixture, see the loader's `allow_mixture_change`.
 
-    Another loader, a wrapper or a subclass that overrides `__getitem__` reads by index, and can
-    only reorder the samples that the unshuffled mixture has. If that repeats a sample, such reads
-    raise `InvalidError`, because the indices may be those of `random_split`, whose parts would
-    then overlap. Single samples before the first repeat can still be looked at.
+    Any other loader, a wrapper, or a subclass that overrides `__getitem__` reads the mixture by
+    index, so it can only reorder the samples that the unshuffled mixture has. If the unshuffled
+    mixture repeats a sample, reading by index raises `InvalidError`. The reason is that the indices
+    may come from `random_split`, whose parts would then overlap: the same sample could be in both
+    the training set and the validation set. You can still look at single samples before the first
+    repeat, such as `mixture[0]`.
 
     Args:
         datasets: Map-style datasets, which may be mixtures themselves.
         weights: Each dataset's share of the samples, as positive numbers with any sum. Without
-            them, the datasets are concatenated.
-        samples: The length of a weighted mixture. The default is that of all datasets together.
+            weights, the datasets are concatenated.
+        samples: The length of a weighted mixture. The default is the sum of the datasets' lengths.
     """
 
     def __init__(
