@@ -10,8 +10,10 @@
 //  1. The client passes the chunks to the best node that takes them. [Service.PutChunks] stores them and returns
 //     the receipts. The value is now uncommitted (uncommitted.go).
 //  2. The client puts the manifest, with any condition, like a small value.
-//  3. If the namespace is now above its limit, [Service.NoteWrite] has the namespace's evictor remove other values
-//     before the put is acknowledged (report.go, evictor.go, policy.go, duel.go).
+//  3. If the namespace is now above its limit, [Service.NoteWrite] asks the namespace's evictor to
+//     remove other values (report.go, evictor.go, policy.go, duel.go). The put waits for the
+//     eviction, but for at most maxEvictionWait. After that time the put is acknowledged even if
+//     the namespace is still above its limit.
 //  4. The leaders tell the owners to release the chunks of the replaced and removed values (release.go).
 //
 // A node refuses a value that it could not keep, and the client goes on to the next node. Each owner also removes
