@@ -120,7 +120,8 @@ build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 	@$(EXPLAIN_WAIT)
 	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
-# demo_build builds the packages $1 without the line that Go prints for each module that it downloads.
+# demo_build builds the packages $1 without the line that Go prints for each module that it
+# downloads.
 demo_build = set -o pipefail; \
 	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ $1 2>&1 | sed '/^go: downloading /d' >&2
 
@@ -130,9 +131,9 @@ demo: ## get from frozen nodes, cache a slow bucket, save a checkpoint and kill 
 	@$(call demo_build,./cmd/kvd ./cmd/kvctl ./demo)
 	@bin/demo $(DEMO_ARGS)
 
-# The guest comes first, so that a missing package is reported before the long build. With --counted,
-# the guest's clock counts instructions. On a busy host, a READ could otherwise take so long that the
-# client gives up on it and asks a frozen node instead.
+# The guest comes first, so that a missing package is reported before the long build. With
+# --counted, the guest's clock counts instructions. On a busy host, a READ could otherwise take so
+# long that the client gives up on it and asks a frozen node instead.
 demo-rdma: ## get from frozen nodes over RDMA, on an emulated device (needs Debian and QEMU)
 	@$(call demo_build,./test/framework/tools/rdmaguest)
 	@bin/rdmaguest build >/dev/null

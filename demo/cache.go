@@ -34,7 +34,8 @@ type cacheStory struct {
 }
 
 func (s *cacheStory) tell(ctx context.Context) error {
-	say(s.out, "\nThe same nodes are a cache in front of an S3 bucket that holds %s files (%s) from %s. "+
+	say(s.out, "\nThe same nodes are a cache in front of an S3 bucket that holds\n"+
+		"%s files (%s) from %s.\n"+
 		"The bucket is SIMULATED: each request waits %v and then moves %s/s.",
 		humanize.Comma(int64(len(s.data.items))), humanize.IBytes(s.data.bytes), s.data.tree,
 		likeS3.Latency, humanize.Bytes(uint64(likeS3.BytesPerSecond)))

@@ -48,8 +48,8 @@ func listDataset(ctx context.Context, c *client.Client, tree string) (*dataset, 
 // A fileReader returns the contents of a file. It is safe for concurrent use.
 type fileReader func(ctx context.Context, file client.Item) ([]byte, error)
 
-// epoch reads and verifies every file in a new random order. Like a loader that reads ahead, it starts
-// the next read as soon as any has ended, so one slow file does not hold up the others.
+// epoch reads and verifies every file in a new random order. Like a loader that reads ahead, it
+// starts the next read as soon as any has ended, so one slow file does not hold up the others.
 func (d *dataset) epoch(ctx context.Context, read fileReader) error {
 	rand.Shuffle(len(d.items), func(i, j int) { d.items[i], d.items[j] = d.items[j], d.items[i] })
 	g, ctx := errgroup.WithContext(ctx)

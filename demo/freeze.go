@@ -19,8 +19,9 @@ type process interface {
 	Signal(syscall.Signal) error
 }
 
-// whileFrozen stops the processes with SIGSTOP, and calls f once none of their threads runs. It sends
-// SIGCONT to all of them before it returns, even if ctx is canceled or f fails. It needs Linux.
+// whileFrozen stops the processes with SIGSTOP, and calls f once none of their threads runs. It
+// sends SIGCONT to all of them before it returns, even if ctx is canceled or f fails. It needs
+// Linux.
 func whileFrozen[P process](ctx context.Context, processes []P, f func() error) (err error) {
 	defer func() {
 		for _, p := range processes {

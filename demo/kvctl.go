@@ -44,8 +44,8 @@ func (k kvctl) show(ctx context.Context, out io.Writer, args ...string) error {
 	return err
 }
 
-// showTables is like show, but lets kvctl write to out, so that it can fit its tables to the terminal.
-// It prints kvctl's messages, which report progress, only if the command fails.
+// showTables is like show, but lets kvctl write to out, so that it can fit its tables to the
+// terminal. It prints kvctl's messages, which report progress, only if the command fails.
 func (k kvctl) showTables(ctx context.Context, out io.Writer, args ...string) error {
 	var stderr strings.Builder
 	err := k.run(ctx, out, out, &stderr, args)

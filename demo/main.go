@@ -1,15 +1,15 @@
 // Command demo shows kvd as a key-value store, and what it does for a training job.
 //
 // It puts three local nodes in front of a simulated S3 bucket that holds real files. It first has
-// kvctl store a value and explain how it is read, freezes the nodes to show that reads are one-sided,
-// and measures the cluster. It then reads the files without kvd and through it, saves a checkpoint
-// that reaches the bucket, and kills a node before the next has. It fails if any byte differs. Run it
-// with
+// kvctl store a value and explain how it is read, freezes the nodes to show that reads are
+// one-sided, and measures the cluster. It then reads the files without kvd and through it, saves a
+// checkpoint that reaches the bucket, and kills a node before the next has. It fails if any byte
+// differs. Run it with
 //
 //	make demo DEMO_ARGS='--tree /data/small --transport tcp --counters'
 //
-// "make demo-rdma" runs the first two steps over RDMA, in the virtual machine of command rdmaguest. To
-// run all steps over software RDMA, use an interface that has three addresses:
+// "make demo-rdma" runs the first two steps over RDMA, in the virtual machine of command rdmaguest.
+// To run all steps over software RDMA, use an interface that has three addresses:
 //
 //	rdma link add rxe0 type rxe netdev eth1
 //	make demo DEMO_ARGS='--hosts 10.0.0.1,10.0.0.2,10.0.0.3 --transport verbs'
@@ -175,7 +175,8 @@ func runOnHost(ctx context.Context, s settings, dir string) (err error) {
 		return err
 	}
 	say(os.Stdout, "\n3. Measure puts and gets, and the CPU time that each transport costs the nodes")
-	// kvctl bench also fails if this host's RDMA setup has a problem, which does not keep the cache from working.
+	// kvctl bench also fails if this host's RDMA setup has a problem, which does not keep the cache
+	// from working.
 	benchErr := store.kvctl.showTables(ctx, os.Stdout, "bench", "--duration", "200ms")
 
 	cache := &cacheStory{

@@ -13,8 +13,8 @@ const columns = 80
 
 var transportNames = map[string]string{"shm": "shared memory", "verbs": "RDMA", "tcp": "TCP", "grpc": "gRPC"}
 
-// say prints formatted text and a newline. It wraps the lines that are too long, and keeps the others
-// as they are.
+// say prints formatted text and a newline. It wraps the lines that are too long, and keeps the
+// others as they are.
 func say(out io.Writer, format string, args ...any) {
 	for line := range strings.SplitSeq(fmt.Sprintf(format, args...), "\n") {
 		for part := range strings.SplitSeq(text.WrapSoft(line, columns), "\n") {

@@ -88,11 +88,12 @@ func (m *Memory) TakeFD() int {
 func (m *Memory) SmallPageBytes() uint64 { return m.small.Load() }
 
 // Populate faults in the given range of bytes, extended to multiples of 2 MiB, without changing its
-// contents. It is best effort, handles each part of the memory once, and is safe for concurrent use.
+// contents. It is best effort, handles each part of the memory once, and is safe for concurrent
+// use.
 //
 // It also forms the transparent huge pages that the extended range covers completely. On a kernel
-// whose huge pages have 512 MiB, a call for one small value thus does not wait for such a page, but a
-// later call for the whole memory still forms it.
+// whose huge pages have 512 MiB, a call for one small value thus does not wait for such a page, but
+// a later call for the whole memory still forms it.
 //
 // Call it before pinning the range, because the kernel cannot merge pinned pages. With pages of
 // 4 KiB a NIC needs 512 times as many address translations, and a shared memory client takes a page

@@ -151,8 +151,8 @@ func TestTransparentPageSize(t *testing.T) {
 	require.Equal(t, strings.TrimSpace(string(text)), fmt.Sprint(TransparentPageSize()))
 }
 
-// On a kernel with pages of 64 KiB, Populate asks for aligned huge pages of 512 MiB, but not on behalf
-// of a small range.
+// On a kernel with pages of 64 KiB, Populate asks for aligned huge pages of 512 MiB, but not on
+// behalf of a small range.
 func TestPopulateWithLargePages(t *testing.T) {
 	const huge = 512 << 20
 	var collapsed [][]byte
@@ -183,8 +183,8 @@ func TestPopulateWithLargePages(t *testing.T) {
 	require.EqualValues(t, huge, m.SmallPageBytes())
 }
 
-// Reserved pages of ReservedPageSize are used even if the kernel's default huge page has another size,
-// as it does in "make test-arm64".
+// Reserved pages of ReservedPageSize are used even if the kernel's default huge page has another
+// size, as it does in "make test-arm64".
 func TestReservedHugePages(t *testing.T) {
 	count := func(name string) (n int) {
 		text, _ := os.ReadFile("/sys/kernel/mm/hugepages/hugepages-2048kB/" + name)

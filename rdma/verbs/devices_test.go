@@ -401,7 +401,8 @@ func testRelaxedOnly(t *testing.T, fake *fakeverbs.Host) {
 	require.NoError(t, p.read(c, make([]byte, 64), 0))
 }
 
-// The error of a failed READ has the vendor's code, whether the node has refused it or never answered.
+// The error of a failed READ has the vendor's code, whether the node has refused it or never
+// answered.
 func testVendorError(t *testing.T, fake *fakeverbs.Host) {
 	want := fmt.Sprintf("vendor error %#x", fakeverbs.VendorError)
 	fake.Reset(fakeverbs.Port{})
@@ -423,8 +424,8 @@ func testVendorError(t *testing.T, fake *fakeverbs.Host) {
 	require.ErrorContains(t, refused.Err(), want)
 }
 
-// With the setting from the guide, a client on a host with two InfiniBand fabrics tries no port that
-// cannot reach the node. Without the setting, it does.
+// With the setting from the guide, a client on a host with two InfiniBand fabrics tries no port
+// that cannot reach the node. Without the setting, it does.
 func testSeparateFabrics(t *testing.T, fake *fakeverbs.Host) {
 	guide, err := os.ReadFile("../../docs/operating/rdma.md")
 	require.NoError(t, err)

@@ -46,8 +46,8 @@ type Device struct {
 	Ports     []Port `json:"ports"`
 	Used      bool   `json:"used"`
 	Verdict   string `json:"verdict"`
-	// RelaxedOnly is set for a used device that refuses to register strictly ordered memory. Clients
-	// can read through such a device, but a node cannot serve through it.
+	// RelaxedOnly is set for a used device that refuses to register strictly ordered memory.
+	// Clients can read through such a device, but a node cannot serve through it.
 	RelaxedOnly bool `json:"relaxed_ordering_only,omitempty"`
 }
 
@@ -102,7 +102,8 @@ func (p *Port) mark(best ibv.GIDEntry) {
 }
 
 // Discover reports the host's RDMA libraries and devices and which of them these settings would
-// use. It opens each device briefly, registers at most a page, and also works on hosts without RDMA.
+// use. It opens each device briefly, registers at most a page, and also works on hosts without
+// RDMA.
 func (p Provider) Discover() Report {
 	p = p.withDefaults()
 	s := ibv.Status()

@@ -333,8 +333,8 @@ func (d *domain) deregisterFrom(device *domainNIC) error {
 // registrations holds what one device has registered, after it was taken from the regions.
 type registrations map[*region]*ibv.MR
 
-// takeRegistrationsLocked removes a device's registrations from the regions. The caller must release
-// the result before it unlocks d.life.
+// takeRegistrationsLocked removes a device's registrations from the regions. The caller must
+// release the result before it unlocks d.life.
 func (d *domain) takeRegistrationsLocked(device *domainNIC) registrations {
 	taken := make(registrations)
 	for _, r := range d.registeredLocked(device) {

@@ -22,10 +22,10 @@ func registerRelaxed(pd *ibv.PD, b []byte, access ibv.Access) (*ibv.MR, error) {
 var errRelaxedOnly = errors.New("the device registers memory only with relaxed ordering, " +
 	"but a node needs strict ordering to keep reads linearizable")
 
-// isRelaxedOnly reports whether a device refuses to register strictly ordered memory, as the firmware
-// of some new cards does. libibverbs has no attribute for this, so isRelaxedOnly registers one page
-// in both ways. If that fails for any other reason, the result is false, and the registration of a
-// real region later reports the reason.
+// isRelaxedOnly reports whether a device refuses to register strictly ordered memory, as the
+// firmware of some new cards does. libibverbs has no attribute for this, so isRelaxedOnly registers
+// one page in both ways. If that fails for any other reason, the result is false, and the
+// registration of a real region later reports the reason.
 func isRelaxedOnly(ctx *ibv.Context) bool {
 	page, err := rdma.AllocMemory("kvd-ordering", 1, rdma.MemoryOptions{})
 	if err != nil {

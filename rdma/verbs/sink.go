@@ -96,8 +96,8 @@ func (in *initiator) warnUnregistered(err error) {
 func (s *sink) register() (devices int, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// The devices of these ports stay attached while s.mu is held, because a device leaves the ports
-	// before initiator.detach locks each sink.
+	// The devices of these ports stay attached while s.mu is held, because a device leaves the
+	// ports before initiator.detach locks each sink.
 	ports := s.in.devices.current.Load()
 	lacking := slices.DeleteFunc(ports.sinkDevices(), func(n *nic) bool { return s.mu.mrs[n] != nil })
 	if s.mu.freed || len(lacking) == 0 {

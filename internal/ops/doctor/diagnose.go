@@ -296,7 +296,8 @@ func (out *findings) arena(h Host, req Requirements) {
 	}
 }
 
-// maxDevicePages is the most pages that some devices can register. With pages of 4 KiB, it is 4 GiB.
+// maxDevicePages is the most pages that some devices can register. With pages of 4 KiB, it is 4
+// GiB.
 const maxDevicePages = 1 << 20
 
 // hugePages reports a host on which registered memory would have small pages.

@@ -4,8 +4,9 @@
 #
 #   arm64-guest.sh PAGES PROGRAM [ARGUMENT...]
 #
-# PAGES is the kernel's page size, 4k or 16k. NVIDIA Grace often runs with pages of 64 KiB, but Debian
-# has no such kernel. Pages of 16 KiB also change the size of transparent huge pages, to 32 MiB.
+# PAGES is the kernel's page size, 4k or 16k. NVIDIA Grace often runs with pages of 64 KiB, but
+# Debian has no such kernel. Pages of 16 KiB also change the size of transparent huge pages, to 32
+# MiB.
 set -euo pipefail
 
 pages=$1
@@ -32,8 +33,8 @@ download() (
 	apt=(-o APT::Architecture=arm64 -o APT::Architectures=arm64 -o APT::Sandbox::User="$(id -un)"
 		-o Dir::State::Lists="$work/lists" -o Dir::State::Status="$work/status" -o Dir::Cache="$work")
 	apt-get "${apt[@]}" -qq update
-	# Debian 12 has pages of 16 KiB only in a newer series, whose name is linux-image-6.12-arm64-16k.
-	# Sorting puts the default series last if there is one.
+	# Debian 12 has pages of 16 KiB only in a newer series, whose name is
+	# linux-image-6.12-arm64-16k. Sorting puts the default series last if there is one.
 	series=$(apt-cache "${apt[@]}" search -n "^linux-image-([0-9]+[.][0-9]+-)?$flavor\$" | LC_ALL=C sort | tail -n 1)
 	kernel=$(apt-cache "${apt[@]}" depends "${series%% *}" | awk '/Depends: linux-image/ { print $2 }')
 	apt-get "${apt[@]}" -qq download "$kernel" busybox-static
