@@ -13,8 +13,8 @@
 //
 // The library checks what decides whether a real request succeeds: the state of both ports, LIDs,
 // GIDs, partitions, protection domains, keys and bounds. It imitates no vendor and no iWARP, and has
-// no entries in sysfs. Requests execute in order when they are posted, and one that goes unanswered
-// is never retransmitted, so ordering and packet loss need Soft-RoCE (make test-rdma).
+// no entries in sysfs. Requests execute when they are posted, and in order unless Device.Reorders is
+// set. One that goes unanswered is never retransmitted, so packet loss needs Soft-RoCE (make test-rdma).
 //
 // A READ uses process_vm_readv, so the processes of a fabric must belong to one user and one PID
 // namespace. They may be killed at any time, but one that is stopped can block the others.

@@ -43,6 +43,8 @@ type Port struct {
 	Network  int
 	Gbps     int // 10, 40, 100, 200 or 400
 	Down     bool
+	// UnknownSpeed makes the port report no speed, so that nobody expects the fake to reach one.
+	UnknownSpeed bool
 	// SameDevice makes this the second port of the previous port's device.
 	SameDevice bool
 	// GRHRequired makes an InfiniBand port require a global routing header, as Ethernet always does.
@@ -120,6 +122,13 @@ type Device struct {
 	// queue or a region. Each process runs one such command at a time. RegisterNanosPerMiB adds to
 	// registrations, which overlap. Lowering either time also shortens the calls in progress.
 	CommandNanos, RegisterNanosPerMiB atomic.Int64
+	// Reorders lets each READ that the device sends overtake the one that was posted with it and before it,
+	// unless it has the fence flag. A correct device may do that.
+	Reorders atomic.Int64
+	// These break kvd's assumptions. IgnoresFences makes Reorders apply to fenced READs too. TearsWords serves
+	// the halves of a READ's first word at different times. ServesDead keeps serving the memory of a process
+	// that has ended, with the contents that earlier READs have seen.
+	IgnoresFences, TearsWords, ServesDead atomic.Int64
 
 	// These count the registered memory. That of a killed process counts until its pages are needed.
 	Pages, RelaxedBytes, StrictBytes atomic.Int64
@@ -186,6 +195,9 @@ func (h *Host) configure(i int, port Port) {
 	state.network = int64(port.Network)
 	state.speed = speedCodes[cmp.Or(port.Gbps, 400)]
 	require.NotZero(h.Fabric.t, state.speed, "no port has %d Gb/s", port.Gbps)
+	if port.UnknownSpeed {
+		state.speed = 0
+	}
 	if !port.Down {
 		state.active.Store(1)
 	}

@@ -7,6 +7,7 @@
 //   objects      the queue pairs, completion queues and memory regions of every process
 //   channel.N    a FIFO that wakes the owner of completion queue N
 //   events.H.D.* a FIFO for each open context of device D of host H, to which tests write events
+//   region.N     what READs have seen of memory region N, if its device serves dead processes
 //
 // There is no thread that plays the device. The process that posts a request executes it at once,
 // and copies the data of a READ out of its peer with process_vm_readv. As with a real device, the
@@ -65,6 +66,7 @@ struct port {
 
 struct device {
 	shared_int max_pages, reject_relaxed, unresolved, command_ns, register_ns_per_mib;
+	shared_int reorders, ignores_fences, tears_words, serves_dead;
 	shared_int pages, relaxed_bytes, strict_bytes, registrations, refusals, delayed;
 	shared_int in_flight, peak_in_flight, cpu_ns;
 	shared_int reject_strict;
@@ -491,6 +493,28 @@ static bool copy_from(struct shared_qp *q, struct shared_qp *peer, void *to, voi
 	return n == (ssize_t)length;
 }
 
+// copy_again repeats the start of a READ after a pause, in which the peer can change its memory.
+static void copy_again(struct shared_qp *q, struct shared_qp *peer, struct ibv_send_wr *wr, size_t length)
+{
+	usleep(1);
+	copy_from(q, peer, (void *)wr->sg_list->addr, (void *)wr->wr.rdma.remote_addr, length);
+}
+
+// outlive_process saves the data of a READ if it was copied from a live process. Otherwise it
+// returns the data that was saved.
+static void outlive_process(struct shared_mr *source, struct ibv_send_wr *wr, bool copied)
+{
+	char path[PATH_MAX];
+	snprintf(path, sizeof path, "%s/region.%u", directory, source->owner.number);
+	int fd = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
+	void *data = (void *)wr->sg_list->addr;
+	size_t length = wr->sg_list->length;
+	off_t offset = wr->wr.rdma.remote_addr - source->addr;
+	ssize_t n = copied ? pwrite(fd, data, length, offset) : pread(fd, data, length, offset);
+	require(n >= 0, "cannot access the saved contents of a region");
+	close(fd);
+}
+
 static void count_read(struct shared_qp *q, struct shared_qp *peer, struct shared_mr *destination, uint32_t length)
 {
 	struct port *p = port_of(q);
@@ -513,10 +537,16 @@ static enum ibv_wc_status execute_read(struct shared_qp *q, struct shared_qp *pe
 	struct shared_mr *destination = find_region(q, to->lkey, to->addr, to->length, IBV_ACCESS_LOCAL_WRITE);
 	if (!destination)
 		return IBV_WC_LOC_PROT_ERR;
-	if (!find_region(peer, wr->wr.rdma.rkey, from, to->length, IBV_ACCESS_REMOTE_READ))
+	struct shared_mr *source = find_region(peer, wr->wr.rdma.rkey, from, to->length, IBV_ACCESS_REMOTE_READ);
+	if (!source)
 		return process_exists(&peer->owner) ? IBV_WC_REM_ACCESS_ERR : NO_ANSWER;
-	if (!copy_from(q, peer, (void *)to->addr, (void *)from, to->length))
+	bool copied = copy_from(q, peer, (void *)to->addr, (void *)from, to->length);
+	if (device_of(&peer->owner)->serves_dead)
+		outlive_process(source, wr, copied);
+	else if (!copied)
 		return NO_ANSWER;
+	if (device_of(&peer->owner)->tears_words && to->length >= sizeof(uint64_t))
+		copy_again(q, peer, wr, sizeof(uint32_t));
 	count_read(q, peer, destination, to->length);
 	return IBV_WC_SUCCESS;
 }
@@ -570,12 +600,28 @@ static void post(struct qp *q, struct ibv_send_wr *wr)
 		complete(q, wr->wr_id, status);
 }
 
+// overtake makes a READ that has just executed appear to precede an earlier one, if the device
+// reorders them. It executes the earlier READ again, whose completion nobody can have polled yet.
+static void overtake(struct qp *q, struct ibv_send_wr *earlier, struct ibv_send_wr *wr)
+{
+	struct device *d = device_of(&q->shared->owner);
+	bool fenced = (wr->send_flags & IBV_SEND_FENCE) && !d->ignores_fences;
+	if (!d->reorders || fenced || earlier->opcode != IBV_WR_RDMA_READ || wr->opcode != IBV_WR_RDMA_READ)
+		return;
+	struct shared_qp *peer = peer_of(q->shared);
+	if (peer && q->shared->state != IBV_QPS_ERR && q->unanswered_count == 0)
+		copy_again(q->shared, peer, earlier, earlier->sg_list->length);
+}
+
 static int post_send(struct ibv_qp *qp, struct ibv_send_wr *wr, struct ibv_send_wr **bad)
 {
 	int64_t start = clock_ns(CLOCK_THREAD_CPUTIME_ID);
 	lock();
-	for (; wr; wr = wr->next)
+	for (struct ibv_send_wr *earlier = NULL; wr; earlier = wr, wr = wr->next) {
 		post((struct qp *)qp, wr);
+		if (earlier)
+			overtake((struct qp *)qp, earlier, wr);
+	}
 	unlock();
 	device_of(owner_of(qp->context))->cpu_ns += clock_ns(CLOCK_THREAD_CPUTIME_ID) - start;
 	return 0;
