@@ -4,7 +4,8 @@
 // (cpu.go). It then reads values while they are being overwritten (verify.go). Every value that it
 // reads is compared with what it has written.
 //
-// The cluster may be in use, so a run keeps to these rules:
+// The cluster may be in use, so a run keeps to these rules. ([RunFailover] does not, and is only for the
+// temporary cluster of "kvctl bench --hosts".)
 //
 //   - Its keys have a random prefix, which it shares with no job and no other run.
 //   - Every value has a TTL, so a run that is killed leaves nothing. The cluster itself discards the

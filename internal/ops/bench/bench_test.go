@@ -189,6 +189,28 @@ func TestWrongValueFailsTheRun(t *testing.T) {
 	}
 }
 
+// Both values are newer than the acknowledged one, so only their order is wrong.
+func TestValueThatGoesBackIsWrong(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		s := newFakeStore()
+		cfg := Config{Duration: time.Second}
+		cfg.Client.CallTimeout = 10 * time.Second
+		r := newRunner(cfg, s, map[string]store{"tcp": s}, s.status)
+		registers := newRegisters("", 1, smallBytes)
+		require.NoError(t, r.create(t.Context(), registers))
+		sequence := uint64(1000)
+		s.answer = func(_, _ []byte) []byte {
+			sequence--
+			return registers[0].value(sequence)
+		}
+		_, err := r.verify(t.Context(), registers, "tcp", func(context.Context) error {
+			time.Sleep(time.Second)
+			return nil
+		})
+		require.ErrorIs(t, err, ErrWrongValue)
+	})
+}
+
 func TestStoppedRunDeletesItsKeys(t *testing.T) {
 	for want, disturb := range map[error]func(s *fakeStore, interrupt func()){
 		kvd.ErrOutcomeUnknown:    func(s *fakeStore, _ func()) { s.putErr = kvd.ErrOutcomeUnknown },

@@ -25,6 +25,7 @@ type register struct {
 	key          []byte
 	size         int
 	acknowledged atomic.Pointer[[]byte] // the value of the last put that has succeeded
+	observed     atomic.Uint64          // the sequence number that a verification has last read
 }
 
 func newRegisters(prefix string, count, size int) []*register {
@@ -75,6 +76,15 @@ func (r *register) check(got kvd.Result, acknowledged []byte) error {
 	return nil
 }
 
+// observe records the sequence number that a get has returned. It returns an error if the previous get has
+// returned a later one, which check allows as long as that value's put is in progress.
+func (r *register) observe(sequence uint64) error {
+	if previous := r.observed.Swap(sequence); sequence < previous {
+		return fmt.Errorf("%w: got the value of put %d after the value of put %d", ErrWrongValue, sequence, previous)
+	}
+	return nil
+}
+
 // A callFunc puts or gets some registers in one call of the client, and returns that call's latency.
 type callFunc func(context.Context, []*register) (time.Duration, error)
 
@@ -119,6 +129,7 @@ type reader struct {
 	items        []kvd.Item
 	acknowledged [][]byte
 	buffer       []byte
+	sequence     uint64 // of the last value that was read
 }
 
 // newReader returns a reader for calls that get batch values of the given size.
@@ -155,6 +166,7 @@ func (rd *reader) get(ctx context.Context, registers []*register) (time.Duration
 		if err := r.check(results[i], rd.acknowledged[i]); err != nil {
 			return 0, err
 		}
+		rd.sequence = sequenceOf(results[i].Value.Data)
 	}
 	return latency, nil
 }

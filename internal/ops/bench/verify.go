@@ -6,14 +6,13 @@ import (
 	"runtime"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
-// A Verification describes gets of values that were being overwritten, all of which were correct. A real
-// device can complete READs in orders that a software device never does, so this is where kvd's
-// assumptions meet the hardware.
+// A Verification describes gets of values that were being overwritten, all of which were correct.
 type Verification struct {
 	Traffic
 	Gets int64 `json:"gets"`
@@ -39,51 +38,65 @@ func (r *runner) verifyAll(ctx context.Context) error {
 	if err := r.create(ctx, registers); err != nil {
 		return err
 	}
+	wait := func(ctx context.Context) error {
+		syncutil.Sleep(ctx, 2*r.cfg.Duration)
+		return ctx.Err()
+	}
 	for _, transport := range r.cfg.Transports {
-		if err := r.verify(ctx, registers, transport); err != nil {
+		v, err := r.verify(ctx, registers, transport, wait)
+		if err != nil {
 			return fmt.Errorf("get values over %s while they are overwritten: %w", transport, err)
 		}
+		r.results.Verifications = append(r.results.Verifications, v)
 	}
 	return nil
 }
 
-// verify runs a writer and a reader for each register.
-func (r *runner) verify(ctx context.Context, registers []*register, transport string) error {
+// verify runs a writer and a reader for each register, until the function meanwhile returns.
+func (r *runner) verify(
+	ctx context.Context, registers []*register, transport string, meanwhile func(context.Context) error,
+) (Verification, error) {
 	s := r.readers[transport]
 	before := s.Stats()
-	end := time.Now().Add(2 * r.cfg.Duration)
 	var gets atomic.Int64
+	var done atomic.Bool
 	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error {
+		defer done.Store(true)
+		return meanwhile(ctx)
+	})
 	for one := range slices.Chunk(registers, 1) {
 		size := one[0].size
-		maxPuts := 0
-		if size == chunkedBytes {
-			maxPuts = chunkedPuts
-		}
 		group.Go(func() error {
-			return repeat(ctx, end, maxPuts, func(int) error {
+			for puts := 1; ; puts++ {
 				_, err := r.writer.put(ctx, one)
-				return err
-			})
+				if err != nil || done.Load() || (size == chunkedBytes && puts == chunkedPuts) {
+					return err
+				}
+			}
 		})
 		rd := newReader(s, 1, size)
 		group.Go(func() error {
-			return repeat(ctx, end, 0, func(int) error {
+			for {
 				runtime.Gosched() // a get from shared memory never blocks, and would starve the writers
 				gets.Add(1)
 				_, err := rd.get(ctx, one)
-				return err
-			})
+				if err == nil {
+					err = one[0].observe(rd.sequence)
+				}
+				if err != nil || done.Load() {
+					return err
+				}
+			}
 		})
 	}
 	if err := group.Wait(); err != nil {
-		return err
+		return Verification{}, err
 	}
 	stats := s.Stats().Sub(before)
-	r.results.Verifications = append(r.results.Verifications, Verification{
+	return Verification{
 		Traffic: Traffic{Requested: transport, Bytes: stats.Bytes},
 		Gets:    gets.Load(),
 		Retries: stats.Retries,
-	})
-	return nil
+	}, nil
 }
