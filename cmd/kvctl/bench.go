@@ -47,14 +47,17 @@ Overwritten values take up to 70 MiB more for about a minute. If the namespace
 has an origin, evicts, is immutable or is nearly full, the benchmark writes
 nothing to it and reports a problem.
 
-With --hosts, no cluster is needed. The command starts a temporary node on each
-host, measures from one host at a time, and removes the nodes. The temporary
-nodes hold only test data, and have no authentication. Each host needs kvd and
+With --hosts, no cluster is needed. The command tests what kvd assumes of the
+hosts' RDMA cards, starts a temporary node on each host, and measures from one
+host at a time. With three or more nodes, it then checks gets while it moves
+leaders and kills a node. Finally it removes the temporary nodes, which hold
+only test data and have no authentication. It leaves a running cluster alone,
+and stops if a host's port (by default 7450) is in use. Each host needs kvd and
 kvctl in its PATH, or in the same directory as on this host.
 
 The JSON report includes the report of kvctl doctor. It has no values or
 credentials, and none of your keys. The exit code is 9 if a call fails, a value
-is wrong or there is another problem.`,
+is wrong, a card violates an assumption or there is another problem.`,
 		Example: `  kvctl bench
   kvctl bench -n scratch --token-file team.token
   KVD_RDMA_DEVICES=mlx5_0 kvctl bench --transport verbs --nodes 1,2
@@ -130,7 +133,7 @@ func (s *settings) benchHosts(cmd *cobra.Command, f benchFlags, progress func(st
 		BinDir:   filepath.Dir(self),
 		Flags: []string{
 			"--duration", f.duration.String(), "--timeout", timeout.String(), "--transport", s.transport,
-			fmt.Sprint("--require-rdma=", s.rdma),
+			"--connect-timeout", s.connectTimeout.String(), fmt.Sprint("--require-rdma=", s.rdma),
 		},
 		Progress: progress,
 	}

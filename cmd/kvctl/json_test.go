@@ -62,7 +62,9 @@ func TestEveryCommandPrintsJSON(t *testing.T) {
 	requireCovered = func(cmd *cobra.Command) {
 		assert.True(t, cmd.HasSubCommands() || covered[cmd.CommandPath()], cmd.CommandPath())
 		for _, sub := range cmd.Commands() {
-			requireCovered(sub)
+			if !sub.Hidden {
+				requireCovered(sub)
+			}
 		}
 	}
 	requireCovered(newRoot())

@@ -272,6 +272,7 @@ Exit codes:
 		newCluster(s), newStatus(s), newDoctor(s), newBench(s))
 	cliflags.GroupCommands(root, "Maintain nodes", newDrain(s), newDecommission(s))
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))
+	root.AddCommand(newBenchStep(s))
 	s.addRemedies(root)
 	return root
 }

@@ -90,11 +90,15 @@ TMPDIR=%s KVD_CREDENTIALS=/missing KVD_TOKEN_FILE=/missing exec "$@"
 		require.Len(t, h.Network.Results, 2)
 		requireMeasured(t, h, "shm", "tcp", "grpc")
 	}
+	for _, a := range r.Assumptions {
+		require.Equal(t, doctor.NotExercised, a.Verdict, "these hosts have no RDMA device")
+	}
+	require.Contains(t, out.stdout, "Failover was not exercised")
 
 	out = examine(nodeAddress(t), "unreachable")
 	require.Equal(t, 9, out.code)
-	require.Contains(t, out.stdout,
-		"run a node on unreachable: "+launcher+" unreachable sh: exit status 255: no route to host")
+	_, r = readReport[doctor.SiteReport](t, file)
+	require.Equal(t, []string{"listen at unreachable:7450: " + launcher + ": exit status 255: no route to host"}, r.Errors)
 }
 
 func TestBenchAgainstDev(t *testing.T) {

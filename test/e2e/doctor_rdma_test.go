@@ -3,12 +3,17 @@
 package e2e
 
 import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/bench"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -81,4 +86,44 @@ func TestRDMABench(t *testing.T) {
 		require.Positive(t, r.BitsPerSecond)
 		require.NotEmpty(t, r.Counters, "Soft-RoCE counts its packets")
 	}
+}
+
+// TestRDMABenchHosts checks that Soft-RoCE passes the hardware check. It executes READs in order, so the
+// fence may go unexercised.
+func TestRDMABenchHosts(t *testing.T) {
+	testutil.Slow(t)
+	dir := tempDir(t)
+	launcher := filepath.Join(dir, "launcher")
+	require.NoError(t, os.WriteFile(launcher, []byte("#!/bin/sh\nshift\nexec \"$@\"\n"), 0o755))
+	var hosts []string
+	for i, addr := range rxeAddrs(t)[:3] {
+		hosts = append(hosts, fmt.Sprintf("%s:%d", addr, 7450+10*i))
+	}
+	file := filepath.Join(dir, "report.json")
+	out := command{
+		bin: kvctlBin,
+		args: []string{
+			"bench", "--hosts", strings.Join(hosts, ","), "--launcher", launcher, "--file", file, "--require-rdma",
+			"--transport=verbs", "--duration=200ms", "--timeout=150s", "--connect-timeout=30s",
+		},
+		env:   []string{"KVD_RDMA_DEVICES=" + guestEnv(t, "KVD_GUEST_RXE")},
+		limit: 15 * time.Minute,
+	}.run(t)
+	require.Zero(t, out.code, out.text())
+	require.Contains(t, out.stdout, "model Soft-RoCE")
+
+	encoded, err := os.ReadFile(file)
+	require.NoError(t, err)
+	var report doctor.SiteReport
+	require.NoError(t, json.Unmarshal(encoded, &report))
+	screen := terminal.NewWriter(t.Output())
+	screen.Width = 80
+	report.Print(screen)
+	require.Len(t, report.Assumptions, 3)
+	for _, a := range report.Assumptions {
+		require.Positive(t, a.Trials, a.Name)
+		require.True(t, a.Verdict == doctor.Passed || a.Name == doctor.FenceOrdersReads, "%+v", a)
+	}
+	require.Positive(t, report.Failover.LeaderMoves)
+	require.Positive(t, report.Failover.Bytes["verbs"])
 }

@@ -101,13 +101,14 @@ var allowed = map[string][]string{
 	"cmd/kvd-s3/internal/s3gateway":      {core, admin, "internal/sdk/promstats"},
 
 	"internal/ops/bench":  {core, admin},
-	"internal/ops/doctor": {core, "internal/ops/bench", "rdma/..."},
+	"internal/ops/doctor": {core, "internal/ops/bench", "internal/ops/rdmacheck", "rdma/..."},
 	"internal/ops/health": {"api/...", core, admin},
 	"internal/ops/status": {"api/...", admin, "internal/ops/health"},
 	"server/web":          {"api/...", core, admin, "internal/ops/status"},
 
 	"internal/ops/backup":         {"api/...", core, "storage/layout"},
 	"internal/ops/devcluster":     nil,
+	"internal/ops/rdmacheck":      {"rdma"},
 	"internal/ops/drain":          {"api/...", core, admin, "internal/ops/health"},
 	"test":                        {"..."},
 	"test/framework/tools":        nil,

@@ -8,7 +8,8 @@
 //  3. [Report.AddBench], for "kvctl bench", runs package bench (bench.go), and measures the bandwidth
 //     of each path (network.go).
 //
-// A [Site] runs all three on several hosts, against a temporary cluster.
+// A [Site] runs all three on several hosts, against a temporary cluster (site.go). It also tests what
+// kvd assumes of their RDMA devices (assumptions.go), and verifies gets during a failover.
 //
 // Collecting facts is separate from deriving findings (diagnose.go, network_diagnose.go), so every
 // finding can be tested without RDMA hardware.

@@ -82,6 +82,7 @@ func (s hostView) collect() Host {
 		}
 	}
 	h.Adapters = s.adapters()
+	h.Cards = s.cards(h.Devices)
 	h.CgroupRDMA = s.cgroupLimits()
 	h.MemoryBytes = s.memoryBytes
 	h.PageBytes = uint64(os.Getpagesize())
@@ -202,6 +203,35 @@ func (s hostView) adapters() []Adapter {
 		out = append(out, a)
 	}
 	return out
+}
+
+// softwareCards describes the devices that the kernel emulates, by the first word of their description.
+var softwareCards = map[string]Card{
+	"rxe":      {Model: "Soft-RoCE", Driver: "rdma_rxe"},
+	"Software": {Model: "Soft-iWARP", Driver: "siw"},
+}
+
+func (s hostView) cards(devices []string) map[string]Card {
+	cards := map[string]Card{}
+	for _, device := range devices {
+		attribute := func(name string) string { return s.text(path.Join(devicesDir, device, name)) }
+		if s.isSoftware(device) {
+			cards[device] = softwareCards[strings.Fields(attribute("node_desc"))[0]]
+			continue
+		}
+		pciID := strings.ReplaceAll(attribute("device/vendor")+":"+attribute("device/device"), "0x", "")
+		driver := driverOf(attribute("device/uevent"))
+		cards[device] = Card{
+			Model:  joinWords(attribute("hca_type"), attribute("board_id"), strings.Trim(pciID, ":")),
+			Driver: joinWords(driver, attribute("device/driver/module/version")),
+		}
+	}
+	return cards
+}
+
+// joinWords joins the words that are not empty.
+func joinWords(words ...string) string {
+	return strings.Join(slices.DeleteFunc(words, func(word string) bool { return word == "" }), " ")
 }
 
 func driverOf(uevent string) string {

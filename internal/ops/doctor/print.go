@@ -18,22 +18,6 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Print writes each host's report, and then their summaries and the errors.
-func (r *SiteReport) Print(w io.Writer) {
-	p := newPrinter(w)
-	for _, host := range r.Hosts {
-		p.line("== %s", host.Host.Name)
-		host.Print(w)
-		p.line("")
-	}
-	for _, host := range r.Hosts {
-		p.line("%s: %s", host.Host.Name, host.Summary())
-	}
-	for _, message := range r.Errors {
-		p.line("problem: %s", message)
-	}
-}
-
 // Print writes the findings, followed by the underlying facts. To choose the columns of the tables, pass a
 // [terminal.Writer].
 func (r *Report) Print(w io.Writer) {

@@ -67,6 +67,8 @@ type Host struct {
 	Modules     []Module     `json:"modules"`
 	Adapters    []Adapter    `json:"adapters"` // PCI devices that may support RDMA
 	CgroupRDMA  []string     `json:"cgroup_rdma_limits,omitempty"`
+	// Cards describes the hardware behind each of Devices, by name.
+	Cards map[string]Card `json:"cards,omitempty"`
 
 	MemoryBytes uint64      `json:"memory_bytes"` // physical memory, or 0 if unknown
 	PageBytes   uint64      `json:"page_bytes"`   // size of a regular page
@@ -82,6 +84,12 @@ type Host struct {
 	NeighborLimits map[string]int `json:"neighbor_limits,omitempty"`
 	// TrafficClasses lists the settings with which other programs choose RoCE's traffic class.
 	TrafficClasses []TrafficClass `json:"traffic_classes,omitempty"`
+}
+
+// Card identifies the kind of an RDMA device, but not the individual device. Unknown fields are empty.
+type Card struct {
+	Model  string `json:"model,omitempty"`  // such as "MT4129 MT_0000000838 15b3:1021": chip, board and PCI ID
+	Driver string `json:"driver,omitempty"` // with its version, unless it is part of the kernel
 }
 
 // TrafficClass is a setting of RoCE's traffic class.

@@ -2,19 +2,19 @@ package doctor
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net"
-	"os/exec"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/ops/bench"
+	"github.com/kvd-io/kvd/internal/ops/rdmacheck"
 )
 
 // A Site is a set of hosts that have no cluster.
@@ -25,49 +25,78 @@ type Site struct {
 	Launcher []string
 	// BinDir is searched for kvd and kvctl before each host's PATH, since hosts often share a file system.
 	BinDir string
-	// Flags are passed to "kvctl bench" on each host.
+	// Flags are passed to "kvctl bench" and to StepCommand on each host.
 	Flags []string
 	// Progress is told of each step as it begins.
 	Progress func(step string)
 }
 
+// A Site runs its steps on the hosts as "kvctl StepCommand STEP ADDRESS". Each prints lines of StepMessage.
+const (
+	StepCommand = "bench-step"
+	// StepServe runs rdmacheck.Serve at ADDRESS, until its standard input is closed.
+	StepServe = "serve"
+	// StepRead runs rdmacheck.Run against the server at ADDRESS.
+	StepRead = "read"
+	// StepFailover runs bench.RunFailover on the cluster at ADDRESS, which is a list.
+	StepFailover = "failover"
+)
+
+// A StepMessage is a line of a step's output. Exactly one field is set.
+type StepMessage struct {
+	// Listening says that StepServe has bound its port.
+	Listening bool `json:"listening,omitempty"`
+	// Check is the result of StepRead. It is incomplete if the step then fails.
+	Check *rdmacheck.Results `json:"check,omitempty"`
+	// Kill is the address of a node that StepFailover wants killed. A line on its standard input confirms that.
+	Kill string `json:"kill,omitempty"`
+	// Failover is the result of StepFailover.
+	Failover *bench.Failover `json:"failover,omitempty"`
+}
+
 // A SiteReport holds what each host of a Site found.
 type SiteReport struct {
-	Hosts []Report `json:"hosts"`
-	// Errors says why the cluster did not start or keep running, or why a host has no report.
+	// Assumptions summarizes Checks.
+	Assumptions []Assumption `json:"assumptions"`
+	Checks      []Check      `json:"checks"`
+	// Failover is nil if there are too few nodes to kill one, or if there is an error.
+	Failover *bench.Failover `json:"failover,omitempty"`
+	Hosts    []Report        `json:"hosts"`
+	// Errors says why the cluster did not start or keep running, or why a step has no result.
 	Errors []string `json:"errors,omitempty"`
 }
 
-// Healthy reports whether every host was tested, and none found a problem.
+// Healthy reports whether every host was tested, none found a problem, and no assumption was violated.
 func (r *SiteReport) Healthy() bool {
-	return len(r.Errors) == 0 && !slices.ContainsFunc(r.Hosts, func(host Report) bool { return !host.Healthy })
+	hasProblem := slices.ContainsFunc(r.Hosts, func(host Report) bool { return !host.Healthy })
+	violated := slices.ContainsFunc(r.Assumptions, func(a Assumption) bool { return a.Verdict == Failed })
+	return len(r.Errors) == 0 && !hasProblem && !violated
+}
+
+func (r *SiteReport) addError(err error) {
+	if err != nil {
+		r.Errors = append(r.Errors, err.Error())
+	}
 }
 
 const (
 	// defaultPort leaves the usual one to a cluster that may be running.
 	defaultPort  = "7450"
 	startTimeout = 2 * time.Minute
-	// stopTimeout exceeds the time that a node may take to stop.
-	stopTimeout = 30 * time.Second
-	// logTail is how many bytes of a failed program's messages a report keeps.
-	logTail = 2000
+	// failoverNodes is the size of the smallest cluster that survives the loss of a node.
+	failoverNodes = 3
 )
 
-// prelude keeps the settings and credentials of another cluster from the programs. Its argument is BinDir.
-const prelude = `PATH=%s:$PATH
-unset $(env | sed -n '/^KVD_RDMA_/d; s/^\(KVD_[A-Z0-9_]*\)=.*/\1/p') KVD_TOKEN
-`
-
-// nodeScript runs a node until standard input is closed, which also happens if kvctl or the launcher is
-// killed. The braces make the shell read all of it first. Its argument is the node's flags. The node does
-// not prefault its memory, which would compete with the measurements.
+// nodeScript runs a node, and kills it when standard input is closed, which also happens if kvctl or the
+// launcher is killed. The braces make the shell read all of it first. Its argument is the node's flags. The
+// node does not prefault its memory, which would compete with the measurements.
 const nodeScript = `{
 dir=$(mktemp -d) || exit
 kvd start --data-dir "$dir/data" --shm-dir "$dir/shm" --memory 2GiB --shards 8 --http-listen off \
 	--prefault=false --log-level warn %s </dev/null &
 node=$!
 exec 3<&0
-{ cat <&3; kill $node; } >/dev/null 2>&1 &
+{ cat <&3; kill -KILL $node; } >/dev/null 2>&1 &
 watcher=$!
 wait $node
 status=$?
@@ -77,45 +106,96 @@ exit $status
 }
 `
 
-// Examine starts a temporary cluster with a node on each host, tests one host at a time as its client, and
-// removes the cluster. The cluster has only test data, and no authentication.
+// Examine tests kvd's assumptions on the hosts' RDMA devices. It then starts a temporary cluster with a node
+// on each host, tests one host at a time as its client, tests a failover, and removes the cluster. The cluster
+// has only test data, and no authentication.
+//
+// The first step listens at the address of every node, and nothing else happens unless that succeeds. So if a
+// running cluster has one of the addresses, no node joins it and no client contacts it.
 func (s Site) Examine(ctx context.Context) *SiteReport {
+	r := &SiteReport{Checks: []Check{}, Hosts: []Report{}}
+	err := s.checkAssumptions(ctx, r)
+	if err == nil {
+		err = s.examineCluster(ctx, r)
+	}
+	r.addError(err)
+	r.Assumptions = summarize(r.Checks)
+	return r
+}
+
+// checkAssumptions has each host read the memory of the next one, so that every host's devices act as both
+// initiator and target. It returns an error only if some host cannot listen.
+func (s Site) checkAssumptions(ctx context.Context, r *SiteReport) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	limit := time.AfterFunc(startTimeout, func() { cancel(fmt.Errorf("the host did not answer within %v", startTimeout)) })
+	defer limit.Stop()
+	endpoints := s.endpoints()
+	var servers []*shell
+	for _, endpoint := range endpoints {
+		host, port, _ := net.SplitHostPort(endpoint)
+		server := s.start(ctx, host, s.stepScript(StepServe, ":"+port))
+		defer server.stop()
+		servers = append(servers, server)
+	}
+	for i, server := range servers {
+		if _, err := server.receive(); err != nil {
+			return fmt.Errorf("listen at %s: %w", endpoints[i], cmp.Or(context.Cause(ctx), err))
+		}
+	}
+	limit.Stop()
+
+	for i, endpoint := range endpoints {
+		targetAddress := endpoints[(i+1)%len(endpoints)]
+		check := Check{Reader: hostOf(endpoint), Target: hostOf(targetAddress)}
+		s.Progress("testing READs from " + check.path())
+		reader := s.start(ctx, check.Reader, s.stepScript(StepRead, targetAddress))
+		m, err := reader.receive()
+		if m.Check != nil {
+			check.Results = *m.Check
+			_, err = reader.wait()
+		}
+		reader.stop()
+		r.Checks = append(r.Checks, check)
+		if err != nil {
+			r.addError(fmt.Errorf("test READs from %s: %w", check.path(), err))
+		}
+	}
+	return ctx.Err()
+}
+
+// examineCluster returns an error if the cluster does not start or keep running, or if the failover fails.
+func (s Site) examineCluster(ctx context.Context, r *SiteReport) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	s.Progress("starting a node on each host")
-	stopped := make(chan struct{})
+	killers := map[string]func(){} // by endpoint
 	for _, endpoint := range s.endpoints() {
-		go func() {
-			cancel(s.runNode(ctx, endpoint))
-			stopped <- struct{}{}
-		}()
+		kill := s.startNode(ctx, endpoint, cancel)
+		defer kill()
+		killers[endpoint] = kill
 	}
 
-	r := &SiteReport{}
 	err := s.awaitCluster(ctx)
 	for _, endpoint := range s.endpoints() {
 		if err != nil || ctx.Err() != nil {
 			break
 		}
 		if host, err := s.examineHost(ctx, hostOf(endpoint)); err != nil {
-			r.Errors = append(r.Errors, err.Error())
+			r.addError(err)
 		} else {
 			r.Hosts = append(r.Hosts, host)
 		}
 	}
+	if len(r.Hosts) >= failoverNodes {
+		r.Failover, err = s.failOver(ctx, r.Hosts[0], killers)
+	}
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
-	if err != nil {
-		r.Errors = append(r.Errors, err.Error())
-	}
-
 	s.Progress("removing the nodes")
 	cancel(nil)
-	for range s.Hosts {
-		<-stopped
-	}
-	return r
+	return err
 }
 
 func (s Site) endpoints() []string {
@@ -133,20 +213,37 @@ func hostOf(endpoint string) string {
 	return host
 }
 
-// runNode runs a node until ctx is done. It returns why the node ended.
-func (s Site) runNode(ctx context.Context, endpoint string) error {
+// stepScript returns a script that runs a step. The given flags override s.Flags.
+func (s Site) stepScript(step, address string, flags ...string) string {
+	return kvctlScript(slices.Concat([]string{StepCommand, step, address}, s.Flags, flags)...)
+}
+
+// startNode runs a node until ctx is done or kill is called, and calls failed if it ends before that. The
+// function kill waits until the node is dead, and may be called more than once.
+func (s Site) startNode(ctx context.Context, endpoint string, failed func(error)) (kill func()) {
 	host, port, _ := net.SplitHostPort(endpoint)
 	replicas := "3"
-	if len(s.Hosts) < 3 {
+	if len(s.Hosts) < failoverNodes {
 		replicas = "1"
 	}
 	flags := quote("--listen", ":"+port, "--advertise", endpoint, "--replication", replicas,
 		"--join", strings.Join(s.endpoints(), ","), "--bootstrap-expect", fmt.Sprint(len(s.Hosts)))
-	_, err := s.run(ctx, host, fmt.Sprintf(nodeScript, flags))
-	if err == nil {
-		return fmt.Errorf("run a node on %s: it stopped", host)
+	ctx, cancel := context.WithCancel(ctx)
+	dead := make(chan struct{})
+	go func() {
+		defer close(dead)
+		_, err := s.start(ctx, host, fmt.Sprintf(nodeScript, flags)).wait()
+		if err == nil {
+			err = errors.New("it stopped")
+		}
+		if ctx.Err() == nil {
+			failed(fmt.Errorf("run a node on %s: %w", host, err))
+		}
+	}()
+	return func() {
+		cancel()
+		<-dead
 	}
-	return fmt.Errorf("run a node on %s: %w", host, err)
 }
 
 // awaitCluster returns once every node takes writes; one that is still starting would be reported as a problem.
@@ -155,8 +252,8 @@ func (s Site) awaitCluster(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for waiting := s.endpoints(); len(waiting) > 0; {
-		put := "exec kvctl " + quote("--endpoints", waiting[0], "put", "started", "yes") + "\n"
-		_, err := s.run(ctx, hostOf(s.endpoints()[0]), put)
+		put := kvctlScript("--endpoints", waiting[0], "put", "started", "yes")
+		_, err := s.start(ctx, hostOf(s.endpoints()[0]), put).wait()
 		if err == nil {
 			waiting = waiting[1:]
 			continue
@@ -174,7 +271,7 @@ func (s Site) awaitCluster(ctx context.Context) error {
 func (s Site) examineHost(ctx context.Context, host string) (Report, error) {
 	s.Progress("testing " + host)
 	args := append([]string{"--endpoints", strings.Join(s.endpoints(), ","), "-o", "json", "bench"}, s.Flags...)
-	out, err := s.run(ctx, host, "exec kvctl "+quote(args...)+"\n")
+	out, err := s.start(ctx, host, kvctlScript(args...)).wait()
 
 	// kvctl also fails if it has found problems, which are then in its output. A login script may have
 	// printed something before it.
@@ -187,36 +284,29 @@ func (s Site) examineHost(ctx context.Context, host string) (Report, error) {
 	return r, nil
 }
 
-// run passes a script to a shell on a host, and returns its output. The shell's standard input stays open
-// until ctx is done. Unlike arguments, input needs no quoting that depends on the launcher.
-func (s Site) run(ctx context.Context, host, script string) ([]byte, error) {
-	args := slices.Concat(s.Launcher[1:], []string{host, "sh"})
-	cmd := exec.CommandContext(ctx, s.Launcher[0], args...)
-	var stdout, stderr bytes.Buffer
-	cmd.Stdout = &stdout
-	cmd.Stderr = &stderr
-	stdin, err := cmd.StdinPipe()
-	if err != nil {
-		return nil, err
+// failOver verifies the gets of a host during a failover. It can kill only the nodes that this run has started.
+func (s Site) failOver(ctx context.Context, client Report, killers map[string]func()) (*bench.Failover, error) {
+	s.Progress("moving leaders and killing a node")
+	var flags []string
+	overVerbs := func(v bench.Verification) bool { return v.Requested == transportVerbs }
+	if client.Bench != nil && slices.ContainsFunc(client.Bench.Verifications, overVerbs) {
+		flags = []string{"--transport", transportVerbs} // also for the node on the client's own host
 	}
-	cmd.Cancel = stdin.Close
-	cmd.WaitDelay = stopTimeout
-	if err := cmd.Start(); err != nil {
-		return nil, err
+	step := s.start(ctx, client.Host.Name, s.stepScript(StepFailover, strings.Join(s.endpoints(), ","), flags...))
+	defer step.stop()
+	for {
+		m, err := step.receive()
+		if err != nil {
+			return nil, fmt.Errorf("verify gets on %s during a failover: %w", client.Host.Name, err)
+		}
+		if m.Failover != nil {
+			return m.Failover, nil
+		}
+		kill, ok := killers[m.Kill]
+		if !ok {
+			return nil, fmt.Errorf("kill the node at %q: it is not one of the temporary nodes", m.Kill)
+		}
+		kill()
+		fmt.Fprintln(step.stdin) // receive reports a step that has ended
 	}
-	_, _ = io.WriteString(stdin, fmt.Sprintf(prelude, quote(s.BinDir))+script) // Wait reports a launcher that failed
-	if err := cmd.Wait(); err != nil {
-		messages := stderr.Bytes()[max(stderr.Len()-logTail, 0):]
-		return stdout.Bytes(), fmt.Errorf("%s: %w: %s", quote(cmd.Args...), err, bytes.TrimSpace(messages))
-	}
-	return stdout.Bytes(), nil
-}
-
-// quote returns the words as a shell reads them.
-func quote(words ...string) string {
-	quoted := make([]string, len(words))
-	for i, word := range words {
-		quoted[i] = shellword.Quote(word)
-	}
-	return strings.Join(quoted, " ")
 }

@@ -1,0 +1,279 @@
+package rdmacheck
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/rdma"
+)
+
+// RestartDelay is the least time that a crashed node takes to restart. It equals server.FenceDelay.
+const RestartDelay = 250 * time.Millisecond
+
+const (
+	// A short run continues until it has minFenceTrials, but for at most extraTime. The limit matters on a
+	// single CPU, where the counters rarely change between two READs.
+	minFenceTrials = 500
+	extraTime      = 10 * time.Second
+	// crashes is low because a READ of a dead process takes seconds to time out.
+	crashes = 3
+	// timeout limits connecting and each request.
+	timeout = time.Minute
+)
+
+// readSizes lists the lengths of the data READs: a line, a packet and many packets. A device might let the
+// short READ of the control region overtake only some of them.
+var readSizes = []int{lineBytes, 1 << 10, dataBytes}
+
+// A Tally counts the trials of an assumption, and those that have violated it.
+type Tally struct {
+	Trials     int64 `json:"trials"`
+	Violations int64 `json:"violations"`
+}
+
+// add counts an observation. One that holds is a trial only if it could have been a violation.
+func (t *Tally) add(couldViolate, violated bool) {
+	if couldViolate || violated {
+		t.Trials++
+	}
+	if violated {
+		t.Violations++
+	}
+}
+
+// Results holds what a client has observed of one host.
+type Results struct {
+	// Fenced and Unfenced count batches with and without the fence flag, and their inversions. A device
+	// may invert the READs of the latter.
+	Fenced   Tally `json:"fenced"`
+	Unfenced Tally `json:"unfenced"`
+	// Words counts 64-byte READs, and those with a torn word.
+	Words Tally `json:"words"`
+	// Crashes counts the killed targets, and those whose memory remained readable.
+	Crashes Tally `json:"crashes"`
+	// Unsupported says why one of the two hosts cannot use the transport. There are no trials then.
+	Unsupported string `json:"unsupported,omitempty"`
+}
+
+// Run tests the assumptions against the server at a TCP address. It reads the counters for about the given
+// duration, and then spends some seconds on crashes. Violations are not errors. With an error, it returns the
+// results so far.
+func Run(ctx context.Context, provider rdma.Provider, address string, duration time.Duration) (Results, error) {
+	var results Results
+	err := results.collect(ctx, provider, address, duration)
+	if errors.Is(err, rdma.ErrUnsupported) && results == (Results{}) {
+		return Results{Unsupported: err.Error()}, nil
+	}
+	return results, err
+}
+
+func (r *Results) collect(ctx context.Context, provider rdma.Provider, address string, duration time.Duration) error {
+	initiator, err := provider.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: timeout})
+	if err != nil {
+		return err
+	}
+	// As in a client, READs go directly into registered memory if there is any.
+	buffer := make([]byte, dataBytes+lineBytes)
+	if allocator, ok := initiator.(rdma.Allocator); ok {
+		if sink, err := allocator.AllocSink(len(buffer)); err == nil {
+			defer func() { _ = sink.Free() }()
+			buffer = sink.Bytes()
+		}
+	}
+	defer initiator.Close() // completes all batches before the buffer is freed
+
+	err = withTarget(ctx, initiator, address, func(conn rdma.Conn, _ *targetClient) error {
+		return r.readCounters(ctx, conn, buffer, duration)
+	})
+	if err != nil {
+		return fmt.Errorf("read changing memory: %w", err)
+	}
+	for range crashes {
+		err := withTarget(ctx, initiator, address, func(conn rdma.Conn, target *targetClient) error {
+			return r.readAfterCrash(ctx, conn, target)
+		})
+		if err != nil {
+			return fmt.Errorf("read the memory of a killed process: %w", err)
+		}
+	}
+	return nil
+}
+
+// readCounters tests the fence and the words.
+func (r *Results) readCounters(ctx context.Context, conn rdma.Conn, buffer []byte, duration time.Duration) error {
+	var batch rdma.Batch
+	var previous sample
+	dataLine := buffer[dataBytes-lineBytes : dataBytes]
+	controlLine := buffer[dataBytes : dataBytes+lineBytes]
+	start := time.Now()
+	for {
+		// The choices are random because batches take the rails in turn, and each rail must get every kind.
+		size := readSizes[rand.N(len(readSizes))]
+		fence := rand.N(2) == 0
+		batch.Reset()
+		batch.Reads = append(batch.Reads[:0],
+			rdma.Read{Region: dataRegion, Offset: uint64(dataBytes - size), Dst: buffer[dataBytes-size : dataBytes]},
+			rdma.Read{Region: rdma.ControlRegion, Dst: controlLine, Fence: fence})
+		conn.Post(&batch)
+		if !batch.Wait(ctx, 0) || ctx.Err() != nil {
+			return ctx.Err()
+		}
+		if err := batch.Err(); err != nil {
+			return err
+		}
+
+		data := decodeLine(dataLine)
+		control := decodeLine(controlLine)
+		changed := control != previous // no device can go wrong while the target is not running
+		previous = control
+		r.Words.add(changed, control.torn)
+		if size == lineBytes { // a longer READ may be torn
+			r.Words.add(changed, data.torn)
+		}
+		if !data.torn && !control.torn {
+			inverted := control.lowest < data.highest
+			if fence {
+				r.Fenced.add(changed, inverted)
+			} else {
+				r.Unfenced.add(changed, inverted)
+			}
+		}
+
+		elapsed := time.Since(start)
+		hasEnough := r.Fenced.Trials >= minFenceTrials || r.Words.Violations > 0
+		if elapsed >= duration+extraTime || (elapsed >= duration && hasEnough) {
+			return nil
+		}
+	}
+}
+
+// readAfterCrash kills the target, and tests whether its memory is readable when a node could have restarted.
+func (r *Results) readAfterCrash(ctx context.Context, conn rdma.Conn, target *targetClient) error {
+	// A failure after the crash would mean nothing on a connection that never worked.
+	if err := readOnAnyRail(ctx, conn); err != nil {
+		return err
+	}
+	restart := time.Now().Add(RestartDelay)
+	if _, err := target.call(request{Crash: true}); err != nil {
+		return err
+	}
+	syncutil.Sleep(ctx, time.Until(restart))
+	readable := readOnAnyRail(ctx, conn) == nil
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	r.Crashes.add(true, readable)
+	return nil
+}
+
+// readOnAnyRail returns nil if any rail can read the control region. It posts a READ for each rail at once,
+// because a single READ would wait for the timeout of one rail after another.
+func readOnAnyRail(ctx context.Context, conn rdma.Conn) error {
+	rails := 1
+	if multirail, ok := conn.(rdma.Multirail); ok {
+		rails = max(len(multirail.Rails()), 1)
+	}
+	batches := make([]rdma.Batch, rails)
+	for i := range batches {
+		batches[i].Reset()
+		batches[i].Reads = []rdma.Read{{Region: rdma.ControlRegion, Dst: make([]byte, lineBytes)}}
+		conn.Post(&batches[i])
+	}
+	for i := range batches {
+		if !batches[i].Wait(ctx, 0) {
+			return ctx.Err()
+		}
+		if batches[i].Err() == nil {
+			return nil
+		}
+	}
+	return batches[0].Err()
+}
+
+// withTarget has the server start a target, and calls f with a connection to its regions.
+func withTarget(
+	ctx context.Context, initiator rdma.Initiator, address string, f func(rdma.Conn, *targetClient) error,
+) error {
+	dialer := net.Dialer{Timeout: timeout}
+	socket, err := dialer.DialContext(ctx, "tcp", address)
+	if err != nil {
+		return err
+	}
+	defer socket.Close()
+	stop := context.AfterFunc(ctx, func() { _ = socket.Close() })
+	defer stop()
+
+	target := &targetClient{socket: socket, replies: json.NewDecoder(socket)}
+	regions, err := target.receive(request{})
+	if err != nil {
+		return err
+	}
+	conn, err := rdma.Connect(ctx, initiator, rdma.Remote{Accept: target.accept, Targets: 1})
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	if multirail, ok := conn.(rdma.Multirail); ok {
+		_ = multirail.AwaitRails(ctx) // like a client, use those that work
+	}
+	if err := conn.AddRegion(rdma.ControlRegion, lineBytes, regions.ControlAttr); err != nil {
+		return err
+	}
+	if err := conn.AddRegion(dataRegion, dataBytes, regions.DataAttr); err != nil {
+		return err
+	}
+	return f(conn, target)
+}
+
+// A targetClient sends requests to a target. Its method call is safe for concurrent use.
+type targetClient struct {
+	mu      sync.Mutex
+	socket  net.Conn
+	replies *json.Decoder
+}
+
+func (c *targetClient) accept(_ context.Context, offer []byte) ([]byte, error) {
+	r, err := c.call(request{Offer: offer})
+	return r.Answer, err
+}
+
+func (c *targetClient) call(req request) (reply, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err := json.NewEncoder(c.socket).Encode(req); err != nil {
+		return reply{}, err
+	}
+	return c.receive(req)
+}
+
+// receive returns the reply to a request.
+func (c *targetClient) receive(req request) (reply, error) {
+	var r reply
+	_ = c.socket.SetReadDeadline(time.Now().Add(timeout)) // Decode reports a closed socket
+	if err := c.replies.Decode(&r); err != nil {
+		_ = c.socket.Close() // a late reply must not pass for the reply to the next request
+		return reply{}, fmt.Errorf("receive a reply from the target: %w", err)
+	}
+	switch {
+	case r.Unsupported != "":
+		return reply{}, remoteUnsupported(r.Unsupported)
+	case r.Error != "":
+		return reply{}, errors.New(r.Error)
+	case r.Killed && !req.Crash:
+		return reply{}, errors.New("another process has killed the target")
+	}
+	return r, nil
+}
+
+// remoteUnsupported is an rdma.ErrUnsupported of the target's host.
+type remoteUnsupported string
+
+func (e remoteUnsupported) Error() string { return "on the other host: " + string(e) }
+func (e remoteUnsupported) Unwrap() error { return rdma.ErrUnsupported }

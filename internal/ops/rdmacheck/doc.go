@@ -1,0 +1,27 @@
+// Package rdmacheck tests what kvd assumes of an RDMA device, for "kvctl bench --hosts".
+//
+// The assumptions, which docs/reference/assumptions.md lists, matter only in the instant in which a
+// control record changes. A cluster changes one a few times per election, so checking the values of
+// gets would hardly ever expose a device that breaks them. This package reads memory that changes
+// millions of times per second instead. It registers that memory and posts its READs through the
+// same rdma.Provider as nodes and clients do.
+//
+// Three processes take part:
+//
+//   - The client ([Run]) connects to the server's TCP port, and posts the READs.
+//   - The server ([Serve]) starts a target for each connection, and hands it the socket.
+//   - The target ([RunTarget]) stands in for a node. It registers a control region and a data region,
+//     and keeps incrementing a counter in each: first in the control region, then in the data region.
+//
+// Like a linearizable get, each batch of the client reads the data region and then the control region.
+//
+//  1. Fence: if the second READ has the fence flag, its counter must not be lower than the first
+//     READ's. For example, reading 7 from the data region and then 6 from the control region is an
+//     inversion. Half of the batches omit the flag. If they show no inversion either, the device had
+//     nothing to put in order, and the assumption was not exercised.
+//  2. Whole words: every word of a 64-byte READ must be one that the target has stored (counter.go).
+//  3. Crash: the target kills itself with SIGKILL. The client waits as a restarted node would, until
+//     the server has reaped the target and [RestartDelay] has passed. All READs must then fail.
+//
+// A violation proves that the device is unsuitable. The absence of violations is only evidence.
+package rdmacheck
