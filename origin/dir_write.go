@@ -164,31 +164,19 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 // ifVersion calls change if checkVersion succeeds.
 //
 // A cluster changes each key from one goroutine, but direct writers know nothing of each other. They
-// lock the key's directory, which leaves no file behind and does not interfere with the locks that
-// programs take on the file. NFS and Lustre enforce that lock only within a host.
+// lock the key's directory, as dir_lock.go describes.
 func (d *dirDriver) ifVersion(root *os.Root, key, version string, change func() error) error {
 	if d.direct {
-		dir, err := d.openToRead(root, path.Dir(key))
+		lock, err := d.lockDir(root, path.Dir(key))
 		if err != nil {
 			return err
 		}
-		defer dir.Close() // releases the lock
-		if err := lockExclusive(dir); err != nil {
-			return &fs.PathError{Op: "flock", Path: dir.Name(), Err: err}
-		}
+		defer lock.release()
 	}
 	if err := d.checkVersion(root, key, version); err != nil {
 		return err
 	}
 	return change()
-}
-
-func lockExclusive(f *os.File) error {
-	for {
-		if err := unix.Flock(int(f.Fd()), unix.LOCK_EX); !errors.Is(err, unix.EINTR) {
-			return err
-		}
-	}
 }
 
 // checkVersion returns ErrChanged unless key has the version, or is absent and the version is empty.
@@ -322,8 +310,8 @@ func advanceModTime(root *os.Root, temp, key string) {
 	}
 }
 
-// moveIntoPlace is like rename. Nothing else keeps direct writers on two hosts from both creating a key,
-// so they do that exclusively if the file system can.
+// moveIntoPlace is like rename. Other programs do not lock the directory, so a direct writer creates
+// a key exclusively if the file system can.
 func (d *dirDriver) moveIntoPlace(root *os.Root, from string, w Write) error {
 	if !d.direct || w.Replaces != "" {
 		return rename(root, from, w)
@@ -388,10 +376,15 @@ func (d *dirDriver) Delete(ctx context.Context, w Write) error {
 			}
 			return root.Remove(key)
 		}
-		if err := d.ifVersion(root, key, w.Replaces, remove); err != nil {
+		err := d.ifVersion(root, key, w.Replaces, remove)
+		// Another writer may have deleted the key first. This writer's lock file may then have kept it
+		// from removing the directory.
+		if err == nil || (d.direct && errors.Is(err, ErrChanged)) {
+			removeEmptyAncestors(root, key)
+		}
+		if err != nil {
 			return struct{}{}, err
 		}
-		removeEmptyAncestors(root, key)
 		return struct{}{}, settle(root, key)
 	})
 	return err

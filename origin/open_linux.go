@@ -11,6 +11,9 @@ import (
 // searchFlags open a directory to look up names in it, which needs no permission to read it.
 const searchFlags = unix.O_PATH | unix.O_DIRECTORY | unix.O_CLOEXEC
 
+// setLockAndWait is the fcntl command whose lock belongs to one open file, not to the process.
+const setLockAndWait = unix.F_OFD_SETLKW
+
 // openWithoutLinks opens a directory in one call (Linux 5.6), unless its path has a symbolic link.
 func openWithoutLinks(dir string) (fd int, err error) {
 	return unix.Openat2(unix.AT_FDCWD, dir, &unix.OpenHow{Flags: searchFlags, Resolve: unix.RESOLVE_NO_SYMLINKS})

@@ -11,6 +11,8 @@ import (
 
 const searchFlags = unix.O_RDONLY | unix.O_DIRECTORY | unix.O_CLOEXEC
 
+const setLockAndWait = unix.F_SETLKW
+
 func openWithoutLinks(string) (fd int, err error) { return -1, errors.ErrUnsupported }
 
 func openBeneath(int, string) (fd int, err error) { return -1, errors.ErrUnsupported }
