@@ -312,6 +312,29 @@ func TestDirectMountsShareALogThatTheBucketCopies(t *testing.T) {
 	require.ErrorIs(t, appendText(), syscall.ESTALE)
 }
 
+// The stale reader shares the kernel's page cache with the program that reads after it.
+func TestDirectMountDoesNotMixVersionsOfALargeLog(t *testing.T) {
+	b := newBucket(t)
+	b.Put("log", []byte(random(17*mib)))
+	m := b.mount("", "--writable")
+	log := m.open("log", appendFlags)
+	appendText := func() {
+		_, err := log.WriteString("ours")
+		require.NoError(t, errors.Join(err, log.Sync()))
+	}
+	appendText()
+	stale := m.open("log", os.O_RDONLY)
+	_, err := stale.Read(make([]byte, 1))
+	require.NoError(t, err)
+
+	b.Put("log", []byte(strings.Repeat("x", 16*mib)+b.objects()["log"][16*mib:]))
+	appendText()
+	requireSame(t, b.objects()["log"], readFile(t, log.Name()))
+	_, err = stale.ReadAt(make([]byte, 1), 15*mib)
+	require.ErrorIs(t, err, syscall.ESTALE)
+	appendText()
+}
+
 func TestDirectMountAppendsWithoutADownload(t *testing.T) {
 	b := newBucket(t)
 	want := random(32 * mib)

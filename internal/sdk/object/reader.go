@@ -246,6 +246,7 @@ func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {
 
 // HasPrefix reports whether r's value starts with all of prefix's, as it does if it was only appended
 // to since prefix was opened. It compares the bytes, except for those that both values share as chunks.
+// See HasPartialDigest for the one case in which it compares only the end of prefix.
 func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	size := prefix.Size()
 	if size > r.Size() {
@@ -285,6 +286,10 @@ func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	}
 	return true, nil
 }
+
+// HasPartialDigest reports whether HasPrefix compares only the end of r when r is the prefix. That is
+// so after a direct namespace has appended to a large value without reading it.
+func (r *Reader) HasPartialDigest() bool { return r.suffix.Load() != nil }
 
 // extendsSuffix is HasPrefix for an earlier value of which only the size and the digest of a suffix
 // are known. It reports whether r has the same bytes from suffix.offset up to size. The bytes

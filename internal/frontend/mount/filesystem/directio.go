@@ -8,7 +8,7 @@ import (
 // Direct I/O
 //
 // With direct I/O, the kernel passes a program's writes to the mount without copying them into the
-// page cache. Two kinds of handles use it:
+// page cache. Three kinds of handles use it:
 //
 //   - Logs. The page cache would split a write at page boundaries, letting another host's append land
 //     in the middle. It would also cache the bytes at this host's end of file, which is the wrong
@@ -18,6 +18,7 @@ import (
 //     mapped, so it does not matter that kernels before Linux 6.6 refuse shared mappings with direct
 //     I/O. A mount without a cluster does fill the page cache, because a bucket does not return the
 //     parts of an unfinished upload to the file's other readers.
+//   - Handles of an inode that has stale handles, as log.go describes.
 //
 // The file's other handles and its mappings still use the page cache, in which a direct write leaves
 // stale pages. Not all kernels drop them, so the mount does before it answers the write. If a mapping
@@ -25,9 +26,9 @@ import (
 // write. Until its pages are gone, a direct write therefore takes precedence over them.
 
 // usesDirectIO reports whether a handle that is opened with the given flags bypasses the page cache.
-func (e *fileEnv) usesDirectIO(flags uint32) bool {
+func (f *file) usesDirectIO(flags uint32) bool {
 	writeOnly := flags&(syscall.O_ACCMODE|syscall.O_APPEND) == syscall.O_WRONLY
-	return e.isLog(flags) || (writeOnly && !e.tree.direct)
+	return f.isLog(flags) || (writeOnly && !f.tree.direct) || f.inodes.copyOf(f.node).hasStaleHandles()
 }
 
 // A directWrite is a write that has bypassed the page cache.

@@ -34,6 +34,8 @@ type fileEnv struct {
 	dropCache func(n *inode, from int64)
 	// dropRange is like dropCache for the pages that hold a range of bytes.
 	dropRange func(n *inode, off, length int64)
+	// nextHandle returns an ID above the IDs of all handles so far, and no higher than any later one.
+	nextHandle func() uint64
 	// logError logs an error that cannot be returned to any program. It does nothing if err is nil.
 	logError func(op string, n *inode, err error)
 }

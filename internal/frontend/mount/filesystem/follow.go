@@ -80,11 +80,14 @@ func (f *file) growLocked(r *core.Reader) (bool, error) {
 	if !ok {
 		return false, err
 	}
-	from := size
-	if f.tree.mayComparePartly(base) {
-		from = 0
+	allowed := func() bool {
+		if f.base != base || f.dirtyLocked() {
+			return false
+		}
+		f.expireIfUnverifiedLocked()
+		return true
 	}
-	return f.switchVersion(r, from, func() bool { return f.base == base && !f.dirtyLocked() }), nil
+	return f.switchVersion(r, size, allowed), nil
 }
 
 // switchVersion makes the inode represent the version of the file that r reads. The old and new

@@ -85,6 +85,7 @@ func New(cfg Config, kernel Kernel) *FS {
 		invalidate: func(l dentry) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
 		dropCache:  func(n *inode, from int64) { fs.kernel.InodeNotify(n.id, from, 0) },
 		dropRange:  func(n *inode, off, length int64) { fs.kernel.InodeNotify(n.id, off, length) },
+		nextHandle: fs.handles.next,
 		logError:   func(op string, n *inode, err error) { fs.status(op, n, err) },
 	}
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}

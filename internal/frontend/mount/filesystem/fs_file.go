@@ -150,7 +150,8 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 	n := fs.inodes.get(in.NodeId)
 	// READ_LOCKOWNER identifies a read with direct I/O. The kernel does not refresh the file's size
 	// before such a read, so check here whether other hosts have appended.
-	if in.ReadFlags&fuse.READ_LOCKOWNER != 0 && fs.isWritten(n) {
+	directIO := in.ReadFlags&fuse.READ_LOCKOWNER != 0
+	if directIO && fs.isWritten(n) {
 		if err := fs.refreshAttr(n); err != nil {
 			return nil, fs.status("read", n, err)
 		}
@@ -163,7 +164,14 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 		// read of any other process must not cost the writer its file.
 		err = cmp.Or(f.discard(err), err)
 	}
-	switch current := fs.inodes.copyOf(n); {
+	// The read itself may have switched the inode to another version, so look at the inode afterwards.
+	// A read into the page cache counts as stale, because a stale handle could get the page.
+	current := fs.inodes.copyOf(n)
+	if err == nil && current.hasStaleHandles() && (in.Fh < current.firstHandle || !directIO) {
+		result.Done()
+		err = errReplaced
+	}
+	switch {
 	case fs.immutable && int64(result.Size()) < current.size:
 		// This read returned only part of the file, so more reads are likely to follow. Keep the
 		// file's Reader open, so that those reads can use the data that it has fetched ahead.
@@ -200,6 +208,10 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 	h := fs.handles.get(in.Fh)
 	if err := h.write(in, data); err != nil {
 		return 0, fs.status("write", h.file.node, err)
+	}
+	// The write itself may have switched the inode to another version, so look at the inode afterwards.
+	if !h.appending && in.Fh < fs.inodes.copyOf(h.file.node).firstHandle {
+		return 0, fs.status("write", h.file.node, h.file.fail(errWriteConflict))
 	}
 	return uint32(len(data)), fuse.OK
 }

@@ -309,6 +309,13 @@ func (r *registry[T]) add(v *T) uint64 {
 	return r.last
 }
 
+// next returns the ID that add will assign next.
+func (r *registry[T]) next() uint64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.last + 1
+}
+
 // addMissing adds the value that create returns under id, an ID that an earlier serving process has
 // assigned. It returns false without calling create if id already has a value.
 func (r *registry[T]) addMissing(id uint64, create func() *T) bool {

@@ -49,6 +49,9 @@ type inode struct {
 	// digest is a hash of the contents that is saved before a planned restart. With it, the next
 	// serving process can tell whether a longer version of the file starts with the same bytes.
 	digest digest
+	// firstHandle is the lowest ID of a handle that is not stale. It is zero unless the inode has
+	// switched to a version whose earlier bytes may differ, as log.go describes.
+	firstHandle uint64
 
 	saved cellRef // the inode's copy in the state file, which survives restarts
 }
@@ -58,6 +61,8 @@ type digest struct{ tag, sum uint64 }
 
 // hasDigest reports whether n.digest describes the inode's present version.
 func (n inode) hasDigest() bool { return n.tag != 0 && n.digest.tag == n.tag }
+
+func (n inode) hasStaleHandles() bool { return n.firstHandle != 0 }
 
 // A seqNum is a value of a counter that advances with each local change to an inode. A request to
 // the cluster notes the counter when it starts. If an inode has changed at a later seqNum, the
@@ -405,6 +410,14 @@ func (t *inodeTable) setModTime(n *inode, unixMS int64) {
 	defer t.mu.Unlock()
 	t.touchLocked(n)
 	n.modTime = unixMS
+	t.saveLocked(n)
+}
+
+// expireHandles makes n's handles stale if their IDs are below first.
+func (t *inodeTable) expireHandles(n *inode, first uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n.firstHandle = first
 	t.saveLocked(n)
 }
 

@@ -257,6 +257,8 @@ type descriptor struct {
 	handle uint64
 	flags  uint32
 	offset int // of the next write
+
+	directIO bool
 }
 
 func (m *mount) open(name string, flags int) (*descriptor, error) {
@@ -277,7 +279,9 @@ func (m *mount) open(name string, flags int) (*descriptor, error) {
 			return m.fs.Create(nil, &fuse.CreateIn{InHeader: dir, Flags: uint32(flags)}, base, &out)
 		})
 	}
-	return &descriptor{m: m, node: out.NodeId, handle: out.Fh, flags: uint32(flags &^ (creating | os.O_TRUNC))}, err
+	d := &descriptor{m: m, node: out.NodeId, handle: out.Fh, flags: uint32(flags &^ (creating | os.O_TRUNC))}
+	d.directIO = out.OpenFlags&fuse.FOPEN_DIRECT_IO != 0
+	return d, err
 }
 
 func (m *mount) mustOpen(name string, flags int) *descriptor {
@@ -337,6 +341,9 @@ func (d *descriptor) read() (string, error) {
 	// The buffers of real replies are not zeroed either.
 	for buf := range slices.Chunk(slices.Repeat([]byte("?"), int(attr.Size)), fuseconn.MaxRequest) {
 		in := fuse.ReadIn{InHeader: d.header(), Fh: d.handle, Offset: uint64(len(data)), Size: uint32(len(buf))}
+		if d.directIO {
+			in.ReadFlags = fuse.READ_LOCKOWNER
+		}
 		result, status := d.m.fs.Read(nil, &in, buf)
 		if !status.Ok() {
 			return "", errorOf(status)

@@ -69,6 +69,13 @@ import (
 // an append shares the earlier chunks. An ID of the log in the value's metadata would be cheaper
 // still. It was rejected because any writer that changed the bytes but kept the metadata would make
 // the ID lie.
+//
+// Without a cluster, the bucket copies the old bytes of a large log, and keeps only the latest
+// version. The mount has then seen only the end of the log, and can compare no more than that.
+// Appending is right whatever the earlier bytes are, so it goes on. But a program that has read the
+// first half of the old version must not get the second half of a rewritten one. The handles that
+// are open at such a switch therefore become stale: they can append, but get ESTALE if they read or
+// overwrite. Later handles bypass the inode's page cache, which they would share with the stale ones.
 
 const (
 	// logInterval is how long the bytes appended to a file normally stay in memory before they are
@@ -250,9 +257,13 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 	// the kernel's cached pages with unrelated contents. If no Reader is kept, the next use of the
 	// file tries to open one.
 	next, _ := f.tree.open(key)
-	if next != nil && next.Info().ETag != written.ETag && !f.includesAppendsLocked(next) {
-		_ = next.Close()
-		next = nil
+	if next != nil && next.Info().ETag != written.ETag {
+		if f.includesAppendsLocked(next) {
+			f.expireIfUnverifiedLocked()
+		} else {
+			_ = next.Close()
+			next = nil
+		}
 	}
 	f.closeLocked()
 	f.base = next
@@ -330,8 +341,8 @@ func (f *file) rebaseLocked(r *core.Reader) error {
 			_ = r.Close()
 			return err
 		}
-		if r.Info().ETag != f.base.Info().ETag && f.tree.mayComparePartly(f.base) {
-			go f.dropCache(f.node, 0) // The kernel may wait for reads that need f.mu.
+		if r.Info().ETag != f.base.Info().ETag {
+			f.expireIfUnverifiedLocked()
 		}
 		_ = f.base.Close()
 	}
@@ -364,11 +375,12 @@ func (t tree) extends(r, old *core.Reader) (bool, error) {
 	return r.HasPrefix(ctx, old)
 }
 
-// mayComparePartly reports whether extends may check only the end of old, as core.Reader.HasPrefix
-// describes. The kernel must then drop its pages of old, in case the bytes before that have changed.
-func (t tree) mayComparePartly(old *core.Reader) bool {
-	const minCopiedBytes = 16 << 20
-	return t.direct && old.Size() >= minCopiedBytes && old.Info().Digest == [16]byte{}
+// expireIfUnverifiedLocked must be called before f.base is replaced with another host's version that
+// extends it. If extends has compared only the end of f.base, it makes the file's open handles stale.
+func (f *file) expireIfUnverifiedLocked() {
+	if f.base != nil && f.base.HasPartialDigest() {
+		f.inodes.expireHandles(f.node, f.nextHandle())
+	}
 }
 
 // hasReplaced reports whether key is known to have another version than old.

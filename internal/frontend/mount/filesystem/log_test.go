@@ -1,6 +1,7 @@
 package filesystem
 
 import (
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -85,6 +86,75 @@ func TestOpenFileFollowsOnlyAppends(t *testing.T) {
 		require.Equal(t, "abcd", tail.mustRead())
 		require.NotEqual(t, tail.node, m.mustLookup("log").NodeId)
 	})
+}
+
+// The mount has never seen the start of this log, so it cannot tell a rewrite from an append.
+func TestOpenReaderOfALargeLogNeverMixesVersions(t *testing.T) {
+	const copiedSize = 16 * mib // from which the bucket copies the old bytes of an append
+	b := startBucket(t)
+	b.Put("log", make([]byte, copiedSize))
+	m := b.direct().mount()
+	log := m.mustOpen("log", appending)
+	appendLine := func() {
+		require.NoError(t, log.write("ours\n"))
+		require.NoError(t, log.sync())
+	}
+	rewrite := func(firstByte byte) {
+		old, _ := b.Get("log")
+		b.Put("log", slices.Concat([]byte{firstByte}, old.Bytes()[1:], []byte("theirs\n")))
+	}
+	readFirstByte := func(d *descriptor) (string, error) {
+		in := fuse.ReadIn{InHeader: d.header(), Fh: d.handle, Size: 1}
+		if d.directIO {
+			in.ReadFlags = fuse.READ_LOCKOWNER
+		}
+		result, status := m.fs.Read(nil, &in, make([]byte, 1))
+		if !status.Ok() {
+			return "", errorOf(status)
+		}
+		defer result.Done()
+		data, _ := result.Bytes(nil)
+		return string(data), nil
+	}
+	requireFirstByte := func(d *descriptor, want string) {
+		t.Helper()
+		got, err := readFirstByte(d)
+		require.NoError(t, err)
+		require.Equal(t, want, got)
+	}
+
+	appendLine()
+	first := m.mustOpen("log", reading)
+	appendLine()
+	requireFirstByte(first, "\x00")
+
+	rewrite('a')
+	appendLine()
+	require.ErrorIs(t, failure(readFirstByte(first)), syscall.ESTALE, "an append has found the new version")
+	second := m.mustOpen("log", reading)
+	requireFirstByte(second, "a")
+	mapping := *second
+	mapping.directIO = false
+	require.ErrorIs(t, failure(readFirstByte(&mapping)), syscall.ESTALE, "the first reader would get this page")
+
+	rewrite('b')
+	third := m.mustOpen("log", reading)
+	require.ErrorIs(t, failure(readFirstByte(second)), syscall.ESTALE, "an open has found the new version")
+	requireFirstByte(third, "b")
+
+	m.crash()
+	require.ErrorIs(t, failure(readFirstByte(second)), syscall.ESTALE, "a restart keeps the handle stale")
+	appendLine()
+	editor := m.mustOpen("log", updating)
+	requireFirstByte(editor, "b")
+	rewrite('c')
+	appendLine()
+	require.ErrorIs(t, editor.write("B"), syscall.ESTALE)
+	require.ErrorIs(t, editor.close(), syscall.ESTALE)
+
+	stored, _ := b.Get("log")
+	require.Equal(t, "c", string(stored.Bytes()[:1]))
+	require.Equal(t, "ours\nours\ntheirs\nours\ntheirs\nours\ntheirs\nours\n", string(stored.Bytes()[copiedSize:]))
 }
 
 func TestWriterOfALogThatIsGoneMustOpenItAgain(t *testing.T) {

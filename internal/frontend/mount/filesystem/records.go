@@ -41,6 +41,7 @@ const (
 	recordUnlinked
 	recordHasMarker
 	recordDirty
+	recordStaleHandles
 )
 
 func (r *record) attr() attr {
@@ -207,6 +208,7 @@ func (t *inodeTable) saveLocked(n *inode) {
 	set(recordUnlinked, n.unlinked)
 	set(recordHasMarker, n.hasMarker)
 	set(recordDirty, t.dirty[n])
+	set(recordStaleHandles, n.hasStaleHandles())
 	old := n.saved
 	n.saved = t.records.add(n.id, r, n.name)
 	t.records.remove(old)
@@ -240,6 +242,9 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 			unlinked:  c.flags&recordUnlinked != 0,
 			hasMarker: c.flags&recordHasMarker != 0,
 			saved:     ref,
+		}
+		if c.flags&recordStaleHandles != 0 {
+			t.byID[id].firstHandle = baseID // the record does not say which handles were stale
 		}
 	}
 	for _, n := range t.byID {
