@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
@@ -31,9 +32,8 @@ import (
 const (
 	// reconnectInterval is the time between a restarted process's attempts to reach its source.
 	reconnectInterval = time.Second
-	// findInterval replaces reconnectInterval while the mount's revision is unknown, because each attempt
-	// lists the bucket.
-	findInterval = 5 * time.Minute
+	// maxFindInterval is the longest time between attempts to find a revision that is unknown.
+	maxFindInterval = 5 * time.Minute
 	// revisionTimeout bounds an attempt to open a revision.
 	revisionTimeout = time.Minute
 	// startPatience is how long a new mount waits for its source before it says so.
@@ -111,14 +111,13 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		return err
 	}
 	err = s.run(ctx, p, source, dir)
+	retryLog := logutil.RateLimited(p.log)
 	for attempt := 0; p.session.Resumed() && !p.started && !isPermanent(err); attempt++ {
-		if attempt%60 == 0 {
-			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
-		}
+		retryLog.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
 		if errors.Is(err, localcache.ErrLocked) {
 			p.session.Unblock()
 		}
-		if !p.pause(ctx, err) {
+		if !p.pause(ctx, resumeDelay(attempt, err)) {
 			break
 		}
 		err = s.run(ctx, p, source, dir)
@@ -148,13 +147,18 @@ func isPermanent(err error) bool {
 	return exitCode(err) != exitFailed
 }
 
-// pause waits for the next attempt to start after a failure. It returns false if the mount has ended or
-// should.
-func (p *servingProcess) pause(ctx context.Context, failure error) bool {
-	interval := reconnectInterval
-	if errors.Is(failure, kvd.ErrUnknownRevision) {
-		interval = findInterval
+// resumeDelay returns how long to wait after an attempt to resume a mount has failed. Attempts count
+// from zero. Each search for an unknown revision lists the bucket, so the searches become rarer.
+func resumeDelay(attempt int, failure error) time.Duration {
+	if !errors.Is(failure, kvd.ErrUnknownRevision) {
+		return reconnectInterval
 	}
+	searches := backoff.Backoff{Min: reconnectInterval, Max: maxFindInterval}
+	return searches.Delay(attempt)
+}
+
+// pause waits for an interval. It returns false if the mount has ended or should end.
+func (p *servingProcess) pause(ctx context.Context, interval time.Duration) bool {
 	select {
 	case <-p.session.Done():
 		return false
