@@ -13,9 +13,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// repositoryURL is the prefix of absolute links to the files of this repository.
+const repositoryURL = "https://github.com/kvd-io/kvd/blob/main/"
+
 var (
 	markdownCode    = regexp.MustCompile("(?s)```.*?```")
-	markdownLink    = regexp.MustCompile(`\]\(([^):\s]+)\)`) // links with a scheme do not match
+	markdownLink    = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 	markdownHeading = regexp.MustCompile(`(?m)^#+ (.*)$`)
 	notInAnchor     = regexp.MustCompile(`[^a-z0-9_ -]`)
 )
@@ -37,7 +40,7 @@ func anchors(t *testing.T, file string) []string {
 	return names
 }
 
-// TestLinks checks that the documents' relative links lead to files and headings that exist.
+// TestLinks checks that links within the repository lead to files and headings that exist.
 func TestLinks(t *testing.T) {
 	err := filepath.WalkDir("../..", func(file string, entry fs.DirEntry, err error) error {
 		if err != nil {
@@ -52,7 +55,12 @@ func TestLinks(t *testing.T) {
 		for _, link := range markdownLink.FindAllStringSubmatch(readProse(t, file), -1) {
 			path, anchor, _ := strings.Cut(link[1], "#")
 			target := file
-			if path != "" {
+			switch {
+			case strings.HasPrefix(path, repositoryURL):
+				target = filepath.Join("../..", strings.TrimPrefix(path, repositoryURL))
+			case strings.Contains(path, ":"):
+				continue
+			case path != "":
 				target = filepath.Join(filepath.Dir(file), path)
 			}
 			_, err := os.Stat(target)
@@ -63,4 +71,13 @@ func TestLinks(t *testing.T) {
 		return nil
 	})
 	require.NoError(t, err)
+}
+
+// PyPI shows the package's README apart from the repository, where a relative link leads nowhere.
+func TestPyPIPageHasAbsoluteLinks(t *testing.T) {
+	links := markdownLink.FindAllStringSubmatch(readProse(t, "../../python/README.md"), -1)
+	require.NotEmpty(t, links)
+	for _, link := range links {
+		assert.Regexp(t, "^https://", link[1])
+	}
 }

@@ -4,6 +4,7 @@ import io
 import random
 import sys
 
+import pytest
 import torch
 import torch.distributed as dist
 import torchvision
@@ -31,10 +32,11 @@ def code_with(page, text):
     return code
 
 
-def test_readme(origin, key, write, monkeypatch):
+@pytest.mark.parametrize("page", ["README.md", "python/README.md"])
+def test_readme(origin, key, write, monkeypatch, page):
     write(images("imagenet", 7))
     monkeypatch.setattr("torchvision.transforms.RandomResizedCrop", torchvision.transforms.Resize)
-    code = code_with("../../README.md", "kvd.torch.ImageFolder")
+    code = code_with(f"../../{page}", "kvd.torch.ImageFolder")
     code = code.replace("s3://my-bucket", f"file://{origin}/{key}")
 
     def comparable(samples):
@@ -50,6 +52,14 @@ def test_readme(origin, key, write, monkeypatch):
     (first, transform), (second, _) = run_ranks(2, run)
     stock = torchvision.datasets.ImageFolder(origin / key / "imagenet/train", transform)
     assert [sorted(first + second)] == run_ranks(1, comparable, stock)
+
+
+def test_pypi_page_reads_a_file(origin, key, write):
+    write({"imagenet/train/cat/0.png": b"pixels"})
+    code = code_with("../../python/README.md", "kvd.Client")
+    variables = {}
+    exec(code.replace("s3://my-bucket", f"file://{origin}/{key}"), variables)
+    assert variables["image"] == b"pixels"
 
 
 def test_tutorial(cluster, store, key, monkeypatch):
