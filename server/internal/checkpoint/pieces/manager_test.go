@@ -46,6 +46,7 @@ type fakeHolder struct {
 	generation uint64
 	stalled    bool
 	refusal    error // of new copies
+	hasNotice  bool  // whether the latest upload notice has not been revoked
 }
 
 func (h *fakeHolder) create(a *kvdv1.Assignment) error {
@@ -71,6 +72,9 @@ func (h *fakeHolder) Pull(_ context.Context, a *kvdv1.Assignment) (*kvdv1.PullCo
 }
 
 func (h *fakeHolder) Confirm(_ context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
+	for _, notice := range req.GetNotices() {
+		h.hasNotice = notice.GetUploaded()
+	}
 	resp := &kvdv1.ConfirmCopiesResponse{Generation: h.generation}
 	for _, a := range req.GetAssignments() {
 		resp.Synced = append(resp.Synced, !h.stalled && slices.Contains(h.copies, a.GetCopyId()))

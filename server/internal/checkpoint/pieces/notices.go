@@ -24,12 +24,20 @@ import (
 //   - A request that syncs or moves a copy for a write carries the revocation, so a new value does
 //     not wait for a further request.
 //   - [Directory.CheckCopies] delays a write that needs other copies until the next poll has carried
-//     the revocation to their holders. A holder that does not answer the poll counts as down, and
-//     the write then does not rely on that holder.
+//     the revocation to their holders. The write does not wait for a holder that is down, but it
+//     needs one holder of each piece that has answered.
+//   - While the shard has a dirty piece, every poll carries the revocation until all holders have
+//     answered it. A holder that was down during the write thus loses its notice with the first
+//     poll that reaches it, even if the leader has changed. Only such a poll lets the leader count
+//     on the holder's copies again, for example when another holder wants to stop.
+//
+// A holder that no leader reaches between the write and its own shutdown keeps its notice. Erasing
+// its disk loses no write, because the holder that has answered still reports the piece.
 //
 // A write that has passed CheckCopies just before the leader sends a notice is not acknowledged,
-// because [Directory.CheckQuorum] fails after its commit. Notices and revocations name a log index,
-// so that a holder can ignore a notice that arrives after its revocation.
+// because [Directory.CheckQuorum] fails after its commit. If the client retries that write, the
+// retry must pass CheckCopies again. Notices and revocations name a log index, so that a holder can
+// ignore a notice that arrives after its revocation.
 
 // A noticeSet has the notices and revocations that one request carries, by their senders.
 type noticeSet map[*leader]*kvdv1.UploadNotice
@@ -37,7 +45,7 @@ type noticeSet map[*leader]*kvdv1.UploadNotice
 // A noticeTable records which holders may have an upload notice for one shard. It is valid for one
 // Raft term, and is safe for concurrent use.
 type noticeTable struct {
-	// revocationRequested makes the next poll carry a revocation.
+	// revocationRequested makes the next poll carry a revocation, for a write that is waiting to commit.
 	revocationRequested atomic.Bool
 
 	mu         sync.Mutex
@@ -78,6 +86,18 @@ func (l *leader) revocation() *kvdv1.UploadNotice {
 	return &kvdv1.UploadNotice{Shard: l.replica.Number, Index: l.replica.AppliedIndex()}
 }
 
+// mayHaveDirtyPiece reports whether a queued write needs a piece of the shard, or whether that is unknown.
+func (l *leader) mayHaveDirtyPiece() bool {
+	all, err := l.pieces()
+	return err != nil || slices.ContainsFunc(all, func(p usedPiece) bool { return p.use == fsm.Dirty })
+}
+
+// mayHaveWrongNotice reports whether a holder may have an upload notice although a piece is dirty.
+func (l *leader) mayHaveWrongNotice() bool {
+	holders := sortedKeys(l.replica.CopiesByNode())
+	return slices.ContainsFunc(holders, l.notices.mayHaveNotice) && l.mayHaveDirtyPiece()
+}
+
 // uploadNotice returns an upload notice for the shard of l, or nil if the shard still accepts
 // writes or may have a dirty piece.
 func (d *Directory) uploadNotice(l *leader) *kvdv1.UploadNotice {
@@ -87,8 +107,7 @@ func (d *Directory) uploadNotice(l *leader) *kvdv1.UploadNotice {
 		return nil
 	}
 	index := l.replica.AppliedIndex()
-	all, err := l.pieces()
-	if err != nil || slices.ContainsFunc(all, func(p usedPiece) bool { return p.use == fsm.Dirty }) {
+	if l.mayHaveDirtyPiece() {
 		return nil
 	}
 	return &kvdv1.UploadNotice{Shard: l.replica.Number, Index: index, Uploaded: true}
@@ -99,8 +118,11 @@ func (d *Directory) uploadNotice(l *leader) *kvdv1.UploadNotice {
 func (d *Directory) takeNotices(surveying []*leader) noticeSet {
 	notices := noticeSet{}
 	for _, l := range d.leaders() {
-		if l.notices.revocationRequested.Swap(false) {
-			notices[l] = l.revocation()
+		// The revocation gets its index before the scan. The upload of a dirty piece then has a
+		// higher index, so that the holders accept the notice that follows the upload.
+		revocation := l.revocation()
+		if l.notices.revocationRequested.Swap(false) || l.mayHaveWrongNotice() {
+			notices[l] = revocation
 		}
 	}
 	for _, l := range surveying {

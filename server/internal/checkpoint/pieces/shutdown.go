@@ -141,8 +141,8 @@ func (d *Directory) CheckQuorum(shard uint32) error {
 // CheckCopies returns a retryable status error unless a write that needs the given pieces may be
 // committed. Each needs its required copies, which a cached piece may have given up, and one of
 // them on a node that answers and is not stopping. Otherwise the write might never be uploaded, and
-// would block all later ones. No such node may still have an upload notice (see notices.go). This
-// node must lead the shard. CheckCopies does not block.
+// would block all later ones. No holder that answers may still have an upload notice (see
+// notices.go). This node must lead the shard. CheckCopies does not block.
 func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 	l, err := d.leaderOf(shard)
 	if err != nil {
@@ -150,7 +150,7 @@ func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 	}
 	v := d.view()
 	usable := func(m *member) bool { return v.health[m.GetNodeId()] < peerhealth.Stopping }
-	mayHaveNotice := func(m *member) bool { return usable(m) && l.notices.mayHaveNotice(m.GetNodeId()) }
+	mayHaveNotice := func(m *member) bool { return v.reachable(m.GetNodeId()) && l.notices.mayHaveNotice(m.GetNodeId()) }
 	awaitsRevocation := func(p *kvdv1.Piece) bool { return slices.ContainsFunc(v.syncedMembers(p), mayHaveNotice) }
 	if slices.ContainsFunc(needed, awaitsRevocation) {
 		l.notices.revocationRequested.Store(true)

@@ -283,10 +283,14 @@ func (s *Service) checkCopies(op *kvdv1.PutOp, m layout.Manifest) error {
 	if err != nil {
 		return readError(r, err)
 	}
-	if rec == nil || rec.GetState() != kvdv1.BlobRecord_STATE_OPEN {
-		// The value's blob is not open, so there is nothing to wait for. The state machine decides
-		// the put's outcome when it applies it.
-		return nil
+	if rec == nil {
+		return nil // the state machine decides the put's outcome
+	}
+	if rec.GetState() != kvdv1.BlobRecord_STATE_OPEN {
+		if isCopy {
+			return nil
+		}
+		return s.checkCommittedCopies(r, m)
 	}
 	coverage, err := r.Coverage(m)
 	if err != nil {
@@ -313,6 +317,22 @@ func (s *Service) checkCopies(op *kvdv1.PutOp, m layout.Manifest) error {
 		return nil
 	}
 	return err
+}
+
+// checkCommittedCopies is checkCopies for the retry of a put that may have been committed, but not
+// acknowledged. The first attempt's check may be outdated. For example, the servers have stopped in
+// the meantime, and told the holders that no write needs them. Only the pieces that still await
+// upload matter.
+func (s *Service) checkCommittedCopies(r *replica.Replica, m layout.Manifest) error {
+	pieces, err := r.PiecesOf(m)
+	switch {
+	case errors.Is(err, fsm.ErrValueLost):
+		return nil // the state machine decides the put's outcome
+	case err != nil:
+		return readError(r, err)
+	}
+	isUploaded := func(p *kvdv1.Piece) bool { return !r.Queue(p.GetNamespaceId()).Needs(p.GetBlobId()) }
+	return s.cfg.Pieces.CheckCopies(r.Number, slices.DeleteFunc(pieces, isUploaded))
 }
 
 // checkRejected handles a value m that shares chunks for which r has no piece. It returns nil if
