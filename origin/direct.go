@@ -427,6 +427,7 @@ type directUpload struct {
 
 func (d *Direct) createUpload(ctx context.Context, w Write) (*directUpload, error) {
 	u := &directUpload{direct: d, write: d.prepare(w)}
+	u.write.ID += startSuffix
 	err := d.step(ctx, func(ctx context.Context) (err error) {
 		u.upload, err = d.origin.createUpload(ctx, u.write)
 		return err

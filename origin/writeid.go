@@ -11,8 +11,12 @@ import (
 
 // A direct write is one that a client sends to the origin itself, without a cluster. Its ID joins
 // directPrefix, a random writer ID that identifies the process, and the write time in Unix
-// nanoseconds.
-const directPrefix = "direct-"
+// nanoseconds. A multipart upload needs its ID when it begins, which may be long before it is
+// committed, so its ID also has startSuffix.
+const (
+	directPrefix = "direct-"
+	startSuffix  = "-start"
+)
 
 var directWriter struct {
 	sync.Mutex
@@ -37,10 +41,17 @@ func NewDirectWriteID() string {
 // It reports false for any other ID.
 func DirectWriteTime(writeID string) (time.Time, bool) {
 	fields, isDirect := strings.CutPrefix(writeID, directPrefix)
-	_, digits, _ := strings.Cut(fields, "-")
+	_, digits, _ := strings.Cut(strings.TrimSuffix(fields, startSuffix), "-")
 	nanos, err := strconv.ParseInt(digits, 10, 64)
 	if !isDirect || err != nil {
 		return time.Time{}, false
 	}
 	return time.Unix(0, nanos), true
+}
+
+// HasStartTime reports whether the [DirectWriteTime] of an ID is the start of a multipart upload. Any
+// other direct write takes its time when it is committed.
+func HasStartTime(writeID string) bool {
+	_, isDirect := DirectWriteTime(writeID)
+	return isDirect && strings.HasSuffix(writeID, startSuffix)
 }

@@ -88,6 +88,27 @@ func onlyIfAbsent(current origin.Object, _ string) error {
 	return nil
 }
 
+func TestDirectWriteIDSaysWhenItWasTaken(t *testing.T) {
+	d, server, _ := startDirect(t, time.Minute)
+	driver := driverAt(t, server.BucketURL("bucket"))
+	for key, data := range map[string][]byte{"small": []byte("1"), "large": threeParts()} {
+		s := d.Create(t.Context(), origin.Write{Key: key}, origin.StreamOptions{})
+		t.Cleanup(s.Abort)
+		_, err := s.Write(data)
+		require.NoError(t, err)
+		beforeCommit := time.Now()
+		_, err = s.Commit()
+		require.NoError(t, err)
+
+		_, writeID, err := driver.Inspect(t.Context(), key)
+		require.NoError(t, err)
+		written, ok := origin.DirectWriteTime(writeID)
+		require.True(t, ok, key)
+		require.Equal(t, key == "large", origin.HasStartTime(writeID), key)
+		require.Equal(t, key == "large", written.Before(beforeCommit), key)
+	}
+}
+
 func TestDirectRecognizesItsWrite(t *testing.T) {
 	d, server, bucket := startDirect(t, time.Minute)
 	server.SetFaults(s3test.Faults{Failure: s3test.LostResponse})

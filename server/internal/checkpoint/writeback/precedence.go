@@ -29,10 +29,13 @@ import (
 //     measures the offset of the origin's clock from its own, so the clocks need not be
 //     synchronized.
 //   - The modification time is too coarse to decide, but the other writer's own timestamp, in the
-//     object's write ID, is before the change. A wrong clock can therefore misorder only writes that
-//     are less than maxTie apart. The timestamp may be long before the modification time, because it
-//     is taken when the write begins. For example, a job takes seven seconds to write a file without
-//     a cluster, and then at once replaces the file through this cluster.
+//     object's write ID, is before the change. That timestamp is trusted only if it agrees with the
+//     modification time, so a wrong clock can misorder only writes that are less than maxTie apart.
+//
+// The timestamp of a direct multipart upload need not agree, because it is taken when the upload
+// begins. For example, a job takes seven seconds to write a large file without a cluster, and then
+// at once replaces the file through this cluster. The write ID marks such a timestamp, which counts
+// only if the object was modified too close to the change for the origin's clock to decide.
 //
 // If the change's client had seen the object's version, or has relied on it, the object counts as
 // earlier unless the same evidence shows it to be later. The version alone proves nothing, because
@@ -79,9 +82,8 @@ func (o observedObject) checkPrecedence(ctx context.Context, originClock *origin
 		if err != nil {
 			return fmt.Errorf("read the origin's clock: %w", err)
 		}
-		claimed := writeTimeOf(o.writeID)
 		changed := time.UnixMilli(o.change.UnixMs)
-		isEarlier = precedes(modified, claimed, changed) || (isEarlier && !follows(modified, claimed, changed))
+		isEarlier = precedes(modified, o.writeID, changed) || (isEarlier && !follows(modified, o.writeID, changed))
 	}
 	if !isEarlier {
 		return otherWriterError{}
@@ -106,14 +108,16 @@ func (otherWriterError) Error() string {
 func (otherWriterError) Unwrap() error { return origin.ErrConflict }
 
 // precedes reports whether an object is known to be older than a change. modified is its time
-// according to the origin, and claimed is when its write began according to its writer, or zero.
-func precedes(modified interval, claimed, changed time.Time) bool {
-	beganEarlier := !claimed.IsZero() && claimed.Before(changed)
-	return modified.latest.Before(changed) || (modified.confirms(changed) && beganEarlier)
+// according to the origin, and writeID has its time according to its writer.
+func precedes(modified interval, writeID string, changed time.Time) bool {
+	claimed := writeTimeOf(writeID)
+	isTrusted := modified.confirms(claimed) || (origin.HasStartTime(writeID) && modified.confirms(changed))
+	return modified.latest.Before(changed) || (isTrusted && claimed.Before(changed))
 }
 
 // follows is like precedes, but reports whether the object is known to be newer.
-func follows(modified interval, claimed, changed time.Time) bool {
+func follows(modified interval, writeID string, changed time.Time) bool {
+	claimed := writeTimeOf(writeID)
 	return modified.earliest.After(changed) || (modified.confirms(claimed) && claimed.UnixMilli() > changed.UnixMilli())
 }
 

@@ -14,6 +14,8 @@ import (
 
 func directID(at time.Time) string { return fmt.Sprint("direct-WRITER-", at.UnixNano()) }
 
+func directMultipartID(began time.Time) string { return directID(began) + "-start" }
+
 func otherClusterID(at time.Time) string {
 	change := &kvdv1.Change{Key: written("k"), UnixMs: at.UnixMilli()}
 	return formatWriteID(layout.CacheScope{Seed: 2, Namespace: 1}, change)
@@ -30,7 +32,7 @@ func TestOtherKvdWriters(t *testing.T) {
 	const moment = 10 * time.Millisecond
 	for name, test := range map[string]struct {
 		after                  time.Duration // from the change to the end of the other write
-		duration               time.Duration // of the other write
+		multipart              time.Duration // how long the other write took, if it was a multipart upload
 		writerSkew, originSkew time.Duration
 		conflicts              bool
 	}{
@@ -38,19 +40,27 @@ func TestOtherKvdWriters(t *testing.T) {
 		"just earlier":               {after: -moment},
 		"earlier, fast clocks":       {after: -3 * time.Second, writerSkew: time.Hour, originSkew: time.Hour},
 		"just earlier, wrong origin": {after: -moment, originSkew: time.Hour + time.Second/2},
-		"just earlier, slow write":   {after: -moment, duration: 7 * time.Second},
+		"just earlier, wrong writer": {after: -moment, writerSkew: -time.Hour, conflicts: true},
 		"just earlier, fast writer":  {after: -moment, writerSkew: time.Hour, conflicts: true},
 		"later":                      {after: time.Minute, conflicts: true},
 		"just later":                 {after: moment, conflicts: true},
 		"later, slow clocks":         {after: time.Minute, writerSkew: -time.Hour, originSkew: -time.Hour, conflicts: true},
+		"just later, slow writer":    {after: moment, writerSkew: -3 * time.Second, conflicts: true},
 		"soon after, slow writer":    {after: 2*modTimeResolution + moment, writerSkew: -time.Hour, conflicts: true},
-		"soon after, slow write":     {after: 2*modTimeResolution + moment, duration: 7 * time.Second, conflicts: true},
+
+		"multipart, just earlier": {after: -moment, multipart: 7 * time.Second},
+		"multipart, begun later":  {after: 2 * moment, multipart: moment, conflicts: true},
+		"multipart, soon after":   {after: 2*modTimeResolution + moment, multipart: 7 * time.Second, conflicts: true},
 	} {
-		for _, writeID := range []func(time.Time) string{directID, otherClusterID} {
+		writeIDs := []func(time.Time) string{directID, otherClusterID}
+		if test.multipart > 0 {
+			writeIDs = []func(time.Time) string{directMultipartID}
+		}
+		for _, writeID := range writeIDs {
 			t.Run(name, func(t *testing.T) {
 				inWorld(t, func(w *world) {
 					w.originSkew = test.originSkew
-					began := time.Now().Add(time.Minute + test.after - test.duration)
+					began := time.Now().Add(time.Minute + test.after - test.multipart)
 					time.AfterFunc(time.Minute+test.after, func() { w.otherWriter(writeID(began.Add(test.writerSkew))) })
 					pass(time.Minute)
 					w.put("k", "ours")
