@@ -116,6 +116,7 @@ type Writer interface {
 	// Prepare creates what must exist before the first write.
 	Prepare(ctx context.Context) error
 	// Inspect is like Stat, but also returns the ID of the write that made the version, if it has one.
+	// Writers take ErrNotFound for a deletion, so it must not stand for a bucket that may come back.
 	Inspect(ctx context.Context, key string) (obj Object, writeID string, err error)
 	Put(ctx context.Context, w Write, data *Payload) (version string, err error)
 	// Delete gets an empty w.Replaces only in a bucket, for a key that is not known to exist.
@@ -383,12 +384,6 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 	var pendingUntil time.Time // until when the store may be working on a request that it has not answered
 	attempt := func() error {
 		current, writeID, err := inspect()
-		if errors.Is(err, ErrNotFound) && (c.kind == deleteChange || c.Replaces != "") {
-			// S3 answers the same if the whole bucket is missing, except in a listing.
-			_, err = o.requestPage(ctx, c.Key, func(ctx context.Context) (Page, error) {
-				return o.driver.List(ctx, Query{Prefix: c.Key, Shallow: true})
-			})
-		}
 		unconditional := c.replacesAny && errors.Is(err, ErrDenied)
 		if err != nil && !errors.Is(err, ErrNotFound) && !unconditional {
 			return err

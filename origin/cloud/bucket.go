@@ -149,7 +149,7 @@ func checkObject(obj origin.Object) error {
 func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 	var obj origin.Object
 	err := b.authorizedRead(ctx, readRequest{kind: headRequest, key: b.prefix + key}, func() (err error) {
-		obj, err = b.describe(ctx, key)
+		obj, _, err = b.describe(ctx, key)
 		return err
 	})
 	if err != nil {
@@ -160,24 +160,29 @@ func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 
 // describe is like head, but does not take a missing bucket for a missing key. The response to a HEAD
 // request has no body, which would tell the two apart, so describe repeats the request as a GET.
-func (b *bucket) describe(ctx context.Context, key string) (origin.Object, error) {
-	obj, _, err := b.head(ctx, key)
+func (b *bucket) describe(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
+	obj, writeID, err = b.head(ctx, key)
 	if !errors.Is(err, errNoKeyOrBucket) {
-		return obj, err
+		return obj, writeID, err
 	}
 	err = b.repeat(ctx, readRequest{kind: getRequest, key: b.prefix + key})
-	if errors.Is(err, errMissing) || errors.Is(err, origin.ErrNotFound) {
-		return origin.Object{}, err
+	if errors.Is(err, errMissing) || errors.Is(err, origin.ErrNotFound) || errors.Is(err, origin.ErrUnavailable) {
+		return origin.Object{}, "", err
 	}
-	obj, _, err = b.head(ctx, key) // the bucket or the key may have appeared in the meantime
-	return obj, err
+	return b.head(ctx, key) // the bucket or the key may have appeared in the meantime
 }
 
+// inspect waits for a missing bucket as Stat does. It returns any other denial at once, because a
+// role may be allowed to write without reading.
 func (b *bucket) inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
-	err = b.authorized(ctx, func() (err error) {
-		obj, writeID, err = b.head(ctx, key)
+	send := func() (err error) {
+		obj, writeID, err = b.describe(ctx, key)
 		return err
-	})
+	}
+	err = b.authorized(ctx, send)
+	if errors.Is(err, errMissing) {
+		err = b.explainDenial(ctx, readRequest{kind: headRequest, key: b.prefix + key}, send, err)
+	}
 	return obj, writeID, err
 }
 

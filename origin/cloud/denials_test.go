@@ -1,6 +1,8 @@
 package cloud
 
 import (
+	"net/http"
+	"net/http/httptest"
 	"testing"
 	"time"
 
@@ -51,6 +53,38 @@ func TestDenialOfWhatHasWorked(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestInspectDoesNotTakeAMissingBucketForAMissingKey(t *testing.T) {
+	s := startS3(t, "source")
+	d := driverAt(t, s.BucketURL("bucket"))
+	s.SetFaults(s3test.Faults{Failure: s3test.NoBucket})
+	_, _, err := d.Inspect(t.Context(), "source")
+	requireClass(t, origin.ErrMisconfigured, err, "before the bucket has served a read")
+
+	s.SetFaults(s3test.Faults{})
+	_, err = d.Stat(t.Context(), "source")
+	require.NoError(t, err)
+	s.SetFaults(s3test.Faults{Failure: s3test.NoBucket})
+	_, _, err = d.Inspect(t.Context(), "source")
+	requireClass(t, origin.ErrUnavailable, err, "afterwards")
+}
+
+// A gateway that is restarting answers the HEAD request without its buckets, and then fails the GET.
+func TestUnexplainedMissIsNotAMissingKey(t *testing.T) {
+	isolate(t)
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("X-Amz-Request-Id", "1")
+		if r.Method == http.MethodHead {
+			w.WriteHeader(http.StatusNotFound)
+		} else {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+	}))
+	defer s.Close()
+	d := driverAt(t, "s3://bucket?anonymous=true&endpoint="+s.URL)
+	_, _, err := d.Inspect(t.Context(), "key")
+	requireClass(t, origin.ErrUnavailable, err, "inspect")
 }
 
 func TestEachDriverWaitsForAMissingBucket(t *testing.T) {
