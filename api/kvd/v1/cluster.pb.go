@@ -141,7 +141,7 @@ func (x FixedLimit_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FixedLimit_Kind.Descriptor instead.
 func (FixedLimit_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30, 0}
 }
 
 // NodeRecord is a node's entry in the replicated registry. The record of a cache node is deleted
@@ -962,18 +962,95 @@ func (x *PlannedMove) GetReason() string {
 	return ""
 }
 
+type GetGatewayTimelineRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetGatewayTimelineRequest) Reset() {
+	*x = GetGatewayTimelineRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetGatewayTimelineRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetGatewayTimelineRequest) ProtoMessage() {}
+
+func (x *GetGatewayTimelineRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetGatewayTimelineRequest.ProtoReflect.Descriptor instead.
+func (*GetGatewayTimelineRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{12}
+}
+
+type GetGatewayTimelineResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Timeline      *Timeline              `protobuf:"bytes,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetGatewayTimelineResponse) Reset() {
+	*x = GetGatewayTimelineResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetGatewayTimelineResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetGatewayTimelineResponse) ProtoMessage() {}
+
+func (x *GetGatewayTimelineResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetGatewayTimelineResponse.ProtoReflect.Descriptor instead.
+func (*GetGatewayTimelineResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *GetGatewayTimelineResponse) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
+	}
+	return nil
+}
+
 type StatusRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node first tries to learn of all changes of namespaces that have been acknowledged. It answers
-	// without them if the meta group has no quorum.
-	CatchUp       bool `protobuf:"varint,1,opt,name=catch_up,json=catchUp,proto3" json:"catch_up,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -985,7 +1062,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -998,14 +1075,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *StatusRequest) GetCatchUp() bool {
-	if x != nil {
-		return x.CatchUp
-	}
-	return false
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 type StatusResponse struct {
@@ -1059,7 +1129,6 @@ type StatusResponse struct {
 	CertificateExpiresUnixMs int64        `protobuf:"varint,62,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`
 	RootTokenFingerprint     string       `protobuf:"bytes,63,opt,name=root_token_fingerprint,json=rootTokenFingerprint,proto3" json:"root_token_fingerprint,omitempty"` // Equal on nodes with the same root token; empty without one.
 	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`                                                             // Unset if the cluster keeps no state.
-	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // For a gateway that starts now.
 	Pairs                    *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
 	Protocol                 uint32       `protobuf:"varint,64,opt,name=protocol,proto3" json:"protocol,omitempty"`                      // The newest protocol version that the node supports.
 	Rdma                     *RDMAStatus  `protobuf:"bytes,70,opt,name=rdma,proto3" json:"rdma,omitempty"`                               // Unset if the node is configured not to use RDMA.
@@ -1070,7 +1139,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1151,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1164,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -1336,13 +1405,6 @@ func (x *StatusResponse) GetState() *StateStatus {
 	return nil
 }
 
-func (x *StatusResponse) GetTimeline() *Timeline {
-	if x != nil {
-		return x.Timeline
-	}
-	return nil
-}
-
 func (x *StatusResponse) GetPairs() *PairCounts {
 	if x != nil {
 		return x.Pairs
@@ -1385,7 +1447,7 @@ type RDMAStatus struct {
 
 func (x *RDMAStatus) Reset() {
 	*x = RDMAStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1397,7 +1459,7 @@ func (x *RDMAStatus) String() string {
 func (*RDMAStatus) ProtoMessage() {}
 
 func (x *RDMAStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1410,7 +1472,7 @@ func (x *RDMAStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RDMAStatus.ProtoReflect.Descriptor instead.
 func (*RDMAStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RDMAStatus) GetHasDevice() bool {
@@ -1461,7 +1523,7 @@ type PairCounts struct {
 
 func (x *PairCounts) Reset() {
 	*x = PairCounts{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1473,7 +1535,7 @@ func (x *PairCounts) String() string {
 func (*PairCounts) ProtoMessage() {}
 
 func (x *PairCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1486,7 +1548,7 @@ func (x *PairCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairCounts.ProtoReflect.Descriptor instead.
 func (*PairCounts) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PairCounts) GetTotal() uint32 {
@@ -1523,7 +1585,7 @@ type OriginFault struct {
 
 func (x *OriginFault) Reset() {
 	*x = OriginFault{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1535,7 +1597,7 @@ func (x *OriginFault) String() string {
 func (*OriginFault) ProtoMessage() {}
 
 func (x *OriginFault) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1548,7 +1610,7 @@ func (x *OriginFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginFault.ProtoReflect.Descriptor instead.
 func (*OriginFault) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *OriginFault) GetNamespace() string {
@@ -1594,7 +1656,7 @@ type CacheDrive struct {
 
 func (x *CacheDrive) Reset() {
 	*x = CacheDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1606,7 +1668,7 @@ func (x *CacheDrive) String() string {
 func (*CacheDrive) ProtoMessage() {}
 
 func (x *CacheDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1619,7 +1681,7 @@ func (x *CacheDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheDrive.ProtoReflect.Descriptor instead.
 func (*CacheDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CacheDrive) GetDir() string {
@@ -1671,7 +1733,7 @@ type WriteDrive struct {
 
 func (x *WriteDrive) Reset() {
 	*x = WriteDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1745,7 @@ func (x *WriteDrive) String() string {
 func (*WriteDrive) ProtoMessage() {}
 
 func (x *WriteDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1758,7 @@ func (x *WriteDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive.ProtoReflect.Descriptor instead.
 func (*WriteDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WriteDrive) GetDir() string {
@@ -1749,7 +1811,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +1823,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +1836,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1850,7 +1912,7 @@ type CreateNamespaceRequest struct {
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1862,7 +1924,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1875,7 +1937,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -1992,7 +2054,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2004,7 +2066,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2017,7 +2079,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -2045,7 +2107,7 @@ type UpdateNamespaceRequest struct {
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2119,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2132,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -2145,7 +2207,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2219,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2232,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -2191,7 +2253,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2203,7 +2265,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2216,7 +2278,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -2241,7 +2303,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2315,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2328,7 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 type EvictURLRequest struct {
@@ -2279,7 +2341,7 @@ type EvictURLRequest struct {
 
 func (x *EvictURLRequest) Reset() {
 	*x = EvictURLRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2291,7 +2353,7 @@ func (x *EvictURLRequest) String() string {
 func (*EvictURLRequest) ProtoMessage() {}
 
 func (x *EvictURLRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2304,7 +2366,7 @@ func (x *EvictURLRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictURLRequest.ProtoReflect.Descriptor instead.
 func (*EvictURLRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *EvictURLRequest) GetUrl() string {
@@ -2331,7 +2393,7 @@ type EvictURLResponse struct {
 
 func (x *EvictURLResponse) Reset() {
 	*x = EvictURLResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2343,7 +2405,7 @@ func (x *EvictURLResponse) String() string {
 func (*EvictURLResponse) ProtoMessage() {}
 
 func (x *EvictURLResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2356,7 +2418,7 @@ func (x *EvictURLResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictURLResponse.ProtoReflect.Descriptor instead.
 func (*EvictURLResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *EvictURLResponse) GetOrigins() []string {
@@ -2386,7 +2448,7 @@ type FixedLimit struct {
 
 func (x *FixedLimit) Reset() {
 	*x = FixedLimit{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2460,7 @@ func (x *FixedLimit) String() string {
 func (*FixedLimit) ProtoMessage() {}
 
 func (x *FixedLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2473,7 @@ func (x *FixedLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FixedLimit.ProtoReflect.Descriptor instead.
 func (*FixedLimit) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *FixedLimit) GetKind() FixedLimit_Kind {
@@ -2450,7 +2512,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2462,7 +2524,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2475,7 +2537,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 type UsageResponse struct {
@@ -2487,7 +2549,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2499,7 +2561,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2512,7 +2574,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -2551,7 +2613,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2563,7 +2625,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2576,7 +2638,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -2692,7 +2754,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2704,7 +2766,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2717,7 +2779,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 type ListNamespacesResponse struct {
@@ -2730,7 +2792,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2742,7 +2804,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2755,7 +2817,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2782,7 +2844,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2794,7 +2856,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2807,7 +2869,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2832,7 +2894,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2844,7 +2906,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2857,7 +2919,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2875,7 +2937,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2887,7 +2949,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2900,7 +2962,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2945,7 +3007,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2957,7 +3019,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2970,7 +3032,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -3021,7 +3083,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3033,7 +3095,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3046,7 +3108,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -3093,7 +3155,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3105,7 +3167,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3118,7 +3180,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -3139,7 +3201,7 @@ type GrantAccountRequest struct {
 
 func (x *GrantAccountRequest) Reset() {
 	*x = GrantAccountRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3151,7 +3213,7 @@ func (x *GrantAccountRequest) String() string {
 func (*GrantAccountRequest) ProtoMessage() {}
 
 func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3164,7 +3226,7 @@ func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
 func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GrantAccountRequest) GetAccount() string {
@@ -3191,7 +3253,7 @@ type GrantAccountResponse struct {
 
 func (x *GrantAccountResponse) Reset() {
 	*x = GrantAccountResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3203,7 +3265,7 @@ func (x *GrantAccountResponse) String() string {
 func (*GrantAccountResponse) ProtoMessage() {}
 
 func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3216,7 +3278,7 @@ func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
 func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GrantAccountResponse) GetToken() *TokenInfo {
@@ -3241,7 +3303,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3253,7 +3315,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3266,7 +3328,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 type ListTokensResponse struct {
@@ -3278,7 +3340,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3290,7 +3352,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3303,7 +3365,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -3322,7 +3384,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3334,7 +3396,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3347,7 +3409,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -3365,7 +3427,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +3439,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +3452,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 type RotateKeysRequest struct {
@@ -3402,7 +3464,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3414,7 +3476,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3427,7 +3489,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -3446,7 +3508,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3458,7 +3520,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3471,7 +3533,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -3492,7 +3554,7 @@ type RDMAStatus_Client struct {
 
 func (x *RDMAStatus_Client) Reset() {
 	*x = RDMAStatus_Client{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3504,7 +3566,7 @@ func (x *RDMAStatus_Client) String() string {
 func (*RDMAStatus_Client) ProtoMessage() {}
 
 func (x *RDMAStatus_Client) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3517,7 +3579,7 @@ func (x *RDMAStatus_Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RDMAStatus_Client.ProtoReflect.Descriptor instead.
 func (*RDMAStatus_Client) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16, 0}
 }
 
 func (x *RDMAStatus_Client) GetName() string {
@@ -3546,7 +3608,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[50]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3558,7 +3620,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[50]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3571,7 +3633,7 @@ func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive_Leftovers.ProtoReflect.Descriptor instead.
 func (*WriteDrive_Leftovers) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20, 0}
 }
 
 func (x *WriteDrive_Leftovers) GetDir() string {
@@ -3667,9 +3729,11 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x03add\x18\x02 \x01(\x04R\x03add\x12\x16\n" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\"*\n" +
-	"\rStatusRequest\x12\x19\n" +
-	"\bcatch_up\x18\x01 \x01(\bR\acatchUp\"\x90\r\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x1b\n" +
+	"\x19GetGatewayTimelineRequest\"J\n" +
+	"\x1aGetGatewayTimelineResponse\x12,\n" +
+	"\btimeline\x18\x01 \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\x0f\n" +
+	"\rStatusRequest\"\xe2\f\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3709,8 +3773,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\fissuer_fault\x18, \x01(\tR\vissuerFault\x12=\n" +
 	"\x1bcertificate_expires_unix_ms\x18> \x01(\x03R\x18certificateExpiresUnixMs\x124\n" +
 	"\x16root_token_fingerprint\x18? \x01(\tR\x14rootTokenFingerprint\x12)\n" +
-	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12(\n" +
+	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12(\n" +
 	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x12\x1a\n" +
 	"\bprotocol\x18@ \x01(\rR\bprotocol\x12&\n" +
 	"\x04rdma\x18F \x01(\v2\x12.kvd.v1.RDMAStatusR\x04rdma\x12\x1e\n" +
@@ -3911,9 +3974,11 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11NODE_STATE_ACTIVE\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x1e\n" +
 	"\x1aNODE_STATE_DECOMMISSIONING\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_REMOVED\x10\x052\xb3\t\n" +
+	"\x12NODE_STATE_REMOVED\x10\x052\x90\n" +
+	"\n" +
 	"\aCluster\x127\n" +
-	"\x06Status\x12\x15.kvd.v1.StatusRequest\x1a\x16.kvd.v1.StatusResponse\x12R\n" +
+	"\x06Status\x12\x15.kvd.v1.StatusRequest\x1a\x16.kvd.v1.StatusResponse\x12[\n" +
+	"\x12GetGatewayTimeline\x12!.kvd.v1.GetGatewayTimelineRequest\x1a\".kvd.v1.GetGatewayTimelineResponse\x12R\n" +
 	"\x0fCreateNamespace\x12\x1e.kvd.v1.CreateNamespaceRequest\x1a\x1f.kvd.v1.CreateNamespaceResponse\x12O\n" +
 	"\x0eListNamespaces\x12\x1d.kvd.v1.ListNamespacesRequest\x1a\x1e.kvd.v1.ListNamespacesResponse\x12R\n" +
 	"\x0fUpdateNamespace\x12\x1e.kvd.v1.UpdateNamespaceRequest\x1a\x1f.kvd.v1.UpdateNamespaceResponse\x12L\n" +
@@ -3946,139 +4011,143 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_kvd_v1_cluster_proto_goTypes = []any{
-	(NodeState)(0),                  // 0: kvd.v1.NodeState
-	(FixedLimit_Kind)(0),            // 1: kvd.v1.FixedLimit.Kind
-	(*NodeRecord)(nil),              // 2: kvd.v1.NodeRecord
-	(*NodeCapacity)(nil),            // 3: kvd.v1.NodeCapacity
-	(*MembersRequest)(nil),          // 4: kvd.v1.MembersRequest
-	(*MembersResponse)(nil),         // 5: kvd.v1.MembersResponse
-	(*MemberStatus)(nil),            // 6: kvd.v1.MemberStatus
-	(*DrainRequest)(nil),            // 7: kvd.v1.DrainRequest
-	(*DrainResponse)(nil),           // 8: kvd.v1.DrainResponse
-	(*DecommissionRequest)(nil),     // 9: kvd.v1.DecommissionRequest
-	(*DecommissionResponse)(nil),    // 10: kvd.v1.DecommissionResponse
-	(*RebalanceRequest)(nil),        // 11: kvd.v1.RebalanceRequest
-	(*RebalanceResponse)(nil),       // 12: kvd.v1.RebalanceResponse
-	(*PlannedMove)(nil),             // 13: kvd.v1.PlannedMove
-	(*StatusRequest)(nil),           // 14: kvd.v1.StatusRequest
-	(*StatusResponse)(nil),          // 15: kvd.v1.StatusResponse
-	(*RDMAStatus)(nil),              // 16: kvd.v1.RDMAStatus
-	(*PairCounts)(nil),              // 17: kvd.v1.PairCounts
-	(*OriginFault)(nil),             // 18: kvd.v1.OriginFault
-	(*CacheDrive)(nil),              // 19: kvd.v1.CacheDrive
-	(*WriteDrive)(nil),              // 20: kvd.v1.WriteDrive
-	(*ArenaStatus)(nil),             // 21: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 22: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 23: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 24: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 25: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 26: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 27: kvd.v1.DropNamespaceResponse
-	(*EvictURLRequest)(nil),         // 28: kvd.v1.EvictURLRequest
-	(*EvictURLResponse)(nil),        // 29: kvd.v1.EvictURLResponse
-	(*FixedLimit)(nil),              // 30: kvd.v1.FixedLimit
-	(*UsageRequest)(nil),            // 31: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 32: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 33: kvd.v1.NamespaceUsage
-	(*ListNamespacesRequest)(nil),   // 34: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 35: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 36: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 37: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 38: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 39: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 40: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 41: kvd.v1.CreateTokenResponse
-	(*GrantAccountRequest)(nil),     // 42: kvd.v1.GrantAccountRequest
-	(*GrantAccountResponse)(nil),    // 43: kvd.v1.GrantAccountResponse
-	(*ListTokensRequest)(nil),       // 44: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 45: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 46: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 47: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 48: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 49: kvd.v1.RotateKeysResponse
-	nil,                             // 50: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*RDMAStatus_Client)(nil),       // 51: kvd.v1.RDMAStatus.Client
-	(*WriteDrive_Leftovers)(nil),    // 52: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                       // 53: kvd.v1.Role
-	(*Member)(nil),                  // 54: kvd.v1.Member
-	(*ShardReplica)(nil),            // 55: kvd.v1.ShardReplica
-	(*StateStatus)(nil),             // 56: kvd.v1.StateStatus
-	(*Timeline)(nil),                // 57: kvd.v1.Timeline
-	(*NamespaceInfo)(nil),           // 58: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 59: kvd.v1.Backlog
+	(NodeState)(0),                     // 0: kvd.v1.NodeState
+	(FixedLimit_Kind)(0),               // 1: kvd.v1.FixedLimit.Kind
+	(*NodeRecord)(nil),                 // 2: kvd.v1.NodeRecord
+	(*NodeCapacity)(nil),               // 3: kvd.v1.NodeCapacity
+	(*MembersRequest)(nil),             // 4: kvd.v1.MembersRequest
+	(*MembersResponse)(nil),            // 5: kvd.v1.MembersResponse
+	(*MemberStatus)(nil),               // 6: kvd.v1.MemberStatus
+	(*DrainRequest)(nil),               // 7: kvd.v1.DrainRequest
+	(*DrainResponse)(nil),              // 8: kvd.v1.DrainResponse
+	(*DecommissionRequest)(nil),        // 9: kvd.v1.DecommissionRequest
+	(*DecommissionResponse)(nil),       // 10: kvd.v1.DecommissionResponse
+	(*RebalanceRequest)(nil),           // 11: kvd.v1.RebalanceRequest
+	(*RebalanceResponse)(nil),          // 12: kvd.v1.RebalanceResponse
+	(*PlannedMove)(nil),                // 13: kvd.v1.PlannedMove
+	(*GetGatewayTimelineRequest)(nil),  // 14: kvd.v1.GetGatewayTimelineRequest
+	(*GetGatewayTimelineResponse)(nil), // 15: kvd.v1.GetGatewayTimelineResponse
+	(*StatusRequest)(nil),              // 16: kvd.v1.StatusRequest
+	(*StatusResponse)(nil),             // 17: kvd.v1.StatusResponse
+	(*RDMAStatus)(nil),                 // 18: kvd.v1.RDMAStatus
+	(*PairCounts)(nil),                 // 19: kvd.v1.PairCounts
+	(*OriginFault)(nil),                // 20: kvd.v1.OriginFault
+	(*CacheDrive)(nil),                 // 21: kvd.v1.CacheDrive
+	(*WriteDrive)(nil),                 // 22: kvd.v1.WriteDrive
+	(*ArenaStatus)(nil),                // 23: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),     // 24: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil),    // 25: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),     // 26: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil),    // 27: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),       // 28: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),      // 29: kvd.v1.DropNamespaceResponse
+	(*EvictURLRequest)(nil),            // 30: kvd.v1.EvictURLRequest
+	(*EvictURLResponse)(nil),           // 31: kvd.v1.EvictURLResponse
+	(*FixedLimit)(nil),                 // 32: kvd.v1.FixedLimit
+	(*UsageRequest)(nil),               // 33: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),              // 34: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),             // 35: kvd.v1.NamespaceUsage
+	(*ListNamespacesRequest)(nil),      // 36: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),     // 37: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),      // 38: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),     // 39: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                      // 40: kvd.v1.Grant
+	(*TokenInfo)(nil),                  // 41: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),         // 42: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),        // 43: kvd.v1.CreateTokenResponse
+	(*GrantAccountRequest)(nil),        // 44: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),       // 45: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),          // 46: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),         // 47: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),         // 48: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),        // 49: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),          // 50: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),         // 51: kvd.v1.RotateKeysResponse
+	nil,                                // 52: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*RDMAStatus_Client)(nil),          // 53: kvd.v1.RDMAStatus.Client
+	(*WriteDrive_Leftovers)(nil),       // 54: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                          // 55: kvd.v1.Role
+	(*Timeline)(nil),                   // 56: kvd.v1.Timeline
+	(*Member)(nil),                     // 57: kvd.v1.Member
+	(*ShardReplica)(nil),               // 58: kvd.v1.ShardReplica
+	(*StateStatus)(nil),                // 59: kvd.v1.StateStatus
+	(*NamespaceInfo)(nil),              // 60: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                    // 61: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	53, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	55, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
 	3,  // 2: kvd.v1.NodeRecord.capacity:type_name -> kvd.v1.NodeCapacity
 	6,  // 3: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	2,  // 4: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	13, // 5: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	54, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	55, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	21, // 8: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	50, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	19, // 10: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	20, // 11: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
-	30, // 12: kvd.v1.StatusResponse.limits:type_name -> kvd.v1.FixedLimit
-	18, // 13: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	53, // 14: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	56, // 15: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	57, // 16: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
-	17, // 17: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
-	16, // 18: kvd.v1.StatusResponse.rdma:type_name -> kvd.v1.RDMAStatus
-	51, // 19: kvd.v1.RDMAStatus.clients:type_name -> kvd.v1.RDMAStatus.Client
-	52, // 20: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	58, // 21: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	58, // 22: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	56, // 6: kvd.v1.GetGatewayTimelineResponse.timeline:type_name -> kvd.v1.Timeline
+	57, // 7: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	58, // 8: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	23, // 9: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	52, // 10: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	21, // 11: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	22, // 12: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
+	32, // 13: kvd.v1.StatusResponse.limits:type_name -> kvd.v1.FixedLimit
+	20, // 14: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	55, // 15: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	59, // 16: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	19, // 17: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
+	18, // 18: kvd.v1.StatusResponse.rdma:type_name -> kvd.v1.RDMAStatus
+	53, // 19: kvd.v1.RDMAStatus.clients:type_name -> kvd.v1.RDMAStatus.Client
+	54, // 20: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	60, // 21: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	60, // 22: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
 	1,  // 23: kvd.v1.FixedLimit.kind:type_name -> kvd.v1.FixedLimit.Kind
-	33, // 24: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	59, // 25: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	58, // 26: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	38, // 27: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	38, // 28: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	39, // 29: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	38, // 30: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	39, // 31: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	39, // 32: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	14, // 33: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	22, // 34: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	34, // 35: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	24, // 36: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	26, // 37: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	28, // 38: kvd.v1.Cluster.EvictURL:input_type -> kvd.v1.EvictURLRequest
-	31, // 39: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	36, // 40: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	40, // 41: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	42, // 42: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	44, // 43: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	46, // 44: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	48, // 45: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	4,  // 46: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	7,  // 47: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	9,  // 48: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	11, // 49: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	15, // 50: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	23, // 51: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	35, // 52: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	25, // 53: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	27, // 54: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	29, // 55: kvd.v1.Cluster.EvictURL:output_type -> kvd.v1.EvictURLResponse
-	32, // 56: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	37, // 57: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	41, // 58: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	43, // 59: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	45, // 60: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	47, // 61: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	49, // 62: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	5,  // 63: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	8,  // 64: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	10, // 65: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	12, // 66: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	50, // [50:67] is the sub-list for method output_type
-	33, // [33:50] is the sub-list for method input_type
+	35, // 24: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	61, // 25: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	60, // 26: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	40, // 27: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	40, // 28: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	41, // 29: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	40, // 30: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	41, // 31: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	41, // 32: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	16, // 33: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	14, // 34: kvd.v1.Cluster.GetGatewayTimeline:input_type -> kvd.v1.GetGatewayTimelineRequest
+	24, // 35: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	36, // 36: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	26, // 37: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	28, // 38: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	30, // 39: kvd.v1.Cluster.EvictURL:input_type -> kvd.v1.EvictURLRequest
+	33, // 40: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	38, // 41: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	42, // 42: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	44, // 43: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	46, // 44: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	48, // 45: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	50, // 46: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	4,  // 47: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	7,  // 48: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	9,  // 49: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	11, // 50: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	17, // 51: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	15, // 52: kvd.v1.Cluster.GetGatewayTimeline:output_type -> kvd.v1.GetGatewayTimelineResponse
+	25, // 53: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	37, // 54: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	27, // 55: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	29, // 56: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	31, // 57: kvd.v1.Cluster.EvictURL:output_type -> kvd.v1.EvictURLResponse
+	34, // 58: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	39, // 59: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	43, // 60: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	45, // 61: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	47, // 62: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	49, // 63: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	51, // 64: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	5,  // 65: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	8,  // 66: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	10, // 67: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	12, // 68: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	51, // [51:69] is the sub-list for method output_type
+	33, // [33:51] is the sub-list for method input_type
 	33, // [33:33] is the sub-list for extension type_name
 	33, // [33:33] is the sub-list for extension extendee
 	0,  // [0:33] is the sub-list for field type_name
@@ -4095,14 +4164,14 @@ func file_kvd_v1_cluster_proto_init() {
 	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[4].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[22].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   51,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,23 +19,24 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Cluster_Status_FullMethodName          = "/kvd.v1.Cluster/Status"
-	Cluster_CreateNamespace_FullMethodName = "/kvd.v1.Cluster/CreateNamespace"
-	Cluster_ListNamespaces_FullMethodName  = "/kvd.v1.Cluster/ListNamespaces"
-	Cluster_UpdateNamespace_FullMethodName = "/kvd.v1.Cluster/UpdateNamespace"
-	Cluster_DropNamespace_FullMethodName   = "/kvd.v1.Cluster/DropNamespace"
-	Cluster_EvictURL_FullMethodName        = "/kvd.v1.Cluster/EvictURL"
-	Cluster_Usage_FullMethodName           = "/kvd.v1.Cluster/Usage"
-	Cluster_TransferLeader_FullMethodName  = "/kvd.v1.Cluster/TransferLeader"
-	Cluster_CreateToken_FullMethodName     = "/kvd.v1.Cluster/CreateToken"
-	Cluster_GrantAccount_FullMethodName    = "/kvd.v1.Cluster/GrantAccount"
-	Cluster_ListTokens_FullMethodName      = "/kvd.v1.Cluster/ListTokens"
-	Cluster_RevokeToken_FullMethodName     = "/kvd.v1.Cluster/RevokeToken"
-	Cluster_RotateKeys_FullMethodName      = "/kvd.v1.Cluster/RotateKeys"
-	Cluster_Members_FullMethodName         = "/kvd.v1.Cluster/Members"
-	Cluster_Drain_FullMethodName           = "/kvd.v1.Cluster/Drain"
-	Cluster_Decommission_FullMethodName    = "/kvd.v1.Cluster/Decommission"
-	Cluster_Rebalance_FullMethodName       = "/kvd.v1.Cluster/Rebalance"
+	Cluster_Status_FullMethodName             = "/kvd.v1.Cluster/Status"
+	Cluster_GetGatewayTimeline_FullMethodName = "/kvd.v1.Cluster/GetGatewayTimeline"
+	Cluster_CreateNamespace_FullMethodName    = "/kvd.v1.Cluster/CreateNamespace"
+	Cluster_ListNamespaces_FullMethodName     = "/kvd.v1.Cluster/ListNamespaces"
+	Cluster_UpdateNamespace_FullMethodName    = "/kvd.v1.Cluster/UpdateNamespace"
+	Cluster_DropNamespace_FullMethodName      = "/kvd.v1.Cluster/DropNamespace"
+	Cluster_EvictURL_FullMethodName           = "/kvd.v1.Cluster/EvictURL"
+	Cluster_Usage_FullMethodName              = "/kvd.v1.Cluster/Usage"
+	Cluster_TransferLeader_FullMethodName     = "/kvd.v1.Cluster/TransferLeader"
+	Cluster_CreateToken_FullMethodName        = "/kvd.v1.Cluster/CreateToken"
+	Cluster_GrantAccount_FullMethodName       = "/kvd.v1.Cluster/GrantAccount"
+	Cluster_ListTokens_FullMethodName         = "/kvd.v1.Cluster/ListTokens"
+	Cluster_RevokeToken_FullMethodName        = "/kvd.v1.Cluster/RevokeToken"
+	Cluster_RotateKeys_FullMethodName         = "/kvd.v1.Cluster/RotateKeys"
+	Cluster_Members_FullMethodName            = "/kvd.v1.Cluster/Members"
+	Cluster_Drain_FullMethodName              = "/kvd.v1.Cluster/Drain"
+	Cluster_Decommission_FullMethodName       = "/kvd.v1.Cluster/Decommission"
+	Cluster_Rebalance_FullMethodName          = "/kvd.v1.Cluster/Rebalance"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -46,6 +47,10 @@ const (
 type ClusterClient interface {
 	// Status returns the status of the node that receives the request.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
+	// GetGatewayTimeline returns the timeline for a gateway that starts now. It needs no token, because a
+	// shared gateway has none until its first request. The timeline includes all acknowledged drops, unless
+	// the meta group has no quorum.
+	GetGatewayTimeline(ctx context.Context, in *GetGatewayTimelineRequest, opts ...grpc.CallOption) (*GetGatewayTimelineResponse, error)
 	CreateNamespace(ctx context.Context, in *CreateNamespaceRequest, opts ...grpc.CallOption) (*CreateNamespaceResponse, error)
 	ListNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error)
 	// UpdateNamespace changes the settings that are present in the request.
@@ -91,6 +96,16 @@ func (c *clusterClient) Status(ctx context.Context, in *StatusRequest, opts ...g
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StatusResponse)
 	err := c.cc.Invoke(ctx, Cluster_Status_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) GetGatewayTimeline(ctx context.Context, in *GetGatewayTimelineRequest, opts ...grpc.CallOption) (*GetGatewayTimelineResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetGatewayTimelineResponse)
+	err := c.cc.Invoke(ctx, Cluster_GetGatewayTimeline_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -265,6 +280,10 @@ func (c *clusterClient) Rebalance(ctx context.Context, in *RebalanceRequest, opt
 type ClusterServer interface {
 	// Status returns the status of the node that receives the request.
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
+	// GetGatewayTimeline returns the timeline for a gateway that starts now. It needs no token, because a
+	// shared gateway has none until its first request. The timeline includes all acknowledged drops, unless
+	// the meta group has no quorum.
+	GetGatewayTimeline(context.Context, *GetGatewayTimelineRequest) (*GetGatewayTimelineResponse, error)
 	CreateNamespace(context.Context, *CreateNamespaceRequest) (*CreateNamespaceResponse, error)
 	ListNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error)
 	// UpdateNamespace changes the settings that are present in the request.
@@ -308,6 +327,9 @@ type UnimplementedClusterServer struct{}
 
 func (UnimplementedClusterServer) Status(context.Context, *StatusRequest) (*StatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
+}
+func (UnimplementedClusterServer) GetGatewayTimeline(context.Context, *GetGatewayTimelineRequest) (*GetGatewayTimelineResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetGatewayTimeline not implemented")
 }
 func (UnimplementedClusterServer) CreateNamespace(context.Context, *CreateNamespaceRequest) (*CreateNamespaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateNamespace not implemented")
@@ -392,6 +414,24 @@ func _Cluster_Status_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServer).Status(ctx, req.(*StatusRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_GetGatewayTimeline_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetGatewayTimelineRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).GetGatewayTimeline(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_GetGatewayTimeline_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).GetGatewayTimeline(ctx, req.(*GetGatewayTimelineRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -694,6 +734,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Status",
 			Handler:    _Cluster_Status_Handler,
+		},
+		{
+			MethodName: "GetGatewayTimeline",
+			Handler:    _Cluster_GetGatewayTimeline_Handler,
 		},
 		{
 			MethodName: "CreateNamespace",

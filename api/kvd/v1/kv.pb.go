@@ -923,12 +923,13 @@ func (x *WriterStamp) GetOpenedAt() uint64 {
 // opened. The client sends it with every change and flush, which fail with REASON_CLIENT_FENCED if
 // acknowledged writes may have been lost since. See server/internal/state/timeline.go.
 type Timeline struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId    string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	HashSeed     uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`             // Equal in the clusters that descend from one another.
-	Generation   uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`                         // The cluster's position among those.
-	LastRollback uint64                 `protobuf:"varint,4,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See Losses.last_rollback.
-	NamespaceId  uint32                 `protobuf:"varint,85,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`   // The namespace whose rollbacks last_rollback counts; zero until a gateway opens one.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A caller without a token can get a timeline, so it has only digests of the cluster's ID and hash seed.
+	ClusterDigest string `protobuf:"bytes,1,opt,name=cluster_digest,json=clusterDigest,proto3" json:"cluster_digest,omitempty"`
+	SeedDigest    uint64 `protobuf:"varint,2,opt,name=seed_digest,json=seedDigest,proto3" json:"seed_digest,omitempty"`       // Equal in the clusters that descend from one another.
+	Generation    uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`                         // The cluster's position among those.
+	LastRollback  uint64 `protobuf:"varint,4,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See Losses.last_rollback.
+	NamespaceId   uint32 `protobuf:"varint,85,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`   // The namespace whose rollbacks last_rollback counts; zero until a gateway opens one.
 	// The client relays the changes of jobs that it cannot tell apart. No rollback fences it. Instead, it may
 	// change nothing in the directory of an unresolved Loss.
 	Gateway       bool   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`
@@ -967,16 +968,16 @@ func (*Timeline) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *Timeline) GetClusterId() string {
+func (x *Timeline) GetClusterDigest() string {
 	if x != nil {
-		return x.ClusterId
+		return x.ClusterDigest
 	}
 	return ""
 }
 
-func (x *Timeline) GetHashSeed() uint64 {
+func (x *Timeline) GetSeedDigest() uint64 {
 	if x != nil {
-		return x.HashSeed
+		return x.SeedDigest
 	}
 	return 0
 }
@@ -2798,11 +2799,11 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
 	"ackedBelow\x12\x1b\n" +
-	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\xe5\x01\n" +
-	"\bTimeline\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
-	"\thash_seed\x18\x02 \x01(\x04R\bhashSeed\x12\x1e\n" +
+	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\xf1\x01\n" +
+	"\bTimeline\x12%\n" +
+	"\x0ecluster_digest\x18\x01 \x01(\tR\rclusterDigest\x12\x1f\n" +
+	"\vseed_digest\x18\x02 \x01(\x04R\n" +
+	"seedDigest\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12#\n" +

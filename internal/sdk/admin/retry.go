@@ -67,15 +67,25 @@ func (a *Client) awaitUploads(ctx context.Context, op string, call func() error)
 // callOnce delivers f to the shard's leader, or to a node that forwards it. It does not retry an
 // ErrOutcomeUnknown. Each attempt is bounded by the time limit.
 func (a *Client) callOnce(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
-	r := &route{a: a, op: op, shard: shard, limit: limit, rpc: f}
+	r := &route{a: a, op: op, shard: shard}
+	r.send = func(ctx context.Context, addr string) error { return a.callAndDiagnose(ctx, addr, shard, limit, f) }
 	return r.run(ctx)
 }
 
 // callLeader is like callOnce for an idempotent step of a long operation. It retries the step even if
 // its outcome is unknown, and reports every wait.
 func (a *Client) callLeader(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {
-	r := &route{a: a, op: op, shard: shard, limit: limit, isStep: true}
-	r.rpc = func(ctx context.Context, remote *conn.Remote) error { return conn.Idempotent(f(ctx, remote)) }
+	step := func(ctx context.Context, remote *conn.Remote) error { return conn.Idempotent(f(ctx, remote)) }
+	r := &route{a: a, op: op, shard: shard, isStep: true}
+	r.send = func(ctx context.Context, addr string) error { return a.callAndDiagnose(ctx, addr, shard, limit, step) }
+	return r.run(ctx)
+}
+
+// callAnyNode is like callMeta for a read that needs no token. It does not first discover the cluster's
+// ID, which only an authenticated caller can do.
+func (a *Client) callAnyNode(ctx context.Context, op string, f rpcFunc) error {
+	r := &route{a: a, op: op}
+	r.send = func(ctx context.Context, addr string) error { return a.callNode(ctx, addr, a.cfg.ConnectTimeout, f) }
 	return r.run(ctx)
 }
 
@@ -85,8 +95,7 @@ type route struct {
 	a      *Client
 	op     string
 	shard  uint32
-	limit  time.Duration
-	rpc    rpcFunc
+	send   func(ctx context.Context, addr string) error // makes one attempt
 	isStep bool
 
 	began    time.Time
@@ -111,7 +120,7 @@ func (r *route) Try(ctx context.Context) error {
 		r.addr = addrs[r.turns%len(addrs)]
 		r.turns++
 	}
-	err := r.a.callAndDiagnose(ctx, r.addr, r.shard, r.limit, r.rpc)
+	err := r.send(ctx, r.addr)
 	if err == nil {
 		r.a.leaders.set(r.shard, r.addr)
 		return nil
@@ -207,12 +216,17 @@ func (a *Client) call(ctx context.Context, addr string, f rpcFunc) error {
 
 // callWithTimeout makes one attempt of f at addr, first binding the Client to a cluster if needed.
 func (a *Client) callWithTimeout(ctx context.Context, addr string, limit time.Duration, f rpcFunc) error {
+	if failures := a.pool.Discover(ctx); failures != nil {
+		return conn.WithContextError(conn.Join(failures), ctx.Err())
+	}
+	return a.callNode(ctx, addr, limit, f)
+}
+
+// callNode is like callWithTimeout, but leaves the Client unbound if it does not know its cluster yet.
+func (a *Client) callNode(ctx context.Context, addr string, limit time.Duration, f rpcFunc) error {
 	r, err := a.pool.Get(addr)
 	if err != nil {
 		return err
-	}
-	if failures := a.pool.Discover(ctx); failures != nil {
-		return conn.WithContextError(conn.Join(failures), ctx.Err())
 	}
 	attempt, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

@@ -18,8 +18,8 @@ func FormatTimeline(t *kvdv1.Timeline) kvd.Timeline {
 	if t == nil {
 		return ""
 	}
-	text := fmt.Sprintf(timelineFormat,
-		t.GetHashSeed(), t.GetGeneration(), t.GetNamespaceId(), t.GetLastRollback(), t.GetGateway(), t.GetClusterId())
+	text := fmt.Sprintf(timelineFormat, t.GetSeedDigest(), t.GetGeneration(),
+		t.GetNamespaceId(), t.GetLastRollback(), t.GetGateway(), t.GetClusterDigest())
 	if t.GetLastDrop() != 0 {
 		text += fmt.Sprintf(lastDropFormat, t.GetLastDrop())
 	}
@@ -34,7 +34,7 @@ func ParseTimeline(text kvd.Timeline) (*kvdv1.Timeline, error) {
 	t := &kvdv1.Timeline{}
 	unread := strings.NewReader(string(text))
 	_, err := fmt.Fscanf(unread, timelineFormat,
-		&t.HashSeed, &t.Generation, &t.NamespaceId, &t.LastRollback, &t.Gateway, &t.ClusterId)
+		&t.SeedDigest, &t.Generation, &t.NamespaceId, &t.LastRollback, &t.Gateway, &t.ClusterDigest)
 	if err == nil && unread.Len() > 0 {
 		_, err = fmt.Fscanf(unread, lastDropFormat, &t.LastDrop)
 	}

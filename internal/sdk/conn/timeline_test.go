@@ -10,8 +10,8 @@ import (
 
 func TestParseTimeline(t *testing.T) {
 	for _, want := range []*kvdv1.Timeline{
-		{ClusterId: "a1", HashSeed: 0xbeef, Generation: 2, NamespaceId: 3, LastRollback: 4},
-		{ClusterId: "a1", Gateway: true, LastDrop: 15},
+		{ClusterDigest: "a1", SeedDigest: 0xbeef, Generation: 2, NamespaceId: 3, LastRollback: 4},
+		{ClusterDigest: "a1", Gateway: true, LastDrop: 15},
 	} {
 		got, err := ParseTimeline(FormatTimeline(want))
 		require.NoError(t, err)

@@ -178,6 +178,8 @@ var allowedCallers = map[string][]string{
 	kvdv1.Cluster_Rebalance_FullMethodName:       operators,
 	kvdv1.Cluster_RotateKeys_FullMethodName:      {whoAdmin, whoOperates, whoRoot},
 
+	kvdv1.Cluster_GetGatewayTimeline_FullMethodName: everyone,
+
 	kvdv1.Backup_OpenExport_FullMethodName:    operators,
 	kvdv1.Blobs_Hold_FullMethodName:           operators,
 	kvdv1.Backup_ReadExport_FullMethodName:    operators,
@@ -465,6 +467,8 @@ func callMethod(
 		_, err = access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: id})
 	case kvdv1.Cluster_Status_FullMethodName:
 		_, err = cluster.Status(ctx, &kvdv1.StatusRequest{})
+	case kvdv1.Cluster_GetGatewayTimeline_FullMethodName:
+		_, err = cluster.GetGatewayTimeline(ctx, &kvdv1.GetGatewayTimelineRequest{})
 	case kvdv1.Cluster_Members_FullMethodName:
 		_, err = cluster.Members(ctx, &kvdv1.MembersRequest{})
 	case kvdv1.Cluster_Drain_FullMethodName:

@@ -23,20 +23,19 @@ type clusterService struct {
 	*Server
 }
 
-// catchUpTimeout is how long Status waits for the meta group's leader.
-const catchUpTimeout = time.Second
-
-// tryCatchUp updates this node's copy of the namespaces, unless the meta group has no quorum. A gateway
-// that starts with an outdated copy is fenced needlessly by the drops that it lacks, which is safe.
-func (s clusterService) tryCatchUp(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
-	defer cancel()
-	_ = s.backend().Meta.CatchUp(ctx)
+// GetGatewayTimeline serves callers without a token, so it relies on the Refresher to limit the load
+// on the meta group's leader. A refresh brings the namespaces up to date along with the tokens.
+func (s clusterService) GetGatewayTimeline(
+	ctx context.Context, _ *kvdv1.GetGatewayTimelineRequest,
+) (*kvdv1.GetGatewayTimelineResponse, error) {
+	// Without a quorum, this node may lack some drops. They then fence the gateway needlessly, which is safe.
+	_ = s.cfg.Auth.Refresher.Refresh(ctx)
+	return &kvdv1.GetGatewayTimelineResponse{Timeline: s.backend().State.GatewayTimeline()}, nil
 }
 
 // Status returns the node's identity, the cluster's members, and the node's CPU time, which its metrics
 // show to anyone. The other fields of the response are set only if the caller is an operator.
-func (s clusterService) Status(ctx context.Context, req *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
+func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
 	ready := s.cfg.Life.Ready()
 	self := s.cfg.Members.Self()
 	resp := &kvdv1.StatusResponse{
@@ -48,12 +47,8 @@ func (s clusterService) Status(ctx context.Context, req *kvdv1.StatusRequest) (*
 		Address:   s.cfg.Members.Address(),
 		CpuTimeNs: cpuTime().Nanoseconds(),
 	}
-	if ready && req.GetCatchUp() {
-		s.tryCatchUp(ctx)
-	}
 	if ready {
 		resp.Members, _ = s.cfg.Members.Members()
-		resp.Timeline = s.backend().State.GatewayTimeline()
 	}
 	if !auth.FromContext(ctx).IsOperator() {
 		return resp, nil

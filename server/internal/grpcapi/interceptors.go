@@ -257,7 +257,7 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 	if !r.duringStartup && !s.cfg.Life.Ready() {
 		return p, rpcerr.ErrStarting
 	}
-	forClients := r.audience == clients || r.audience == operators
+	forClients := r.audience != peers && r.audience != joiners
 	if forClients && !r.duringStartup && !s.cfg.StateLease.Restored(s.cfg.Members.Spec()) {
 		return p, rpcerr.ErrStarting
 	}

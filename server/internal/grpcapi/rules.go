@@ -184,6 +184,8 @@ var rules = map[string]rule{
 	kvdv1.Cluster_Decommission_FullMethodName:    {audience: operators, audited: true},
 	kvdv1.Cluster_Rebalance_FullMethodName:       {audience: operators, audited: true},
 
+	kvdv1.Cluster_GetGatewayTimeline_FullMethodName: {audience: anyone},
+
 	kvdv1.Backup_OpenExport_FullMethodName:    {audience: operators, audited: true},
 	kvdv1.Backup_CloseExport_FullMethodName:   {audience: operators},
 	kvdv1.Backup_ImportCluster_FullMethodName: {audience: operators, audited: true},

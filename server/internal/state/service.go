@@ -176,7 +176,8 @@ func errReplaced(name, other string) error {
 // errors are status errors, unless a method says otherwise.
 type Service struct {
 	kvdv1.UnimplementedStateServer
-	cfg Config
+	cfg     Config
+	digests specDigests
 	// term is nil while this node does not lead the meta group.
 	term atomic.Pointer[leaderTerm]
 
@@ -187,7 +188,7 @@ type Service struct {
 // New returns a Service. On a node that can lead the meta group, the caller must call Run.
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
-	return &Service{cfg: cfg, permits: map[uint32]*permit{}}
+	return &Service{cfg: cfg, digests: digestSpec(cfg.Spec), permits: map[uint32]*permit{}}
 }
 
 // CheckSetting returns an error that wraps ErrInvalid if this node was given another state than the

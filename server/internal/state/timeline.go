@@ -2,6 +2,9 @@ package state
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
 	"fmt"
 	"math"
 	"slices"
@@ -75,16 +78,30 @@ func (s *Service) Generation() uint64 {
 	return max(s.cfg.Spec.GetGeneration(), s.cfg.StateLease.Get().GetGeneration())
 }
 
+// specDigests identify a cluster in its timelines. Anyone can ask for a gateway's timeline, whereas
+// only authenticated callers may learn the cluster's ID and hash seed.
+type specDigests struct {
+	cluster string
+	seed    uint64
+}
+
+func digestSpec(spec *kvdv1.ClusterSpec) specDigests {
+	cluster := sha256.Sum256(fmt.Appendf(nil, "timeline cluster %s", spec.GetClusterId()))
+	seed := sha256.Sum256(fmt.Appendf(nil, "timeline seed %d", spec.GetHashSeed()))
+	return specDigests{cluster: hex.EncodeToString(cluster[:16]), seed: binary.BigEndian.Uint64(seed[:])}
+}
+
 // InitialTimeline returns the timeline of a namespace that has never been rolled back.
 func (s *Service) InitialTimeline() *kvdv1.Timeline {
 	return &kvdv1.Timeline{
-		ClusterId:  s.cfg.Spec.GetClusterId(),
-		HashSeed:   s.cfg.Spec.GetHashSeed(),
-		Generation: s.Generation(),
+		ClusterDigest: s.digests.cluster,
+		SeedDigest:    s.digests.seed,
+		Generation:    s.Generation(),
 	}
 }
 
-// GatewayTimeline returns the timeline for a gateway that starts now.
+// GatewayTimeline returns the timeline for a gateway that starts now. The cluster must be Restored,
+// or the drops that it has yet to load would fence the gateway.
 func (s *Service) GatewayTimeline() *kvdv1.Timeline {
 	timeline := s.InitialTimeline()
 	timeline.Gateway = true
@@ -136,11 +153,11 @@ func (s *Service) CheckTimeline(t *kvdv1.Timeline) error {
 	if id := t.GetNamespaceId(); id != 0 && s.cfg.Meta.Namespaces.Dropped(id) {
 		return rpcerr.Fenced("the cluster dropped its cache, along with any record of lost writes")
 	}
-	if t == nil || t.GetClusterId() == s.cfg.Spec.GetClusterId() {
+	if t == nil || t.GetClusterDigest() == s.digests.cluster {
 		return nil
 	}
 	const event = "its cluster was replaced, which may have lost writes"
-	if !s.cfg.hasState() || t.GetHashSeed() != s.cfg.Spec.GetHashSeed() {
+	if !s.cfg.hasState() || t.GetSeedDigest() != s.digests.seed {
 		return rpcerr.Fenced(event)
 	}
 	if err := s.cfg.checkLeaseHeld(); err != nil {

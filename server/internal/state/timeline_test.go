@@ -22,7 +22,7 @@ func TestClientsAreFencedByAnyLossSinceTheirCluster(t *testing.T) {
 		requireReason(t, reasonFenced, c.first.CheckTimeline(killed.first.InitialTimeline()))
 
 		unrelated := stopped.first.InitialTimeline()
-		unrelated.HashSeed++
+		unrelated.SeedDigest++
 		requireReason(t, reasonFenced, c.first.CheckTimeline(unrelated))
 		requireReason(t, reasonFenced, c.first.CheckTimeline(c.startSuccessor().first.InitialTimeline()))
 	})

@@ -103,9 +103,7 @@ func New(cfg Config) *Gateway {
 		metrics:    newMetrics(cfg.Registry),
 		slots:      make(chan struct{}, cmp.Or(cfg.MaxRequests, DefaultMaxRequests)),
 	}
-	if _, ok := cfg.Keyring.Credentials(); ok {
-		g.clients.learnTimeline(cfg.Keyring.token)
-	}
+	g.clients.learnTimeline()
 	g.app = fiber.New(fiber.Config{
 		ServerHeader:                 "kvd-s3",
 		StreamRequestBody:            true,

@@ -66,8 +66,8 @@ func newPool(cfg core.Config, registry prometheus.Registerer) *pool {
 	}
 }
 
-// learnTimeline asks for the gateway's timeline in the background.
-func (p *pool) learnTimeline(t token) { go p.timeline.learn(p.ctx, p.config(t)) }
+// learnTimeline asks for the gateway's timeline in the background. That needs no token.
+func (p *pool) learnTimeline() { go p.timeline.learn(p.ctx, p.config(token{})) }
 
 // acquire returns the entry for key, which may still be dialing. The caller must release it.
 func (p *pool) acquire(key poolKey) *entry {

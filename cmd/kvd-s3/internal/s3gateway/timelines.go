@@ -2,7 +2,6 @@ package s3gateway
 
 import (
 	"context"
-	"errors"
 	"sync/atomic"
 	"time"
 
@@ -47,7 +46,7 @@ func (t *sharedTimeline) get(ctx context.Context, cfg core.Config) (kvd.Timeline
 func (t *sharedTimeline) learn(ctx context.Context, cfg core.Config) {
 	for {
 		_, err := t.get(ctx, cfg)
-		if err == nil || errors.Is(err, kvd.ErrDenied) || !syncutil.Sleep(ctx, timelineRetryInterval) {
+		if err == nil || !syncutil.Sleep(ctx, timelineRetryInterval) {
 			return
 		}
 	}

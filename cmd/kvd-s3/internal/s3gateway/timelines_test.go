@@ -108,3 +108,25 @@ func TestDropFencesGatewaysThatHaveNotUsedTheName(t *testing.T) {
 	}
 	require.NoError(t, afterDrop.put("runs", "done", nil))
 }
+
+func TestDropFencesAnIdleGatewayWithoutAToken(t *testing.T) {
+	t.Parallel()
+	c := startNode(t, true)
+	runs := admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true}
+	c.create(t, runs)
+	credentials, _ := keyring(t, c.config.Token, gatewayKey).Credentials()
+	c.config.Token = ""
+	start := func() *endpoint { return c.serve(t, Config{Keyring: keyring(t, "", gatewayKey)}).as(credentials) }
+
+	idle := start()
+	testutil.Eventually(t, "the gateway has its timeline", func() bool {
+		return idle.gateway.clients.timeline.first.Load() != nil
+	})
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable, Suffix: "shard"})
+	require.NoError(t, start().put("runs", "shard", []byte("data")))
+	require.NoError(t, c.admin.ForceDropNamespace(t.Context(), "runs"))
+	c.create(t, runs)
+
+	requireCode(t, "ClientFenced", idle.put("runs", "done", nil))
+	require.NoError(t, start().put("runs", "done", nil))
+}

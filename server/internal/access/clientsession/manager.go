@@ -254,7 +254,7 @@ func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return rpcerr.Invalid("client name is %d bytes long; the limit is %d",
 			len(req.GetClientName()), maxClientNameBytes)
 	}
-	if len(req.GetTimeline().GetClusterId()) > maxClientNameBytes {
+	if len(req.GetTimeline().GetClusterDigest()) > maxClientNameBytes {
 		return rpcerr.Invalid("the timeline is not one that a node has issued")
 	}
 	location, err := m.locationOf(ctx, req)

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/ops/health"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
@@ -95,6 +96,59 @@ func TestTakeoverFencesEarlierClients(t *testing.T) {
 		c.wipe()
 		servertest.RequireFenced(t, idle, "step-1")
 		c.commit(restarted, "step-4")
+	})
+}
+
+func TestGatewayThatStartsWithASuccessorIsNotFenced(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		require.NoError(t, old.admin.ForceDropNamespace(old.ctx, "runs"))
+		old.create(admin.NamespaceSpec{Name: "runs", Origin: "s3://files/runs", Writable: true})
+		old.terminate()
+
+		// The gateway asks several times while the successor is loading the state.
+		next := s.configure(1)
+		setHook(next.states, func(context.Context, string) error {
+			time.Sleep(400 * time.Millisecond)
+			return nil
+		})
+		gateway, err := admin.Dial(next.cfg.Config)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, gateway.Close()) }()
+		learned := make(chan string, 1)
+		go func() {
+			for next.ctx.Err() == nil {
+				ctx, cancel := context.WithTimeout(next.ctx, 50*time.Millisecond)
+				timeline, err := gateway.GatewayTimeline(ctx)
+				cancel()
+				if err == nil {
+					learned <- timeline
+					return
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+		}()
+		next.run()
+		setHook(next.states, nil)
+		next.commit(next.redial(kvd.Timeline(<-learned)), "step-1")
+	})
+}
+
+func TestGatewayTimelineNeedsNoTokenAndHasNoSecret(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		cfg := c.cfg.Config
+		cfg.TokenFile = ""
+		anonymous, err := admin.Dial(cfg)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, anonymous.Close()) }()
+		timeline, err := anonymous.GatewayTimeline(c.ctx)
+		require.NoError(t, err)
+
+		spec := c.Nodes[0].Cluster.Members.Spec()
+		require.NotContains(t, timeline, spec.GetClusterId())
+		require.NotContains(t, timeline, fmt.Sprintf("%x", spec.GetHashSeed()))
+		c.commit(c.redial(kvd.Timeline(timeline)), "step-1")
 	})
 }
 
