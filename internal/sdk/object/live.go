@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/base/gencache"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/revision"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -31,6 +32,7 @@ type liveFinder struct {
 	origin    *liveOrigin
 	immutable *immutableOrigin // nil if the origin can change
 	ages      maxAges
+	s3ETags   *gencache.Cache[writtenValue, string] // of values that have been uploaded
 }
 
 func (f *liveFinder) freshness(head *revision.Head, start instant) freshness {

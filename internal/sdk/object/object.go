@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/base/gencache"
 	"github.com/kvd-io/kvd/internal/base/invalidation"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/sdk/blob"
@@ -117,6 +118,7 @@ func NewNamespace(l Layers) *Namespace {
 		origin:    newLiveOrigin(l),
 		immutable: newImmutableOrigin(l, ns.revisions),
 		ages:      maxAges{ttl: l.MaxAge},
+		s3ETags:   gencache.New[writtenValue, string](maxRememberedKeys, nil),
 	}
 	return ns
 }

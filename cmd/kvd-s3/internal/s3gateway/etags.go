@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/md5"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -42,6 +43,26 @@ func etagFor(info kvd.Info, conditions ...*string) string {
 		}
 	}
 	return etagOf(info)
+}
+
+// storedETag returns the ETag for the response to a write, given the version that the write returned
+// and the ETag that it asked for. The result differs only in an immutable namespace, where writing an
+// object's contents again succeeds but changes nothing, so that the object keeps its first ETag.
+func (r *request) storedETag(bucket, key string, version uint64, requested string) (string, error) {
+	c, err := r.bucket(bucket)
+	if err != nil || !c.Immutable() {
+		return requested, err
+	}
+	info, err := c.Stat(r.ctx, []byte(key))
+	switch {
+	case errors.Is(err, kvd.ErrDenied): // the caller may only write, and so sees no other ETag
+		return requested, nil
+	case ignoreNotFound(err) != nil:
+		return "", err
+	case info.Version != version: // the object has expired
+		return requested, nil
+	}
+	return etagOf(info), nil
 }
 
 // multipartETag returns the ETag that S3 gives an object with the given parts: the MD5 hash of their

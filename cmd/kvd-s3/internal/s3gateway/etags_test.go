@@ -13,6 +13,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/stretchr/testify/require"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/test/framework/s3test"
@@ -367,4 +368,89 @@ func TestDownloadOutlastsTheUpload(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, rest.Body.Close())
 	require.Equal(t, head.ETag, rest.ETag)
+}
+
+// calls returns how many requests for a gRPC method the node has served.
+func (c *cluster) calls(t *testing.T, method string) (n float64) {
+	families, err := c.node.Components().Metrics.Gather()
+	require.NoError(t, err)
+	for _, family := range families {
+		if family.GetName() != "kvd_rpc_total" {
+			continue
+		}
+		for _, m := range family.GetMetric() {
+			for _, label := range m.GetLabel() {
+				if label.GetValue() == method {
+					n += m.GetCounter().GetValue()
+				}
+			}
+		}
+	}
+	return n
+}
+
+func TestETagOfAnUploadIsLookedUpOnce(t *testing.T) {
+	t.Parallel()
+	f := newETagFixture(t, "s3://data")
+	for _, size := range []int{10, 2 * mib} {
+		_, err := f.sdk.Put(t.Context(), []byte("file"), randomBytes(size))
+		require.NoError(t, err)
+		f.flush()
+		before := f.cluster.calls(t, kvdv1.KV_List_FullMethodName)
+		for range 5 {
+			require.Equal(t, http.StatusOK, f.status("HEAD", "/runs/file"))
+			require.Equal(t, http.StatusPartialContent, f.status("GET", "/runs/file", "Range", "bytes=1-2"))
+		}
+		require.EqualValues(t, 1, f.cluster.calls(t, kvdv1.KV_List_FullMethodName)-before)
+		f.requireNoHash("file")
+	}
+}
+
+func TestRewriteOfAnImmutableObjectReportsItsETag(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	c := startNode(t, false)
+	c.create(t, admin.NamespaceSpec{Name: "fixed", Immutable: true})
+	f := &etagFixture{endpoint: c.serve(t, Config{}), cluster: c, sdk: c.dial(t, "fixed"), bucket: "fixed"}
+	data := []byte("contents")
+	require.NoError(t, f.put("store", "source", data))
+	contentType := "application/octet-stream" // the S3 client's default, with which a rewrite must agree
+	_, err := f.sdk.Put(ctx, []byte("sdk"), data, core.ContentType(contentType))
+	require.NoError(t, err)
+
+	for key, want := range map[string]string{"sdk": f.sdkETag("sdk"), "new": md5Of(data)} {
+		put, err := f.PutObject(ctx, &s3.PutObjectInput{Bucket: &f.bucket, Key: &key, Body: bytes.NewReader(data)})
+		require.NoError(t, err)
+		require.Equal(t, quote(want), put.ETag, "put")
+
+		copied, err := f.CopyObject(ctx, &s3.CopyObjectInput{
+			Bucket: &f.bucket, Key: &key, CopySource: new("store/source"),
+		})
+		require.NoError(t, err)
+		require.Equal(t, quote(want), copied.CopyObjectResult.ETag, "copy")
+
+		upload, err := f.CreateMultipartUpload(ctx, &s3.CreateMultipartUploadInput{
+			Bucket: &f.bucket, Key: &key, ContentType: &contentType,
+		})
+		require.NoError(t, err)
+		number := new(int32(1))
+		part, err := f.UploadPart(ctx, &s3.UploadPartInput{
+			Bucket:     &f.bucket,
+			Key:        &key,
+			UploadId:   upload.UploadId,
+			PartNumber: number,
+			Body:       bytes.NewReader(data),
+		})
+		require.NoError(t, err)
+		parts := []types.CompletedPart{{PartNumber: number, ETag: part.ETag}}
+		completed, err := f.CompleteMultipartUpload(ctx, &s3.CompleteMultipartUploadInput{
+			Bucket:          &f.bucket,
+			Key:             &key,
+			UploadId:        upload.UploadId,
+			MultipartUpload: &types.CompletedMultipartUpload{Parts: parts},
+		})
+		require.NoError(t, err)
+		require.Equal(t, quote(want), completed.ETag, "multipart upload")
+		f.requireETag(f.bucket, key, want)
+	}
 }

@@ -44,6 +44,7 @@ type cluster struct {
 	admin   *admin.Client
 	objects *s3test.Memory
 	origin  *s3test.Server
+	node    *server.Node
 }
 
 // startCluster serves the origin as the read-only namespace "cache".
@@ -83,6 +84,7 @@ func startNode(t *testing.T, tokens bool) *cluster {
 	node, err := server.Start(t.Context(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, node.Stop(context.Background())) })
+	c.node = node
 	c.config.Endpoints = []string{node.Address()}
 	c.config.CallTimeout = time.Minute
 	c.admin, err = admin.Dial(c.config.Config)

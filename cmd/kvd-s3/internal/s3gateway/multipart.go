@@ -123,7 +123,11 @@ func (bucketBackend) CompleteMultipartUpload(
 	}
 	// Complete verifies the ETags of the parts, so the object's ETag can be computed from the request.
 	info, err := m.Complete(r.ctx, parts, condition, core.GatewayETag(multipartETag(parts)))
-	return s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quote(etagOf(info))}, "", err
+	if err != nil {
+		return out, "", err
+	}
+	etag, err := r.storedETag(*in.Bucket, *in.Key, info.Version, etagOf(info))
+	return s3response.CompleteMultipartUploadResult{Bucket: in.Bucket, Key: in.Key, ETag: quote(etag)}, "", err
 }
 
 func parseParts(listed []types.CompletedPart) ([]kvd.Part, error) {

@@ -55,6 +55,10 @@ func (bucketBackend) PutObject(
 	if err != nil {
 		return out, err
 	}
+	etag, err = r.storedETag(*in.Bucket, *in.Key, w.Info().Version, etag)
+	if err != nil {
+		return out, err
+	}
 	out = s3response.PutObjectOutput{ETag: *quote(etag), Size: in.ContentLength}
 	if in.ChecksumAlgorithm != "" {
 		out.ChecksumType = types.ChecksumTypeFullObject
@@ -269,9 +273,11 @@ func (bucketBackend) CopyObject(
 	if err != nil {
 		return out, err
 	}
-	out.CopyObjectResult = &s3response.CopyObjectResult{
-		ETag: quote(cmp.Or(src.etag, info.ETag)), LastModified: aws.Time(httpTime(time.Now())),
+	etag, err := r.storedETag(*in.Bucket, *in.Key, info.Version, cmp.Or(src.etag, info.ETag))
+	if err != nil {
+		return out, err
 	}
+	out.CopyObjectResult = &s3response.CopyObjectResult{ETag: quote(etag), LastModified: aws.Time(httpTime(time.Now()))}
 	return out, nil
 }
 
