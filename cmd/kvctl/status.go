@@ -28,11 +28,14 @@ func newStatus(s *settings) *cobra.Command {
 		Use:   "status",
 		Short: "Show who is reading, why a job waits, and the nodes",
 		Long: `Say whether jobs are getting their data and, if a job waits, why. These findings
-are the same as on a node's status page. Then list the clients and the nodes.
-Rates cover the last ten seconds.
+are also on a node's status page. Then list the clients and the nodes. Rates
+cover the last ten seconds.
 
 Any token can see the jobs and clients in the namespaces that it may use. Only
-an operator token can see the cluster's health and the nodes' details.
+an operator token can see the cluster's health and the nodes' details. With any
+other token, the command warns that keys may be unavailable if a server does not
+answer. It cannot see an outage in which all servers answer, such as one that is
+caused by full disks. The status page shows that to any token.
 
 The command also warns of writes that lack copies or are not reaching their
 origin. For each URL that is being written, it shows how far the bucket is

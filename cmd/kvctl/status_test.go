@@ -31,6 +31,7 @@ func TestStatusDoesNotGuessThatNobodyReads(t *testing.T) {
 	out, _, err := newFakeNode(t).run(t, nil, "status")
 	require.NoError(t, err)
 	require.Contains(t, string(out), "Cannot tell who is reading")
+	require.Contains(t, string(out), "The load on node 1 is unknown")
 	require.NotContains(t, string(out), "No job is reading")
 
 	withShell(t, func(t *testing.T, sh shell) {

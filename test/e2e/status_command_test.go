@@ -97,8 +97,32 @@ func TestStatusSaysWhyAJobWaits(t *testing.T) {
 	team, err := admin.Dial(c.config(strings.TrimSpace(readFile(t, tokenFile))).Config)
 	require.NoError(t, err)
 	defer func() { _ = team.Close() }()
-	activity := fmt.Sprint(team.Activity(t.Context(), team.BacklogReport(t.Context()).Nodes))
+	responses, errs := team.Activity(t.Context(), team.BacklogReport(t.Context()).Nodes)
+	require.NoError(t, errors.Join(errs...))
+	activity := fmt.Sprint(responses)
 	require.Contains(t, activity, "vision-reader")
 	require.NotContains(t, activity, "secret")
 	require.NotContains(t, activity, "process_cpu")
+}
+
+// A job's token cannot check the cluster's health, but must not be told that all is well.
+func TestStatusWarnsAJobOfAnOutage(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	const warning = "Cannot tell whether all keys can be read and written"
+	c := newCluster(t, devcluster.Config{Nodes: 3})
+	tokenFile, _ := c.token(t, "job", "default:read")
+	awaitWithin(t, waitTimeout, time.Second, "all nodes accept the token", func() error {
+		if out := c.as(t, tokenFile, "status").stdout; !strings.HasPrefix(out, "No job is reading") {
+			return errors.New(out)
+		}
+		return nil
+	})
+
+	require.NoError(t, c.Node(2).Kill())
+	require.NoError(t, c.Node(3).Kill())
+	out := succeeded(t, c.as(t, tokenFile, "status")).stdout
+	require.True(t, strings.HasPrefix(out, warning), out)
+	require.Contains(t, out, "nodes 2 and 3 did not answer")
+	require.NotContains(t, out, "No job is reading")
 }

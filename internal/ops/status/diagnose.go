@@ -84,20 +84,38 @@ func diagnose(v *View) []Finding {
 	if len(jobs)+len(traffic) == 0 {
 		traffic = []Finding{describeIdle(clients)}
 	}
-	all := slices.Concat(diagnoseCluster(v.Health), jobs, traffic, fallbacks)
-	// While the cluster is unavailable, keep only the problems. The other findings are based on
-	// recent read rates, and the training job may have stalled since those were measured.
-	if v.Health.Verdict == health.Unavailable {
-		all = slices.DeleteFunc(all, func(f Finding) bool { return f.Level == health.Healthy || f.Level == health.Info })
+	found := slices.Concat(jobs, traffic, fallbacks)
+	// While the cluster is or may be unavailable, keep only the problems. The other findings are based
+	// on recent read rates, and the training job may have stalled since those were measured. Likewise,
+	// a node that has not reported its load may be the one that knows of a waiting rank.
+	if v.Health.Verdict == health.Unavailable || len(v.unknownHealth)+len(v.unknownLoad) > 0 {
+		found = slices.DeleteFunc(found, func(f Finding) bool { return f.Level == health.Healthy || f.Level == health.Info })
 	}
+	if len(v.unknownLoad) > 0 {
+		found = append(found, describeUnknownLoad(v.unknownLoad...))
+	}
+	all := slices.Concat(diagnoseCluster(v.Health), found)
 	slices.SortStableFunc(all, func(a, b Finding) int {
 		return cmp.Compare(slices.Index(displayOrder, a.Level), slices.Index(displayOrder, b.Level))
 	})
-	// Checkpoints that are at risk yield only to an outage of the cluster itself.
+	// Checkpoints that are at risk yield only to an outage of the cluster itself, or a suspected one.
 	if v.Health.Verdict == health.Unavailable {
 		return slices.Insert(all, 1, writes...)
 	}
-	return append(writes, all...)
+	return slices.Concat(describeUnknownHealth(v.unknownHealth), writes, all)
+}
+
+// describeUnknownHealth has a finding if there are reasons to suspect an outage.
+func describeUnknownHealth(reasons []string) []Finding {
+	if len(reasons) == 0 {
+		return nil
+	}
+	return []Finding{newFinding(health.Degraded, "health_unknown",
+		"Cannot tell whether all keys can be read and written", reasons...)}
+}
+
+func describeUnknownLoad(reasons ...string) Finding {
+	return newFinding(health.Info, "unknown", "Cannot tell who is reading", reasons...)
 }
 
 // subject names the namespace at the start of a sentence.

@@ -6,8 +6,9 @@ package status
 
 import (
 	"context"
-	"errors"
-	"slices"
+	"fmt"
+
+	"github.com/dustin/go-humanize/english"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/ops/health"
@@ -20,6 +21,7 @@ type Snapshot struct {
 
 	health   health.Report             // has no verdict unless the caller is an operator
 	activity []*kvdv1.ActivityResponse // parallel to Cluster.Nodes; nil for a node that failed
+	failures []error                   // parallel to Cluster.Nodes; why a node's activity is nil
 }
 
 // Collect queries all members. If the client is an operator, Collect checks their health exactly as kvctl
@@ -35,7 +37,7 @@ func Collect(ctx context.Context, a *admin.Client, operator bool) (*Snapshot, er
 	} else {
 		s.Cluster = a.BacklogReport(ctx)
 	}
-	s.activity = a.Activity(ctx, s.Cluster.Nodes)
+	s.activity, s.failures = a.Activity(ctx, s.Cluster.Nodes)
 	return s, nil
 }
 
@@ -49,7 +51,8 @@ func (s *Snapshot) OwnView(ctx context.Context, a *admin.Client) *View {
 	namespaces, err := s.activeNamespaces(ctx, a)
 	v := NewView(s, s.HasHealth(), namespaces)
 	if err != nil {
-		v.Findings = append(diagnoseCluster(v.Health), Unknown(err))
+		v.unknownLoad = append(v.unknownLoad, err.Error())
+		v.Findings = diagnose(v)
 	}
 	return v
 }
@@ -59,13 +62,56 @@ func (s *Snapshot) activeNamespaces(ctx context.Context, a *admin.Client) ([]*kv
 	if s.Cluster.MembersErr != nil { // the meta group has just failed to answer, so do not wait for it again
 		return nil, s.Cluster.MembersErr
 	}
-	if !slices.ContainsFunc(s.activity, func(a *kvdv1.ActivityResponse) bool { return a != nil }) {
-		return nil, errors.New("no node has reported its load")
-	}
 	return a.NamespaceInfos(ctx)
 }
 
-// Unknown returns the finding for an error that hides who is reading.
-func Unknown(err error) Finding {
-	return newFinding(health.Info, "unknown", "Cannot tell who is reading", err.Error())
+// explainUnknownHealth returns the reasons to suspect an outage, if s has no verdict that would confirm
+// one. Only an operator may see which nodes hold a shard, so any server that does not answer may have
+// cost a shard its quorum. Cache nodes hold no shards, and neither does an endpoint that is no member.
+func (s *Snapshot) explainUnknownHealth() []string {
+	if s.HasHealth() {
+		return nil
+	}
+	caches := health.CacheNodes(s.Cluster)
+	var ids []string
+	for i, err := range s.failures {
+		if id := s.Cluster.Nodes[i].NodeID; err != nil && id != 0 && !caches[id] {
+			ids = append(ids, fmt.Sprint(id))
+		}
+	}
+	if len(ids) == 0 {
+		return nil
+	}
+	return []string{
+		"Some keys may be unavailable, because " + nameNodes(ids) + " did not answer.",
+		"To find out, ask an operator to run kvctl cluster health.",
+	}
 }
+
+// explainUnknownLoad names the members that are running but have not reported their load. If withCause
+// is set, it adds the first node's error, which may contain the node's address.
+func (s *Snapshot) explainUnknownLoad(withCause bool) []string {
+	var ids, causes []string
+	for i, err := range s.failures {
+		if n := s.Cluster.Nodes[i]; err != nil && n.NodeID != 0 && n.Err == nil && !n.Starting {
+			ids = append(ids, fmt.Sprint(n.NodeID))
+			causes = append(causes, err.Error())
+		}
+	}
+	if len(ids) == 0 {
+		return nil
+	}
+	details := []string{"The load on " + nameNodes(ids) + " is unknown, so jobs and clients may be missing."}
+	if withCause {
+		details = append(details, causes[0])
+	}
+	return details
+}
+
+// nameNodes returns a phrase such as "nodes 2 and 3".
+func nameNodes(ids []string) string {
+	return english.PluralWord(len(ids), "node", "nodes") + " " + english.WordSeries(ids, "and")
+}
+
+// Unknown returns the finding for an error that hides who is reading.
+func Unknown(err error) Finding { return describeUnknownLoad(err.Error()) }

@@ -22,6 +22,9 @@ type View struct {
 	Nodes      []nodeView       `json:"nodes,omitempty"`
 	Clients    []*clientView    `json:"clients,omitempty"`
 	Ranks      []*rankView      `json:"ranks,omitempty"`
+
+	unknownHealth []string // why there may be an outage, although Health has no verdict
+	unknownLoad   []string // why jobs and clients may be missing
 }
 
 // A flow is a kind of traffic.
@@ -344,6 +347,9 @@ func NewView(s *Snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *Vie
 	slices.SortStableFunc(v.Clients, func(a, b *clientView) int {
 		return cmp.Or(cmp.Compare(b.Fallback, a.Fallback), cmp.Compare(a.Name, b.Name))
 	})
+	v.unknownHealth = s.explainUnknownHealth()
+	// A snapshot without health was collected with the user's own token, so its errors reveal nothing.
+	v.unknownLoad = s.explainUnknownLoad(operator || !s.HasHealth())
 	v.Findings = diagnose(v)
 	return v
 }

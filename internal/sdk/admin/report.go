@@ -104,25 +104,32 @@ func (a *Client) BacklogReport(ctx context.Context) ClusterReport {
 }
 
 // Activity concurrently fetches the recent load on each of the given nodes, in the namespaces that the
-// caller may use. The result is parallel to nodes. It has nil for a node that already has an error, fails,
-// or does not respond within ConnectTimeout.
-func (a *Client) Activity(ctx context.Context, nodes []NodeReport) []*kvdv1.ActivityResponse {
+// caller may use. Both results are parallel to nodes, and each node has either a response or an
+// error. A node that already has an error is not asked again, and the others have ConnectTimeout to
+// respond.
+func (a *Client) Activity(ctx context.Context, nodes []NodeReport) ([]*kvdv1.ActivityResponse, []error) {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.ConnectTimeout)
 	defer cancel()
 	responses := make([]*kvdv1.ActivityResponse, len(nodes))
+	errs := make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
-		if n.Err != nil {
-			continue
-		}
-		wg.Go(func() {
-			if r, err := a.pool.Get(n.Address); err == nil {
-				responses[i], _ = r.Monitor.Activity(ctx, &kvdv1.ActivityRequest{})
-			}
-		})
+		wg.Go(func() { responses[i], errs[i] = a.fetchActivity(ctx, n) })
 	}
 	wg.Wait()
-	return responses
+	return responses, errs
+}
+
+func (a *Client) fetchActivity(ctx context.Context, n NodeReport) (*kvdv1.ActivityResponse, error) {
+	if n.Err != nil {
+		return nil, n.Err
+	}
+	r, err := a.pool.Get(n.Address)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := r.Monitor.Activity(ctx, &kvdv1.ActivityRequest{})
+	return resp, conn.FromRPC(r.Addr, err)
 }
 
 // check verifies that the nodes belong to one cluster and authorized the caller. It also sets
