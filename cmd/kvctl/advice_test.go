@@ -15,7 +15,7 @@ import (
 var (
 	endOfCommand  = regexp.MustCompile(`\.| and | or | kvctl `)
 	commentOrJoin = regexp.MustCompile(`(?m)^\s*//.*|" ?\+\n\s*"`)
-	advice        = regexp.MustCompile(`\b(?:run|see|use|with|from|check) kvctl ([^";,:()\\\n` + "`" + `]+)`)
+	advice        = regexp.MustCompile(`\b(?:run|see|use|with|from|check):? kvctl ([^";,:()\\\n` + "`" + `]+)`)
 )
 
 // TestAdviceNamesRealCommands checks the commands and flags that kvd's messages recommend.

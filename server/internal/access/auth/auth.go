@@ -233,7 +233,7 @@ func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
 	token := a.Tokens.FindAccount(account)
 	if token == nil {
 		denial := denied("service account %s has no grants; ask an operator to add it to the chart's grants, "+
-			"or if it has none, to run kvctl grant %[1]s URL:read", account)
+			"or if it has none, to run: kvctl grant %[1]s URL:read", account)
 		return nil, unknownTokenError{denial: denial}
 	}
 	return token, nil

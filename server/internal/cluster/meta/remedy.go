@@ -55,8 +55,8 @@ func (t *Token) GrantRemedy(scope string, want Right) string {
 	}
 	grant := formatGrant(scope, want)
 	if t.IsAccount() {
-		return fmt.Sprintf("ask an operator to add %s to the chart's grants, or if it has none, to run kvctl grant %s %[1]s",
-			grant, t.Name())
+		return fmt.Sprintf("ask an operator to add %s to the chart's grants, or if it has none, "+
+			"to run: kvctl grant %s %[1]s", grant, t.Name())
 	}
 	// Names are unique, and the old token is in use until the new one has replaced it.
 	remedy := fmt.Sprintf("ask an operator to replace the token, and then to revoke it: kvctl token create %.50s-%.4s",

@@ -1,13 +1,16 @@
 package meta
 
 import (
+	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 )
 
 func TestGrantRemedyKeepsWhatTheTokenHas(t *testing.T) {
@@ -27,4 +30,16 @@ func TestGrantRemedyKeepsWhatTheTokenHas(t *testing.T) {
 
 	info.Name = "team/job"
 	require.Contains(t, token.GrantRemedy("data", RightWrite), "kvctl grant team/job data:read,write")
+}
+
+func TestGrantRemedyOfAnAccountCanBePasted(t *testing.T) {
+	token := &Token{Record: &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Name: "team/job"}}}
+	for width := 40; width <= 120; width++ {
+		var screen strings.Builder
+		out := terminal.NewWriter(&screen)
+		out.Width = width
+		_, err := fmt.Fprintln(out, token.GrantRemedy("s3://bucket/data/", RightRead))
+		require.NoError(t, err)
+		require.Contains(t, screen.String(), "kvctl grant team/job s3://bucket/data/:read\n", "%d columns", width)
+	}
 }
