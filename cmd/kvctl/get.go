@@ -10,6 +10,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/dustin/go-humanize"
@@ -29,7 +30,8 @@ func newGet(s *settings) *cobra.Command {
 		Short: "Print a value, or all values with a prefix",
 		Long: `Write the raw value to standard output or to a file. With -o json, the value is
 base64-encoded. With -v, also say which transport carried the value, and why if
-the transport is a slow one.
+the transport is a slow one. With -vv, print debug logs as well. They appear
+while the value is being read, so they help if a get hangs.
 
 With --prefix, print each matching key on a line, followed by its value and a
 newline. With -o json, print one object for each key. The values are read one at
@@ -56,10 +58,29 @@ may still return v1.`,
 	cmd.Flags().StringVar(&g.file, "file", "",
 		"write the value to this file, replacing it atomically and keeping its permissions")
 	// This flag hides the global one, whose log lines would bury the value.
-	cmd.Flags().BoolVarP(&g.explain, "verbose", "v", false, "say on standard error how the value was read")
+	verbose := cmd.Flags().VarPF(verbosity{explain: &g.explain, debug: &s.verbose}, "verbose", "v",
+		"say on standard error how the value was read; -vv also prints debug logs")
+	verbose.NoOptDefVal = "true"
 	addConsistencyFlag(cmd, &consistency)
 	addRevisionFlag(cmd, &g.revision)
 	return cmd
+}
+
+// verbosity is a boolean flag that sets explain when it is given once, and debug too when it is repeated.
+// pflag's counting flag would reject --verbose=true and --verbose=false.
+type verbosity struct{ explain, debug *bool }
+
+func (v verbosity) Type() string   { return "bool" }
+func (v verbosity) String() string { return strconv.FormatBool(*v.explain) }
+
+func (v verbosity) Set(value string) error {
+	on, err := strconv.ParseBool(value)
+	if err != nil {
+		return err
+	}
+	*v.debug = on && *v.explain
+	*v.explain = on
+	return nil
 }
 
 // getter holds the flags of "kvctl get".

@@ -2,6 +2,7 @@ package main
 
 import (
 	"io"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/server/servertest"
 )
 
 type stringFile struct{ *strings.Reader }
@@ -105,6 +107,33 @@ func TestGetExplainsOnALineOfItsOwn(t *testing.T) {
 			r := sh.try("get k -v")
 			require.Equal(t, value, r.stdout)
 			require.Regexp(t, `^hello\nserved via`, r.stdout+r.stderr)
+		}
+	})
+}
+
+func TestGetVerbosity(t *testing.T) {
+	withShell(t, func(t *testing.T, sh shell) {
+		sh.run("put k v")
+		for line, want := range map[string]struct{ explains, logs bool }{
+			"get k":                     {},
+			"get k -v":                  {explains: true},
+			"-v get k":                  {explains: true},
+			"get k --verbose":           {explains: true},
+			"get k --verbose=true":      {explains: true},
+			"get k -vv --verbose=false": {},
+			"get k -vv":                 {explains: true, logs: true},
+			"-vv get k":                 {explains: true, logs: true},
+			"-v get k --verbose":        {explains: true, logs: true},
+		} {
+			var stderr strings.Builder
+			s := &settings{dialer: servertest.Dial}
+			root := newRootWith(s)
+			root.SetOut(io.Discard)
+			root.SetErr(&stderr)
+			root.SetArgs(strings.Fields("--transport=grpc --endpoints=" + sh.endpoint + " " + line))
+			require.NoError(t, execute(t.Context(), root), line)
+			require.Equal(t, want.explains, strings.Contains(stderr.String(), "served via"), line)
+			require.Equal(t, want.logs, s.config().Logger.Enabled(t.Context(), slog.LevelDebug), line)
 		}
 	})
 }
