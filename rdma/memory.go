@@ -14,6 +14,10 @@ import (
 // name. Every amd64 and arm64 kernel offers this size, whatever its default for reserved pages.
 const ReservedPageSize = 2 << 20
 
+// DefaultRegionSize is the size in bytes of the regions that hold most of a node's memory, unless
+// the node is configured otherwise.
+const DefaultRegionSize = 64 << 20
+
 // TransparentPageSize returns the size in bytes of the kernel's transparent huge pages. It is 2 MiB
 // on a kernel with pages of 4 KiB, 32 MiB with pages of 16 KiB, and 512 MiB with pages of 64 KiB.
 func TransparentPageSize() uint64 {
@@ -83,8 +87,9 @@ func (m *Memory) TakeFD() int {
 	return fd
 }
 
-// SmallPageBytes returns how much of the memory Populate has failed to put in huge pages. It leaves out
-// a remainder that is too short for one.
+// SmallPageBytes returns how much of the memory Populate has failed to put in huge pages. That
+// includes memory that is too short for a transparent huge page, such as 64 MiB on a kernel whose
+// huge pages have 512 MiB. It leaves out a remainder that is too short even for a reserved page.
 func (m *Memory) SmallPageBytes() uint64 { return m.small.Load() }
 
 // Populate faults in the given range of bytes, extended to multiples of 2 MiB, without changing its
@@ -112,8 +117,15 @@ func (m *Memory) Populate(offset, length uint64) {
 			}
 		})
 	}
+	collapsibleBytes := m.size / huge * huge
 	for at := start; at < end; at += populateStep {
-		m.populated[at/populateStep].Do(func() { faultIn(m.bytes[at:min(at+populateStep, end)]) })
+		m.populated[at/populateStep].Do(func() {
+			step := m.bytes[at:min(at+populateStep, end)]
+			faultIn(step)
+			if at >= collapsibleBytes && len(step) >= ReservedPageSize {
+				m.small.Add(uint64(len(step)))
+			}
+		})
 	}
 }
 

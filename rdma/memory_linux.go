@@ -64,9 +64,13 @@ func MapMemory(name string, fd int) (*Memory, error) {
 	return m, nil
 }
 
-// FormsHugePages reports whether the kernel forms transparent huge pages in shareable memory. It tries
-// one, because that depends on the kernel's version, several settings and any seccomp filter.
+// FormsHugePages reports whether the kernel forms transparent huge pages in a shareable region of
+// DefaultRegionSize bytes. If such a page fits, FormsHugePages tries one, because the answer depends
+// on the kernel's version, several settings and any seccomp filter.
 func FormsHugePages() bool {
+	if TransparentPageSize() > DefaultRegionSize {
+		return false
+	}
 	m, err := allocRegular("kvd-huge-page", TransparentPageSize(), MemoryOptions{HugePages: true, Shareable: true})
 	if err != nil {
 		return false

@@ -180,7 +180,30 @@ func TestPopulateWithLargePages(t *testing.T) {
 	require.Equal(t, 1, len(collapsed))
 	require.Equal(t, huge, len(collapsed[0]))
 	require.Zero(t, uintptr(unsafe.Pointer(&collapsed[0][0]))%huge)
-	require.EqualValues(t, huge, m.SmallPageBytes())
+	require.Equal(t, m.Size(), m.SmallPageBytes())
+}
+
+// On a kernel with pages of 64 KiB, a region has small pages even if the kernel grants every request
+// for a huge page.
+func TestRegionSmallerThanHugePage(t *testing.T) {
+	defer func(actual uint64) { pageSize = actual }(pageSize)
+	pageSize = 64 << 10
+	calls := 0
+	defer func() { madvise = unix.Madvise }()
+	madvise = func([]byte, int) error {
+		calls++
+		return nil
+	}
+	require.False(t, FormsHugePages())
+	require.Zero(t, calls, "a probe would clear 512 MiB")
+
+	m, err := AllocMemory("region", DefaultRegionSize, MemoryOptions{Shareable: true})
+	require.NoError(t, err)
+	defer func() { require.NoError(t, m.Free()) }()
+	m.Populate(0, 1)
+	require.EqualValues(t, populateStep, m.SmallPageBytes())
+	m.Populate(0, m.Size())
+	require.Equal(t, m.Size(), m.SmallPageBytes())
 }
 
 // Reserved pages of ReservedPageSize are used even if the kernel's default huge page has another

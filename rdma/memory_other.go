@@ -24,7 +24,8 @@ func collapse([]byte) (isHuge bool) { return false }
 
 func faultIn([]byte) {}
 
-// FormsHugePages reports whether the kernel forms transparent huge pages in shareable memory.
+// FormsHugePages reports whether the kernel forms transparent huge pages in a shareable region of
+// DefaultRegionSize bytes.
 func FormsHugePages() bool { return false }
 
 // GetsReservedPages reports whether this process can take a reserved huge page.

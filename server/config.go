@@ -267,7 +267,7 @@ func (c Config) withDefaults() Config {
 	c.Replication = cmp.Or(c.Replication, 3)
 	c.ReplaceAfter = cmp.Or(c.ReplaceAfter, 10*time.Minute)
 	c.ArenaBytes = cmp.Or(c.ArenaBytes, c.Memory.Arena, 1<<30)
-	c.MaxRegionBytes = cmp.Or(c.MaxRegionBytes, 64<<20)
+	c.MaxRegionBytes = cmp.Or(c.MaxRegionBytes, rdma.DefaultRegionSize)
 	c.MemoryReuseDelay = cmp.Or(c.MemoryReuseDelay, 10*time.Second)
 	c.CacheBytes = cmp.Or(c.CacheBytes, int64(c.Memory.BlockCache), 64<<20)
 	c.MaxInlineBytes = cmp.Or(c.MaxInlineBytes, 1<<20)

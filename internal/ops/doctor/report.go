@@ -75,7 +75,7 @@ type Host struct {
 	HugePages   []HugePages `json:"huge_pages"`
 	THP         string      `json:"transparent_huge_pages"`        // always, madvise or never
 	THPShared   string      `json:"transparent_huge_pages_shared"` // the mode for shared memory
-	// SmallPages is true if the kernel has failed to form a transparent huge page in shared memory.
+	// SmallPages is true if the kernel forms no transparent huge pages in a node's regions.
 	SmallPages bool        `json:"small_pages"`
 	NUMA       []NUMANode  `json:"numa_nodes"`
 	Interfaces []Interface `json:"interfaces"` // network interfaces that are up

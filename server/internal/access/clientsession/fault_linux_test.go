@@ -13,7 +13,7 @@ func TestSmallPagesAreReported(t *testing.T) {
 	e, _, memory := newFakeExporter(t)
 	_, err := e.domain(1, "fake")
 	require.NoError(t, err)
-	short := memory(rdma.TransparentPageSize() / 2)
+	short := memory(rdma.ReservedPageSize / 2)
 	short.Populate(0, short.Size())
 	require.NoError(t, e.AddRegion(1, 1, short))
 	require.False(t, e.hasSmallPages("fake"), "a short region cannot have a huge page")
