@@ -102,16 +102,8 @@ func nodeDevices() (verbs.Provider, error) {
 	var devices verbs.Provider
 	fs := pflag.NewFlagSet("", pflag.ContinueOnError)
 	cliflags.DefineRDMA(fs, &devices)
-	var errs []error
-	fs.VisitAll(func(f *pflag.Flag) {
-		name := "KVD_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
-		if value := os.Getenv(name); value != "" {
-			if err := f.Value.Set(value); err != nil {
-				errs = append(errs, fmt.Errorf("%s=%q: %w", name, value, err))
-			}
-		}
-	})
-	return devices, errors.Join(errs...)
+	_, err := cliflags.LoadEnv(fs, os.Environ()) // the unknown variables are a node's other settings
+	return devices, err
 }
 
 func readTarget(cmd *cobra.Command, address string, duration time.Duration) error {

@@ -8,6 +8,8 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // Out-of-range durations are rejected, whether set by flag or environment variable.
@@ -43,7 +45,7 @@ func TestDurationLimits(t *testing.T) {
 			require.ErrorContains(t, err, want)
 			require.Equal(t, exitUsage, exitCode(err))
 
-			t.Setenv(envName(name), value)
+			t.Setenv(cliflags.EnvName(name), value)
 			root = newRoot()
 			root.SetArgs([]string{"start", "--log-level", "error"})
 			require.EqualError(t, root.ExecuteContext(t.Context()), err.Error())

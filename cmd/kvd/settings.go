@@ -6,7 +6,6 @@ import (
 	"io"
 	"os"
 	"slices"
-	"sort"
 	"strings"
 
 	"github.com/spf13/pflag"
@@ -18,8 +17,6 @@ import (
 // Every setting can come from a flag (--max-inline-size), the environment (KVD_MAX_INLINE_SIZE) or
 // the configuration file (max-inline-size), in that order of precedence.
 
-const envPrefix = "KVD_"
-
 // clientVariables lists the environment variables that configure kvctl and the SDKs. They are often
 // set in a node's environment too, so kvd does not report them as unknown.
 var clientVariables = []string{
@@ -27,35 +24,15 @@ var clientVariables = []string{
 	"KVD_CACHE_DIR", "KVD_CACHE_SIZE", "KVD_CACHE_MEMORY", "KVD_USE_CLUSTER_STORE",
 }
 
-func envName(flag string) string {
-	return envPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
-}
-
 // loadSettings fills unset flags from the environment and the configuration file. It returns the
 // names of unknown KVD_ variables. They are not an error, because Kubernetes injects such variables
 // for a service named kvd.
 func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []string, err error) {
-	given := map[string]bool{}
-	fs.Visit(func(f *pflag.Flag) { given[f.Name] = true })
-	for _, kv := range environ {
-		name, value, _ := strings.Cut(kv, "=")
-		if !strings.HasPrefix(name, envPrefix) || name == envName("config") || slices.Contains(clientVariables, name) {
-			continue // unrelated, handled by the caller, or meant for kvctl
-		}
-		f := fs.Lookup(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, envPrefix)), "_", "-"))
-		if f == nil {
-			unknown = append(unknown, name)
-			continue
-		}
-		if given[f.Name] {
-			continue
-		}
-		if err := fs.Set(f.Name, value); err != nil {
-			return nil, cliflags.Usagef("%s=%q: %w", name, value, cliflags.ValueError(err))
-		}
-		given[f.Name] = true
+	ignored := append([]string{cliflags.EnvName("config")}, clientVariables...) // the caller finds the file
+	unknown, err = cliflags.LoadEnv(fs, environ, ignored...)
+	if err != nil {
+		return nil, err
 	}
-	sort.Strings(unknown)
 	if file == "" {
 		return unknown, nil
 	}
@@ -63,6 +40,8 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []s
 	if err != nil {
 		return nil, cliflags.Usagef("read configuration file: %w", err)
 	}
+	given := map[string]bool{}
+	fs.Visit(func(f *pflag.Flag) { given[f.Name] = true })
 	return unknown, loadFile(fs, given, file, content)
 }
 

@@ -188,7 +188,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"how long to listen for the servers of an earlier cluster before creating one")
 		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
 			"balance replicas and leaders only on kvctl cluster rebalance; repairs and drains still run")
-		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
+		fs.Var(newBytes(&s.MaxRegionBytes, rdma.DefaultRegionSize), "max-region-size",
+			"maximum size of one registered memory region")
 		fs.DurationVar(&s.MemoryReuseDelay, "memory-reuse-delay", 10*time.Second,
 			"how long freed memory stays unused before it is repurposed; must exceed the duration of the slowest client READ")
 		fs.Var(newBytes(&s.sizes.BlockCache, 0), "block-cache-size",
@@ -254,7 +255,7 @@ whether its data is still needed. It then exits with code 5 if it has any data.`
 
 func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if s.file == "" {
-		s.file = os.Getenv(envName("config"))
+		s.file = os.Getenv(cliflags.EnvName("config"))
 	}
 	unknown, err := loadSettings(fs, s.file, os.Environ())
 	if err != nil {
