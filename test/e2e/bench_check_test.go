@@ -58,9 +58,12 @@ func benchHosts(t *testing.T, addresses []string, envByHost map[string][]string)
 	return out, report
 }
 
+// lastDevice is the number of the second device of a host in benchCards.
+const lastDevice = 1
+
 // benchCards runs kvctl bench --hosts on hosts 127.0.0.1, 127.0.0.2 and so on. Each has two devices that reorder
-// READs as far as they may, and configure is called with the last device of the first host.
-func benchCards(t *testing.T, hosts int, configure func(*fakeverbs.Device)) (result, doctor.SiteReport) {
+// READs as far as they may, and configure is called with the first host.
+func benchCards(t *testing.T, hosts int, configure func(*fakeverbs.Host)) (result, doctor.SiteReport) {
 	t.Helper()
 	rails := []fakeverbs.Port{{Network: 0, UnknownSpeed: true}, {Network: 1, UnknownSpeed: true}}
 	fabric := fakeverbs.New(t)
@@ -72,7 +75,7 @@ func benchCards(t *testing.T, hosts int, configure func(*fakeverbs.Device)) (res
 			host.Device(device).Reorders.Store(1)
 		}
 		if i == 0 {
-			configure(host.Device(len(rails) - 1))
+			configure(host)
 		}
 		name := fmt.Sprint("127.0.0.", i+1)
 		_, port, _ := net.SplitHostPort(nodeAddress(t))
@@ -84,7 +87,7 @@ func benchCards(t *testing.T, hosts int, configure func(*fakeverbs.Device)) (res
 
 func TestCheckPassesCorrectCards(t *testing.T) {
 	testutil.Slow(t)
-	out, report := benchCards(t, 3, func(*fakeverbs.Device) {})
+	out, report := benchCards(t, 3, func(*fakeverbs.Host) {})
 	require.Zero(t, out.code, out.text())
 	require.Len(t, report.Assumptions, 3)
 	for _, a := range report.Assumptions {
@@ -124,7 +127,7 @@ func TestCheckNamesViolatedAssumption(t *testing.T) {
 		},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			out, report := benchCards(t, 2, test.fault)
+			out, report := benchCards(t, 2, func(h *fakeverbs.Host) { test.fault(h.Device(lastDevice)) })
 			require.Equal(t, doctorFoundProblems, out.code, out.text())
 			require.Empty(t, report.Errors)
 			require.Contains(t, out.stdout, test.assumption+": failed.")
@@ -135,6 +138,27 @@ func TestCheckNamesViolatedAssumption(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// A faulty device that carries no READ shows no violation, but it must not pass.
+func TestCheckNamesUnreachableDevice(t *testing.T) {
+	testutil.Slow(t)
+	out, report := benchCards(t, 2, func(h *fakeverbs.Host) {
+		h.Port(lastDevice).Silent.Store(1)
+		h.Device(lastDevice).TearsWords.Store(1)
+	})
+	require.Len(t, report.Assumptions, 3)
+	require.Len(t, report.Hosts, 2, out.text())
+	unreachable := report.Hosts[0].RDMA.Devices[lastDevice].Name + " of 127.0.0.1"
+	for _, a := range report.Assumptions {
+		require.Positive(t, a.Trials, a.Name)
+		require.Equal(t, doctor.NotExercised, a.Verdict, a.Name)
+		require.Contains(t, a.Detail, unreachable)
+	}
+	for _, c := range report.Checks {
+		require.Len(t, c.Rails, 1)
+		require.NotEmpty(t, c.RailError)
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/bench"
 	"github.com/kvd-io/kvd/internal/ops/rdmacheck"
+	"github.com/kvd-io/kvd/rdma"
 )
 
 // A Check holds what one host has observed while it read the memory of another.
@@ -29,11 +30,11 @@ func (c Check) path() string { return c.Reader + " to " + c.Target }
 type Verdict string
 
 const (
-	// Passed means that every check could have shown a violation, and none did.
+	// Passed means that every check and every device in use could have shown a violation, and none did.
 	Passed Verdict = "passed"
 	// Failed means that some check has shown a violation.
 	Failed Verdict = "failed"
-	// NotExercised means that no check has shown a violation, but that some could not have.
+	// NotExercised means that no check has shown a violation, but that some check or device could not have.
 	NotExercised Verdict = "not exercised"
 )
 
@@ -53,9 +54,11 @@ const (
 	CrashRevokesReading = "A crashed node's memory is unreadable"
 )
 
-// summarize judges each assumption.
-func summarize(checks []Check) []Assumption {
-	fence := judge(FenceOrdersReads, checks, func(c Check) rdmacheck.Tally { return c.Fenced })
+// summarize judges each assumption. The hosts' reports say which devices the checks should have covered.
+func summarize(checks []Check, hosts []Report) []Assumption {
+	unread := untestedDevices(checks, hosts, func(c Check) []rdma.Rail { return c.Rails })
+	uncrashed := untestedDevices(checks, hosts, func(c Check) []rdma.Rail { return c.CrashRails })
+	fence := judge(FenceOrdersReads, checks, unread, func(c Check) rdmacheck.Tally { return c.Fenced })
 	if fence.Verdict == Passed {
 		inOrder := pathsWhere(checks, func(c Check) bool { return c.Unfenced.Violations == 0 })
 		if inOrder != "" {
@@ -65,12 +68,39 @@ func summarize(checks []Check) []Assumption {
 	}
 	return []Assumption{
 		fence,
-		judge(WordsAreWhole, checks, func(c Check) rdmacheck.Tally { return c.Words }),
-		judge(CrashRevokesReading, checks, func(c Check) rdmacheck.Tally { return c.Crashes }),
+		judge(WordsAreWhole, checks, unread, func(c Check) rdmacheck.Tally { return c.Words }),
+		judge(CrashRevokesReading, checks, uncrashed, func(c Check) rdmacheck.Tally { return c.Crashes }),
 	}
 }
 
-func judge(name string, checks []Check, tallyOf func(Check) rdmacheck.Tally) Assumption {
+// untestedDevices describes the devices that the hosts use, but that have not both sent and served READs on
+// the given rails. A device may be faulty in only one of these roles. For example, a host with two ports
+// needs only one of them to read a host with one port.
+func untestedDevices(checks []Check, hosts []Report, railsOf func(Check) []rdma.Rail) []string {
+	type device struct{ host, name string }
+	sent := map[device]bool{}
+	served := map[device]bool{}
+	for _, c := range checks {
+		for _, rail := range railsOf(c) {
+			sent[device{c.Reader, rail.Device}] = true
+			served[device{c.Target, rail.RemoteDevice}] = true
+		}
+	}
+	var untested []string
+	for _, r := range hosts {
+		for _, d := range r.RDMA.Devices {
+			key := device{r.Host.Name, d.Name}
+			description := d.Name + " of " + r.Host.Name
+			tested := sent[key] && served[key]
+			if d.Used && !tested && !slices.Contains(untested, description) { // a host may run several nodes
+				untested = append(untested, description)
+			}
+		}
+	}
+	return untested
+}
+
+func judge(name string, checks []Check, untested []string, tallyOf func(Check) rdmacheck.Tally) Assumption {
 	a := Assumption{Name: name, Verdict: Passed}
 	for _, c := range checks {
 		a.Trials += tallyOf(c).Trials
@@ -88,6 +118,9 @@ func judge(name string, checks []Check, tallyOf func(Check) rdmacheck.Tally) Ass
 	case untried != "":
 		a.Verdict = NotExercised
 		a.Detail = "There were no trials from " + untried + "."
+	case len(untested) > 0:
+		a.Verdict = NotExercised
+		a.Detail = "The trials did not both send and serve READs through " + english.WordSeries(untested, "and") + "."
 	}
 	return a
 }
@@ -126,6 +159,9 @@ func (r *SiteReport) Print(w io.Writer) {
 	}
 	for _, host := range r.Hosts {
 		p.line("%s: %s", host.Host.Name, host.Summary())
+	}
+	for _, f := range r.Findings {
+		p.line("%s: %s; %s", f.Level, f.Message, f.Remedy)
 	}
 	for _, message := range r.Errors {
 		p.line("problem: %s", message)
@@ -172,6 +208,9 @@ func (p printer) assumptions(r *SiteReport) {
 		if c.Unsupported != "" {
 			p.line("No RDMA from %s: %s", c.path(), c.Unsupported)
 		}
+		if c.RailError != "" {
+			p.line("Some rails from %s failed: %s", c.path(), strings.ReplaceAll(c.RailError, "\n", "; "))
+		}
 	}
 	if unfenced.Violations > 0 {
 		p.line("Without a fence, %s of %s trials were out of order, which is allowed.",
@@ -181,6 +220,11 @@ func (p printer) assumptions(r *SiteReport) {
 }
 
 func (p printer) failover(f *bench.Failover) {
+	if f.LeaderMoves == 0 {
+		p.line("All %s gets over %s were correct while a node was killed. Moving leaders was not exercised, "+
+			"because the cluster declined every move.", humanize.Comma(f.Gets), describeTransports(f.Traffic))
+		return
+	}
 	p.line("All %s gets over %s were correct while leaders moved %s and a node was killed.",
 		humanize.Comma(f.Gets), describeTransports(f.Traffic), english.Plural(f.LeaderMoves, "time", ""))
 }

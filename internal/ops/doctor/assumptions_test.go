@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/bench"
 	"github.com/kvd-io/kvd/internal/ops/rdmacheck"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -53,7 +54,7 @@ func TestSummarize(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			checks := []Check{passingCheck("a", "b"), passingCheck("b", "a")}
 			test.change(&checks[1])
-			r := SiteReport{Assumptions: summarize(checks)}
+			r := SiteReport{Assumptions: summarize(checks, nil)}
 			healthy := true
 			for i, a := range r.Assumptions {
 				require.Equal(t, test.want[i], a.Verdict, a.Name)
@@ -63,8 +64,44 @@ func TestSummarize(t *testing.T) {
 			require.Equal(t, healthy, r.Healthy())
 		})
 	}
-	for _, a := range summarize(nil) {
+	for _, a := range summarize(nil, nil) {
 		require.Equal(t, NotExercised, a.Verdict)
+	}
+}
+
+func TestSummarizeNamesUntestedDevices(t *testing.T) {
+	both := []rdma.Rail{{Device: "d0", RemoteDevice: "d0"}, {Device: "d1", RemoteDevice: "d1"}}
+	devices := verbs.Report{Devices: []verbs.Device{{Name: "d0", Used: true}, {Name: "d1", Used: true}, {Name: "d2"}}}
+	hosts := []Report{{Host: Host{Name: "a"}, RDMA: devices}, {Host: Host{Name: "b"}, RDMA: devices}}
+	for _, test := range []struct {
+		name   string
+		change func(*Check) // the check from b to a
+		want   []Verdict
+	}{
+		{name: "all rails", change: func(*Check) {}, want: []Verdict{Passed, Passed, Passed}},
+		{
+			name:   "counters on one rail",
+			change: func(c *Check) { c.Rails = both[:1] },
+			want:   []Verdict{NotExercised, NotExercised, Passed},
+		},
+		{
+			name:   "crashes on one rail",
+			change: func(c *Check) { c.CrashRails = both[:1] },
+			want:   []Verdict{Passed, Passed, NotExercised},
+		},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			checks := []Check{passingCheck("a", "b"), passingCheck("b", "a")}
+			for i := range checks {
+				checks[i].Rails = both
+				checks[i].CrashRails = both
+			}
+			test.change(&checks[1])
+			for i, a := range summarize(checks, hosts) {
+				require.Equal(t, test.want[i], a.Verdict, a.Name)
+				require.Equal(t, a.Verdict != Passed, strings.HasSuffix(a.Detail, "through d1 of a and d1 of b."), a.Detail)
+			}
+		})
 	}
 }
 
@@ -86,7 +123,7 @@ func TestPrintSiteReport(t *testing.T) {
 	check.Words.Violations = 1e6
 	traffic := bench.Traffic{Requested: "verbs", Bytes: map[string]uint64{"verbs": 99, "grpc": 1}}
 	r := SiteReport{
-		Assumptions: summarize([]Check{check}),
+		Assumptions: summarize([]Check{check}, nil),
 		Checks:      []Check{check},
 		Failover:    &bench.Failover{Verification: bench.Verification{Traffic: traffic, Gets: 1234}, LeaderMoves: 9},
 		Hosts:       []Report{{Host: host, RDMA: devices}},

@@ -61,14 +61,27 @@ type SiteReport struct {
 	Checks      []Check      `json:"checks"`
 	// Failover is nil if there are too few nodes to kill one, or if there is an error.
 	Failover *bench.Failover `json:"failover,omitempty"`
-	Hosts    []Report        `json:"hosts"`
+	// Findings holds the problems with Failover. Each of Hosts has its own findings.
+	Findings []Finding `json:"findings,omitempty"`
+	Hosts    []Report  `json:"hosts"`
 	// Errors says why the cluster did not start or keep running, or why a step has no result.
 	Errors []string `json:"errors,omitempty"`
 }
 
-// Healthy reports whether every host was tested, none found a problem, and no assumption was violated.
+// evaluate derives Assumptions and Findings from the collected facts.
+func (r *SiteReport) evaluate() {
+	r.Assumptions = summarize(r.Checks, r.Hosts)
+	var out findings
+	if r.Failover != nil && r.Failover.Requested == transportVerbs {
+		out.fallback("get during a failover", r.Failover.Traffic, Problem, Requirements{})
+	}
+	r.Findings = out
+}
+
+// Healthy reports whether every host was tested, no step found a problem, and no assumption was violated.
 func (r *SiteReport) Healthy() bool {
-	hasProblem := slices.ContainsFunc(r.Hosts, func(host Report) bool { return !host.Healthy })
+	hasProblem := slices.ContainsFunc(r.Hosts, func(host Report) bool { return !host.Healthy }) ||
+		slices.ContainsFunc(r.Findings, func(f Finding) bool { return f.Level == Problem })
 	violated := slices.ContainsFunc(r.Assumptions, func(a Assumption) bool { return a.Verdict == Failed })
 	return len(r.Errors) == 0 && !hasProblem && !violated
 }
@@ -110,8 +123,9 @@ exit $status
 // on each host, tests one host at a time as its client, tests a failover, and removes the cluster. The cluster
 // has only test data, and no authentication.
 //
-// The first step listens at the address of every node, and nothing else happens unless that succeeds. So if a
-// running cluster has one of the addresses, no node joins it and no client contacts it.
+// The first step listens on the port of every node, and connects to each node's address from another host. No
+// node starts unless both succeed. So if an address leads to a running cluster, whether directly or through
+// address translation, no node joins that cluster and no client writes to it.
 func (s Site) Examine(ctx context.Context) *SiteReport {
 	r := &SiteReport{Checks: []Check{}, Hosts: []Report{}}
 	err := s.checkAssumptions(ctx, r)
@@ -119,12 +133,12 @@ func (s Site) Examine(ctx context.Context) *SiteReport {
 		err = s.examineCluster(ctx, r)
 	}
 	r.addError(err)
-	r.Assumptions = summarize(r.Checks)
+	r.evaluate()
 	return r
 }
 
 // checkAssumptions has each host read the memory of the next one, so that every host's devices act as both
-// initiator and target. It returns an error only if some host cannot listen.
+// initiator and target. It returns an error only if some host cannot listen, or is not reached at its address.
 func (s Site) checkAssumptions(ctx context.Context, r *SiteReport) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -157,6 +171,11 @@ func (s Site) checkAssumptions(ctx context.Context, r *SiteReport) error {
 		}
 		reader.stop()
 		r.Checks = append(r.Checks, check)
+		if !check.Reached {
+			return fmt.Errorf("reach the check's own process at %s from %s: %w; no node was started, because that "+
+				"address may lead to another cluster; give --hosts the addresses at which the hosts reach each other",
+				targetAddress, check.Reader, cmp.Or(context.Cause(ctx), err, kvd.ErrUnavailable))
+		}
 		if err != nil {
 			r.addError(fmt.Errorf("test READs from %s: %w", check.path(), err))
 		}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -14,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// RestartDelay is the least time that a crashed node takes to restart. It equals server.FenceDelay.
+// RestartDelay is the least time from the release of a crashed node's lock until its successor opens a
+// device. It equals server.FenceDelay.
 const RestartDelay = 250 * time.Millisecond
 
 const (
@@ -50,6 +52,8 @@ func (t *Tally) add(couldViolate, violated bool) {
 
 // Results holds what a client has observed of one host.
 type Results struct {
+	// Reached says that the address leads to [Serve], whether or not the hosts can use the transport.
+	Reached bool `json:"reached"`
 	// Fenced and Unfenced count batches with and without the fence flag, and their inversions. A device
 	// may invert the READs of the latter.
 	Fenced   Tally `json:"fenced"`
@@ -58,6 +62,12 @@ type Results struct {
 	Words Tally `json:"words"`
 	// Crashes counts the killed targets, and those whose memory remained readable.
 	Crashes Tally `json:"crashes"`
+	// Rails lists the rails that have carried READs of the counters, and CrashRails lists the rails that
+	// worked when a target was killed. The tallies say nothing about any other device.
+	Rails      []rdma.Rail `json:"rails,omitempty"`
+	CrashRails []rdma.Rail `json:"crash_rails,omitempty"`
+	// RailError says why other rails have failed to open.
+	RailError string `json:"rail_error,omitempty"`
 	// Unsupported says why one of the two hosts cannot use the transport. There are no trials then.
 	Unsupported string `json:"unsupported,omitempty"`
 }
@@ -66,12 +76,27 @@ type Results struct {
 // duration, and then spends some seconds on crashes. Violations are not errors. With an error, it returns the
 // results so far.
 func Run(ctx context.Context, provider rdma.Provider, address string, duration time.Duration) (Results, error) {
-	var results Results
+	if err := reach(ctx, address); err != nil {
+		return Results{}, err
+	}
+	results := Results{Reached: true}
 	err := results.collect(ctx, provider, address, duration)
-	if errors.Is(err, rdma.ErrUnsupported) && results == (Results{}) {
-		return Results{Unsupported: err.Error()}, nil
+	if errors.Is(err, rdma.ErrUnsupported) && results.Words.Trials == 0 {
+		results.Unsupported = err.Error()
+		return results, nil
 	}
 	return results, err
+}
+
+// reach returns nil if the address leads to [Serve]. Any reply shows that, even one that reports an error.
+func reach(ctx context.Context, address string) error {
+	target, err := dialTarget(ctx, address)
+	if err != nil {
+		return err
+	}
+	defer target.close()
+	_, err = target.decode()
+	return err
 }
 
 func (r *Results) collect(ctx context.Context, provider rdma.Provider, address string, duration time.Duration) error {
@@ -89,14 +114,16 @@ func (r *Results) collect(ctx context.Context, provider rdma.Provider, address s
 	}
 	defer initiator.Close() // completes all batches before the buffer is freed
 
-	err = withTarget(ctx, initiator, address, func(conn rdma.Conn, _ *targetClient) error {
-		return r.readCounters(ctx, conn, buffer, duration)
+	err = r.withTarget(ctx, initiator, address, func(conn rdma.Conn, _ *targetClient) error {
+		err := r.readCounters(ctx, conn, buffer, duration)
+		r.Rails = slices.DeleteFunc(railsOf(conn), func(rail rdma.Rail) bool { return rail.Bytes == 0 })
+		return err
 	})
 	if err != nil {
 		return fmt.Errorf("read changing memory: %w", err)
 	}
 	for range crashes {
-		err := withTarget(ctx, initiator, address, func(conn rdma.Conn, target *targetClient) error {
+		err := r.withTarget(ctx, initiator, address, func(conn rdma.Conn, target *targetClient) error {
 			return r.readAfterCrash(ctx, conn, target)
 		})
 		if err != nil {
@@ -160,27 +187,36 @@ func (r *Results) readAfterCrash(ctx context.Context, conn rdma.Conn, target *ta
 	if err := readOnAnyRail(ctx, conn); err != nil {
 		return err
 	}
-	restart := time.Now().Add(RestartDelay)
-	if _, err := target.call(request{Crash: true}); err != nil {
+	rails := railsOf(conn) // a READ fails only after it has been tried on all of them
+	if err := target.crash(); err != nil {
 		return err
 	}
-	syncutil.Sleep(ctx, time.Until(restart))
+	syncutil.Sleep(ctx, RestartDelay)
 	readable := readOnAnyRail(ctx, conn) == nil
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	// A target that has ended in an orderly way has closed its devices itself.
+	if err := target.awaitEnd(); err != nil {
+		return err
+	}
 	r.Crashes.add(true, readable)
+	r.CrashRails = append(r.CrashRails, rails...)
+	return nil
+}
+
+// railsOf returns the rails of a connection that work now.
+func railsOf(conn rdma.Conn) []rdma.Rail {
+	if multirail, ok := conn.(rdma.Multirail); ok {
+		return multirail.Rails()
+	}
 	return nil
 }
 
 // readOnAnyRail returns nil if any rail can read the control region. It posts a READ for each rail at once,
 // because a single READ would wait for the timeout of one rail after another.
 func readOnAnyRail(ctx context.Context, conn rdma.Conn) error {
-	rails := 1
-	if multirail, ok := conn.(rdma.Multirail); ok {
-		rails = max(len(multirail.Rails()), 1)
-	}
-	batches := make([]rdma.Batch, rails)
+	batches := make([]rdma.Batch, max(len(railsOf(conn)), 1))
 	for i := range batches {
 		batches[i].Reset()
 		batches[i].Reads = []rdma.Read{{Region: rdma.ControlRegion, Dst: make([]byte, lineBytes)}}
@@ -198,19 +234,14 @@ func readOnAnyRail(ctx context.Context, conn rdma.Conn) error {
 }
 
 // withTarget has the server start a target, and calls f with a connection to its regions.
-func withTarget(
+func (r *Results) withTarget(
 	ctx context.Context, initiator rdma.Initiator, address string, f func(rdma.Conn, *targetClient) error,
 ) error {
-	dialer := net.Dialer{Timeout: timeout}
-	socket, err := dialer.DialContext(ctx, "tcp", address)
+	target, err := dialTarget(ctx, address)
 	if err != nil {
 		return err
 	}
-	defer socket.Close()
-	stop := context.AfterFunc(ctx, func() { _ = socket.Close() })
-	defer stop()
-
-	target := &targetClient{socket: socket, replies: json.NewDecoder(socket)}
+	defer target.close()
 	regions, err := target.receive(request{})
 	if err != nil {
 		return err
@@ -221,7 +252,9 @@ func withTarget(
 	}
 	defer conn.Close()
 	if multirail, ok := conn.(rdma.Multirail); ok {
-		_ = multirail.AwaitRails(ctx) // like a client, use those that work
+		if err := multirail.AwaitRails(ctx); err != nil {
+			r.RailError = err.Error() // like a client, go on with the rails that work
+		}
 	}
 	if err := conn.AddRegion(rdma.ControlRegion, lineBytes, regions.ControlAttr); err != nil {
 		return err
@@ -237,6 +270,24 @@ type targetClient struct {
 	mu      sync.Mutex
 	socket  net.Conn
 	replies *json.Decoder
+	crashed bool
+	stop    func() bool // detaches the socket from its context
+}
+
+// dialTarget has the server start a target. The connection lasts until ctx is done or close is called.
+func dialTarget(ctx context.Context, address string) (*targetClient, error) {
+	dialer := net.Dialer{Timeout: timeout}
+	socket, err := dialer.DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	stop := context.AfterFunc(ctx, func() { _ = socket.Close() })
+	return &targetClient{socket: socket, replies: json.NewDecoder(socket), stop: stop}, nil
+}
+
+func (c *targetClient) close() {
+	c.stop()
+	_ = c.socket.Close()
 }
 
 func (c *targetClient) accept(_ context.Context, offer []byte) ([]byte, error) {
@@ -247,26 +298,56 @@ func (c *targetClient) accept(_ context.Context, offer []byte) ([]byte, error) {
 func (c *targetClient) call(req request) (reply, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if c.crashed { // the connection tries to replace its rails, but the last reply is for awaitEnd
+		return reply{}, errors.New("the target has been killed")
+	}
+	c.crashed = req.Crash
 	if err := json.NewEncoder(c.socket).Encode(req); err != nil {
 		return reply{}, err
 	}
 	return c.receive(req)
 }
 
-// receive returns the reply to a request.
-func (c *targetClient) receive(req request) (reply, error) {
+// crash has the target kill itself, and returns as soon as its lock is free.
+func (c *targetClient) crash() error {
+	_, err := c.call(request{Crash: true})
+	return err
+}
+
+// awaitEnd returns nil if the target has died of SIGKILL. It must follow a successful call of crash.
+func (c *targetClient) awaitEnd() error {
+	last, err := c.decode()
+	if err != nil || last.Killed {
+		return err
+	}
+	return errors.New(last.Error)
+}
+
+// decode returns the next reply, whatever it says.
+func (c *targetClient) decode() (reply, error) {
 	var r reply
 	_ = c.socket.SetReadDeadline(time.Now().Add(timeout)) // Decode reports a closed socket
 	if err := c.replies.Decode(&r); err != nil {
 		_ = c.socket.Close() // a late reply must not pass for the reply to the next request
 		return reply{}, fmt.Errorf("receive a reply from the target: %w", err)
 	}
+	return r, nil
+}
+
+// receive returns the reply to a request.
+func (c *targetClient) receive(req request) (reply, error) {
+	r, err := c.decode()
+	if r.Unlocked && !req.Crash {
+		r, err = c.decode() // says why the target has ended
+	}
 	switch {
+	case err != nil:
+		return reply{}, err
 	case r.Unsupported != "":
 		return reply{}, remoteUnsupported(r.Unsupported)
 	case r.Error != "":
 		return reply{}, errors.New(r.Error)
-	case r.Killed && !req.Crash:
+	case r.Killed:
 		return reply{}, errors.New("another process has killed the target")
 	}
 	return r, nil

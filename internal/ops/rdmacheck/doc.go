@@ -20,8 +20,9 @@
 //     inversion. Half of the batches omit the flag. If they show no inversion either, the device had
 //     nothing to put in order, and the assumption was not exercised.
 //  2. Whole words: every word of a 64-byte READ must be one that the target has stored (counter.go).
-//  3. Crash: the target kills itself with SIGKILL. The client waits as a restarted node would, until
-//     the server has reaped the target and [RestartDelay] has passed. All READs must then fail.
+//  3. Crash: the target kills itself with SIGKILL. The client waits only as long as a node that
+//     restarts in a new PID namespace: until the target's file lock is free, and then for
+//     [RestartDelay]. All READs must then fail, even if the target has not finished exiting.
 //
 // A violation proves that the device is unsuitable. The absence of violations is only evidence.
 package rdmacheck

@@ -34,7 +34,8 @@ type request struct {
 type reply struct {
 	ControlAttr, DataAttr []byte
 	Answer                []byte
-	Killed                bool   // the target has died of SIGKILL, and has been reaped
+	Unlocked              bool   // the target has lost its lock; the next reply says how it has ended
+	Killed                bool   // the target has died of SIGKILL
 	Unsupported           string // why the host cannot use the transport at all
 	Error                 string
 }
@@ -63,22 +64,60 @@ func Serve(ctx context.Context, listener *net.TCPListener, command []string) err
 }
 
 // superviseTarget runs a target, and returns the reply that says how it ended.
+//
+// The target holds a file lock from before it opens a device, as a node holds the lock of its data
+// directory. The client is told as soon as that lock is free, which may be long before the target has
+// exited, because a node that restarts in a new PID namespace can observe nothing else.
 func superviseTarget(ctx context.Context, socket *net.TCPConn, command []string) reply {
 	file, err := socket.File()
 	if err != nil {
 		return reply{Error: err.Error()}
 	}
 	defer file.Close()
+	held, contender, err := newLock()
+	if err != nil {
+		return reply{Error: "create a lock for the target: " + err.Error()}
+	}
+	defer contender.Close()
 	var stderr bytes.Buffer
 	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
-	cmd.ExtraFiles = []*os.File{file}
+	cmd.ExtraFiles = []*os.File{file, held}
 	cmd.Stderr = &stderr
-	err = cmd.Run()
+	err = cmd.Start()
+	_ = held.Close() // leaves the target as the only holder
+	if err != nil {
+		return reply{Error: "start the target: " + err.Error()}
+	}
+	lockErr := syscall.Flock(int(contender.Fd()), syscall.LOCK_EX)
+	if lockErr == nil {
+		_ = json.NewEncoder(socket).Encode(reply{Unlocked: true}) // the client may have left
+	}
+	err = cmd.Wait()
+	if lockErr != nil {
+		return reply{Error: "wait for the target's lock: " + lockErr.Error()}
+	}
 	var exit *exec.ExitError
 	if errors.As(err, &exit) && exit.Sys().(syscall.WaitStatus).Signal() == syscall.SIGKILL {
 		return reply{Killed: true}
 	}
 	return reply{Error: fmt.Sprintf("the target has ended: %v: %s", err, bytes.TrimSpace(stderr.Bytes()))}
+}
+
+// newLock opens a temporary file twice, and locks it through the first descriptor. The file has no name.
+func newLock() (held, contender *os.File, err error) {
+	held, err = os.CreateTemp("", "kvd-check-")
+	if err != nil {
+		return nil, nil, err
+	}
+	defer func() { _ = os.Remove(held.Name()) }()
+	err = syscall.Flock(int(held.Fd()), syscall.LOCK_EX)
+	if err == nil {
+		contender, err = os.OpenFile(held.Name(), os.O_RDWR, 0)
+	}
+	if err != nil {
+		return nil, nil, errors.Join(err, held.Close())
+	}
+	return held, contender, nil
 }
 
 // TargetSocket returns the connection to the client, in a process that [Serve] has started.
