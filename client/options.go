@@ -113,8 +113,9 @@ func ContentType(mediaType string) WriteOption { return WriteOption{core.Content
 // without control characters, and total at most [MaxMetadataSize] bytes. Names are case-sensitive
 // and must not be empty.
 //
-// A put replaces the key's metadata along with its value. For example, a put without this option
-// leaves the key with no metadata, even if the previous value had some.
+// As in S3, every write of new contents replaces the key's metadata, which may describe the old
+// contents. For example, a put or an append without this option leaves the key with no metadata,
+// even if the previous value had some. Copies and renames keep the metadata.
 func Metadata(m map[string]string) WriteOption { return WriteOption{core.Metadata(m)} }
 
 // ModTime sets the value's modification time, truncated to a millisecond. The zero time and the

@@ -135,9 +135,9 @@ func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOpti
 // wait for this upload. For example, a checkpoint can reach the origin before a log line that was
 // appended earlier.
 //
-// The value keeps its attributes and expiry time, unless opts set them. The existing bytes of a
-// large value are not transferred, except that a series of small appends is occasionally rewritten
-// as one piece. Such a rewrite transfers at most 64 MiB.
+// The value keeps its content type and expiry time, unless opts set them. It does not keep its
+// [Metadata]. The existing bytes of a large value are not transferred, except that a series of
+// small appends is occasionally rewritten as one piece. Such a rewrite transfers at most 64 MiB.
 func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {
 	return wrap[Writer](c.core.OpenAppend(ctx, key, unwrap(opts)...))
 }

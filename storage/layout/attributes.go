@@ -69,6 +69,16 @@ type Attributes struct {
 	GatewayETag string
 }
 
+// AfterEdit returns the attributes that a value keeps when some of its contents change, as in an
+// append. Those are the content type and the headers, which say how the value is stored and served.
+//
+// User metadata is dropped along with the entity tags. In S3 it never outlives the contents that it
+// was written with, so programs use it to describe them. For example, a backup program that finds
+// its own hash in the metadata would take an edited file for unchanged, or for corrupt.
+func (a Attributes) AfterEdit() Attributes {
+	return Attributes{ContentType: a.ContentType, Headers: a.Headers}
+}
+
 // Validate checks the limits on a's fields. All text must be UTF-8 without control characters, so
 // that it can be printed and sent in HTTP headers.
 func (a Attributes) Validate() error {

@@ -60,9 +60,16 @@ func TestFilesKeepTheirIdentityAndAttributes(t *testing.T) {
 
 	shell(t, m.dir, "echo more >>appended; echo x | dd of=modified seek=1 conv=notrunc status=none")
 	require.NoError(t, ns.Flush(ctx, nil, nil))
-	for _, key := range []string{"touched", "renamed", "appended", "modified"} {
+	for _, key := range []string{"touched", "renamed"} {
 		obj, _ := bucket.Get(key)
 		require.Subset(t, obj.Header, attributes, key)
+	}
+	afterEdit := attributes.Clone()
+	afterEdit.Del("X-Amz-Meta-Owner")
+	for _, key := range []string{"appended", "modified"} {
+		obj, _ := bucket.Get(key)
+		require.Subset(t, obj.Header, afterEdit, key)
+		require.NotContains(t, obj.Header, "X-Amz-Meta-Owner", key)
 	}
 
 	// A log stays open while it is evicted and the namespace is listed.

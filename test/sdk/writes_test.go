@@ -307,6 +307,7 @@ func (w *world) append() {
 	if old != nil {
 		v.data = old.data
 		v.attributes = old.attributes
+		v.metadata = nil
 	}
 	tail := w.pickData()
 	tail = tail[:min(len(tail), maxSize-len(v.data))]

@@ -163,6 +163,13 @@ func AttributesOf(info kvd.Info) WriteOption {
 	return WriteOption{contentType: info.ContentType, metadata: info.Metadata, headers: info.Headers}
 }
 
+// EditOf stores the attributes that a value keeps when its contents are edited; see
+// layout.Attributes.AfterEdit.
+func EditOf(original kvd.Info) WriteOption {
+	kept := object.AttributesOf(&original).AfterEdit()
+	return WriteOption{contentType: kept.ContentType, metadata: kept.Metadata, headers: kept.Headers}
+}
+
 // GatewayETag stores the entity tag that kvd-s3 reports for the value. Copies and renames keep it, and all
 // other writes drop it. It does not reach an origin, so it ends when the cluster forgets the value.
 func GatewayETag(etag string) WriteOption { return WriteOption{gatewayETag: etag} }

@@ -126,7 +126,7 @@ func (c *copyCall) run(ctx context.Context) error {
 // newPut returns the write of the destination, given a description of the source.
 func (c *copyCall) newPut(from Info) put {
 	p := put{key: c.dst, WriteOptions: c.opts.WriteOptions, sourceKey: c.src}
-	p.inherit(attributesOf(&from))
+	p.inherit(AttributesOf(&from))
 	p.Attributes.GatewayETag = cmp.Or(p.Attributes.GatewayETag, from.GatewayETag) // the contents are the same
 	p.keepExpiry(&from)
 	if c.renames && p.ModTime.IsZero() {
@@ -207,7 +207,7 @@ func (ns *Namespace) extend(ctx context.Context, r *Reader, opts WriteOptions) (
 	if ns.immutable() {
 		return nil, fmt.Errorf("%w: values of an immutable namespace cannot change; write a new key", kvd.ErrInvalid)
 	}
-	opts.inherit(attributesOf(&old))
+	opts.inherit(AttributesOf(&old).AfterEdit())
 	opts.keepExpiry(&old)
 	opts.IfVersion = old.Version
 	w, err := ns.Create(ctx, r.object.Key, opts)

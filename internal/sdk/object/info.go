@@ -24,8 +24,8 @@ func setAttributes(info *Info, encoded string) {
 	info.Headers = attributes.Headers
 }
 
-// attributesOf returns the attributes that a value with other contents may inherit.
-func attributesOf(info *Info) layout.Attributes {
+// AttributesOf returns the content type, metadata and headers of a value.
+func AttributesOf(info *Info) layout.Attributes {
 	return layout.Attributes{ContentType: info.ContentType, Metadata: info.Metadata, Headers: info.Headers}
 }
 

@@ -63,7 +63,7 @@ type WriteOptions struct {
 	Log       *bool  // nil selects the call's default
 	TTL       time.Duration
 	ModTime   time.Time
-	// Attributes that are zero are not set, so a copy or append inherits them.
+	// Attributes that are zero are not set, so a copy or append can inherit them.
 	Attributes layout.Attributes
 	// Reservation, if set, is that of the key. It requires IfAbsent.
 	Reservation *lock.Reservation

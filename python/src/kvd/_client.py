@@ -743,7 +743,8 @@ class Client:
         - "wb" replaces the value atomically when the file is closed.
         - "xb" is like "wb", but writes only if the key does not exist.
         - "ab" appends to the value without transferring the existing bytes. It fails with
-          `ConflictError` if the key changes before the file is closed.
+          `ConflictError` if the key changes before the file is closed. The value keeps its content
+          type and expiry time, but not its metadata.
 
         The options for writing are the same as for `put`.
         """

@@ -108,10 +108,14 @@ func TestAttributesReachTheOrigin(t *testing.T) {
 	require.Equal(t, http.StatusOK, status)
 	require.NoError(t, sdk.Flush(ctx, nil, nil))
 
-	for _, key := range []string{"log", "copy"} {
-		requireHeaders(t, e.request(time.Now(), "HEAD", "/runs/"+key, nil), taggedAttributes())
+	afterAppend := taggedAttributes()
+	afterAppend.Del("X-Amz-Meta-Owner")
+	afterAppend.Del("X-Amz-Meta-Long")
+	for key, want := range map[string]http.Header{"log": afterAppend, "copy": taggedAttributes()} {
+		requireHeaders(t, e.request(time.Now(), "HEAD", "/runs/"+key, nil), want)
 		obj, _ := c.objects.Get(key)
-		require.Subset(t, obj.Header, taggedAttributes(), key)
+		require.Subset(t, obj.Header, want, key)
+		require.Equal(t, want.Get("X-Amz-Meta-Owner"), obj.Header.Get("X-Amz-Meta-Owner"), key)
 	}
 	obj, _ := c.objects.Get("put")
 	for i := 0; i < len(headers); i += 2 {

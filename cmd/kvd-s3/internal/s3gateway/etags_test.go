@@ -161,7 +161,6 @@ func TestOtherContentsDropTheHash(t *testing.T) {
 				_, err := f.sdk.Append(ctx, key, []byte("2"))
 				return err
 			},
-			// A mount does this to keep the attributes of a file that it rewrites.
 			"rewrite": func(key []byte) error {
 				old, err := f.sdk.Stat(ctx, key)
 				require.NoError(t, err)

@@ -134,7 +134,7 @@ func (b *writeBuffer) checkOverwrite(off, n int64) error {
 // with the contents of the version that was opened.
 func (b *writeBuffer) begin(appending bool) error {
 	opts := []core.WriteOption{core.AsLog(b.log)}
-	// A new version of the file would lose the old one's content type and metadata, so pass them to
+	// A new version of the file would lose the old one's content type and headers, so pass them to
 	// the writer. A writer that appends inherits them automatically.
 	if b.original.ETag != "" && !appending {
 		ctx, cancel := b.tree.context()
@@ -143,7 +143,7 @@ func (b *writeBuffer) begin(appending bool) error {
 		if err != nil {
 			return err
 		}
-		opts = append(opts, core.AttributesOf(original))
+		opts = append(opts, core.EditOf(original))
 	}
 	switch b.condition {
 	case ifAbsent:

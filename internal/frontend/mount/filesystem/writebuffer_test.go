@@ -6,6 +6,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/sdk/admin"
@@ -67,25 +68,34 @@ func TestFailedWriteFailsTheOpenFile(t *testing.T) {
 	}
 }
 
-func TestEditsKeepAttributes(t *testing.T) {
+func TestEditsKeepTheContentTypeAndDropMetadata(t *testing.T) {
 	forEachWritable(t, func(t *testing.T, s *source) {
 		const contentType = "text/csv"
+		attributes := []core.WriteOption{core.ContentType(contentType), core.Metadata(map[string]string{"hash": "old"})}
 		m := s.mount()
-		for _, test := range []struct {
-			name  string
-			flags int
-			keeps bool
-		}{
-			{name: "edit", flags: updating, keeps: true},
-			{name: "append", flags: appending, keeps: true},
-			{name: "replace", flags: replacing, keeps: false},
-		} {
-			key := []byte(test.name)
-			require.NoError(t, failure(s.client.Put(t.Context(), key, []byte("old"), core.ContentType(contentType))))
-			require.NoError(t, m.writeFile(test.name, test.flags, "x"))
-			info, err := s.client.Stat(t.Context(), key, core.WithAttributes())
-			require.NoError(t, err)
-			require.Equal(t, test.keeps, info.ContentType == contentType, test.name)
+		write := func(flags int) func(string) error {
+			return func(name string) error { return m.writeFile(name, flags, "x") }
+		}
+		// An edit of the large file refers to the old version's bytes instead of writing them again.
+		for size, old := range map[string]string{"small": "old", "large": noise(minShared + kib)} {
+			for _, test := range []struct {
+				name      string
+				change    func(name string) error
+				keepsType bool
+			}{
+				{name: "edit", change: write(updating), keepsType: true},
+				{name: "append", change: write(appending), keepsType: true},
+				{name: "truncate", change: func(name string) error { return m.truncate(name, len(old)-1) }, keepsType: true},
+				{name: "replace", change: write(replacing), keepsType: false},
+			} {
+				name := size + "-" + test.name
+				require.NoError(t, failure(s.client.Put(t.Context(), []byte(name), []byte(old), attributes...)))
+				require.NoError(t, test.change(name))
+				info, err := s.client.Stat(t.Context(), []byte(name), core.WithAttributes())
+				require.NoError(t, err)
+				assert.Equal(t, test.keepsType, info.ContentType == contentType, name)
+				assert.Empty(t, info.Metadata, name)
+			}
 		}
 	})
 }

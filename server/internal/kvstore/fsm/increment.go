@@ -29,9 +29,7 @@ func (s *Shard) increment(b *engine.Batch, index uint64, now int64, op *kvdv1.Pu
 			return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_INTEGER}, nil
 		}
 		attributes, _ := layout.DecodeAttributes(old.Attributes) // validated before they were proposed
-		attributes.ETag = ""                                     // a restored value may have one
-		attributes.GatewayETag = ""
-		put.Attributes = attributes.Encode()
+		put.Attributes = attributes.AfterEdit().Encode()
 		put.ExpiresUnixMs = old.Expiry
 	}
 	delta := op.GetIncrement().GetDelta()

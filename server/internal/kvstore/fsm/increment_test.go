@@ -55,16 +55,16 @@ func TestIncrement(t *testing.T) {
 	}
 }
 
-func TestIncrementKeepsExpiryAndAttributes(t *testing.T) {
+func TestIncrementKeepsExpiryAndContentType(t *testing.T) {
 	r := newFixture(t, smallLimits, 16<<20)
-	attributes := layout.Attributes{ContentType: "text/plain"}
+	attributes := layout.Attributes{ContentType: "text/plain", Metadata: map[string]string{"hash": "of 1"}}
 	first := incrementBy(1)
 	first.ExpiresUnixMs = 100
 	first.Attributes = attributes.Encode()
 	r.applyOne(putCommand(1, first))
 	require.EqualValues(t, 2, r.applyOne(putCommand(99, incrementBy(1))).(WriteResult).Sum)
 	o, _ := r.lookup(1, []byte("n"))
-	require.Equal(t, first.Attributes, o.Attributes)
+	require.Equal(t, layout.Attributes{ContentType: "text/plain"}.Encode(), o.Attributes)
 	require.EqualValues(t, 1, r.applyOne(putCommand(100, incrementBy(1))).(WriteResult).Sum)
 }
 
