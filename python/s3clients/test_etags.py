@@ -13,6 +13,7 @@ import boto3
 import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
+import kvd
 from cluster import BIN, dev_cluster, eventually, free_port, running
 
 # The last size takes a multipart upload in each program.
@@ -47,7 +48,8 @@ def minio(gateway, tmp_path_factory):
 def cluster(minio):
     """A cluster in which "cached" caches the bucket "origin", and "stored" has no origin."""
     store = f"--store=s3://origin?endpoint={minio}"
-    with dev_cluster("--nodes=1", "--memory=1GiB", store) as cluster:
+    # A single node would upload every file of up to 8 MiB with one PUT.
+    with dev_cluster("--nodes=3", "--memory=1GiB", store) as cluster:
         cluster.kvctl("namespace", "create", "cached", "--origin=s3://origin", "--writable")
         cluster.kvctl("namespace", "create", "stored")
         yield cluster
@@ -98,11 +100,11 @@ class Job:
         self.results.append((done.returncode, sorted(re.findall(pattern, text))))
         return self.results[-1]
 
-    def rclone(self, command, *flags):
+    def rclone(self, command, *flags, cutoff="8M"):
         # With this provider, rclone also verifies the ETag of a multipart upload.
         backend = f":s3,provider=Minio,env_auth,endpoint='{self.endpoint}'"
         remote = f"{backend}:{self.bucket}/{self.prefix}"
-        flags += "--verbose", "--retries=1", "--s3-upload-cutoff=8M"
+        flags += "--verbose", "--retries=1", f"--s3-upload-cutoff={cutoff}"
         pattern = r"\w+: Copied|\w+: md5 differ|\d+ hashes could not be checked|\d+ matching files"
         return self._run(["rclone", command, *flags, "tree", remote], pattern)
 
@@ -171,6 +173,7 @@ def test_results_are_the_same(run, minio, kvd_s3, tmp_path):
 def test_files_of_other_writers_are_compared(writer, minio, cluster, kvd_s3, tmp_path):
     job = Job(tmp_path, kvd_s3, "cached")
     # An object that the cluster uploads in parts has no hash in the bucket either.
+    job.write("medium", b"not so large")
     job.write("large", b"not so large")
     origin = boto3.Session().client("s3", endpoint_url=minio)
     for name in SIZES:
@@ -185,3 +188,29 @@ def test_files_of_other_writers_are_compared(writer, minio, cluster, kvd_s3, tmp
     job.change_one_byte()
     job.rclone("sync", "--checksum")
     assert job.record_objects()
+
+
+@pytest.mark.parametrize("cutoff", ["8M", "0"])
+def test_hashes_reach_the_origin(cutoff, minio, cluster, kvd_s3, tmp_path):
+    """Once the cluster has forgotten a file, clients have only what the origin says about it."""
+    job = Job(tmp_path, kvd_s3, "cached")
+    job.rclone("sync", cutoff=cutoff)
+    cluster.kvctl("-n", "cached", "flush")
+    job.endpoint = minio
+    job.bucket = "origin"
+    assert job.rclone("check") == (0, ["4 matching files"])
+
+
+def test_append_drops_the_hash_in_the_metadata(minio, cluster, kvd_s3, tmp_path):
+    job = Job(tmp_path, kvd_s3, "cached")
+    job.rclone("sync", cutoff="0")
+    with kvd.Client("cached") as client:
+        for name in SIZES:
+            with client.open(f"{job.prefix}/{name}", "ab") as file:
+                file.write(b"more")
+            job.write(name, (job.tree / name).read_bytes() + b"more")
+        client.flush()
+    assert job.rclone("check")[0] == 0
+    job.endpoint = minio
+    job.bucket = "origin"
+    assert job.rclone("check")[0] == 0

@@ -3,6 +3,7 @@ package writeback
 import (
 	"context"
 	"errors"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -329,6 +330,7 @@ func (t *task) sourceName() string {
 // multipart reports whether the value is sent to the origin as a multipart upload. That is so even
 // for a value that fits in one part, if its data may be on another node. That node can send a part
 // directly and at once, whereas a plain put must come from the leader and wait for earlier writes.
+// A value of one part accepts that cost only to keep its hash (hashNeedsPut).
 func (t *task) multipart() bool {
 	c := t.change
 	isCopy := c.SourceIndex != 0 && c.Size > 0
@@ -342,7 +344,17 @@ func (t *task) multipart() bool {
 		// the late put could overwrite the key's next write.
 		return false
 	}
-	return len(c.ValueId) > 0 && c.Size > 0 && !t.alone
+	return len(c.ValueId) > 0 && c.Size > 0 && !t.alone && !t.hashNeedsPut()
+}
+
+// hashNeedsPut reports whether a client of kvd-s3 was given the value's MD5 hash as its ETag, and
+// the origin would give the object the same ETag after a plain put, but not after a multipart
+// upload. Clients see the origin's ETag once the cluster has forgotten the value, and without a
+// hash they may take a changed file for unchanged.
+func (t *task) hashNeedsPut() bool {
+	attributes, _ := layout.DecodeAttributes(t.change.Attributes) // validated before they were stored
+	isHash := attributes.GatewayETag != "" && !strings.Contains(attributes.GatewayETag, "-")
+	return isHash && strings.HasPrefix(t.url, "s3://")
 }
 
 // uploadParts gives the origin all parts of a value that needs a multipart upload. It uses a

@@ -424,6 +424,44 @@ func TestLatePutAfterTheClusterHasGrown(t *testing.T) {
 	})
 }
 
+// S3 gives an object its MD5 hash as the ETag only if it arrives in a put.
+func TestValueWithAHashIsSentAsAPut(t *testing.T) {
+	const hash = "0123456789abcdef0123456789abcdef"
+	onePart := origin.PartSize(0)
+	for _, test := range []struct {
+		name      string
+		etag      string
+		size      int64
+		multipart bool
+	}{
+		{name: "hash", etag: hash, size: onePart, multipart: false},
+		{name: "hash and two parts", etag: hash, size: onePart + 1, multipart: true},
+		{name: "written in parts", etag: hash + "-1", size: onePart, multipart: true},
+		{name: "not written through a gateway", size: onePart, multipart: true},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			inWorld(t, func(w *world) {
+				// The fake origin completes only uploads of largeSize, so it accepts only puts here.
+				var triedMultipart atomic.Bool
+				w.setFault(func(op, _ string) error {
+					if op != "create" {
+						return nil
+					}
+					triedMultipart.Store(true)
+					return errors.New("no multipart uploads")
+				})
+				w.elect()
+				w.putInPieces("k", "value", "", test.size, func(op *kvdv1.PutOp) {
+					op.Attributes = layout.Attributes{GatewayETag: test.etag}.Encode()
+				})
+				w.settle()
+				require.Equal(w.t, test.multipart, triedMultipart.Load())
+				require.Equal(w.t, !test.multipart, w.contents()["k"] == "value")
+			})
+		})
+	}
+}
+
 func TestLogsAreDeferredAndMerged(t *testing.T) {
 	inWorld(t, func(w *world) {
 		uploads := 0
