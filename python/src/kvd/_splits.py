@@ -7,7 +7,8 @@ The rules are based on https://huggingface.co/docs/hub/datasets-file-names-and-s
   delimited by dashes, underscores, dots, spaces or digits.
 
 kvd never chooses files, but only refuses to mix them. So it can afford to recognize more than the
-Hub: "holdout", keywords in any case, a NAME with a keyword outside data/, and Hive partitions.
+Hub: "holdout", compounds such as "testset", keywords in any case, a NAME with a keyword outside
+data/, and Hive partitions.
 
 Files belong together only if their names have the same splits in the same order. Any other
 difference allows several readings. For example, books-0.jsonl beside chat-train-0.jsonl may be more
@@ -34,6 +35,11 @@ _SPLIT_OF_KEYWORD = {
     **dict.fromkeys(["validation", "valid", "val", "dev"], "validation"),
     **dict.fromkeys(["test", "testing", "eval", "evaluation"], "test"),
     **dict.fromkeys(["holdout", "heldout", "held_out", "held-out"], "holdout"),
+}
+_SPLIT_OF_KEYWORD |= {
+    keyword + noun: _SPLIT_OF_KEYWORD[keyword]
+    for keyword in ["train", "val", "valid", "dev", "test", "eval"]
+    for noun in ["set", "data"]
 }
 _DELIMITERS = "-_. 0-9/"
 _KEYWORD = re.compile(

@@ -257,6 +257,8 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
         (["stack-hard-0.x", "stack-train-0.x"], True),
         (["data/hard.x", "data/train.x"], True),
         (["Train/a", "Test/a"], True),
+        (["trainset.x", "testset.x"], True),
+        (["trainData.x", "testData.x"], True),
         (["split=train/a", "split=test/a"], True),
         (["set=train/a", "set=test/a"], True),
         (["training/corpus.x", "training/test.x"], True),
