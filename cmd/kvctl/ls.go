@@ -76,8 +76,8 @@ The exit code is 3 if a URL has no objects, unless the URL is a whole bucket or
 				}
 				foundNothing := p.n == 0 && skipped.Count == 0 && after == ""
 				if foundNothing && namesDirectory(s.namespace) {
-					return fmt.Errorf("ls: %w: %s%s%s has no objects; check the spelling",
-						kvd.ErrNotFound, c.Origin(), c.Prefix(), prefix)
+					return fmt.Errorf("ls: %w: %s%s%s has no objects; %s",
+						kvd.ErrNotFound, c.Origin(), c.Prefix(), prefix, c.EmptyRemedy(prefix))
 				}
 				if foundNothing {
 					s.noteKeyPrefix(cmd, prefix)

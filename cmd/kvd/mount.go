@@ -305,7 +305,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	m, err := p.start(ctx, point, cfg, remedy)
 	if errors.Is(err, mount.ErrEmpty) {
-		return s.errEmpty(cfg.Source)
+		return s.errEmpty(cfg.Source, c.EmptyRemedy(cfg.Prefix))
 	}
 	if err != nil {
 		return err
@@ -338,11 +338,11 @@ func warnOfSkipped(ctx context.Context, c *core.Client, prefix string, log *slog
 }
 
 // errEmpty refuses a source that has no objects.
-func (s *mountSettings) errEmpty(source string) error {
+func (s *mountSettings) errEmpty(source, remedy string) error {
 	if s.revision != "" {
-		return fmt.Errorf("%s has no objects in revision %s; check the spelling", source, s.revision)
+		return fmt.Errorf("%s has no objects in revision %s; %s", source, s.revision, remedy)
 	}
-	return fmt.Errorf("%s has no objects; check the spelling", source)
+	return fmt.Errorf("%s has no objects; %s", source, remedy)
 }
 
 // explainSource adds a remedy to an error in opening source. An unknown --revision of a Hub repository has its
@@ -400,7 +400,7 @@ func (s *mountSettings) view(
 			source, skipped.Example)
 	}
 	if listing.Len() == 0 {
-		return nil, fmt.Errorf("take a snapshot: %w", s.errEmpty(source))
+		return nil, fmt.Errorf("take a snapshot: %w", s.errEmpty(source, c.EmptyRemedy(prefix)))
 	}
 	return c.At(ctx, listing.Revision(), core.ForPrefix([]byte(prefix)))
 }

@@ -53,6 +53,24 @@ func (c *Client) checkNotObject(ctx context.Context) error {
 	return nil
 }
 
+// EmptyRemedy returns advice for a caller that has found no objects with a prefix.
+//
+// A namespace that begins at the Client's URL cannot see an object of that name. For example, a
+// grant on s3://b/model.bin creates a namespace for the directory s3://b/model.bin/, and
+// checkNotObject then misses the file. The spelling may be right in that case.
+func (c *Client) EmptyRemedy(prefix string) string {
+	const checkSpelling = "check the spelling"
+	origin, err := objecturl.Parse(c.Origin())
+	if err != nil || c.Prefix()+prefix != "" {
+		return checkSpelling
+	}
+	if _, name := origin.Split(); name == "" {
+		return checkSpelling
+	}
+	return checkSpelling + "; if you mean a file of that name, use a token with a grant on the directory " +
+		"that contains the file, because grants and namespaces cover only directories"
+}
+
 // fullPrefix returns a prefix of the caller's keys as one of the namespace's. It does not allocate unless
 // the Client has a prefix.
 func (c *Client) fullPrefix(prefix []byte) []byte {

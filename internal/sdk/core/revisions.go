@@ -79,7 +79,8 @@ func (c *Client) openRevision(
 			return nil, err
 		}
 		if listed.ID == "" {
-			return nil, fmt.Errorf("%w: %s%s has no objects; check the spelling", kvd.ErrNoRevision, c.Origin(), scope)
+			remedy := c.EmptyRemedy(scope)
+			return nil, fmt.Errorf("%w: %s%s has no objects; %s", kvd.ErrNoRevision, c.Origin(), scope, remedy)
 		}
 		return listed, nil
 	}

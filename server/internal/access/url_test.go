@@ -333,6 +333,17 @@ func TestNestedURLs(t *testing.T) {
 	})
 }
 
+// A grant on the name of a file covers a directory of that name, so the spelling is not at fault.
+func TestEmptyGrantMayHideAFile(t *testing.T) {
+	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
+		const advice = "if you mean a file"
+		granted := u.OpenAsTeam("out/a", "out/a", false)
+		require.Contains(t, granted.EmptyRemedy(""), advice)
+		require.NotContains(t, granted.EmptyRemedy("part"), advice)
+		require.NotContains(t, u.MustOpen("out/b").EmptyRemedy(""), advice)
+	})
+}
+
 func TestGrantedURL(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
 		require.Equal(t, u.URL("out/a"), u.OpenAsTeam("out/a", "out/a/1", true).GrantedURL())
