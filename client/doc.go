@@ -114,7 +114,7 @@
 // determine the result of a write before the deadline, the write fails with [ErrOutcomeUnknown].
 //
 // A call ends at its context's deadline or, if the context has no deadline, after
-// Config.CallTimeout. There are three exceptions:
+// Config.CallTimeout. The exceptions include:
 //
 //   - For large values, which [Client.Create] and [Client.Open] stream, timeouts apply to each
 //     chunk instead of the whole value.

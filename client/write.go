@@ -127,7 +127,7 @@ func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOpti
 }
 
 // OpenAppend is like [Client.Create], but the Writer starts with the key's current value, if the
-// key exists. If someone else writes to the key before the Writer is closed, the Writer fails with
+// key exists. If the key is written to before the Writer is closed, the Writer fails with
 // [ErrConflict], at the latest in Close.
 //
 // In a namespace with an origin, the cluster uploads the newest version of an appended value about

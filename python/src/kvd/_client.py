@@ -777,8 +777,8 @@ class Client:
         Args:
             prefix: The prefix of the keys to wait for.
             progress: A function that is called a few times per second with the remaining `Backlog`.
-            timeout: Seconds to wait. By default there is no limit, even during an outage of the
-                origin.
+            timeout: Seconds to wait. By default, the call also keeps waiting during an outage of
+                the origin.
 
         Raises:
             OriginConflictError, OriginDeniedError, OriginFullError: An upload cannot continue until

@@ -52,7 +52,7 @@ class DataLoader:
     If the caller leaves an iteration early, with `break` or Ctrl-C, the next iteration of a
     shuffled loader is the next epoch, unless `set_epoch` selects another epoch. Until the next
     iteration begins, `state_dict` still has the position in the unfinished epoch. A loader that
-    does not shuffle starts again from the beginning.
+    does not shuffle starts again where the unfinished iteration started.
 
     An iteration that takes only one batch, such as `next(iter(loader))`, is called a *look*. After
     a look, the next iteration begins with the same batch again. After three looks in a row,
