@@ -125,8 +125,9 @@ func (r *request) fail(err error) s3err.S3Error {
 	if errors.Is(context.Cause(r.ctx), errStalled) {
 		err = errStalled
 	}
-	if errors.Is(err, kvd.ErrUnknownNamespace) || errors.Is(err, kvd.ErrDenied) {
-		// A client is bound to one namespace, but the name may be given to another. A denial can hide that.
+	if errors.Is(err, kvd.ErrUnknownNamespace) || errors.Is(err, kvd.ErrDenied) || errors.Is(err, kvd.ErrWrongCluster) {
+		// A client is bound to one namespace, but the name may be given to another, even in a new
+		// cluster. A denial can hide the change. The timeline fences the next client if necessary.
 		for _, e := range r.entries {
 			r.clients.evict(e)
 		}

@@ -52,6 +52,31 @@ func TestGatewayStaysFenced(t *testing.T) {
 	}
 }
 
+// A client cannot follow a new cluster that lacks its namespace, for example after a drop.
+func TestGatewayReplacesAClientOfALostCluster(t *testing.T) {
+	testutil.Slow(t)
+	t.Parallel()
+	old := startNode(t, false)
+	next := startNode(t, false)
+	for _, c := range []*cluster{old, next} {
+		c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true})
+	}
+	next.objects.Put("saved", []byte("data"))
+	var current atomic.Pointer[string]
+	current.Store(&old.config.Endpoints[0])
+	old.config.Dialer = func(ctx context.Context, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", *current.Load())
+	}
+	e := old.serve(t, Config{})
+	require.NoError(t, e.put("runs", "shard", nil))
+
+	current.Store(&next.config.Endpoints[0])
+	require.NoError(t, old.node.Stop(t.Context()))
+	require.Error(t, e.put("runs", "done", nil), "this request finds that the cluster is gone")
+	requireCode(t, "ClientFenced", e.put("runs", "done", nil))
+	e.requireObject("runs", "saved", []byte("data"))
+}
+
 func TestDropFencesTheGateway(t *testing.T) {
 	t.Parallel()
 	for name, isIdle := range map[string]bool{"connected": false, "idle": true} {
