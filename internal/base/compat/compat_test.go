@@ -41,10 +41,10 @@ func TestFormatMustBeInRange(t *testing.T) {
 
 // Raising a minimum would also retire its fixtures, so no other test would fail.
 func TestFirstReleaseStaysSupported(t *testing.T) {
-	require.EqualValues(t, 27, Protocol.Min)
-	require.EqualValues(t, 13, DataDir.Min)
-	require.EqualValues(t, 4, State.Min)
-	require.EqualValues(t, 6, Backup.Min)
+	require.EqualValues(t, 28, Protocol.Min)
+	require.EqualValues(t, 14, DataDir.Min)
+	require.EqualValues(t, 5, State.Min)
+	require.EqualValues(t, 7, Backup.Min)
 	require.EqualValues(t, 2, RevisionFile.Min)
 	require.EqualValues(t, 5, Index.Min)
 }

@@ -1,7 +1,7 @@
 package compat
 
 // protocol is a string so that the upgrade test can link the builds of future releases with -X.
-var protocol = "27-27"
+var protocol = "28-28"
 
 // Protocol has the versions that this build speaks with other processes: as a client, a node, a
 // local cache or a part of the CSI driver.
@@ -14,26 +14,26 @@ var Protocol = ParseRange(protocol)
 // Agent has the versions of the Python package's requests to its agent. The two are installed
 // together, but a running job may start an agent after its package has been replaced. Python's
 // number is in _compat.py.
-var Agent = Range{Min: 5, Max: 5}
+var Agent = Range{Min: 6, Max: 6}
 
 // The stored formats. A build writes Max, and reads every version from Min. Raise Max for any change
 // that an older build would misread, which includes a new field that it must not ignore.
 var (
 	// DataDir covers all that a node keeps in its data directory and its write directories.
 	DataDir = Format{
-		Range:   Range{Min: 13, Max: 13},
+		Range:   Range{Min: 14, Max: 14},
 		IfOlder: "flush its writes with the kvd that wrote it, and then start with an empty directory",
 		IfNewer: upgrade,
 	}
 	// State covers the records and snapshots that --state saves in a bucket.
 	State = Format{
-		Range:   Range{Min: 4, Max: 4},
+		Range:   Range{Min: 5, Max: 5},
 		IfOlder: "run the kvd that wrote it, or begin a new state under an empty prefix",
 		IfNewer: upgrade,
 	}
 	// Backup covers the files of kvctl backup.
 	Backup = Format{
-		Range:   Range{Min: 6, Max: 6},
+		Range:   Range{Min: 7, Max: 7},
 		IfOlder: "restore it with the kvctl and kvd that wrote it",
 		IfNewer: upgrade,
 	}
