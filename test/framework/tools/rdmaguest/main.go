@@ -117,6 +117,9 @@ func buildCommand() *cobra.Command {
 }
 
 func hostReady(ctx context.Context) (*kernel, error) {
+	if err := extendPath(); err != nil {
+		return nil, err
+	}
 	if missing := missingPackages(); len(missing) > 0 {
 		return nil, fmt.Errorf("some Debian packages are missing; install them as root with\n"+
 			"  apt-get install --no-install-recommends \\\n    %s", strings.Join(missing, " \\\n    "))

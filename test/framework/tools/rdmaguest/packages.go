@@ -46,6 +46,16 @@ func missingPackages() []string {
 	return missing
 }
 
+// systemDirs lists the directories in which Debian's packages install programs.
+var systemDirs = []string{"/usr/sbin", "/sbin", "/usr/bin", "/bin"}
+
+// extendPath appends systemDirs to PATH, so that this process and its children can run every program that
+// find locates.
+func extendPath() error {
+	dirs := append(filepath.SplitList(os.Getenv("PATH")), systemDirs...)
+	return os.Setenv("PATH", strings.Join(dirs, string(filepath.ListSeparator)))
+}
+
 // find locates a program in PATH or the system directories. An absolute path only has to exist.
 func find(file string) (string, error) {
 	if filepath.IsAbs(file) {
@@ -55,7 +65,7 @@ func find(file string) (string, error) {
 	if p, err := exec.LookPath(file); err == nil {
 		return p, nil
 	}
-	for _, dir := range []string{"/usr/sbin", "/sbin", "/usr/bin", "/bin"} {
+	for _, dir := range systemDirs {
 		if p := filepath.Join(dir, file); executable(p) {
 			return p, nil
 		}

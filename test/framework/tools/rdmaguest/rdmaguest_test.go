@@ -281,3 +281,14 @@ func TestProgram(t *testing.T) {
 	require.Equal(t, []copySpec{{"testdata", "/job/testdata"}}, c.Copies)
 	require.ErrorIs(t, c.setProgram([]string{"./none"}), os.ErrNotExist)
 }
+
+// A program that counts as installed must also start, even if PATH lacks its directory.
+func TestHostReadyExtendsPath(t *testing.T) {
+	t.Setenv("PATH", t.TempDir())
+	required := hostPackages
+	t.Cleanup(func() { hostPackages = required })
+	hostPackages = []struct{ file, pkg string }{{file: "/missing", pkg: "missing"}} // stops before the kernel is built
+	_, err := hostReady(t.Context())
+	require.Error(t, err)
+	require.NoError(t, runIn(t.Context(), t.TempDir(), "sh", "-c", "ls"))
+}
