@@ -52,8 +52,9 @@ hosts' RDMA cards, starts a temporary node on each host, and measures from one
 host at a time. With three or more nodes, it then checks gets while it moves
 leaders and kills a node. Finally it removes the temporary nodes, which hold
 only test data and have no authentication. It leaves a running cluster alone,
-and stops if a host's port (by default 7450) is in use. Each host needs kvd and
-kvctl in its PATH, or in the same directory as on this host.
+and stops if one of a node's three ports (by default 7450 to 7452) is in use.
+The nodes listen on every interface. Each host needs kvd and kvctl in its PATH,
+or in the same directory as on this host.
 
 The JSON report includes the report of kvctl doctor. It has no values or
 credentials, and none of your keys. The exit code is 9 if a call fails, a value
@@ -69,6 +70,9 @@ is wrong, a card violates an assumption or there is another problem.`,
 			if err := f.check(); err != nil {
 				return err
 			}
+			if err := checkReportFile(f.file); err != nil {
+				return err
+			}
 			progress := func(step string) { fmt.Fprintln(cmd.ErrOrStderr(), "bench:", step) }
 			if len(f.hosts) > 0 {
 				return s.benchHosts(cmd, f, progress)
@@ -81,7 +85,8 @@ is wrong, a card violates an assumption or there is another problem.`,
 	fs.DurationVar(&f.duration, "duration", time.Second, "length of each measurement")
 	fs.UintSliceVar(&f.nodes, "nodes", nil,
 		"IDs of the nodes whose paths are measured, as ID,...; by default, as many as fit in 10s")
-	fs.StringSliceVar(&f.hosts, "hosts", nil, "hosts to measure with a temporary cluster, as HOST[:PORT],...")
+	// A StringSlice would take an empty list for no flag, and drop everything after a newline.
+	fs.StringArrayVar(&f.hosts, "hosts", nil, "`hosts` to measure with a temporary cluster, as [USER@]HOST[:PORT],...")
 	fs.StringVar(&f.launcher, "launcher", "ssh -o BatchMode=yes", "command that runs a program on the host named after it")
 	fs.StringVar(&f.file, "file", "", reportFileUsage)
 	return cmd
@@ -97,6 +102,20 @@ func (f benchFlags) check() error {
 		return usagef("--nodes cannot be used with --hosts")
 	}
 	return nil
+}
+
+// siteHosts parses --hosts.
+func (f benchFlags) siteHosts() ([]doctor.SiteHost, error) {
+	list := strings.Join(f.hosts, ",")
+	var hosts []doctor.SiteHost
+	for entry := range strings.SplitSeq(list, ",") {
+		host, err := doctor.ParseSiteHost(entry)
+		if err != nil {
+			return nil, usagef("--hosts %q: %w; list the hosts as [USER@]HOST[:PORT],...", list, err)
+		}
+		hosts = append(hosts, host)
+	}
+	return hosts, nil
 }
 
 func (s *settings) benchCluster(cmd *cobra.Command, f benchFlags, progress func(string)) error {
@@ -124,11 +143,15 @@ func (s *settings) benchCluster(cmd *cobra.Command, f benchFlags, progress func(
 }
 
 func (s *settings) benchHosts(cmd *cobra.Command, f benchFlags, progress func(string)) error {
+	hosts, err := f.siteHosts()
+	if err != nil {
+		return err
+	}
 	self, _ := os.Executable() // without it, the hosts use their PATH
 	// Nodes that have just started may still be registering memory.
 	timeout := max(s.timeout, time.Minute)
 	site := doctor.Site{
-		Hosts:    f.hosts,
+		Hosts:    hosts,
 		Launcher: strings.Fields(f.launcher),
 		BinDir:   filepath.Dir(self),
 		Flags: []string{
@@ -138,7 +161,13 @@ func (s *settings) benchHosts(cmd *cobra.Command, f benchFlags, progress func(st
 		Progress: progress,
 	}
 	report := site.Examine(cmd.Context())
-	if err := s.printReport(cmd, report, report.Print, f.file); err != nil || report.Healthy() {
+	if err := s.printPartialReport(cmd, report, report.Print, f.file); err != nil || report.Healthy() {
+		return err
+	}
+	if report.Violated() {
+		return fmt.Errorf("%w: a card has violated an assumption", errProblems)
+	}
+	if err := cmd.Context().Err(); err != nil {
 		return err
 	}
 	return errProblems

@@ -70,16 +70,52 @@ func serveTargets(cmd *cobra.Command, address string) error {
 	if err != nil {
 		return err
 	}
-	listener, err := net.Listen("tcp", address)
+	listener, release, err := bindNodePorts(address)
 	if err != nil {
-		return fmt.Errorf("%w; choose a free port with --hosts HOST:PORT", err)
+		return fmt.Errorf("%w; a node also uses the two ports after its own, so choose a free port and two more "+
+			"with --hosts HOST:PORT", err)
 	}
-	defer listener.Close()
+	defer release()
 	if err := sendStepMessage(cmd, doctor.StepMessage{Listening: true}); err != nil {
 		return err
 	}
 	target := []string{self, doctor.StepCommand, stepTarget}
-	return rdmacheck.Serve(untilEndOfInput(cmd), listener.(*net.TCPListener), target)
+	return rdmacheck.Serve(untilEndOfInput(cmd), listener, target)
+}
+
+// bindNodePorts binds the ports of a node that listens at address, and returns the listener of the first. The
+// second is for the tcp transport, and the third for gossip, which uses both TCP and UDP. Holding all of them
+// until release is called also reveals two nodes of one host whose ports overlap.
+func bindNodePorts(address string) (first *net.TCPListener, release func(), err error) {
+	at, err := net.ResolveTCPAddr("tcp", address)
+	if err != nil {
+		return nil, nil, err
+	}
+	var sockets []io.Closer
+	release = func() {
+		for _, socket := range sockets {
+			_ = socket.Close()
+		}
+	}
+	const gossipOffset = 2
+	for offset := range gossipOffset + 1 {
+		listener, err := net.ListenTCP("tcp", &net.TCPAddr{IP: at.IP, Port: at.Port + offset})
+		if err != nil {
+			release()
+			return nil, nil, err
+		}
+		sockets = append(sockets, listener)
+		if offset == 0 {
+			first = listener
+		}
+	}
+	gossip, err := net.ListenUDP("udp", &net.UDPAddr{IP: at.IP, Port: at.Port + gossipOffset})
+	if err != nil {
+		release()
+		return nil, nil, err
+	}
+	sockets = append(sockets, gossip)
+	return first, release, nil
 }
 
 func runTarget(ctx context.Context) error {
@@ -111,7 +147,10 @@ func readTarget(cmd *cobra.Command, address string, duration time.Duration) erro
 	if err != nil {
 		return err
 	}
-	results, err := rdmacheck.Run(untilEndOfInput(cmd), devices, address, 5*duration)
+	sendEarly := func(results rdmacheck.Results) {
+		_ = sendStepMessage(cmd, doctor.StepMessage{Check: &results}) // the last message reports a broken output
+	}
+	results, err := rdmacheck.Run(untilEndOfInput(cmd), devices, address, 5*duration, sendEarly)
 	return errors.Join(err, sendStepMessage(cmd, doctor.StepMessage{Check: &results}))
 }
 

@@ -106,25 +106,59 @@ func (s *settings) probeCluster(ctx context.Context, report *doctor.Report, read
 
 const reportFileUsage = "also write the report to this file as JSON, to attach to an issue"
 
-// printReport prints a report and writes it to file, unless that is empty.
+// printReport is like printPartialReport, but discards the report of an interrupted command, whose findings
+// would only be consequences of the interruption.
 func (s *settings) printReport(cmd *cobra.Command, report any, printText func(io.Writer), file string) error {
 	if err := cmd.Context().Err(); err != nil {
 		return err
 	}
+	return s.printPartialReport(cmd, report, printText, file)
+}
+
+// printPartialReport prints a report and writes it to file, unless that is empty. The file comes first, because
+// Ctrl-C also ends the reader of a pipe, and printing then kills this process.
+func (s *settings) printPartialReport(cmd *cobra.Command, report any, printText func(io.Writer), file string) error {
 	var encoded bytes.Buffer
 	if err := printJSON(&encoded, report); err != nil {
 		return err
+	}
+	var fileErr error
+	if file != "" {
+		fileErr = reportFileError(os.WriteFile(file, encoded.Bytes(), 0o644))
 	}
 	if s.output != "json" {
 		printText(s.textOut(cmd))
 	} else if _, err := cmd.OutOrStdout().Write(encoded.Bytes()); err != nil {
 		return err
 	}
+	return fileErr
+}
+
+// checkReportFile returns an error if a report could not be written to file. It leaves the file as it was.
+func checkReportFile(file string) error {
 	if file == "" {
 		return nil
 	}
-	if err := os.WriteFile(file, encoded.Bytes(), 0o644); err != nil {
-		return fmt.Errorf("write the report: %w; choose another file with --file", err)
+	created, err := os.OpenFile(file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
+	if err == nil {
+		return reportFileError(errors.Join(created.Close(), os.Remove(file)))
 	}
-	return nil
+	if !errors.Is(err, os.ErrExist) {
+		return reportFileError(err)
+	}
+	if info, err := os.Stat(file); err == nil && info.Mode()&os.ModeNamedPipe != 0 {
+		return nil // opening and closing a pipe would end its reader's input
+	}
+	existing, err := os.OpenFile(file, os.O_WRONLY|os.O_CREATE, 0o644)
+	if err != nil {
+		return reportFileError(err)
+	}
+	return reportFileError(existing.Close())
+}
+
+func reportFileError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("write the report: %w; choose another file with --file", err)
 }

@@ -3,9 +3,11 @@
 package e2e
 
 import (
+	"encoding/json"
 	"fmt"
 	"net"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -160,6 +162,33 @@ func TestCheckNamesUnreachableDevice(t *testing.T) {
 		require.Len(t, c.Rails, 1)
 		require.NotEmpty(t, c.RailError)
 	}
+}
+
+// The reader sends a violation at once, since Ctrl-C would kill the launcher before the reader's last message.
+func TestCheckSendsViolationEarly(t *testing.T) {
+	testutil.Slow(t)
+	host := fakeverbs.New(t).AddHost(fakeverbs.Rails(1)...)
+	host.Device(0).TearsWords.Store(1)
+	address := nodeAddress(t)
+	firstMessage := func(step string) (m doctor.StepMessage) {
+		cmd := exec.Command(kvctlBin, doctor.StepCommand, step, address, "--duration=1h")
+		cmd.Env = append(os.Environ(), host.Env()...)
+		stdin, err := cmd.StdinPipe()
+		require.NoError(t, err)
+		stdout, err := cmd.StdoutPipe()
+		require.NoError(t, err)
+		require.NoError(t, cmd.Start())
+		limit := time.AfterFunc(time.Minute, func() { _ = cmd.Process.Kill() })
+		t.Cleanup(func() {
+			_ = stdin.Close()
+			_ = cmd.Wait()
+			limit.Stop()
+		})
+		require.NoError(t, json.NewDecoder(stdout).Decode(&m))
+		return m
+	}
+	require.True(t, firstMessage(doctor.StepServe).Listening)
+	require.Positive(t, firstMessage(doctor.StepRead).Check.Words.Violations)
 }
 
 // The cluster has no authentication, so it would admit the temporary nodes and their clients.

@@ -128,7 +128,9 @@ func TestCommandsFitATerminal(t *testing.T) {
 	// These tables need all nodes.
 	s.await("for shard in 1 2 3 4; do kvctl cluster transfer $shard 1; done; kvctl cluster rebalance --dry-run", "REASON")
 	s.run("kvctl bench --duration 20ms")
-	s.run("kvctl bench --launcher false --hosts " + names[0])
+	// The table of assumptions needs a trial, so this launcher answers every step with one.
+	s.run(`echo "echo '{\"check\": {\"reached\": true, \"words\": {\"trials\": 1}}}'" >launcher; ` +
+		"kvctl bench --launcher 'sh launcher' --hosts " + names[0])
 
 	kills[2]()
 	s.await("kvctl cluster health", "^degraded")

@@ -73,31 +73,96 @@ func summarize(checks []Check, hosts []Report) []Assumption {
 	}
 }
 
-// untestedDevices describes the devices that the hosts use, but that have not both sent and served READs on
-// the given rails. A device may be faulty in only one of these roles. For example, a host with two ports
-// needs only one of them to read a host with one port.
-func untestedDevices(checks []Check, hosts []Report, railsOf func(Check) []rdma.Rail) []string {
-	type device struct{ host, name string }
-	sent := map[device]bool{}
-	served := map[device]bool{}
+// A hostDevice identifies an RDMA device of a site.
+type hostDevice struct{ host, name string }
+
+// testedDevices returns the devices that have both sent and served READs on the given rails. A device may be
+// faulty in only one of these roles. For example, a host with two ports needs only one of them to read a host
+// with one port.
+func testedDevices(checks []Check, railsOf func(Check) []rdma.Rail) map[hostDevice]bool {
+	sent := map[hostDevice]bool{}
 	for _, c := range checks {
 		for _, rail := range railsOf(c) {
-			sent[device{c.Reader, rail.Device}] = true
-			served[device{c.Target, rail.RemoteDevice}] = true
+			sent[hostDevice{c.Reader, rail.Device}] = true
 		}
 	}
+	tested := map[hostDevice]bool{}
+	for _, c := range checks {
+		for _, rail := range railsOf(c) {
+			server := hostDevice{c.Target, rail.RemoteDevice}
+			tested[server] = sent[server]
+		}
+	}
+	return tested
+}
+
+// untestedDevices describes the devices that the hosts use, but that the given rails have not tested.
+func untestedDevices(checks []Check, hosts []Report, railsOf func(Check) []rdma.Rail) []string {
+	tested := testedDevices(checks, railsOf)
 	var untested []string
 	for _, r := range hosts {
 		for _, d := range r.RDMA.Devices {
-			key := device{r.Host.Name, d.Name}
 			description := d.Name + " of " + r.Host.Name
-			tested := sent[key] && served[key]
-			if d.Used && !tested && !slices.Contains(untested, description) { // a host may run several nodes
+			isListed := slices.Contains(untested, description) // a host may run several nodes
+			if d.Used && !tested[hostDevice{r.Host.Name, d.Name}] && !isListed {
 				untested = append(untested, description)
 			}
 		}
 	}
 	return untested
+}
+
+// An UntestedCard is a card that some hosts have, but that the trials have left out for the same reason.
+type UntestedCard struct {
+	// Name is the name of the RDMA device, or the PCI address of an adapter that has none.
+	Name   string   `json:"name"`
+	Hosts  []string `json:"hosts"`
+	Reason string   `json:"reason"`
+}
+
+// untestedCards lists every card that the trials have left out, whether or not kvd would use it now. For
+// example, kvd starts to use a card as soon as its link comes up.
+func untestedCards(checks []Check, hosts []Report) []UntestedCard {
+	tested := testedDevices(checks, func(c Check) []rdma.Rail { return c.Rails })
+	var cards []UntestedCard
+	for _, r := range hosts {
+		reasons := reasonsIfUntested(r)
+		for _, name := range slices.Sorted(maps.Keys(reasons)) {
+			if tested[hostDevice{r.Host.Name, name}] {
+				continue
+			}
+			reason := reasons[name]
+			i := slices.IndexFunc(cards, func(c UntestedCard) bool { return c.Name == name && c.Reason == reason })
+			if i < 0 {
+				cards = append(cards, UntestedCard{Name: name, Hosts: []string{r.Host.Name}, Reason: reason})
+			} else if !slices.Contains(cards[i].Hosts, r.Host.Name) {
+				cards[i].Hosts = append(cards[i].Hosts, r.Host.Name)
+			}
+		}
+	}
+	return cards
+}
+
+// reasonsIfUntested maps each card of a host to the reason that applies if the trials have left it out. The
+// PCI bus may show cards that the kernel has no device for, and the kernel may have devices that libibverbs lacks.
+func reasonsIfUntested(r Report) map[string]string {
+	reasons := map[string]string{}
+	for _, a := range r.Host.Adapters {
+		if a.Device == "" {
+			reasons[a.Address] = "this PCI adapter has no RDMA device"
+		}
+	}
+	for _, name := range r.Host.Devices {
+		reasons[name] = "kvd cannot open it; see kvctl doctor --local"
+	}
+	for _, d := range r.RDMA.Devices {
+		if d.Used {
+			reasons[d.Name] = "it has not both sent and served READs"
+		} else {
+			reasons[d.Name] = whyUnused(d)
+		}
+	}
+	return reasons
 }
 
 func judge(name string, checks []Check, untested []string, tallyOf func(Check) rdmacheck.Tally) Assumption {
@@ -148,6 +213,14 @@ func (r *SiteReport) Print(w io.Writer) {
 		p.line("")
 	}
 	p.line("== Summary")
+	for _, message := range r.Errors {
+		p.line("problem: %s", message)
+	}
+	hasTrials := slices.ContainsFunc(r.Assumptions, func(a Assumption) bool { return a.Trials > 0 })
+	if len(r.Errors) > 0 && !hasTrials && len(r.Hosts) == 0 {
+		p.line("No card was tested.")
+		return
+	}
 	p.cards(r.Hosts)
 	p.assumptions(r)
 	p.line("")
@@ -158,13 +231,13 @@ func (r *SiteReport) Print(w io.Writer) {
 			"another port, as in --hosts a,b,a:7460.", failoverNodes)
 	}
 	for _, host := range r.Hosts {
-		p.line("%s: %s", host.Host.Name, host.Summary())
+		// A host's report covers only its measurements, so "no problems" would mislead if anything else has failed.
+		if r.Healthy() || !host.Healthy {
+			p.line("%s: %s", host.Host.Name, host.Summary())
+		}
 	}
 	for _, f := range r.Findings {
 		p.line("%s: %s; %s", f.Level, f.Message, f.Remedy)
-	}
-	for _, message := range r.Errors {
-		p.line("problem: %s", message)
 	}
 }
 
@@ -201,6 +274,9 @@ func (p printer) assumptions(r *SiteReport) {
 			p.line("%s: %s. %s", a.Name, a.Verdict, a.Detail)
 		}
 	}
+	for _, card := range r.Untested {
+		p.line("Not tested: %s of %s: %s", card.Name, strings.Join(card.Hosts, ", "), card.Reason)
+	}
 	var unfenced rdmacheck.Tally
 	for _, c := range r.Checks {
 		unfenced.Trials += c.Unfenced.Trials
@@ -216,7 +292,9 @@ func (p printer) assumptions(r *SiteReport) {
 		p.line("Without a fence, %s of %s trials were out of order, which is allowed.",
 			humanize.Comma(unfenced.Violations), humanize.Comma(unfenced.Trials))
 	}
-	p.line("Passing is evidence, not proof: a rare violation can escape these trials.")
+	if r.Healthy() && slices.ContainsFunc(r.Assumptions, func(a Assumption) bool { return a.Verdict == Passed }) {
+		p.line("Passing is evidence, not proof: a rare violation can escape these trials.")
+	}
 }
 
 func (p printer) failover(f *bench.Failover) {

@@ -142,9 +142,69 @@ func TestPrintSiteReport(t *testing.T) {
 		"A fence orders READs 1,000,000,000 0 not exercised",
 		"A short READ returns whole words 2,000,000,000 1,000,000 failed",
 		"A crashed node's memory is unreadable 3 0 passed",
-		"evidence, not proof",
 		"All 1,234 gets over 99% verbs, 1% grpc were correct while leaders moved 9 times and a node was killed.",
 	} {
 		require.Contains(t, unwrapped, want)
+	}
+}
+
+// passingSite returns the facts of a run in which the device d0 of hosts a and b has passed.
+func passingSite() *SiteReport {
+	r := &SiteReport{Checks: []Check{passingCheck("a", "b"), passingCheck("b", "a")}}
+	for i := range r.Checks {
+		c := &r.Checks[i]
+		c.Rails = []rdma.Rail{{Device: "d0", RemoteDevice: "d0"}}
+		c.CrashRails = c.Rails
+		devices := verbs.Report{Devices: []verbs.Device{{Name: "d0", Used: true}}}
+		r.Hosts = append(r.Hosts, Report{Healthy: true, Host: Host{Name: c.Reader}, RDMA: devices})
+	}
+	return r
+}
+
+func TestSummaryNamesUntestedCards(t *testing.T) {
+	r := passingSite()
+	down := verbs.Device{Name: "d1", Verdict: "no port can be used", Ports: []verbs.Port{{Number: 1, Verdict: "down"}}}
+	a := &r.Hosts[0]
+	a.RDMA.Devices = append(a.RDMA.Devices, down, verbs.Device{Name: "d2", Used: true})
+	a.Host.Devices = []string{"d0", "d1", "d2", "d3"}
+	a.Host.Adapters = []Adapter{{Address: "0000:01:00.0", Device: "d0"}, {Address: "0000:02:00.0"}}
+	b := &r.Hosts[1]
+	b.RDMA.Devices = append(b.RDMA.Devices, down)
+	r.evaluate()
+	summary := summaryOf(r)
+	require.Equal(t, 4, strings.Count(summary, "Not tested:"), summary)
+	require.Contains(t, summary, "Not tested: d1 of a, b: no port can be used; port 1: down")
+	require.Contains(t, summary, "Not tested: d2 of a: it has not both sent and served READs")
+	require.Contains(t, summary, "Not tested: d3 of a: kvd cannot open it")
+	require.Contains(t, summary, "Not tested: 0000:02:00.0 of a: this PCI adapter has no RDMA device")
+}
+
+func TestSummaryReassuresOnlyIfHealthy(t *testing.T) {
+	for _, test := range []struct {
+		name    string
+		change  func(*SiteReport)
+		healthy bool
+	}{
+		{name: "passed", change: func(*SiteReport) {}, healthy: true},
+		{name: "violation", change: func(r *SiteReport) { r.Checks[0].Words.Violations = 1 }},
+		{name: "error", change: func(r *SiteReport) { r.addError(errIncomplete) }},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			r := passingSite()
+			test.change(r)
+			r.evaluate()
+			require.Equal(t, test.healthy, strings.Contains(summaryOf(r), "no problems"))
+			require.Equal(t, test.healthy, strings.Contains(summaryOf(r), "evidence, not proof"))
+		})
+	}
+}
+
+func TestNothingPassesIfCardsAreUnknown(t *testing.T) {
+	r := passingSite()
+	r.Hosts = r.Hosts[:1]
+	r.evaluate()
+	for _, a := range r.Assumptions {
+		require.Equal(t, NotExercised, a.Verdict, a.Name)
+		require.Contains(t, a.Detail, "cards of b")
 	}
 }

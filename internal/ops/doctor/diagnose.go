@@ -218,13 +218,18 @@ func (out *findings) unused(h Host, d verbs.Device) {
 			"this iWARP device needs /dev/infiniband/rdma_cm: %s", d.Verdict)
 		return
 	}
+	out.add(Notice, "device "+d.Name, "no action needed if this is intended", "not used: %s", whyUnused(d))
+}
+
+// whyUnused returns the verdicts on a device and its ports.
+func whyUnused(d verbs.Device) string {
 	message := d.Verdict
 	for _, p := range d.Ports {
 		if p.Verdict != "" {
 			message += fmt.Sprintf("; port %d: %s", p.Number, p.Verdict)
 		}
 	}
-	out.add(Notice, "device "+d.Name, "no action needed if this is intended", "not used: %s", message)
+	return message
 }
 
 // isRemoteNUMA reports whether the NUMA node exists and the process cannot run on its CPUs.

@@ -40,12 +40,12 @@ type shell struct {
 
 // start passes a script to a shell on a host. The shell's standard input stays open until ctx is done. Unlike
 // arguments, input needs no quoting that depends on the launcher.
-func (s Site) start(ctx context.Context, host, script string) *shell {
+func (s Site) start(ctx context.Context, host SiteHost, script string) *shell {
 	ctx, cancel := context.WithCancel(ctx)
 	stdout, stdoutWriter := io.Pipe()
 	sh := &shell{stdin: io.Discard, stdout: bufio.NewReader(stdout), cancel: cancel}
 
-	args := slices.Concat(s.Launcher[1:], []string{host, "sh"})
+	args := slices.Concat(s.Launcher[1:], []string{host.destination(), "sh"})
 	cmd := exec.CommandContext(ctx, s.Launcher[0], args...)
 	var stderr bytes.Buffer
 	cmd.Stdout = stdoutWriter

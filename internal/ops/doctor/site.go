@@ -7,9 +7,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
+	"io"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
@@ -19,9 +20,9 @@ import (
 
 // A Site is a set of hosts that have no cluster.
 type Site struct {
-	// Hosts lists the hosts as HOST or HOST:PORT. A node uses that port and the next two.
-	Hosts []string
-	// Launcher runs a program on a host when it is followed by the host's name and the program, as ssh does.
+	// Hosts has an entry for each node, and must not be empty.
+	Hosts []SiteHost
+	// Launcher runs a program on a host when it is followed by [USER@]HOST and the program, as ssh does.
 	Launcher []string
 	// BinDir is searched for kvd and kvctl before each host's PATH, since hosts often share a file system.
 	BinDir string
@@ -44,9 +45,10 @@ const (
 
 // A StepMessage is a line of a step's output. Exactly one field is set.
 type StepMessage struct {
-	// Listening says that StepServe has bound its port.
+	// Listening says that StepServe has bound all ports of a node.
 	Listening bool `json:"listening,omitempty"`
-	// Check is the result of StepRead. It is incomplete if the step then fails.
+	// Check holds the results of StepRead so far, and replaces earlier ones. The step sends them when it finds
+	// a violation, since Ctrl-C also kills the launcher, and again at its end, even if it then fails.
 	Check *rdmacheck.Results `json:"check,omitempty"`
 	// Kill is the address of a node that StepFailover wants killed. A line on its standard input confirms that.
 	Kill string `json:"kill,omitempty"`
@@ -59,6 +61,8 @@ type SiteReport struct {
 	// Assumptions summarizes Checks.
 	Assumptions []Assumption `json:"assumptions"`
 	Checks      []Check      `json:"checks"`
+	// Untested lists the cards that Assumptions says nothing about.
+	Untested []UntestedCard `json:"untested_cards,omitempty"`
 	// Failover is nil if there are too few nodes to kill one, or if there is an error.
 	Failover *bench.Failover `json:"failover,omitempty"`
 	// Findings holds the problems with Failover. Each of Hosts has its own findings.
@@ -71,6 +75,15 @@ type SiteReport struct {
 // evaluate derives Assumptions and Findings from the collected facts.
 func (r *SiteReport) evaluate() {
 	r.Assumptions = summarize(r.Checks, r.Hosts)
+	r.Untested = untestedCards(r.Checks, r.Hosts)
+	if unlisted := r.hostsWithoutReport(); len(unlisted) > 0 {
+		for i := range r.Assumptions {
+			if a := &r.Assumptions[i]; a.Verdict == Passed {
+				a.Verdict = NotExercised
+				a.Detail = "The trials may have left out cards of " + strings.Join(unlisted, ", ") + "."
+			}
+		}
+	}
 	var out findings
 	if r.Failover != nil && r.Failover.Requested == transportVerbs {
 		out.fallback("get during a failover", r.Failover.Traffic, Problem, Requirements{})
@@ -78,12 +91,28 @@ func (r *SiteReport) evaluate() {
 	r.Findings = out
 }
 
+// hostsWithoutReport returns the hosts whose cards are unknown, because the run has failed or was interrupted.
+func (r *SiteReport) hostsWithoutReport() []string {
+	var names []string
+	for _, c := range r.Checks {
+		reported := slices.ContainsFunc(r.Hosts, func(host Report) bool { return host.Host.Name == c.Reader })
+		if !reported && !slices.Contains(names, c.Reader) {
+			names = append(names, c.Reader)
+		}
+	}
+	return names
+}
+
+// Violated reports whether some trial has violated an assumption.
+func (r *SiteReport) Violated() bool {
+	return slices.ContainsFunc(r.Assumptions, func(a Assumption) bool { return a.Verdict == Failed })
+}
+
 // Healthy reports whether every host was tested, no step found a problem, and no assumption was violated.
 func (r *SiteReport) Healthy() bool {
 	hasProblem := slices.ContainsFunc(r.Hosts, func(host Report) bool { return !host.Healthy }) ||
 		slices.ContainsFunc(r.Findings, func(f Finding) bool { return f.Level == Problem })
-	violated := slices.ContainsFunc(r.Assumptions, func(a Assumption) bool { return a.Verdict == Failed })
-	return len(r.Errors) == 0 && !hasProblem && !violated
+	return len(r.Errors) == 0 && !hasProblem && !r.Violated()
 }
 
 func (r *SiteReport) addError(err error) {
@@ -93,8 +122,6 @@ func (r *SiteReport) addError(err error) {
 }
 
 const (
-	// defaultPort leaves the usual one to a cluster that may be running.
-	defaultPort  = "7450"
 	startTimeout = 2 * time.Minute
 	// failoverNodes is the size of the smallest cluster that survives the loss of a node.
 	failoverNodes = 3
@@ -123,64 +150,97 @@ exit $status
 // on each host, tests one host at a time as its client, tests a failover, and removes the cluster. The cluster
 // has only test data, and no authentication.
 //
-// The first step listens on the port of every node, and connects to each node's address from another host. No
-// node starts unless both succeed. So if an address leads to a running cluster, whether directly or through
+// The first step listens on the ports of every node, and connects to each node's address from another host.
+// No node starts unless both succeed. So if an address leads to a running cluster, whether directly or through
 // address translation, no node joins that cluster and no client writes to it.
+//
+// If ctx is canceled, the report has the results so far.
 func (s Site) Examine(ctx context.Context) *SiteReport {
 	r := &SiteReport{Checks: []Check{}, Hosts: []Report{}}
-	err := s.checkAssumptions(ctx, r)
-	if err == nil {
-		err = s.examineCluster(ctx, r)
+	errs := s.checkAssumptions(ctx, r)
+	if len(errs) == 0 {
+		errs = []error{s.examineCluster(ctx, r)}
 	}
-	r.addError(err)
+	if ctx.Err() != nil {
+		errs = []error{errIncomplete} // the steps' own errors are only consequences
+	}
+	for _, err := range errs {
+		r.addError(err)
+	}
 	r.evaluate()
 	return r
 }
 
+var errIncomplete = errors.New("the run was interrupted, so its results are incomplete")
+
 // checkAssumptions has each host read the memory of the next one, so that every host's devices act as both
-// initiator and target. It returns an error only if some host cannot listen, or is not reached at its address.
-func (s Site) checkAssumptions(ctx context.Context, r *SiteReport) error {
+// initiator and target. It returns errors only if no node may start: because hosts cannot listen, a host is
+// not reached at its address, or ctx is done.
+func (s Site) checkAssumptions(ctx context.Context, r *SiteReport) []error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	limit := time.AfterFunc(startTimeout, func() { cancel(fmt.Errorf("the host did not answer within %v", startTimeout)) })
 	defer limit.Stop()
-	endpoints := s.endpoints()
-	var servers []*shell
-	for _, endpoint := range endpoints {
-		host, port, _ := net.SplitHostPort(endpoint)
-		server := s.start(ctx, host, s.stepScript(StepServe, ":"+port))
+	errs := make([]error, len(s.Hosts))
+	var listening sync.WaitGroup
+	for i, host := range s.Hosts {
+		server := s.start(ctx, host, s.stepScript(StepServe, host.listenAddress()))
 		defer server.stop()
-		servers = append(servers, server)
+		listening.Go(func() {
+			if _, err := server.receive(); err != nil {
+				errs[i] = fmt.Errorf("listen at %s: %w", host.endpoint(), cmp.Or(context.Cause(ctx), err))
+			}
+		})
 	}
-	for i, server := range servers {
-		if _, err := server.receive(); err != nil {
-			return fmt.Errorf("listen at %s: %w", endpoints[i], cmp.Or(context.Cause(ctx), err))
-		}
-	}
+	listening.Wait()
 	limit.Stop()
+	errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil })
+	if len(errs) > 0 {
+		return errs
+	}
 
-	for i, endpoint := range endpoints {
-		targetAddress := endpoints[(i+1)%len(endpoints)]
-		check := Check{Reader: hostOf(endpoint), Target: hostOf(targetAddress)}
+	// All checks are listed first, so that a check that never runs counts as one without trials.
+	targets := slices.Concat(s.Hosts[1:], s.Hosts[:1])
+	for i, host := range s.Hosts {
+		r.Checks = append(r.Checks, Check{Reader: host.Name, Target: targets[i].Name})
+	}
+	for i, host := range s.Hosts {
+		check := &r.Checks[i]
 		s.Progress("testing READs from " + check.path())
-		reader := s.start(ctx, check.Reader, s.stepScript(StepRead, targetAddress))
-		m, err := reader.receive()
-		if m.Check != nil {
-			check.Results = *m.Check
-			_, err = reader.wait()
-		}
-		reader.stop()
-		r.Checks = append(r.Checks, check)
-		if !check.Reached {
-			return fmt.Errorf("reach the check's own process at %s from %s: %w; no node was started, because that "+
-				"address may lead to another cluster; give --hosts the addresses at which the hosts reach each other",
-				targetAddress, check.Reader, cmp.Or(context.Cause(ctx), err, kvd.ErrUnavailable))
-		}
-		if err != nil {
+		var err error
+		check.Results, err = s.read(ctx, host, targets[i])
+		switch {
+		case ctx.Err() != nil:
+			return []error{context.Cause(ctx)}
+		case !check.Reached:
+			return []error{fmt.Errorf("reach the check's own process at %s from %s: %w; no node was started, "+
+				"because that address may lead to another cluster; give --hosts the addresses at which the hosts "+
+				"reach each other",
+				targets[i].endpoint(), host.Name, cmp.Or(err, kvd.ErrUnavailable))}
+		case err != nil:
 			r.addError(fmt.Errorf("test READs from %s: %w", check.path(), err))
 		}
 	}
-	return ctx.Err()
+	return nil
+}
+
+// read runs StepRead, and returns its last results even if it fails.
+func (s Site) read(ctx context.Context, reader, target SiteHost) (rdmacheck.Results, error) {
+	step := s.start(ctx, reader, s.stepScript(StepRead, target.endpoint()))
+	defer step.stop()
+	var results rdmacheck.Results
+	for {
+		m, err := step.receive()
+		if errors.Is(err, io.ErrUnexpectedEOF) && results.Reached {
+			return results, nil // the step has exited successfully
+		}
+		if err != nil {
+			return results, err
+		}
+		if m.Check != nil {
+			results = *m.Check
+		}
+	}
 }
 
 // examineCluster returns an error if the cluster does not start or keep running, or if the failover fails.
@@ -189,21 +249,21 @@ func (s Site) examineCluster(ctx context.Context, r *SiteReport) error {
 	defer cancel(nil)
 	s.Progress("starting a node on each host")
 	killers := map[string]func(){} // by endpoint
-	for _, endpoint := range s.endpoints() {
-		kill := s.startNode(ctx, endpoint, cancel)
+	for _, host := range s.Hosts {
+		kill := s.startNode(ctx, host, cancel)
 		defer kill()
-		killers[endpoint] = kill
+		killers[host.endpoint()] = kill
 	}
 
 	err := s.awaitCluster(ctx)
-	for _, endpoint := range s.endpoints() {
+	for _, host := range s.Hosts {
 		if err != nil || ctx.Err() != nil {
 			break
 		}
-		if host, err := s.examineHost(ctx, hostOf(endpoint)); err != nil {
+		if report, err := s.examineHost(ctx, host); err == nil {
+			r.Hosts = append(r.Hosts, report)
+		} else if ctx.Err() == nil {
 			r.addError(err)
-		} else {
-			r.Hosts = append(r.Hosts, host)
 		}
 	}
 	if len(r.Hosts) >= failoverNodes {
@@ -218,18 +278,11 @@ func (s Site) examineCluster(ctx context.Context, r *SiteReport) error {
 }
 
 func (s Site) endpoints() []string {
-	endpoints := slices.Clone(s.Hosts)
-	for i, host := range endpoints {
-		if _, _, err := net.SplitHostPort(host); err != nil {
-			endpoints[i] = net.JoinHostPort(host, defaultPort)
-		}
+	endpoints := make([]string, len(s.Hosts))
+	for i, host := range s.Hosts {
+		endpoints[i] = host.endpoint()
 	}
 	return endpoints
-}
-
-func hostOf(endpoint string) string {
-	host, _, _ := net.SplitHostPort(endpoint)
-	return host
 }
 
 // stepScript returns a script that runs a step. The given flags override s.Flags.
@@ -239,13 +292,12 @@ func (s Site) stepScript(step, address string, flags ...string) string {
 
 // startNode runs a node until ctx is done or kill is called, and calls failed if it ends before that. The
 // function kill waits until the node is dead, and may be called more than once.
-func (s Site) startNode(ctx context.Context, endpoint string, failed func(error)) (kill func()) {
-	host, port, _ := net.SplitHostPort(endpoint)
+func (s Site) startNode(ctx context.Context, host SiteHost, failed func(error)) (kill func()) {
 	replicas := "3"
 	if len(s.Hosts) < failoverNodes {
 		replicas = "1"
 	}
-	flags := quote("--listen", ":"+port, "--advertise", endpoint, "--replication", replicas,
+	flags := quote("--listen", host.listenAddress(), "--advertise", host.endpoint(), "--replication", replicas,
 		"--join", strings.Join(s.endpoints(), ","), "--bootstrap-expect", fmt.Sprint(len(s.Hosts)))
 	ctx, cancel := context.WithCancel(ctx)
 	dead := make(chan struct{})
@@ -256,7 +308,7 @@ func (s Site) startNode(ctx context.Context, endpoint string, failed func(error)
 			err = errors.New("it stopped")
 		}
 		if ctx.Err() == nil {
-			failed(fmt.Errorf("run a node on %s: %w", host, err))
+			failed(fmt.Errorf("run a node on %s: %w", host.Name, err))
 		}
 	}()
 	return func() {
@@ -272,7 +324,7 @@ func (s Site) awaitCluster(ctx context.Context) error {
 	defer cancel()
 	for waiting := s.endpoints(); len(waiting) > 0; {
 		put := kvctlScript("--endpoints", waiting[0], "put", "started", "yes")
-		_, err := s.start(ctx, hostOf(s.endpoints()[0]), put).wait()
+		_, err := s.start(ctx, s.Hosts[0], put).wait()
 		if err == nil {
 			waiting = waiting[1:]
 			continue
@@ -287,8 +339,8 @@ func (s Site) awaitCluster(ctx context.Context) error {
 	return nil
 }
 
-func (s Site) examineHost(ctx context.Context, host string) (Report, error) {
-	s.Progress("testing " + host)
+func (s Site) examineHost(ctx context.Context, host SiteHost) (Report, error) {
+	s.Progress("testing " + host.Name)
 	args := append([]string{"--endpoints", strings.Join(s.endpoints(), ","), "-o", "json", "bench"}, s.Flags...)
 	out, err := s.start(ctx, host, kvctlScript(args...)).wait()
 
@@ -297,9 +349,9 @@ func (s Site) examineHost(ctx context.Context, host string) (Report, error) {
 	var r Report
 	start := max(bytes.IndexByte(out, '{'), 0)
 	if decodeErr := json.Unmarshal(out[start:], &r); decodeErr != nil {
-		return Report{}, fmt.Errorf("run kvctl bench on %s: %w", host, errors.Join(err, decodeErr))
+		return Report{}, fmt.Errorf("run kvctl bench on %s: %w", host.Name, errors.Join(err, decodeErr))
 	}
-	r.Host.Name = host
+	r.Host.Name = host.Name
 	return r, nil
 }
 
@@ -311,7 +363,8 @@ func (s Site) failOver(ctx context.Context, client Report, killers map[string]fu
 	if client.Bench != nil && slices.ContainsFunc(client.Bench.Verifications, overVerbs) {
 		flags = []string{"--transport", transportVerbs} // also for the node on the client's own host
 	}
-	step := s.start(ctx, client.Host.Name, s.stepScript(StepFailover, strings.Join(s.endpoints(), ","), flags...))
+	i := slices.IndexFunc(s.Hosts, func(h SiteHost) bool { return h.Name == client.Host.Name })
+	step := s.start(ctx, s.Hosts[i], s.stepScript(StepFailover, strings.Join(s.endpoints(), ","), flags...))
 	defer step.stop()
 	for {
 		m, err := step.receive()

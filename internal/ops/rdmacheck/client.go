@@ -74,13 +74,16 @@ type Results struct {
 
 // Run tests the assumptions against the server at a TCP address. It reads the counters for about the given
 // duration, and then spends some seconds on crashes. Violations are not errors. With an error, it returns the
-// results so far.
-func Run(ctx context.Context, provider rdma.Provider, address string, duration time.Duration) (Results, error) {
+// results so far. It also passes the results so far to violated when it has found the first violation of an
+// assumption, so that the caller can keep them if this process is killed.
+func Run(
+	ctx context.Context, provider rdma.Provider, address string, duration time.Duration, violated func(Results),
+) (Results, error) {
 	if err := reach(ctx, address); err != nil {
 		return Results{}, err
 	}
 	results := Results{Reached: true}
-	err := results.collect(ctx, provider, address, duration)
+	err := results.collect(ctx, provider, address, duration, violated)
 	if errors.Is(err, rdma.ErrUnsupported) && results.Words.Trials == 0 {
 		results.Unsupported = err.Error()
 		return results, nil
@@ -99,7 +102,9 @@ func reach(ctx context.Context, address string) error {
 	return err
 }
 
-func (r *Results) collect(ctx context.Context, provider rdma.Provider, address string, duration time.Duration) error {
+func (r *Results) collect(
+	ctx context.Context, provider rdma.Provider, address string, duration time.Duration, violated func(Results),
+) error {
 	initiator, err := provider.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: timeout})
 	if err != nil {
 		return err
@@ -114,8 +119,15 @@ func (r *Results) collect(ctx context.Context, provider rdma.Provider, address s
 	}
 	defer initiator.Close() // completes all batches before the buffer is freed
 
+	var reported int64
+	report := func() {
+		if n := r.violatedAssumptions(); n > reported {
+			reported = n
+			violated(*r)
+		}
+	}
 	err = r.withTarget(ctx, initiator, address, func(conn rdma.Conn, _ *targetClient) error {
-		err := r.readCounters(ctx, conn, buffer, duration)
+		err := r.readCounters(ctx, conn, buffer, duration, report)
 		r.Rails = slices.DeleteFunc(railsOf(conn), func(rail rdma.Rail) bool { return rail.Bytes == 0 })
 		return err
 	})
@@ -124,6 +136,7 @@ func (r *Results) collect(ctx context.Context, provider rdma.Provider, address s
 	}
 	for range crashes {
 		err := r.withTarget(ctx, initiator, address, func(conn rdma.Conn, target *targetClient) error {
+			defer report()
 			return r.readAfterCrash(ctx, conn, target)
 		})
 		if err != nil {
@@ -133,8 +146,15 @@ func (r *Results) collect(ctx context.Context, provider rdma.Provider, address s
 	return nil
 }
 
-// readCounters tests the fence and the words.
-func (r *Results) readCounters(ctx context.Context, conn rdma.Conn, buffer []byte, duration time.Duration) error {
+// violatedAssumptions returns the number of assumptions that some trial has violated.
+func (r *Results) violatedAssumptions() int64 {
+	return min(r.Fenced.Violations, 1) + min(r.Words.Violations, 1) + min(r.Crashes.Violations, 1)
+}
+
+// readCounters tests the fence and the words. It calls report after each batch.
+func (r *Results) readCounters(
+	ctx context.Context, conn rdma.Conn, buffer []byte, duration time.Duration, report func(),
+) error {
 	var batch rdma.Batch
 	var previous sample
 	dataLine := buffer[dataBytes-lineBytes : dataBytes]
@@ -172,6 +192,7 @@ func (r *Results) readCounters(ctx context.Context, conn rdma.Conn, buffer []byt
 				r.Unfenced.add(changed, inverted)
 			}
 		}
+		report()
 
 		elapsed := time.Since(start)
 		hasEnough := r.Fenced.Trials >= minFenceTrials || r.Words.Violations > 0

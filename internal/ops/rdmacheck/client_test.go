@@ -35,7 +35,7 @@ func (noDevice) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
 
 // A host without a device still finds out whether the address leads to the server.
 func TestRunWithoutDevice(t *testing.T) {
-	results, err := Run(t.Context(), noDevice{}, serveScript(t, "exit 1"), 0)
+	results, err := Run(t.Context(), noDevice{}, serveScript(t, "exit 1"), 0, func(Results) {})
 	require.NoError(t, err)
 	require.True(t, results.Reached)
 	require.NotEmpty(t, results.Unsupported)
@@ -48,7 +48,7 @@ func TestRunWithoutDevice(t *testing.T) {
 			_ = socket.Close()
 		}
 	}()
-	results, err = Run(t.Context(), noDevice{}, node.Addr().String(), 0)
+	results, err = Run(t.Context(), noDevice{}, node.Addr().String(), 0, func(Results) {})
 	require.Error(t, err)
 	require.False(t, results.Reached)
 }
