@@ -36,12 +36,13 @@ func TestViewWithoutHealthSuspectsOutage(t *testing.T) {
 		failed   admin.NodeReport
 		want     []string
 	}{
-		"idle":            {nil, down, []string{"health_unknown"}},
-		"fed":             {fed, down, []string{"health_unknown"}},
-		"waiting":         {waiting, down, []string{"health_unknown", "transform_bound"}},
-		"only its status": {nil, admin.NodeReport{NodeID: 2}, []string{"health_unknown", "unknown"}},
-		"cache node":      {nil, admin.NodeReport{NodeID: 9, Err: errTimeout}, []string{"idle"}},
-		"wrong endpoint":  {nil, admin.NodeReport{Err: errTimeout}, []string{"idle"}},
+		"idle":    {failed: down, want: []string{"health_unknown"}},
+		"fed":     {activity: fed, failed: down, want: []string{"health_unknown"}},
+		"waiting": {activity: waiting, failed: down, want: []string{"health_unknown", "transform_bound"}},
+
+		"only its status": {failed: admin.NodeReport{NodeID: 2}, want: []string{"health_unknown", "unknown"}},
+		"cache node":      {failed: admin.NodeReport{NodeID: 9, Err: errTimeout}, want: []string{"idle"}},
+		"wrong endpoint":  {failed: admin.NodeReport{Err: errTimeout}, want: []string{"idle"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			v := NewView(withFailedNode(tt.activity, tt.failed), false, []*kvdv1.NamespaceInfo{{Name: "train"}})
