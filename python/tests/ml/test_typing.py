@@ -1,11 +1,8 @@
 """What a user's type checker says about calls from the guides."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
-
-import kvd
 
 PROGRAM = """
 import numpy as np
@@ -39,6 +36,5 @@ def test_mypy_accepts_the_guides(tmp_path):
     project = Path(__file__).parents[2]
     # The project's own cache spares mypy from analyzing PyTorch again.
     command = [sys.executable, "-m", "mypy", tmp_path / "job.py"]
-    env = os.environ | {"MYPYPATH": str(Path(kvd.__file__).parents[1])}
-    result = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True)
+    result = subprocess.run(command, cwd=project, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
