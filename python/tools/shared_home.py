@@ -151,7 +151,9 @@ def check_one_cache(terminal, *, is_cluster):
     terminal.run(f"kvctl tag {DATASET} v1")
     terminal.run(f"kvctl revisions {DATASET}", "v1")
     overview = terminal.run("kvctl namespace list" if is_cluster else "kvd status")
-    if overview.count("s3://") != 1:
+    # A note below the table may repeat a URL, followed by a colon.
+    urls = {word.rstrip(":") for word in overview.split() if word.startswith("s3://")}
+    if urls != {f"s3://{Bucket.NAME}/"}:
         sys.exit("expected one cache, of the whole bucket")
 
 
