@@ -102,11 +102,12 @@ func writeAttributed(t *testing.T, c *core.Client) attributed {
 	all := attributed{}
 	for key, size := range map[string]int{"small": 10, "medium": 100 << 10, "chunked": 2 << 20, "composed": 2<<20 + 1} {
 		key = "attributes/" + key
-		_, err := c.Put(t.Context(), []byte(key), []byte(noise(size)), core.ContentType("a/b"),
-			core.Metadata(map[string]string{"key": key}))
+		metadata := core.Metadata(map[string]string{"key": key})
+		_, err := c.Put(t.Context(), []byte(key), []byte(noise(size)), core.ContentType("a/b"), metadata)
 		require.NoError(t, err)
 		if key == "attributes/composed" {
-			_, err = c.Append(t.Context(), []byte(key), []byte("tail"))
+			// An append drops the metadata unless it sets the metadata again.
+			_, err = c.Append(t.Context(), []byte(key), []byte("tail"), metadata)
 			require.NoError(t, err)
 		}
 		all[key], err = c.Stat(t.Context(), []byte(key))
