@@ -303,10 +303,7 @@ func (o *backupFile) finish(err error) error {
 		_ = os.Remove(o.f.Name())
 		return errors.Join(err, o.f.Close())
 	}
-	dir, err := os.Open(filepath.Dir(o.final))
-	if err == nil {
-		err = errors.Join(dir.Sync(), dir.Close())
-	}
+	err = syncDir(filepath.Dir(o.final))
 	return errors.Join(err, o.f.Close())
 }
 

@@ -240,7 +240,7 @@ func writeCredential(path string, data []byte) error {
 	}
 	write := func(f *os.File) error {
 		_, err := f.Write(data)
-		return errors.Join(err, f.Sync())
+		return err
 	}
 	if filepath.Ext(path) == ".crt" {
 		return writeFile(path, write)

@@ -34,7 +34,8 @@ train/ca, the key train/cats/1.jpg becomes DIR/cats/1.jpg.
 
 A file is replaced atomically once its digest has been verified, and keeps its
 permissions. Files that already match are kept, so a second run resumes the
-first.
+first. The command ends by syncing the file system that contains DIR, so that
+the files survive a power failure.
 
 Under a URL that no client writes to, all values come from one revision, even if
 the bucket changes during the dump.
@@ -59,6 +60,12 @@ Nothing is written outside DIR. A key that is not a plain relative path, such as
 				return usagef("%w", err)
 			}
 			defer func() { _ = root.Close() }()
+			// A sync reports only the write errors that have occurred since its descriptor was opened.
+			top, err := root.Open(".")
+			if err != nil {
+				return usagef("%w", err)
+			}
+			defer func() { _ = top.Close() }()
 			return s.runJob(cmd, "dumped", func(j *job) error {
 				view, err := s.dumpSource(j.ctx, j.client, revision, prefix)
 				if err != nil {
@@ -79,10 +86,15 @@ Nothing is written outside DIR. A key that is not a plain relative path, such as
 					}
 					return j.start(string(it.Key), it.Size, func() error { return d.dump(it.Key, name) })
 				})
-				if err == nil && !found {
+				if err != nil {
+					return err
+				}
+				if !found {
 					return errNoKeys(view, prefix)
 				}
-				return err
+				// For small files, one sync at the end is several times faster than one for each file.
+				j.tasks.Wait()
+				return syncFileSystem(top)
 			})
 		},
 	}
@@ -196,7 +208,8 @@ func (d *dumper) matches(name string, want kvd.Info) bool {
 }
 
 // download copies the value from r to the named file, resuming after any bytes already in the file.
-// It verifies the digest of the complete file, and then gives it perm, unless that is nil.
+// It verifies the digest of the complete file. If the file is to replace another, perm has the
+// permissions that download gives it. Otherwise perm is nil.
 func (d *dumper) download(name string, perm *fileperm.Permissions, r *core.Reader, flag int) (err error) {
 	if !hasDigest(r.Info()) {
 		flag = os.O_TRUNC // start over: the partial file could hold another version of the value
@@ -217,5 +230,9 @@ func (d *dumper) download(name string, perm *fileperm.Permissions, r *core.Reade
 	if err := copyVerified(io.MultiWriter(f, d.progress), r, hash); err != nil || perm == nil {
 		return err
 	}
-	return perm.Apply(f)
+	if err := perm.Apply(f); err != nil {
+		return err
+	}
+	// If the sync were left to the end of the dump, a power failure could destroy both versions.
+	return f.Sync()
 }

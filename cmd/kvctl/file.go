@@ -7,12 +7,16 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 
 	"github.com/kvd-io/kvd/internal/base/fileperm"
 )
 
 // kvctl replaces a local file by renaming a new one over it. The result has the permissions that
 // writing in place would give: those of the replaced file, or else those that the umask allows.
+//
+// A user may delete a key as soon as the command that copied it has succeeded, so the file must survive
+// a power failure from then on.
 
 // checkFile validates the output path, so that a mistake is reported before the value is fetched.
 func checkFile(path string) error {
@@ -64,7 +68,7 @@ func creationMode(perm *fileperm.Permissions) fs.FileMode {
 	return 0o600
 }
 
-// writeFile creates or replaces the file at path atomically.
+// writeFile creates or replaces the file at path atomically and durably.
 func writeFile(path string, write func(*os.File) error) error {
 	perm, err := permissionsOf(path, os.Lstat, os.Open)
 	if err != nil {
@@ -86,8 +90,32 @@ func writeFileWith(path string, perm *fileperm.Permissions, write func(*os.File)
 	if err == nil && perm != nil {
 		err = perm.Apply(tmp)
 	}
+	if err == nil {
+		err = tmp.Sync()
+	}
 	if err := errors.Join(err, tmp.Close()); err != nil {
 		return err
 	}
-	return os.Rename(name, path)
+	if err := os.Rename(name, path); err != nil {
+		return err
+	}
+	return syncDir(filepath.Dir(path))
+}
+
+// syncDir makes the entries of a directory durable. Like PostgreSQL, it skips a directory that cannot
+// be synced at all, because the user may not read it or its file system has no such operation.
+func syncDir(name string) error {
+	dir, err := os.Open(name)
+	if errors.Is(err, fs.ErrPermission) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = dir.Close() }()
+	err = dir.Sync()
+	if errors.Is(err, syscall.EINVAL) || errors.Is(err, errors.ErrUnsupported) {
+		return nil
+	}
+	return err
 }

@@ -173,6 +173,46 @@ func TestBulkDumpStaysInDirectory(t *testing.T) {
 	requireTree(t, outer, map[string]string{"victim": "intact", "dst/dir/file": "intact", "dst/link": "new"})
 }
 
+// TestFilesSurvivePowerFailure lets kvctl write to a file system on a loop device. A copy of the
+// device's image has only what the kernel has written out, like a drive after a power failure.
+func TestFilesSurvivePowerFailure(t *testing.T) {
+	testutil.Slow(t)
+	needRoot(t)
+	run := func(t *testing.T, args ...string) {
+		out, err := exec.Command(args[0], args[1:]...).CombinedOutput()
+		require.NoError(t, err, "%v: %s", args, out)
+	}
+	mount := func(t *testing.T, image string) string {
+		dir := tempDir(t)
+		// The long interval keeps the journal from being committed unless a program asks for it.
+		run(t, "mount", "-o", "loop,commit=600", image, dir)
+		t.Cleanup(func() { run(t, "umount", dir) })
+		return dir
+	}
+	c := sharedNodes(t)
+	files := map[string]string{"top": "small", "a/b/c": noise(1 << 20)}
+	c.job(t, 0, nil, "load", writeTree(t, tempDir(t), files), "--prefix", "durable/")
+
+	for _, test := range []struct {
+		command []string // gets the path as its last argument
+		path    string
+		want    map[string]string
+	}{
+		{[]string{"dump", "durable/"}, "new/dir", map[string]string{"new/dir/top": files["top"], "new/dir/a/b/c": files["a/b/c"]}},
+		{[]string{"get", "durable/top", "--file"}, "value", map[string]string{"value": files["top"]}},
+	} {
+		t.Run(test.command[0], func(t *testing.T) {
+			image := filepath.Join(tempDir(t), "image")
+			run(t, "mkfs.ext4", "-q", image, "16M")
+			path := filepath.Join(mount(t, image), test.path)
+			r := c.kvctl(t, append(test.command, path)...)
+			require.Zero(t, r.code, r.text())
+			run(t, "cp", image, image+".copy")
+			requireTree(t, mount(t, image+".copy"), test.want)
+		})
+	}
+}
+
 // TestBulkStalledPut checks that a put that is interrupted or killed midway leaves the old value in
 // place. It also checks that a slow put succeeds even if it takes longer than --timeout.
 func TestBulkStalledPut(t *testing.T) {
