@@ -313,6 +313,7 @@ func TestURLMountLocksNames(t *testing.T) {
 	require.ErrorIs(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB), syscall.EAGAIN)
 	require.NoError(t, flock(holder, syscall.LOCK_UN))
 	require.NoError(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB))
+	require.Equal(t, 1, strings.Count(m.log(), "file locks exclude only the programs that use this mount"))
 }
 
 func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {

@@ -91,7 +91,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
 	fs.retries = retryTable{files: &fs.files, pending: map[retryID]*retry{}}
 	fs.renames = newRenameLock(fs.inodes)
-	var service lockService = noopLockService{}
+	var service lockService = &localLockService{logger: cfg.Logger}
 	if sharesLocks(cfg) {
 		service = cfg.Client
 	}

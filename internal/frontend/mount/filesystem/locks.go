@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -134,13 +135,22 @@ type lockService interface {
 	ConflictingLock(ctx context.Context, key []byte, mode core.LockMode) (core.LockMode, error)
 }
 
-// noopLockService grants every lock. A mount uses it when its locks do not exclude other hosts, as
-// when there is no cluster.
-type noopLockService struct{}
+// localLockService grants every lock. A mount without a cluster uses it, because such a mount has
+// no way to exclude other mounts. Programs cannot tell, so the first lock logs a warning.
+type localLockService struct {
+	logger *slog.Logger
+	warn   sync.Once
+}
 
-func (noopLockService) SetLock(context.Context, []byte, core.LockMode) error { return nil }
+func (s *localLockService) SetLock(_ context.Context, key []byte, _ core.LockMode) error {
+	s.warn.Do(func() {
+		s.logger.Warn("without a cluster, file locks exclude only the programs that use this mount; "+
+			"if other mounts write the same files, set KVD_ENDPOINTS for all of them", "key", string(key))
+	})
+	return nil
+}
 
-func (noopLockService) ConflictingLock(context.Context, []byte, core.LockMode) (core.LockMode, error) {
+func (*localLockService) ConflictingLock(context.Context, []byte, core.LockMode) (core.LockMode, error) {
 	return core.Unlocked, nil
 }
 
