@@ -18,8 +18,8 @@ import (
 // an unlinked revision file, which the supervisor keeps open, and every serving process lists from
 // that file. Saving takes less time than the listing of the bucket that precedes it.
 //
-// A mount that cannot use the file still works. It lists from the cache, and waits if that has lost
-// the revision.
+// A mount that cannot use the file still works. It lists from the cache, and waits if the cache has
+// lost the revision.
 
 // newSnapshotFile returns an empty file for the mount's revision, or nil.
 func (s *mountSettings) newSnapshotFile(log *slog.Logger) *os.File {

@@ -15,7 +15,7 @@ const delayFactor = 3
 // Info describes a connection. The zero value means that nothing is known.
 type Info struct {
 	// Active is when data last arrived, or when the peer last made room for data that is waiting to
-	// be sent. The kernel of a hung process does the latter only until its buffer is full.
+	// be sent. The kernel of a hung process makes room only until its buffer is full.
 	Active time.Time
 	// RTT is a high estimate of the round-trip time, including the network's queues.
 	RTT time.Duration

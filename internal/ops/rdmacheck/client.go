@@ -55,7 +55,7 @@ type Results struct {
 	// Reached says that the address leads to [Serve], whether or not the hosts can use the transport.
 	Reached bool `json:"reached"`
 	// Fenced and Unfenced count batches with and without the fence flag, and their inversions. A device
-	// may invert the READs of the latter.
+	// may invert the READs of a batch without the flag.
 	Fenced   Tally `json:"fenced"`
 	Unfenced Tally `json:"unfenced"`
 	// Words counts 64-byte READs, and those with a torn word.

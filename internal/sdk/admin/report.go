@@ -44,8 +44,8 @@ type NodeReport struct {
 	ReplicasErr error
 	// Starting reports whether ReplicasErr means that the node is still starting.
 	Starting bool
-	// Gossip is nil if the request failed or gossip is disabled. NoGossip is set in the latter
-	// case.
+	// Gossip is nil if the request failed or gossip is disabled. NoGossip is set if gossip is
+	// disabled.
 	Gossip   *kvdv1.LivenessResponse
 	NoGossip bool
 	// Backlogs covers the writable namespaces whose upload queues this node leads.

@@ -201,7 +201,7 @@ func (c *comparison) addConstant(name string, value any) {
 }
 
 func (c *comparison) addStruct(s *dwarf.StructType) {
-	if s.Incomplete || s.StructName == "" { // addMembers reaches the latter
+	if s.Incomplete || s.StructName == "" { // addMembers reaches unnamed structs
 		return
 	}
 	if s.StructName == "kvd_funcs" {

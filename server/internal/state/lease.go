@@ -631,7 +631,7 @@ func newRefusal(cause error) *kvdv1.PermitResponse {
 
 // grant records a request for a permit to write or upload, and returns the permit's duration, which
 // is zero if the lease must first be renewed in the bucket. It also returns the latest renewal's
-// error, if that is recent.
+// error, if the error is recent.
 func (t *leaderTerm) grant(namespace uint32, node uint64) (duration time.Duration, recentFault error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

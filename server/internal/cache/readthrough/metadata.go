@@ -20,7 +20,7 @@ import (
 //  1. The client says how old the metadata may be. Age counts from when the request to the origin
 //     was sent, because the origin may have answered at any time since. Ages are durations, so no
 //     clocks are compared, and a delay on the way to the node only makes the limit stricter.
-//  2. The node returns its cached metadata if that is recent enough.
+//  2. The node returns its cached metadata if the metadata is recent enough.
 //  3. Otherwise the caller waits for the request in flight, or sends one, and repeats step 2. All
 //     callers that arrive during a request that is too old for them thus share the next one.
 //  4. The response has the age of the metadata, so that the client knows how long to cache it.

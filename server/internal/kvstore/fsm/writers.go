@@ -48,8 +48,8 @@ import (
 //     a writer's oldest results, without risking a duplicate.
 //   - Only the client that registered a writer can use it, because IDs are easy to guess.
 //
-// A shard must tell a new writer from one that it has removed, or it would apply the latter's retry
-// again. It therefore stores the highest OpenedAt of all removed writers, and registers only writers
+// A shard must tell a new writer from one that it has removed, or it would apply a removed writer's
+// retry again. It therefore stores the highest OpenedAt of all removed writers, and registers only writers
 // that were opened later. A log entry for step 1 would serve too, but would double the cost of a
 // client that writes once, such as a rank at a barrier.
 

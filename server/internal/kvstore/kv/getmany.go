@@ -89,8 +89,8 @@ func (s *Service) GetMany(
 	return resp, nil
 }
 
-// A responseBudget limits the size of a response and the time spent filling it. Without the latter,
-// a batch could time out forever on a disk that is fast enough for each of its keys. It is safe for
+// A responseBudget limits the size of a response and the time spent filling it. Without the time
+// limit, a batch could time out forever on a disk that is fast enough for each of its keys. It is safe for
 // concurrent use.
 type responseBudget struct {
 	limiter *admission.Limiter
