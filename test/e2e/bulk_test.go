@@ -198,8 +198,16 @@ func TestFilesSurvivePowerFailure(t *testing.T) {
 		path    string
 		want    map[string]string
 	}{
-		{[]string{"dump", "durable/"}, "new/dir", map[string]string{"new/dir/top": files["top"], "new/dir/a/b/c": files["a/b/c"]}},
-		{[]string{"get", "durable/top", "--file"}, "value", map[string]string{"value": files["top"]}},
+		{
+			command: []string{"dump", "durable/"},
+			path:    "new/dir",
+			want:    map[string]string{"new/dir/top": files["top"], "new/dir/a/b/c": files["a/b/c"]},
+		},
+		{
+			command: []string{"get", "durable/top", "--file"},
+			path:    "value",
+			want:    map[string]string{"value": files["top"]},
+		},
 	} {
 		t.Run(test.command[0], func(t *testing.T) {
 			image := filepath.Join(tempDir(t), "image")
