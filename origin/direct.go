@@ -171,14 +171,13 @@ func (d *Direct) Stat(ctx context.Context, key string) (obj Object, err error) {
 	return obj, err
 }
 
-// WriteTime returns the [DirectWriteTime] of the object at key, or the zero time if it has none.
-func (d *Direct) WriteTime(ctx context.Context, key string) (t time.Time, err error) {
-	err = d.step(ctx, func(ctx context.Context) error {
-		_, writeID, err := d.origin.Inspect(ctx, key)
-		t, _ = DirectWriteTime(writeID)
+// WriteID returns the [Write.ID] of the object at key, which is empty if kvd did not write the object.
+func (d *Direct) WriteID(ctx context.Context, key string) (writeID string, err error) {
+	err = d.step(ctx, func(ctx context.Context) (err error) {
+		_, writeID, err = d.origin.Inspect(ctx, key)
 		return err
 	})
-	return t, err
+	return writeID, err
 }
 
 // List is like [Origin.List] or, for a shallow query, [Origin.ListDir].

@@ -55,3 +55,42 @@ func HasStartTime(writeID string) bool {
 	_, isDirect := DirectWriteTime(writeID)
 	return isDirect && strings.HasSuffix(writeID, startSuffix)
 }
+
+// A ClusterWriteID is the [Write.ID] of a write that a cluster has uploaded.
+type ClusterWriteID struct {
+	// Tag is unique to the key, its namespace and the clusters that descend from one another.
+	Tag []byte
+	// Generation and Version order the writes of those clusters.
+	Generation, Version uint64
+	// UnixMs is when the cluster accepted the write. It is needed to make the ID unique: if a cluster
+	// that saves no state in a bucket is recovered twice, both new clusters get the same generation,
+	// and can assign the same versions.
+	UnixMs int64
+}
+
+const clusterWriteIDFormat = "%x-%d-%d-%d"
+
+// String returns the ID in the form that is stored with an object.
+func (id ClusterWriteID) String() string {
+	return fmt.Sprintf(clusterWriteIDFormat, id.Tag, id.Generation, id.Version, id.UnixMs)
+}
+
+// ParseClusterWriteID parses a result of [ClusterWriteID.String]. It reports false for any other ID.
+func ParseClusterWriteID(writeID string) (ClusterWriteID, bool) {
+	var id ClusterWriteID
+	_, err := fmt.Sscanf(writeID, clusterWriteIDFormat, &id.Tag, &id.Generation, &id.Version, &id.UnixMs)
+	if err != nil {
+		return ClusterWriteID{}, false
+	}
+	return id, true
+}
+
+// WriteTime returns the time in either kind of write ID, by its writer's clock. It returns the zero
+// time for the empty ID of another program's object.
+func WriteTime(writeID string) time.Time {
+	if id, ok := ParseClusterWriteID(writeID); ok {
+		return time.UnixMilli(id.UnixMs)
+	}
+	written, _ := DirectWriteTime(writeID)
+	return written
+}

@@ -31,6 +31,8 @@ type BucketFixture struct {
 	Bucket  *s3test.Memory
 	Refused atomic.Bool // whether uploads of files named "stuck" fail
 	Down    atomic.Bool // whether all requests fail, except those of the state
+
+	WholeSeconds atomic.Bool // whether the times of new objects lack fractions of a second, as in S3
 }
 
 // WithBucket runs f with a BucketFixture, in virtual time.
@@ -45,6 +47,9 @@ func WithBucket(t *testing.T, nodes int, f func(*testing.T, *BucketFixture)) {
 			}
 			if r.Size > 0 && strings.HasSuffix(r.Key, "/stuck") && s.Refused.Load() {
 				return origin.Answered(origin.ErrDenied)
+			}
+			if r.Object != nil && s.WholeSeconds.Load() {
+				r.Object.ModTime = time.Now().Truncate(time.Second)
 			}
 			return serve()
 		})

@@ -120,7 +120,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29, 0}
 }
 
 type WriteBackOp_Action int32
@@ -209,7 +209,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33, 0}
 }
 
 type BacklogRequest struct {
@@ -1681,6 +1681,103 @@ func (x *ConfirmResponse) GetResults() []*ConfirmResponse_Result {
 	return nil
 }
 
+type GetWriteIDsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Keys          [][]byte               `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetWriteIDsRequest) Reset() {
+	*x = GetWriteIDsRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetWriteIDsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetWriteIDsRequest) ProtoMessage() {}
+
+func (x *GetWriteIDsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetWriteIDsRequest.ProtoReflect.Descriptor instead.
+func (*GetWriteIDsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *GetWriteIDsRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *GetWriteIDsRequest) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+type GetWriteIDsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the order of the keys. An ID is empty if there is no object, or if kvd did not write the object.
+	WriteIds      [][]byte `protobuf:"bytes,1,rep,name=write_ids,json=writeIds,proto3" json:"write_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetWriteIDsResponse) Reset() {
+	*x = GetWriteIDsResponse{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetWriteIDsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetWriteIDsResponse) ProtoMessage() {}
+
+func (x *GetWriteIDsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetWriteIDsResponse.ProtoReflect.Descriptor instead.
+func (*GetWriteIDsResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *GetWriteIDsResponse) GetWriteIds() [][]byte {
+	if x != nil {
+		return x.WriteIds
+	}
+	return nil
+}
+
 type EvictRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -1693,7 +1790,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +1802,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +1815,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -1757,7 +1854,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1769,7 +1866,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1782,7 +1879,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
 }
 
 type SendPartRequest struct {
@@ -1800,7 +1897,7 @@ type SendPartRequest struct {
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1909,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1922,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -1888,7 +1985,7 @@ type UploadedPrefix struct {
 
 func (x *UploadedPrefix) Reset() {
 	*x = UploadedPrefix{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1900,7 +1997,7 @@ func (x *UploadedPrefix) String() string {
 func (*UploadedPrefix) ProtoMessage() {}
 
 func (x *UploadedPrefix) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1913,7 +2010,7 @@ func (x *UploadedPrefix) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadedPrefix.ProtoReflect.Descriptor instead.
 func (*UploadedPrefix) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UploadedPrefix) GetObject() *OriginState {
@@ -1939,7 +2036,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1951,7 +2048,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1964,7 +2061,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -1984,7 +2081,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1996,7 +2093,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2009,7 +2106,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -2035,7 +2132,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2047,7 +2144,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2060,7 +2157,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ProbeOriginResponse) GetMarkUnknown() bool {
@@ -2118,7 +2215,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2130,7 +2227,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2143,7 +2240,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -2353,7 +2450,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2462,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2475,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -2406,7 +2503,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2418,7 +2515,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2431,7 +2528,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -2464,7 +2561,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2476,7 +2573,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2489,7 +2586,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -2548,7 +2645,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2560,7 +2657,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2573,7 +2670,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -2615,7 +2712,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2627,7 +2724,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2640,7 +2737,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -2667,7 +2764,7 @@ type DirtyPieces_Group struct {
 
 func (x *DirtyPieces_Group) Reset() {
 	*x = DirtyPieces_Group{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2679,7 +2776,7 @@ func (x *DirtyPieces_Group) String() string {
 func (*DirtyPieces_Group) ProtoMessage() {}
 
 func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2721,7 +2818,7 @@ type RollbackPlan_Change struct {
 
 func (x *RollbackPlan_Change) Reset() {
 	*x = RollbackPlan_Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2733,7 +2830,7 @@ func (x *RollbackPlan_Change) String() string {
 func (*RollbackPlan_Change) ProtoMessage() {}
 
 func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2787,7 +2884,7 @@ type ConfirmRequest_Key struct {
 
 func (x *ConfirmRequest_Key) Reset() {
 	*x = ConfirmRequest_Key{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2799,7 +2896,7 @@ func (x *ConfirmRequest_Key) String() string {
 func (*ConfirmRequest_Key) ProtoMessage() {}
 
 func (x *ConfirmRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2840,7 +2937,7 @@ type ConfirmResponse_Result struct {
 
 func (x *ConfirmResponse_Result) Reset() {
 	*x = ConfirmResponse_Result{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2852,7 +2949,7 @@ func (x *ConfirmResponse_Result) String() string {
 func (*ConfirmResponse_Result) ProtoMessage() {}
 
 func (x *ConfirmResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2900,7 +2997,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2912,7 +3009,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2925,7 +3022,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29, 0}
 }
 
 func (x *Change_Chunks) GetBlobId() []byte {
@@ -2952,7 +3049,7 @@ type WriteBackOp_Part struct {
 
 func (x *WriteBackOp_Part) Reset() {
 	*x = WriteBackOp_Part{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2964,7 +3061,7 @@ func (x *WriteBackOp_Part) String() string {
 func (*WriteBackOp_Part) ProtoMessage() {}
 
 func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2977,7 +3074,7 @@ func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Part.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Part) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33, 0}
 }
 
 func (x *WriteBackOp_Part) GetNumber() uint32 {
@@ -3013,7 +3110,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3025,7 +3122,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3038,7 +3135,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31, 1}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33, 1}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -3263,7 +3360,12 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06Result\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x15\n" +
 	"\x06age_ns\x18\x02 \x01(\x03R\x05ageNs\x12'\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\x8a\x01\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"K\n" +
+	"\x12GetWriteIDsRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
+	"\x04keys\x18\x02 \x03(\fR\x04keys\"2\n" +
+	"\x13GetWriteIDsResponse\x12\x1b\n" +
+	"\twrite_ids\x18\x01 \x03(\fR\bwriteIds\"\x8a\x01\n" +
 	"\fEvictRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\n" +
@@ -3390,14 +3492,15 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xdc\x05\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xa4\x06\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
 	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x129\n" +
 	"\bRollback\x12\x17.kvd.v1.RollbackRequest\x1a\x14.kvd.v1.RollbackPlan\x12R\n" +
 	"\x0fAcknowledgeLoss\x12\x1e.kvd.v1.AcknowledgeLossRequest\x1a\x1f.kvd.v1.AcknowledgeLossResponse\x12:\n" +
-	"\aConfirm\x12\x16.kvd.v1.ConfirmRequest\x1a\x17.kvd.v1.ConfirmResponse\x125\n" +
+	"\aConfirm\x12\x16.kvd.v1.ConfirmRequest\x1a\x17.kvd.v1.ConfirmResponse\x12F\n" +
+	"\vGetWriteIDs\x12\x1a.kvd.v1.GetWriteIDsRequest\x1a\x1b.kvd.v1.GetWriteIDsResponse\x125\n" +
 	"\tGetLosses\x12\x18.kvd.v1.GetLossesRequest\x1a\x0e.kvd.v1.Losses\x12L\n" +
 	"\rRestoreLosses\x12\x1c.kvd.v1.RestoreLossesRequest\x1a\x1d.kvd.v1.RestoreLossesResponse\x124\n" +
 	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x12U\n" +
@@ -3418,7 +3521,7 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0),   // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),            // 1: kvd.v1.Change.Condition
@@ -3443,84 +3546,88 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*RestoreLossesResponse)(nil),    // 20: kvd.v1.RestoreLossesResponse
 	(*ConfirmRequest)(nil),           // 21: kvd.v1.ConfirmRequest
 	(*ConfirmResponse)(nil),          // 22: kvd.v1.ConfirmResponse
-	(*EvictRequest)(nil),             // 23: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),            // 24: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),          // 25: kvd.v1.SendPartRequest
-	(*UploadedPrefix)(nil),           // 26: kvd.v1.UploadedPrefix
-	(*SendPartResponse)(nil),         // 27: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),       // 28: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),      // 29: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                   // 30: kvd.v1.Change
-	(*KeyChanges)(nil),               // 31: kvd.v1.KeyChanges
-	(*Replacements)(nil),             // 32: kvd.v1.Replacements
-	(*OriginState)(nil),              // 33: kvd.v1.OriginState
-	(*WriteBackOp)(nil),              // 34: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                  // 35: kvd.v1.Arrival
-	(*DirtyPieces_Group)(nil),        // 36: kvd.v1.DirtyPieces.Group
-	(*RollbackPlan_Change)(nil),      // 37: kvd.v1.RollbackPlan.Change
-	(*ConfirmRequest_Key)(nil),       // 38: kvd.v1.ConfirmRequest.Key
-	(*ConfirmResponse_Result)(nil),   // 39: kvd.v1.ConfirmResponse.Result
-	(*Change_Chunks)(nil),            // 40: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),         // 41: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),         // 42: kvd.v1.WriteBackOp.Step
-	nil,                              // 43: kvd.v1.WriteBackOp.Step.OriginsEntry
-	(*Timeline)(nil),                 // 44: kvd.v1.Timeline
-	(*ItemError)(nil),                // 45: kvd.v1.ItemError
+	(*GetWriteIDsRequest)(nil),       // 23: kvd.v1.GetWriteIDsRequest
+	(*GetWriteIDsResponse)(nil),      // 24: kvd.v1.GetWriteIDsResponse
+	(*EvictRequest)(nil),             // 25: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),            // 26: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),          // 27: kvd.v1.SendPartRequest
+	(*UploadedPrefix)(nil),           // 28: kvd.v1.UploadedPrefix
+	(*SendPartResponse)(nil),         // 29: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),       // 30: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),      // 31: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                   // 32: kvd.v1.Change
+	(*KeyChanges)(nil),               // 33: kvd.v1.KeyChanges
+	(*Replacements)(nil),             // 34: kvd.v1.Replacements
+	(*OriginState)(nil),              // 35: kvd.v1.OriginState
+	(*WriteBackOp)(nil),              // 36: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                  // 37: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),        // 38: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),      // 39: kvd.v1.RollbackPlan.Change
+	(*ConfirmRequest_Key)(nil),       // 40: kvd.v1.ConfirmRequest.Key
+	(*ConfirmResponse_Result)(nil),   // 41: kvd.v1.ConfirmResponse.Result
+	(*Change_Chunks)(nil),            // 42: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),         // 43: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),         // 44: kvd.v1.WriteBackOp.Step
+	nil,                              // 45: kvd.v1.WriteBackOp.Step.OriginsEntry
+	(*Timeline)(nil),                 // 46: kvd.v1.Timeline
+	(*ItemError)(nil),                // 47: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	44, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
-	45, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	32, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	45, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	46, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
+	47, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	34, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	47, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
 	6,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
 	5,  // 5: kvd.v1.Backlog.directories:type_name -> kvd.v1.DirectoryBacklog
-	45, // 6: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
-	36, // 7: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	47, // 6: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
+	38, // 7: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
 	4,  // 8: kvd.v1.AnnounceShutdownResponse.backlog:type_name -> kvd.v1.Backlog
 	9,  // 9: kvd.v1.AnnounceShutdownResponse.dependence:type_name -> kvd.v1.Dependence
 	0,  // 10: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	37, // 11: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	39, // 11: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
 	15, // 12: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
 	15, // 13: kvd.v1.Losses.resolved:type_name -> kvd.v1.Loss
 	14, // 14: kvd.v1.RestoreLossesRequest.losses:type_name -> kvd.v1.Losses
-	38, // 15: kvd.v1.ConfirmRequest.keys:type_name -> kvd.v1.ConfirmRequest.Key
-	39, // 16: kvd.v1.ConfirmResponse.results:type_name -> kvd.v1.ConfirmResponse.Result
-	26, // 17: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
-	33, // 18: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
+	40, // 15: kvd.v1.ConfirmRequest.keys:type_name -> kvd.v1.ConfirmRequest.Key
+	41, // 16: kvd.v1.ConfirmResponse.results:type_name -> kvd.v1.ConfirmResponse.Result
+	28, // 17: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
+	35, // 18: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
 	1,  // 19: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	40, // 20: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	42, // 21: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	45, // 22: kvd.v1.ConfirmResponse.Result.error:type_name -> kvd.v1.ItemError
+	42, // 20: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	44, // 21: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	47, // 22: kvd.v1.ConfirmResponse.Result.error:type_name -> kvd.v1.ItemError
 	2,  // 23: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	33, // 24: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	41, // 25: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	43, // 26: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
+	35, // 24: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	43, // 25: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	45, // 26: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
 	14, // 27: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
-	33, // 28: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
+	35, // 28: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
 	3,  // 29: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
 	10, // 30: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
 	12, // 31: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
 	16, // 32: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
 	21, // 33: kvd.v1.WriteBack.Confirm:input_type -> kvd.v1.ConfirmRequest
-	18, // 34: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
-	19, // 35: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
-	23, // 36: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	7,  // 37: kvd.v1.WriteBack.AnnounceShutdown:input_type -> kvd.v1.AnnounceShutdownRequest
-	25, // 38: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	28, // 39: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 40: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	11, // 41: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	13, // 42: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	17, // 43: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
-	22, // 44: kvd.v1.WriteBack.Confirm:output_type -> kvd.v1.ConfirmResponse
-	14, // 45: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
-	20, // 46: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
-	24, // 47: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	8,  // 48: kvd.v1.WriteBack.AnnounceShutdown:output_type -> kvd.v1.AnnounceShutdownResponse
-	27, // 49: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	29, // 50: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	40, // [40:51] is the sub-list for method output_type
-	29, // [29:40] is the sub-list for method input_type
+	23, // 34: kvd.v1.WriteBack.GetWriteIDs:input_type -> kvd.v1.GetWriteIDsRequest
+	18, // 35: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
+	19, // 36: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
+	25, // 37: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	7,  // 38: kvd.v1.WriteBack.AnnounceShutdown:input_type -> kvd.v1.AnnounceShutdownRequest
+	27, // 39: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	30, // 40: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 41: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	11, // 42: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	13, // 43: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	17, // 44: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
+	22, // 45: kvd.v1.WriteBack.Confirm:output_type -> kvd.v1.ConfirmResponse
+	24, // 46: kvd.v1.WriteBack.GetWriteIDs:output_type -> kvd.v1.GetWriteIDsResponse
+	14, // 47: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
+	20, // 48: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
+	26, // 49: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	8,  // 50: kvd.v1.WriteBack.AnnounceShutdown:output_type -> kvd.v1.AnnounceShutdownResponse
+	29, // 51: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	31, // 52: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	41, // [41:53] is the sub-list for method output_type
+	29, // [29:41] is the sub-list for method input_type
 	29, // [29:29] is the sub-list for extension type_name
 	29, // [29:29] is the sub-list for extension extendee
 	0,  // [0:29] is the sub-list for field type_name
@@ -3539,7 +3646,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   41,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	WriteBack_Rollback_FullMethodName         = "/kvd.v1.WriteBack/Rollback"
 	WriteBack_AcknowledgeLoss_FullMethodName  = "/kvd.v1.WriteBack/AcknowledgeLoss"
 	WriteBack_Confirm_FullMethodName          = "/kvd.v1.WriteBack/Confirm"
+	WriteBack_GetWriteIDs_FullMethodName      = "/kvd.v1.WriteBack/GetWriteIDs"
 	WriteBack_GetLosses_FullMethodName        = "/kvd.v1.WriteBack/GetLosses"
 	WriteBack_RestoreLosses_FullMethodName    = "/kvd.v1.WriteBack/RestoreLosses"
 	WriteBack_Evict_FullMethodName            = "/kvd.v1.WriteBack/Evict"
@@ -50,6 +51,8 @@ type WriteBackClient interface {
 	AcknowledgeLoss(ctx context.Context, in *AcknowledgeLossRequest, opts ...grpc.CallOption) (*AcknowledgeLossResponse, error)
 	// Confirm compares the clean records of some keys with the origin, and corrects those that differ.
 	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error)
+	// GetWriteIDs reads from the origin the IDs that kvd has stored with the objects of some keys.
+	GetWriteIDs(ctx context.Context, in *GetWriteIDsRequest, opts ...grpc.CallOption) (*GetWriteIDsResponse, error)
 	// GetLosses reads the record of discarded keys, linearizably. Only nodes may call it.
 	GetLosses(ctx context.Context, in *GetLossesRequest, opts ...grpc.CallOption) (*Losses, error)
 	// RestoreLosses adds the record that an earlier cluster has saved. Only nodes may call it.
@@ -117,6 +120,16 @@ func (c *writeBackClient) Confirm(ctx context.Context, in *ConfirmRequest, opts 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConfirmResponse)
 	err := c.cc.Invoke(ctx, WriteBack_Confirm_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *writeBackClient) GetWriteIDs(ctx context.Context, in *GetWriteIDsRequest, opts ...grpc.CallOption) (*GetWriteIDsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetWriteIDsResponse)
+	err := c.cc.Invoke(ctx, WriteBack_GetWriteIDs_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -201,6 +214,8 @@ type WriteBackServer interface {
 	AcknowledgeLoss(context.Context, *AcknowledgeLossRequest) (*AcknowledgeLossResponse, error)
 	// Confirm compares the clean records of some keys with the origin, and corrects those that differ.
 	Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error)
+	// GetWriteIDs reads from the origin the IDs that kvd has stored with the objects of some keys.
+	GetWriteIDs(context.Context, *GetWriteIDsRequest) (*GetWriteIDsResponse, error)
 	// GetLosses reads the record of discarded keys, linearizably. Only nodes may call it.
 	GetLosses(context.Context, *GetLossesRequest) (*Losses, error)
 	// RestoreLosses adds the record that an earlier cluster has saved. Only nodes may call it.
@@ -238,6 +253,9 @@ func (UnimplementedWriteBackServer) AcknowledgeLoss(context.Context, *Acknowledg
 }
 func (UnimplementedWriteBackServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
+}
+func (UnimplementedWriteBackServer) GetWriteIDs(context.Context, *GetWriteIDsRequest) (*GetWriteIDsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetWriteIDs not implemented")
 }
 func (UnimplementedWriteBackServer) GetLosses(context.Context, *GetLossesRequest) (*Losses, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetLosses not implemented")
@@ -364,6 +382,24 @@ func _WriteBack_Confirm_Handler(srv interface{}, ctx context.Context, dec func(i
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(WriteBackServer).Confirm(ctx, req.(*ConfirmRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _WriteBack_GetWriteIDs_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetWriteIDsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).GetWriteIDs(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_GetWriteIDs_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).GetWriteIDs(ctx, req.(*GetWriteIDsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -502,6 +538,10 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Confirm",
 			Handler:    _WriteBack_Confirm_Handler,
+		},
+		{
+			MethodName: "GetWriteIDs",
+			Handler:    _WriteBack_GetWriteIDs_Handler,
 		},
 		{
 			MethodName: "GetLosses",

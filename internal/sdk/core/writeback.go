@@ -41,9 +41,9 @@ func (c *Client) Timeline() kvd.Timeline {
 // meant for a namespace that [Client.WritesBack]: copying them one by one in this order, or deleting them
 // in the reverse, never leaves the origin with a marker that lacks the files written before it.
 //
-// Objects that were not written through the Client's cluster come first, by their time in the origin.
-// Without a cluster, the write time in kvd's metadata breaks ties. Items whose order remains unknown have
-// the same [kvd.Item.WriteOrder], which here counts from 1.
+// Objects of which the cluster has no record are placed by their time in the origin, and the write IDs in
+// kvd's metadata break ties. Another program's objects have no such IDs. Items whose order remains unknown
+// have the same [kvd.Item.WriteOrder], which here counts from 1.
 //
 // If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under
 // prefix that the listing omits, which a copy would leave behind.

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
 	"golang.org/x/sync/errgroup"
@@ -200,14 +199,21 @@ func (f *directFinder) item(obj origin.Object) Item {
 	}
 }
 
-// writeTime returns when a direct namespace wrote a key, by its host's clock, or the zero time if none
-// has written the key's current version.
-func (f *directFinder) writeTime(ctx context.Context, key []byte) (time.Time, error) {
-	t, err := f.origin.WriteTime(ctx, string(key))
-	if errors.Is(err, origin.ErrNotFound) {
-		return time.Time{}, nil
+// writeIDs implements writeIDFinder.
+func (f *directFinder) writeIDs(ctx context.Context, keys [][]byte) ([]string, error) {
+	ids := make([]string, len(keys))
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(parallelWriteIDs)
+	for i, key := range keys {
+		g.Go(func() (err error) {
+			ids[i], err = f.origin.WriteID(ctx, string(key))
+			if errors.Is(err, origin.ErrNotFound) {
+				return nil
+			}
+			return fromOrigin(err)
+		})
 	}
-	return t, fromOrigin(err)
+	return ids, g.Wait()
 }
 
 // retain loads an object of at most one chunk into the local cache when it is opened, so that its

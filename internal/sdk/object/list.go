@@ -71,7 +71,7 @@ type Item struct {
 	Dirty           bool   // the key has a change that the origin lacks
 
 	originVersion string // set unless the item is a record that the origin lacks
-	originTime    int64  // in a direct namespace, the origin's time, from which ModTime may differ
+	originTime    int64  // if set, the time of the origin's object, from which ModTime may differ
 	listed        stamp  // set by a listing of the origin itself
 }
 

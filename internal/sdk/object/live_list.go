@@ -126,6 +126,15 @@ type pair struct {
 	listed *Item
 }
 
+// isUploaded reports whether the origin's item is the object that the pair's record describes. The
+// pair must have a record.
+func (p pair) isUploaded() bool {
+	if p.listed == nil || p.record.Dirty {
+		return false
+	}
+	return origin.SameObject(string(p.record.Key), p.listed.originVersion, p.record.originVersion)
+}
+
 // merge yields the items that m.pending covers, or stops early at an outdated record.
 func (m *merger) merge(ctx context.Context, f freshness) (err error) {
 	below := m.query
@@ -241,7 +250,7 @@ func (m *merger) compare(pairs []pair) (differing []lookup) {
 			continue
 		}
 		name := string(p.record.Key)
-		if p.listed != nil && origin.SameObject(name, p.listed.originVersion, p.record.originVersion) {
+		if p.isUploaded() {
 			m.finder.origin.addConfirmation(name, confirmation{p.record.Version, p.listed.listed.sent})
 			continue
 		}
@@ -258,7 +267,11 @@ func (m *merger) resolve(ctx context.Context, p pair) (item Item, exists bool, e
 	}
 	exists = !p.record.deleted
 	if !p.record.IsPrefix {
-		return p.record.Item, exists, nil
+		item = p.record.Item
+		if p.isUploaded() {
+			item.originTime = p.listed.ModTime
+		}
+		return item, exists, nil
 	}
 	if isListed := p.listed != nil; exists != isListed && !p.record.Dirty {
 		exists, err = m.hasKeys(ctx, p.record.Key)

@@ -3,14 +3,43 @@ package object
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"math"
 	"slices"
 	"time"
 
-	"golang.org/x/sync/errgroup"
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// parallelWriteTimes is the number of objects whose write times are requested at once.
-const parallelWriteTimes = 32
+// # The order of writes
+//
+// A cluster's log orders the writes of which the cluster has records. But a directory can mix those
+// with objects that have no record, and either kind can be the newer one. For example, a job keeps
+// reading step/shards/, so the cluster keeps the records of the shards after it has removed the record
+// of the marker step/done. All items are therefore ordered by their objects in the origin:
+//
+//  1. An object's position is its time in the origin. If several objects have the same time, as those
+//     of one second do in S3, their write IDs break the tie. The origin's time comes first because
+//     writers' clocks can differ.
+//  2. A write that the origin lacks has a position after all objects.
+//  3. A write with a record takes the position of a later write in the log if that position is
+//     earlier. For example, a log file may be uploaded after a checkpoint that was written later.
+//     Records thus always keep the order of the log.
+
+// parallelWriteIDs is the number of objects whose write IDs a direct namespace requests at once.
+const parallelWriteIDs = 32
+
+// A writeIDFinder is the finder of a namespace whose objects kvd may have written.
+type writeIDFinder interface {
+	// writeIDs returns the origin.Write.ID of each key's object. An ID is empty if there is no object,
+	// or if kvd did not write the object.
+	writeIDs(ctx context.Context, keys [][]byte) ([]string, error)
+}
 
 // ListInWriteOrder returns the items that q selects and include accepts, from the oldest to the
 // newest. It sets each item's WriteOrder to its rank. Items whose relative order is unknown get the
@@ -23,15 +52,16 @@ func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query, include func
 		}
 		for _, item := range page {
 			if include(item.Key) {
-				writes = append(writes, writtenItem{Item: item})
+				writes = append(writes, newWrittenItem(item))
 			}
 		}
 	}
-	if ns.direct != nil {
-		if err := breakTies(ctx, writes, ns.direct.writeTime); err != nil {
+	if finder, ok := ns.finder.(writeIDFinder); ok {
+		if err := breakTies(ctx, writes, finder); err != nil {
 			return nil, err
 		}
 	}
+	followLog(writes)
 	slices.SortStableFunc(writes, compareWrites)
 	items := make([]Item, len(writes))
 	var order uint64
@@ -45,39 +75,119 @@ func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query, include func
 	return items, nil
 }
 
-// A writtenItem is an item with the time that a direct write has recorded in its object's metadata.
-type writtenItem struct {
-	Item
-	writeTime time.Time // zero for another program's object, or if the order does not depend on it
+// A writePosition orders the objects of an origin. The fields after originTime come from the
+// object's write ID. They are zero for another program's object, or if the order does not depend on
+// them.
+type writePosition struct {
+	originTime int64 // Unix milliseconds, or notUploaded
+	writeTime  time.Time
+	version    uint64 // orders a cluster's writes of the same millisecond
 }
 
-// compareWrites prefers the origin's time to the write time, because writers' clocks can differ.
-func compareWrites(a, b writtenItem) int {
+const notUploaded = math.MaxInt64
+
+func (p writePosition) compare(other writePosition) int {
 	return cmp.Or(
-		cmp.Compare(a.WriteOrder, b.WriteOrder),
-		cmp.Compare(cmp.Or(a.originTime, a.ModTime), cmp.Or(b.originTime, b.ModTime)),
-		a.writeTime.Compare(b.writeTime),
+		cmp.Compare(p.originTime, other.originTime),
+		p.writeTime.Compare(other.writeTime),
+		cmp.Compare(p.version, other.version),
 	)
 }
 
-// breakTies fetches the write times of the objects that have the same time in the origin. Listings
-// do not include write times, so each object costs a request.
-func breakTies(
-	ctx context.Context, writes []writtenItem, writeTime func(context.Context, []byte) (time.Time, error),
-) error {
-	counts := map[int64]int{}
-	for _, w := range writes {
-		counts[w.originTime]++
+// A writtenItem is an item with the position of its write.
+type writtenItem struct {
+	Item
+	position writePosition
+}
+
+func newWrittenItem(item Item) writtenItem {
+	w := writtenItem{Item: item}
+	if w.hasRecord() {
+		w.position.originTime = cmp.Or(item.originTime, notUploaded)
+	} else {
+		w.position.originTime = cmp.Or(item.originTime, item.ModTime)
 	}
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(parallelWriteTimes)
-	for i := range writes {
-		if w := &writes[i]; counts[w.originTime] > 1 {
-			g.Go(func() (err error) {
-				w.writeTime, err = writeTime(ctx, w.Key)
-				return err
-			})
+	return w
+}
+
+// hasRecord reports whether the cluster knows the write's place in its log.
+func (w writtenItem) hasRecord() bool { return w.WriteOrder != 0 }
+
+func compareWrites(a, b writtenItem) int {
+	return cmp.Or(a.position.compare(b.position), cmp.Compare(a.WriteOrder, b.WriteOrder))
+}
+
+// breakTies completes the positions of objects that have the same time in the origin, unless all of
+// them have records. Listings do not include write IDs, so each object costs a request to the origin.
+func breakTies(ctx context.Context, writes []writtenItem, finder writeIDFinder) error {
+	counts := map[int64]int{}
+	lacksRecord := map[int64]bool{}
+	for _, w := range writes {
+		counts[w.position.originTime]++
+		if !w.hasRecord() {
+			lacksRecord[w.position.originTime] = true
 		}
 	}
-	return g.Wait()
+	var keys [][]byte
+	var positions []*writePosition
+	for i, w := range writes {
+		if counts[w.position.originTime] > 1 && lacksRecord[w.position.originTime] {
+			keys = append(keys, w.Key)
+			positions = append(positions, &writes[i].position)
+		}
+	}
+	ids, err := finder.writeIDs(ctx, keys)
+	if err != nil {
+		return err
+	}
+	for i, id := range ids {
+		positions[i].writeTime = origin.WriteTime(id)
+		if uploaded, ok := origin.ParseClusterWriteID(id); ok {
+			positions[i].version = uploaded.Version
+		}
+	}
+	return nil
+}
+
+// followLog performs step 3. It reorders writes.
+func followLog(writes []writtenItem) {
+	slices.SortStableFunc(writes, func(a, b writtenItem) int { return cmp.Compare(a.WriteOrder, b.WriteOrder) })
+	for i := len(writes) - 2; i >= 0 && writes[i].hasRecord(); i-- {
+		next := writes[i+1].position
+		if next.compare(writes[i].position) < 0 {
+			writes[i].position = next
+		}
+	}
+}
+
+// writeIDs implements writeIDFinder. It asks the leader of the upload queue. A client that does not
+// write gets empty IDs, because its namespace may have no queue.
+func (f *liveFinder) writeIDs(ctx context.Context, keys [][]byte) ([]string, error) {
+	namespace := f.cluster.Namespace()
+	if !namespace.WritesBack {
+		return make([]string, len(keys)), nil
+	}
+	_, shard := namespace.HashKey(layout.WatermarkKey(namespace.ID))
+	call := session.LeaderCall{Cluster: f.cluster, Shard: shard, Op: "read the order of writes", Bulk: true}
+	var ids []string
+	for batch := range slices.Chunk(keys, layout.MaxCacheBatch) {
+		req := &kvdv1.GetWriteIDsRequest{NamespaceId: namespace.ID, Keys: batch}
+		err := call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+			resp, err := r.WriteBack.GetWriteIDs(ctx, req)
+			if err != nil {
+				return conn.Idempotent(conn.FromRPC(r.Addr, err))
+			}
+			if len(resp.GetWriteIds()) != len(batch) {
+				return fmt.Errorf("%w: %s has not answered for each key", kvd.ErrIncompatible, r.Addr)
+			}
+			for _, id := range resp.GetWriteIds() {
+				ids = append(ids, string(id))
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return ids, nil
 }

@@ -112,6 +112,7 @@ var allowedCallers = map[string][]string{
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName:       append([]string{whoWrites}, readers...),
 	kvdv1.WriteBack_Confirm_FullMethodName:          readers,
+	kvdv1.WriteBack_GetWriteIDs_FullMethodName:      readers,
 	kvdv1.WriteBack_Resolve_FullMethodName:          writers,
 	kvdv1.WriteBack_Rollback_FullMethodName:         writers,
 	kvdv1.WriteBack_AnnounceShutdown_FullMethodName: {whoNode},
@@ -378,7 +379,7 @@ func callMethod(
 		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName,
-		kvdv1.WriteBack_Confirm_FullMethodName,
+		kvdv1.WriteBack_Confirm_FullMethodName, kvdv1.WriteBack_GetWriteIDs_FullMethodName,
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
 		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_AcknowledgeLoss_FullMethodName,
 		kvdv1.WriteBack_GetLosses_FullMethodName, kvdv1.WriteBack_RestoreLosses_FullMethodName,

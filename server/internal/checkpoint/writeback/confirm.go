@@ -45,8 +45,8 @@ import (
 // (space.go).
 
 const (
-	// confirmConcurrency is the number of a request's keys that are looked up at a time.
-	confirmConcurrency = 128
+	// lookupConcurrency is the number of a request's keys that are looked up at a time.
+	lookupConcurrency = 128
 	// recentUploads is the number of uploads whose times a leader remembers.
 	recentUploads = 1 << 14
 )
@@ -72,7 +72,7 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmRequest) (*kvdv
 	resp := &kvdv1.ConfirmResponse{Results: make([]*kvdv1.ConfirmResponse_Result, len(keys))}
 	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
 		g, ctx := errgroup.WithContext(ctx)
-		g.SetLimit(confirmConcurrency)
+		g.SetLimit(lookupConcurrency)
 		for i, key := range keys {
 			g.Go(func() (err error) {
 				resp.Results[i], err = l.confirm(ctx, key, arrived)

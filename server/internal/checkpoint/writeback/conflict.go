@@ -128,7 +128,7 @@ func (o observedObject) isKnown() bool {
 		return true
 	case seen == 0:
 		return o.current.Version == string(o.known.GetVersion())
-	case related && write.generation == o.change.Generation && write.version == seen:
+	case related && write.Generation == o.change.Generation && write.Version == seen:
 		// The client based its write on the key's value with version seen, and the metadata of the
 		// origin's object shows that this cluster uploaded exactly that value. The object is
 		// therefore the expected one, although the cluster has since removed its record of that
@@ -160,43 +160,26 @@ func (o observedObject) isOutside() bool {
 // recovery, so they order only the writes of one generation.
 func (o observedObject) isFromLaterChange() bool {
 	write, related := o.relatedWrite()
-	order := cmp.Or(cmp.Compare(write.generation, o.change.Generation), cmp.Compare(write.version, o.change.Version))
+	order := cmp.Or(cmp.Compare(write.Generation, o.change.Generation), cmp.Compare(write.Version, o.change.Version))
 	return related && order > 0
 }
 
-// writeIDFormat is the format of a write ID, which is stored with each uploaded object and names
-// the change that wrote it. It joins the result of keyTag with the change's generation, version and
-// time. The generation and version order the writes of related clusters. The time is needed to make
-// the ID unique: if a cluster that saves no state in a bucket is recovered twice, both new clusters
-// get the same generation, and can assign the same versions.
-const writeIDFormat = "%x-%d-%d-%d"
-
+// formatWriteID returns the write ID that is stored with the object of a change.
 func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {
-	return fmt.Sprintf(writeIDFormat, keyTag(scope, c.Key), c.Generation, c.Version, c.UnixMs)
-}
-
-// A writePosition orders the writes of clusters that descend from one another.
-type writePosition struct {
-	generation, version uint64
+	id := origin.ClusterWriteID{
+		Tag:        keyTag(scope, c.Key),
+		Generation: c.Generation,
+		Version:    c.Version,
+		UnixMs:     c.UnixMs,
+	}
+	return id.String()
 }
 
 // relatedWrite reports whether this cluster, a predecessor or a successor uploaded the origin's
-// object, for this key and namespace. If so, it also returns the position of that write.
-func (o observedObject) relatedWrite() (write writePosition, related bool) {
-	id, ok := parseWriteID(o.writeID)
-	return id.writePosition, ok && bytes.Equal(id.tag, keyTag(o.scope, o.change.Key))
-}
-
-// A parsedWriteID holds the fields of writeIDFormat.
-type parsedWriteID struct {
-	tag []byte
-	writePosition
-	unixMs int64
-}
-
-func parseWriteID(text string) (id parsedWriteID, ok bool) {
-	_, err := fmt.Sscanf(text, writeIDFormat, &id.tag, &id.generation, &id.version, &id.unixMs)
-	return id, err == nil
+// object, for this key and namespace. If so, it also returns the ID of that write.
+func (o observedObject) relatedWrite() (write origin.ClusterWriteID, related bool) {
+	id, ok := origin.ParseClusterWriteID(o.writeID)
+	return id, ok && bytes.Equal(id.Tag, keyTag(o.scope, o.change.Key))
 }
 
 // keyTag returns a tag that is unique to a key, its namespace and the clusters that descend from

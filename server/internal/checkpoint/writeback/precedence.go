@@ -94,9 +94,9 @@ func (o observedObject) checkPrecedence(ctx context.Context, originClock *origin
 // isEarlierOwnWrite reports whether this cluster or a predecessor accepted the object's write before the
 // change, in any namespace.
 func (o observedObject) isEarlierOwnWrite() bool {
-	id, ok := parseWriteID(o.writeID)
-	isOwn := ok && bytes.HasPrefix(id.tag, clusterTag(o.scope)) && id.generation <= o.change.Generation
-	return isOwn && id.unixMs < o.change.UnixMs
+	id, ok := origin.ParseClusterWriteID(o.writeID)
+	isOwn := ok && bytes.HasPrefix(id.Tag, clusterTag(o.scope)) && id.Generation <= o.change.Generation
+	return isOwn && id.UnixMs < o.change.UnixMs
 }
 
 type otherWriterError struct{}
@@ -110,24 +110,15 @@ func (otherWriterError) Unwrap() error { return origin.ErrConflict }
 // precedes reports whether an object is known to be older than a change. modified is its time
 // according to the origin, and writeID has its time according to its writer.
 func precedes(modified interval, writeID string, changed time.Time) bool {
-	claimed := writeTimeOf(writeID)
+	claimed := origin.WriteTime(writeID)
 	isTrusted := modified.confirms(claimed) || (origin.HasStartTime(writeID) && modified.confirms(changed))
 	return modified.latest.Before(changed) || (isTrusted && claimed.Before(changed))
 }
 
 // follows is like precedes, but reports whether the object is known to be newer.
 func follows(modified interval, writeID string, changed time.Time) bool {
-	claimed := writeTimeOf(writeID)
+	claimed := origin.WriteTime(writeID)
 	return modified.earliest.After(changed) || (modified.confirms(claimed) && claimed.UnixMilli() > changed.UnixMilli())
-}
-
-// writeTimeOf returns the time in a write ID, by its writer's clock, or zero if it has none.
-func writeTimeOf(writeID string) time.Time {
-	if id, ok := parseWriteID(writeID); ok {
-		return time.UnixMilli(id.unixMs)
-	}
-	written, _ := origin.DirectWriteTime(writeID)
-	return written
 }
 
 // An interval bounds the time of an event, by this node's clock.
