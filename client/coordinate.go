@@ -30,8 +30,8 @@ func (c *Client) Wait(ctx context.Context, key []byte, version uint64) (uint64, 
 
 // Add atomically adds delta to a key's value, and returns the sum. The value is an int64 in decimal
 // text. For example, adding 1 to "41" stores "42". An absent key counts as zero. [TTL] and
-// attributes such as [ContentType] apply only if Add creates the key. A key that exists keeps its
-// expiry time and content type, but not its [Metadata].
+// [ContentType] apply only if Add creates the key. A key that exists keeps its expiry time and
+// content type, but each Add replaces its [Metadata], as a put does.
 //
 // If the value is not such an integer, or if the sum would overflow, Add changes nothing and
 // returns [ErrInvalid]. Its other errors are the same as for [Client.Put]. Add needs permission

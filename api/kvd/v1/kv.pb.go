@@ -1030,7 +1030,7 @@ type PutRequest struct {
 	// The layout.WriteBackKey that the value was copied from, if any. The origin may then copy it too.
 	SourceKey []byte `protobuf:"bytes,9,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
 	// If set, the put has no value, and stores the sum. A key that exists keeps its expiry and
-	// attributes, except for its user metadata.
+	// attributes, except that the put's user metadata replaces the key's.
 	Increment     *Increment `protobuf:"bytes,18,opt,name=increment,proto3" json:"increment,omitempty"`
 	Log           bool       `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WriteBackKey was appended to. See Change.log.
 	Manifest      bool       `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open blob, which this commits.

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// increment adds to the decimal integer that op's key holds, and puts the sum. The expiry and the
-// attributes in op apply only if it creates the key.
+// increment adds to the decimal integer that op's key holds, and puts the sum. The user metadata in
+// op always applies, but its expiry and other attributes apply only if it creates the key.
 func (s *Shard) increment(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	_, _, live, err := currentValue(b, op, now)
 	if err != nil {
@@ -28,8 +28,12 @@ func (s *Shard) increment(b *engine.Batch, index uint64, now int64, op *kvdv1.Pu
 		if err != nil || old.Flags&layout.FlagManifest != 0 {
 			return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_INTEGER}, nil
 		}
-		attributes, _ := layout.DecodeAttributes(old.Attributes) // validated before they were proposed
-		put.Attributes = attributes.AfterEdit().Encode()
+		// Both sets of attributes were validated before they were proposed.
+		stored, _ := layout.DecodeAttributes(old.Attributes)
+		given, _ := layout.DecodeAttributes(op.GetAttributes())
+		attributes := stored.AfterEdit()
+		attributes.Metadata = given.Metadata
+		put.Attributes = attributes.Encode()
 		put.ExpiresUnixMs = old.Expiry
 	}
 	delta := op.GetIncrement().GetDelta()

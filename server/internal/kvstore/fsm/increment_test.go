@@ -55,6 +55,17 @@ func TestIncrement(t *testing.T) {
 	}
 }
 
+func TestIncrementStoresItsOwnMetadata(t *testing.T) {
+	r := newFixture(t, smallLimits, 16<<20)
+	for _, rank := range []string{"0", "1"} {
+		op := incrementBy(1)
+		op.Attributes = layout.Attributes{Metadata: map[string]string{"rank": rank}}.Encode()
+		r.applyOne(putCommand(1, op))
+		o, _ := r.lookup(1, []byte("n"))
+		require.Equal(t, op.Attributes, o.Attributes)
+	}
+}
+
 func TestIncrementKeepsExpiryAndContentType(t *testing.T) {
 	r := newFixture(t, smallLimits, 16<<20)
 	attributes := layout.Attributes{ContentType: "text/plain", Metadata: map[string]string{"hash": "of 1"}}
