@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"time"
@@ -88,7 +89,10 @@ operator token, and has full access.` + boundaryHelp,
 //
 // A token that the state in the bucket lacks is valid, so it is printed or saved although the command fails.
 func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file string) (err error) {
-	out := cmd.OutOrStdout()
+	write := func(text string) error {
+		_, err := fmt.Fprintln(cmd.OutOrStdout(), text)
+		return err
+	}
 	if file != "" {
 		f, ferr := newSecretFile(file)
 		if ferr != nil {
@@ -99,7 +103,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 				_ = os.Remove(file)
 			}
 		}()
-		out = f
+		write = func(text string) error { return writeSecret(f, text) }
 	}
 	return s.withWaitingAdmin(cmd, func(ctx context.Context, a *admin.Client) error {
 		text, token, createErr := a.CreateToken(ctx, spec)
@@ -107,7 +111,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 			return createErr
 		}
 		if file != "" || s.output != "json" {
-			if _, err := fmt.Fprintln(out, text); err != nil {
+			if err := write(text); err != nil {
 				return fmt.Errorf("created token %s but failed to write it: %w; revoke it and create another", token.ID, err)
 			}
 		}
@@ -122,6 +126,17 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 			token.Name, token.ID)
 		return errors.Join(createErr, err)
 	})
+}
+
+// writeSecret writes a token to a new file durably, because no other copy of the token exists.
+func writeSecret(f *os.File, token string) error {
+	if _, err := fmt.Fprintln(f, token); err != nil {
+		return err
+	}
+	if err := f.Sync(); err != nil {
+		return err
+	}
+	return syncDir(filepath.Dir(f.Name()))
 }
 
 // newSecretFile creates a file that only its owner can read. It fails if the file exists.
@@ -299,7 +314,7 @@ every node with --auth-root-token-file.`,
 			if err != nil {
 				return err
 			}
-			_, err = fmt.Fprintln(f, token)
+			err = writeSecret(f, token)
 			if err := errors.Join(err, f.Close()); err != nil {
 				return errors.Join(err, os.Remove(file))
 			}

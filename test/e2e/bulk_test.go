@@ -196,27 +196,31 @@ func TestFilesSurvivePowerFailure(t *testing.T) {
 	for _, test := range []struct {
 		command []string // gets the path as its last argument
 		path    string
-		want    map[string]string
+		written []string
 	}{
 		{
 			command: []string{"dump", "durable/"},
 			path:    "new/dir",
-			want:    map[string]string{"new/dir/top": files["top"], "new/dir/a/b/c": files["a/b/c"]},
+			written: []string{"new/dir/top", "new/dir/a/b/c"},
 		},
-		{
-			command: []string{"get", "durable/top", "--file"},
-			path:    "value",
-			want:    map[string]string{"value": files["top"]},
-		},
+		{command: []string{"get", "durable/top", "--file"}, path: "value", written: []string{"value"}},
+		{command: []string{"token", "generate", "--file"}, path: "token", written: []string{"token"}},
 	} {
 		t.Run(test.command[0], func(t *testing.T) {
 			image := filepath.Join(tempDir(t), "image")
 			run(t, "mkfs.ext4", "-q", image, "16M")
-			path := filepath.Join(mount(t, image), test.path)
-			r := c.kvctl(t, append(test.command, path)...)
+			dir := mount(t, image)
+			r := c.kvctl(t, append(test.command, filepath.Join(dir, test.path))...)
 			require.Zero(t, r.code, r.text())
 			run(t, "cp", image, image+".copy")
-			requireTree(t, mount(t, image+".copy"), test.want)
+
+			want := map[string]string{}
+			for _, name := range test.written {
+				data, err := os.ReadFile(filepath.Join(dir, name))
+				require.NoError(t, err)
+				want[name] = string(data)
+			}
+			requireTree(t, mount(t, image+".copy"), want)
 		})
 	}
 }
