@@ -92,6 +92,9 @@ type getter struct {
 }
 
 func (g getter) run(ctx context.Context, arg string) error {
+	if g.file == "-" {
+		g.file = "" // standard output, as in kvctl backup
+	}
 	if g.prefix && g.file != "" {
 		return usagef("--prefix cannot be combined with --file; to write files, run kvctl dump PREFIX DIR")
 	}

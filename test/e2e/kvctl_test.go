@@ -58,6 +58,7 @@ func TestKvctlBinary(t *testing.T) {
 		back, err := os.ReadFile(file + ".out")
 		require.NoError(t, err)
 		require.True(t, bytes.Equal(value, back))
+		require.True(t, string(value) == c.kvctl(t, "get", key+"f", "--file", "-").stdout)
 	}
 }
 
