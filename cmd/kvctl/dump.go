@@ -34,8 +34,9 @@ train/ca, the key train/cats/1.jpg becomes DIR/cats/1.jpg.
 
 A file is replaced atomically once its digest has been verified, and keeps its
 permissions. Files that already match are kept, so a second run resumes the
-first. The command ends by syncing the file system that contains DIR, so that
-the files survive a power failure.
+first. An object that kvd has read from a bucket has no digest, so each run
+downloads it again. The command ends by syncing the file system that contains
+DIR, so that the files survive a power failure.
 
 Under a URL that no client writes to, all values come from one revision, even if
 the bucket changes during the dump.
