@@ -214,8 +214,8 @@ func (s Site) checkAssumptions(ctx context.Context, r *SiteReport) []error {
 			return []error{context.Cause(ctx)}
 		case !check.Reached:
 			return []error{fmt.Errorf("reach the check's own process at %s from %s: %w; no node was started, "+
-				"because that address may lead to another cluster; give --hosts the addresses at which the hosts "+
-				"reach each other",
+				"because that address may lead to another cluster; check that no firewall blocks the port, and give "+
+				"--hosts the addresses at which the hosts reach each other",
 				targets[i].endpoint(), host.Name, cmp.Or(err, kvd.ErrUnavailable))}
 		case err != nil:
 			r.addError(fmt.Errorf("test READs from %s: %w", check.path(), err))
