@@ -17,7 +17,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from . import _cards, _splits
 from ._client import Client
-from ._errors import ChangedError, Error, InvalidError, NotListedError, UnavailableError
+from ._errors import (
+    ChangedError,
+    DeniedError,
+    Error,
+    InvalidError,
+    NotListedError,
+    OriginDeniedError,
+    UnavailableError,
+)
 from ._formats import (
     INDEX_PREFIX,
     JSON_LINES,
@@ -264,8 +272,11 @@ def _current_card(client: Client, directory: str) -> bytes | None:
             raise
         log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
         return None
-    except Error as error:  # the caller's rights may end at its URL
+    except (DeniedError, OriginDeniedError) as error:  # the caller's rights may end at its URL
         log.info("cannot look for a dataset card in %s: %s", directory, error)
+        return b""
+    except Error as error:
+        log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
         return b""
 
 

@@ -37,9 +37,9 @@ _SPLIT_OF_KEYWORD = {
     **dict.fromkeys(["holdout", "heldout", "held_out", "held-out"], "holdout"),
 }
 _SPLIT_OF_KEYWORD |= {
-    keyword + noun: _SPLIT_OF_KEYWORD[keyword]
-    for keyword in ["train", "val", "valid", "dev", "test", "eval"]
-    for noun in ["set", "data"]
+    keyword + noun: split
+    for keyword, split in _SPLIT_OF_KEYWORD.items()
+    for noun in ["set", "data", "dataset"]
 }
 _DELIMITERS = "-_. 0-9/"
 _KEYWORD = re.compile(

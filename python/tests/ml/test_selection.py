@@ -259,6 +259,9 @@ def test_names_have_the_splits_of_the_hub(tmp_path):
         (["Train/a", "Test/a"], True),
         (["trainset.x", "testset.x"], True),
         (["trainData.x", "testData.x"], True),
+        (["trainingset/a", "validationset/a"], True),
+        (["trainingData.x", "holdoutData.x"], True),
+        (["TrainDataset.x", "TestDataset.x"], True),
         (["split=train/a", "split=test/a"], True),
         (["set=train/a", "set=test/a"], True),
         (["training/corpus.x", "training/test.x"], True),
@@ -535,6 +538,17 @@ def test_the_card_of_a_revision_is_awaited(root, write, monkeypatch):
         client.tag("v1")
         with pytest.raises(kvd.InvalidError, match="configurations"):
             Dataset(client, revision="v1")
+
+
+def test_a_card_that_cannot_be_read_is_reported(root, write, monkeypatch, caplog):
+    def fail(client, directory):
+        raise kvd.OriginArchivedError(f"{directory}README.md is archived")
+
+    monkeypatch.setattr(kvd.Client, "_open_above", fail)
+    write({"data/0.bin": b"1"})
+    with caplog.at_level("WARNING"):
+        TokenDataset(f"file://{root}/data", length=1, dtype="uint8")
+    assert "README.md is archived" in caplog.text
 
 
 def test_a_revision_outlives_its_card(root, write):
