@@ -60,8 +60,7 @@ def last_complete_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     Raises:
         InvalidError: `output_dir` is a URL. Mount the URL, and pass the path of the mount.
     """
-    if "://" in os.fspath(output_dir):
-        raise InvalidError(f"cannot find checkpoints in {output_dir}: mount it, and pass the path")
+    _check_output_dir(output_dir)
     try:
         names = os.listdir(output_dir)
     except FileNotFoundError:
@@ -73,6 +72,12 @@ def last_complete_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
             return str(checkpoint)
         log.warning("ignoring %s, whose save did not finish", checkpoint)
     return None
+
+
+def _check_output_dir(output_dir: str | os.PathLike[str]) -> None:
+    """Refuse a URL, which Transformers would take for a local directory with a name such as s3:."""
+    if "://" in os.fspath(output_dir):
+        raise InvalidError(f"cannot keep checkpoints in {output_dir}: mount it, and pass the path")
 
 
 def _is_complete(checkpoint: Path) -> bool:
@@ -106,8 +111,8 @@ class Trainer(transformers.Trainer):
         model, args, kwargs: As for `transformers.Trainer`.
 
     Raises:
-        InvalidError: An argument such as `dataloader_num_workers` would have no effect, or the
-            loader's batch size differs from the batch size in `args`.
+        InvalidError: An argument such as `dataloader_num_workers` would have no effect, the
+            loader's batch size differs from the batch size in `args`, or `output_dir` is a URL.
     """
 
     def __init__(
@@ -117,6 +122,8 @@ class Trainer(transformers.Trainer):
         accepted = None, collate, train_loader._torch_options.get("collate_fn")
         if kwargs.pop("data_collator", None) not in accepted:
             raise InvalidError("data_collator has no effect; give it to the loader as collate_fn=")
+        if args is not None:
+            _check_output_dir(args.output_dir)
         super().__init__(model, args, collate, train_loader.dataset, **kwargs)
         _check_supported(self.args)
         _check_supported(self.args.accelerator_config)

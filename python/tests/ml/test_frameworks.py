@@ -189,6 +189,10 @@ def test_trainer_changes_its_mixture_and_refuses_what_cannot_work(tmp_path):
             Trainer(Model(), arguments(eval_use_gather_object=True), train_loader=loader())
         with pytest.raises(kvd.InvalidError, match="collate_fn"):
             Trainer(Model(), arguments(), train_loader=loader(), data_collator=list)
+        with_url = arguments()
+        with_url.output_dir = "s3://bucket/run"
+        with pytest.raises(kvd.InvalidError, match="mount it"):
+            Trainer(Model(), with_url, train_loader=loader())
         with pytest.raises(TypeError, match="map-style"):
             Trainer(
                 Model(), arguments(), train_loader=loader(), eval_dataset={"a": iter(())}
