@@ -41,8 +41,8 @@ func TestFormatMustBeInRange(t *testing.T) {
 
 // Raising a minimum would also retire its fixtures, so no other test would fail.
 func TestFirstReleaseStaysSupported(t *testing.T) {
-	require.EqualValues(t, 28, Protocol.Min)
-	require.EqualValues(t, 14, DataDir.Min)
+	require.EqualValues(t, 29, Protocol.Min)
+	require.EqualValues(t, 15, DataDir.Min)
 	require.EqualValues(t, 5, State.Min)
 	require.EqualValues(t, 7, Backup.Min)
 	require.EqualValues(t, 2, RevisionFile.Min)

@@ -1,7 +1,7 @@
 package compat
 
 // protocol is a string so that the upgrade test can link the builds of future releases with -X.
-var protocol = "28-28"
+var protocol = "29-29"
 
 // Protocol has the versions that this build speaks with other processes: as a client, a node, a
 // local cache or a part of the CSI driver.
@@ -21,7 +21,7 @@ var Agent = Range{Min: 6, Max: 6}
 var (
 	// DataDir covers all that a node keeps in its data directory and its write directories.
 	DataDir = Format{
-		Range:   Range{Min: 14, Max: 14},
+		Range:   Range{Min: 15, Max: 15},
 		IfOlder: "flush its writes with the kvd that wrote it, and then start with an empty directory",
 		IfNewer: upgrade,
 	}
