@@ -19,11 +19,11 @@ from . import _cards, _splits
 from ._client import Client
 from ._errors import (
     ChangedError,
-    DeniedError,
     Error,
     InvalidError,
     NotListedError,
     OriginDeniedError,
+    OriginError,
     UnavailableError,
 )
 from ._formats import (
@@ -272,11 +272,11 @@ def _current_card(client: Client, directory: str) -> bytes | None:
             raise
         log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
         return None
-    except (DeniedError, OriginDeniedError) as error:  # the caller's rights may end at its URL
-        log.info("cannot look for a dataset card in %s: %s", directory, error)
-        return b""
     except Error as error:
-        log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
+        if isinstance(error, OriginError) and not isinstance(error, OriginDeniedError):
+            log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
+        else:  # the caller's rights, or the cluster's stores, may end at the caller's URL
+            log.info("cannot look for a dataset card in %s: %s", directory, error)
         return b""
 
 

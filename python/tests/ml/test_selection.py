@@ -545,7 +545,7 @@ def test_a_card_that_cannot_be_read_is_reported(root, write, monkeypatch, caplog
         raise kvd.OriginArchivedError(f"{directory}README.md is archived")
 
     monkeypatch.setattr(kvd.Client, "_open_above", fail)
-    write({"data/0.bin": b"1"})
+    write({"data/0.bin": b"1", "data/1.bin": b"2"})
     with caplog.at_level("WARNING"):
         TokenDataset(f"file://{root}/data", length=1, dtype="uint8")
     assert "README.md is archived" in caplog.text
