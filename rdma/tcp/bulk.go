@@ -14,7 +14,7 @@ import (
 //
 // The sender holds back a batch above bulkBytes, and requests it a part at a time as the window allows
 // (window.go). Normally each part is a frame on the connection's own socket, the primary. But one socket
-// cannot fill a link whose flows are limited. While it makes the connection faster (striping.go), the
+// cannot fill a link whose flows are limited. Once the connection has had a backlog for backlogTime, the
 // parts therefore become stripes, each of which travels alone on an auxiliary connection (package connpool).
 // The target treats that like any other connection of the same session. The primary goes on carrying one frame
 // of a stripe's size at a time, so it is silent only if it has stalled.
@@ -32,9 +32,16 @@ import (
 //  3. A stripe that fails or stalls is repeated on the primary, once its connection is closed and can no
 //     longer write to the buffers. Callers see only the errors of the primary.
 
-// maxStripeSilence is how long an auxiliary connection may deliver nothing. It allows for one
-// retransmission timeout.
-const maxStripeSilence = 500 * time.Millisecond
+const (
+	// backlogTime is how long bulk READs must be outstanding without a break before they are striped. Shorter
+	// transfers would gain less than opening connections costs, and may only be waiting for a CPU.
+	backlogTime = 200 * time.Millisecond
+	// stripingTime is how long striping continues after such a backlog, which it may itself have removed.
+	stripingTime = time.Second
+	// maxStripeSilence is how long an auxiliary connection may deliver nothing. It allows for one
+	// retransmission timeout.
+	maxStripeSilence = 500 * time.Millisecond
+)
 
 // bulkState is the progress of a held batch. It is guarded by sender.mu.
 type bulkState struct {
@@ -55,7 +62,7 @@ func (s *sender) holdLocked(w *work) {
 		}
 	}
 	if len(s.mu.held) == 0 && s.mu.window.inFlight == 0 {
-		s.mu.striping.beginBacklog(time.Now())
+		s.mu.backlogSince = time.Now()
 	}
 	s.mu.held = append(s.mu.held, w)
 	s.releaseLocked()
@@ -67,7 +74,10 @@ func (s *sender) releaseLocked() {
 		return
 	}
 	now := time.Now()
-	striping := s.auxiliaries != nil && s.mu.striping.active(now)
+	if s.auxiliaries != nil && now.Sub(s.mu.backlogSince) >= backlogTime {
+		s.mu.stripeUntil = now.Add(stripingTime)
+	}
+	striping := now.Before(s.mu.stripeUntil)
 	for i := 0; i < len(s.mu.held) && s.mu.window.room() > 0; {
 		w := s.mu.held[i]
 		unordered := w.unordered() > 0
@@ -80,7 +90,7 @@ func (s *sender) releaseLocked() {
 		case w.stripes > 0 || (unordered && s.mu.stripes > 0):
 			i++ // The batch goes on when a stripe or frame ends.
 		case unordered:
-			s.mu.window.useOneSocket(s.mu.striping.peakRate)
+			s.mu.window.useOneSocket()
 			s.nextFrameLocked(w, now)
 		default:
 			s.nextFrameLocked(w, now)
@@ -157,9 +167,7 @@ func (s *sender) runStripe(aux *conn, w *work, reads []rdma.Read, t ticket) {
 		s.mu.stripes--
 		queued := s.mu.requestDelay.observe(t.sent, b.Work.(*work).executed)
 		s.mu.window.receiveStripe(t, took, queued, link)
-		if b.Err() == nil {
-			s.mu.striping.receive(t, time.Now())
-		} else if !w.canceled {
+		if b.Err() != nil && !w.canceled {
 			at := w.unordered()
 			w.unsent = slices.Insert(w.unsent, at, reads...)
 			w.ordered = len(w.unsent) - at
@@ -190,7 +198,6 @@ func (s *sender) received(t ticket, executed timestamp) {
 	took, link := s.measure(t, s.c)
 	s.update(func() {
 		s.mu.frames--
-		s.mu.striping.receive(t, time.Now())
 		queued := s.mu.requestDelay.observe(t.sent, executed)
 		if t.striped {
 			s.mu.window.receiveStripe(t, took, queued, link)

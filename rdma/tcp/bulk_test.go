@@ -3,7 +3,6 @@ package tcp
 import (
 	"bytes"
 	"context"
-	"math"
 	"sync"
 	"testing"
 	"time"
@@ -19,7 +18,7 @@ import (
 func alwaysStripe(c *conn) {
 	c.send.mu.Lock()
 	defer c.send.mu.Unlock()
-	c.send.mu.striping.until = time.Now().Add(time.Hour)
+	c.send.mu.stripeUntil = time.Now().Add(time.Hour)
 }
 
 func TestConformanceStriped(t *testing.T) {
@@ -79,27 +78,6 @@ func TestBacklogOpensConnections(t *testing.T) {
 	release()
 	r.requireRegion(b)
 	testutil.Eventually(t, "further connections", func() bool { return r.target.Stats().Accepted > 1 })
-}
-
-func TestSlowStripesFailTheirTrial(t *testing.T) {
-	r := newBoundRig(t, Provider{})
-	_, release := r.stallNextStripe()
-	release()
-	s := &r.conn.send
-	s.update(func() {
-		s.mu.striping.onTrial = true
-		s.mu.striping.peakRate = math.MaxFloat32
-		s.mu.striping.peakAt = time.Now().Add(time.Hour)
-	})
-	r.domain.memory.Lock()
-	b := r.postRegion()
-	time.Sleep(backlogTime)
-	r.domain.memory.Unlock()
-	r.requireRegion(b)
-
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	require.NotZero(t, s.mu.striping.retryAt)
 }
 
 func TestFailedStripeIsRepeated(t *testing.T) {

@@ -51,10 +51,11 @@ type sender struct {
 
 		window       window
 		requestDelay oneWayDelay
-		held         []*work // bulk batches that lack their last frame, oldest first
-		frames       int     // of bulk batches, in flight on the primary
-		stripes      int     // in flight
-		striping     stripingPolicy
+		held         []*work   // bulk batches that lack their last frame, oldest first
+		frames       int       // of bulk batches, in flight on the primary
+		stripes      int       // in flight
+		backlogSince time.Time // since when bulk READs have been outstanding
+		stripeUntil  time.Time
 	}
 
 	// expected counts callers that were woken by the last socket read and have not yet posted

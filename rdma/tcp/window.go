@@ -66,12 +66,10 @@ func (w *window) stripe(open, capacity int) int {
 	return max(minStripe, w.limit/sockets)
 }
 
-// useOneSocket reduces a window that several sockets have carried to the share of one, or to what
-// one delivers within targetDelay at the given bytes per second if that is more.
-func (w *window) useOneSocket(rate float64) {
+// useOneSocket reduces a window that several sockets have carried to the share of one.
+func (w *window) useOneSocket() {
 	if w.sockets > 1 {
-		deliverable := int(rate * targetDelay.Seconds())
-		w.limit = max(minWindow, w.limit/w.sockets, min(w.limit, deliverable))
+		w.limit = max(minWindow, w.limit/w.sockets)
 		w.sockets = 1
 	}
 }

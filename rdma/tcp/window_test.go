@@ -57,21 +57,6 @@ func TestOneSlowFlowKeepsTheWindow(t *testing.T) {
 	require.InDelta(t, referenceWindow, w.limit, minStripe)
 }
 
-func TestWindowAfterStriping(t *testing.T) {
-	const limit, sockets = 1_000_000, 25
-	for name, c := range map[string]struct {
-		bytesPerSecond float64 // of one socket
-		want           int
-	}{
-		"one socket fills the link": {bytesPerSecond: 2 * limit / targetDelay.Seconds(), want: limit},
-		"flows are limited":         {bytesPerSecond: limit / sockets / targetDelay.Seconds(), want: limit / sockets},
-	} {
-		w := window{limit: limit, sockets: sockets}
-		w.useOneSocket(c.bytesPerSecond)
-		require.Equal(t, c.want, w.limit, name)
-	}
-}
-
 // Partners read from each other, and both see the delay that the larger window causes.
 func TestOppositeWindowsConverge(t *testing.T) {
 	const bytesPerSecond = 8_000_000
