@@ -167,7 +167,7 @@ func dialError(ctx context.Context, a answer, host string, err error) error {
 			"client host ID %s): mount its directory into this container, or use tcp", rdma.ErrUnsupported, a.path, a.host, host)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
 		return fmt.Errorf("%w: shm: user %d may not open the server's socket %s: run the client as an allowed user, "+
-			"or add this user to the server's allowed users", rdma.ErrRevoked, os.Geteuid(), a.path)
+			"or add this user to the server's --shm-uids", rdma.ErrRevoked, os.Geteuid(), a.path)
 	case errors.Is(err, unix.ECONNREFUSED):
 		return fmt.Errorf("%w: shm: connection to %s refused; the server has exited", rdma.ErrConnLost, a.path)
 	}

@@ -244,7 +244,8 @@ func (t *target) admit(c *net.UnixConn) *endpoint {
 	}
 	if !t.uids.has(uid) {
 		t.log.Warn("shm: rejected a client whose user is not allowed", "uid", uid, "allowed", t.uids.String())
-		refuse(c, refuseUID, fmt.Sprintf("user %d may not connect; the allowed user IDs are %v", uid, t.uids))
+		reason := fmt.Sprintf("user %d may not connect; add it to the server's --shm-uids, which allows %v", uid, t.uids)
+		refuse(c, refuseUID, reason)
 		return nil
 	}
 	var buf [maxMessage]byte

@@ -143,7 +143,9 @@ func TestOtherUser(t *testing.T) {
 		return c.out.Text()
 	}
 	t.Run("owner only", func(t *testing.T) {
-		require.Contains(t, try(t, nil), "may not open the server's socket")
+		output := try(t, nil)
+		require.Contains(t, output, "may not open the server's socket")
+		require.Contains(t, output, "--shm-uids")
 	})
 	t.Run("listed", func(t *testing.T) {
 		require.Equal(t, "connected", try(t, []uint32{0, 54321}))
@@ -151,7 +153,7 @@ func TestOtherUser(t *testing.T) {
 	t.Run("others listed", func(t *testing.T) {
 		output := try(t, []uint32{0, 54322})
 		require.Contains(t, output, rdma.ErrRevoked.Error())
-		require.Contains(t, output, "user 54321 may not connect; the allowed user IDs are 0, 54322")
+		require.Contains(t, output, "user 54321 may not connect; add it to the server's --shm-uids, which allows 0, 54322")
 	})
 }
 
