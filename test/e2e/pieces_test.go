@@ -43,11 +43,14 @@ func newSavingCluster(t *testing.T, cfg devcluster.Config, cacheNodes int) savin
 	return c
 }
 
+// joinCache adds cache nodes, and waits until they are active. A node serves requests earlier, but new
+// pieces go to active nodes if possible, so a quick save would put a copy of every piece on a server.
 func (c savingCluster) joinCache(count int) {
 	ctx, cancel := withTimeout(startTimeout)
 	defer cancel()
 	_, err := c.JoinCache(ctx, count)
 	require.NoError(c.t, err)
+	c.awaitReport(health.NodeStarting, false)
 }
 
 func (c savingCluster) inRuns(args ...string) result {
