@@ -344,6 +344,15 @@ func TestEmptyGrantMayHideAFile(t *testing.T) {
 	})
 }
 
+// To read a file, kvctl opens the file's directory. Advice to open the grant instead would lead back to the file.
+func TestDenialAboveAGrantOnAFile(t *testing.T) {
+	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
+		_, err := u.OpenAs("out", false, u.ReadWrite("out/model"))
+		require.ErrorContains(t, err, "open one of its grants instead, such as "+u.URL("out/model"))
+		require.ErrorContains(t, err, "a grant on the directory that contains the file")
+	})
+}
+
 func TestGrantedURL(t *testing.T) {
 	servertest.WithURLs(t, func(t *testing.T, u servertest.URLFixture) {
 		require.Equal(t, u.URL("out/a"), u.OpenAsTeam("out/a", "out/a/1", true).GrantedURL())

@@ -136,7 +136,8 @@ func (r request) errNoGrant(url string) error {
 	var remedy string
 	switch inside := r.caller.Token.GrantedInside(url); {
 	case len(inside) > 0:
-		remedy = "open one of its grants instead, such as " + inside[0]
+		remedy = "open one of its grants instead, such as " + inside[0] +
+			"; if that grant names a file, use a token with a grant on the directory that contains the file"
 	case r.caller.Token.GrantsURL(meta.RightRead, url):
 		remedy = r.caller.Token.GrantRemedy(cmp.Or(r.bounds.Containing(url), url), rights)
 	default:
