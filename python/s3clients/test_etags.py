@@ -162,7 +162,11 @@ def s3cmd_job(job):
 @pytest.mark.parametrize("run", [rclone_job, aws_job, s3cmd_job])
 def test_results_are_the_same(run, minio, kvd_s3, tmp_path):
     reference = Job(tmp_path, minio, "reference")
-    run(reference)
+    with pytest.MonkeyPatch.context() as patch:
+        # MinIO answers an empty upload without "100 Continue", after which botocore 1.43 misreads
+        # the next response on that connection. kvd-s3 must work without this setting.
+        patch.setenv("BOTO_EXPERIMENTAL__NO_EMPTY_CONTINUE", "true")
+        run(reference)
     for bucket in "stored", "cached":
         job = Job(tmp_path, kvd_s3, bucket)
         run(job)
