@@ -28,9 +28,10 @@ type clock struct {
 	recent map[uint32][]recentPut // by shard, in the order of their versions
 }
 
+// A recentPut stands for all the puts of a batch that a shard has committed as one version.
 type recentPut struct {
-	version  uint64
-	previous moment
+	version uint64
+	end     moment // just after the last of those puts
 }
 
 // advance counts a put.
@@ -43,19 +44,26 @@ func (c *clock) advance(r record) {
 		puts = slices.Delete(puts, 0, maxRecentPuts/2)
 	}
 	if len(puts) == 0 || puts[len(puts)-1].version < r.GetVersion() {
-		puts = append(puts, recentPut{version: r.GetVersion(), previous: c.now})
+		puts = append(puts, recentPut{version: r.GetVersion()})
 	}
-	c.recent[r.tag.Shard()] = puts
 	c.now = moment{puts: c.now.puts + 1, unixMs: max(c.now.unixMs, r.GetWrittenUnixMs())}
+	puts[len(puts)-1].end = c.now
+	c.recent[r.tag.Shard()] = puts
 }
 
-// at returns the latest moment at which a shard can have had an applied index, or the present if
-// the index is zero.
+// at returns the moment of a read that saw appliedIndex in a shard. That is the present if the index
+// is zero, or if the shard has had no put since.
+//
+// Otherwise the index shows only that the read came between two puts of its own shard, and at
+// returns the moment just after the earlier one. The read may have preceded any put that other
+// shards had in between. For example, a job reads a key of shard 2, and then puts a batch, whose
+// part in shard 1 is counted first. The value that was read must not outrank those newer ones.
 func (c *clock) at(shard uint32, appliedIndex uint64) moment {
 	puts := c.recent[shard]
 	next := sort.Search(len(puts), func(i int) bool { return puts[i].version > appliedIndex })
 	if appliedIndex == 0 || next == len(puts) {
 		return c.now
 	}
-	return puts[next].previous
+	previous := max(next-1, 0) // The read may be older than all the puts that the clock remembers.
+	return puts[previous].end
 }

@@ -46,8 +46,8 @@ func newSimulation(t *testing.T, limit int64) *simulation {
 	}
 }
 
-func (s *simulation) has(key Key) bool {
-	_, ok := s.stored[simulatedTag(key)]
+func (s *simulation) has(tag layout.KeyTag) bool {
+	_, ok := s.stored[tag]
 	return ok
 }
 
@@ -78,7 +78,8 @@ func (s *simulation) deliverReports() {
 	}
 }
 
-// Put gives the records of a batch one version.
+// Put gives the records of a batch one version. The policy learns of them shard by shard, because
+// each shard commits its part of a batch separately.
 func (s *simulation) Put(keys []Key) {
 	s.version++
 	var written []record
@@ -92,10 +93,11 @@ func (s *simulation) Put(keys []Key) {
 		s.usage.bytes += key.Size
 		written = append(written, r)
 	}
-	for s.runRound(written) {
-		written = nil
+	slices.SortStableFunc(written, func(a, b record) int { return cmp.Compare(a.tag.Shard(), b.tag.Shard()) })
+	for again := s.runRound(written); again; {
+		again = s.runRound(nil)
 	}
-	if s.usage.bytes > s.usage.limit || (len(keys) > 0 && !s.has(keys[len(keys)-1])) {
+	if s.usage.bytes > s.usage.limit || (len(written) > 0 && !s.has(written[len(written)-1].tag)) {
 		s.t.Fatalf("the usage is %+v, and the newest value must be stored", s.usage)
 	}
 }
@@ -217,6 +219,22 @@ func TestLateReadsDoNotOutrankNewValues(t *testing.T) {
 	job.Epochs("a", Room, 1)
 	s.late = 0 // The reads of the last epoch are reported with the next get, after a hundred puts.
 	job.Require(1, job.ReadBehindWriter("b", Room/10, Room))
+}
+
+// A read in one shard must not outrank the parts of a later batch that other shards have committed
+// first.
+func TestLateReadsDoNotOutrankANewBatch(t *testing.T) {
+	job, s := newSimulatedJob(t, Room)
+	job.Batch = Room / 5
+	job.Epochs("a", Room, 1)
+	s.late = 100 * Room
+	job.Epochs("a", Room, 1)
+	batch := job.keys("b", job.Rand.Perm(job.Batch))
+	s.Put(batch)
+
+	s.late = 0 // The reads of the last epoch are reported with the next get.
+	job.Epochs("c", Room*3/5, 1)
+	require.Empty(t, s.Get(batch), "the values of dataset a are older, and some of them are left")
 }
 
 // The first values miss, until LRU has taken the lead.

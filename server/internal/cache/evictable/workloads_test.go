@@ -168,7 +168,7 @@ type Workload struct {
 var Workloads = []Workload{
 	{Name: "new dataset that fits", Run: func(j *Job) {
 		j.Epochs("a", j.Room*9/10, 2)
-		j.Require(0.9, j.Epochs("b", j.Room*9/10, 3)[2])
+		j.Require(0.96, j.Epochs("b", j.Room*9/10, 3)[2])
 	}},
 	{Name: "reader behind a writer", Run: func(j *Job) {
 		j.Epochs("a", j.Room, 2)
