@@ -51,19 +51,27 @@ func (c *clock) advance(r record) {
 	c.recent[r.tag.Shard()] = puts
 }
 
-// at returns the moment of a read that saw appliedIndex in a shard. That is the present if the index
-// is zero, or if the shard has had no put since.
+// at returns the moment of a read that saw appliedIndex in a shard, and whose report arrived at the
+// given moment. It returns the present if the index is zero.
 //
-// Otherwise the index shows only that the read came between two puts of its own shard, and at
-// returns the moment just after the earlier one. The read may have preceded any put that other
-// shards had in between. For example, a job reads a key of shard 2, and then puts a batch, whose
-// part in shard 1 is counted first. The value that was read must not outrank those newer ones.
-func (c *clock) at(shard uint32, appliedIndex uint64) moment {
+// The index orders a read only among the puts of its own shard. The read may have preceded any put
+// that other shards have had since the last put that it saw, and must not outrank those. For
+// example, a job reads a key of shard 2, and then puts a batch, whose part in shard 1 is counted
+// first. If the read's shard has had a later put, at therefore returns the moment just after the
+// last put that the read saw.
+//
+// Otherwise nothing shows that the report is late, and the read counts from its arrival, unless it
+// saw a put that was counted after the arrival. Reads thus still protect their values in a namespace
+// of a few large ones, where a shard's last put is often older than most of the values.
+func (c *clock) at(shard uint32, appliedIndex uint64, arrival moment) moment {
 	puts := c.recent[shard]
-	next := sort.Search(len(puts), func(i int) bool { return puts[i].version > appliedIndex })
-	if appliedIndex == 0 || next == len(puts) {
+	if appliedIndex == 0 || len(puts) == 0 {
 		return c.now
 	}
-	previous := max(next-1, 0) // The read may be older than all the puts that the clock remembers.
-	return puts[previous].end
+	next := sort.Search(len(puts), func(i int) bool { return puts[i].version > appliedIndex })
+	lastSeen := puts[max(next-1, 0)].end // The read may be older than all the puts that the clock remembers.
+	if next == len(puts) && lastSeen.before(arrival) {
+		return arrival
+	}
+	return lastSeen
 }

@@ -23,22 +23,24 @@ func TestClockDatesReads(t *testing.T) {
 	put(1, 60, 1) // put 10
 
 	for _, read := range []struct {
-		name         string
-		shard        uint32
-		appliedIndex uint64
-		wantPuts     int64
+		name          string
+		shard         uint32
+		appliedIndex  uint64
+		arrival, want int64 // in puts
 	}{
-		{"at a version", 2, 10, 3},
-		{"between two versions", 2, 19, 3},
-		{"in another shard", 1, 50, 7},
-		{"before all known versions", 2, 9, 3},
-		// In a namespace of a few values, the shard's last put may be older than most of them.
-		{"after the last version", 2, 20, 10},
-		{"in a shard without puts", 3, 5, 10},
-		{"at an unknown index", 2, 0, 10},
+		{"at a version", 2, 10, 10, 3},
+		{"between two versions", 2, 19, 10, 3},
+		{"in another shard", 1, 50, 10, 7},
+		{"before all known versions", 2, 9, 10, 3},
+		{"after the last version", 2, 20, 10, 10},
+		{"reported with another shard's put", 2, 20, 9, 9},
+		{"reported with a put that it saw", 2, 20, 7, 9},
+		{"in a shard without puts", 3, 5, 10, 10},
+		{"at an unknown index", 2, 0, 7, 10},
 	} {
 		t.Run(read.name, func(t *testing.T) {
-			require.Equal(t, read.wantPuts, c.at(read.shard, read.appliedIndex).puts)
+			got := c.at(read.shard, read.appliedIndex, moment{puts: read.arrival})
+			require.Equal(t, read.want, got.puts)
 		})
 	}
 }

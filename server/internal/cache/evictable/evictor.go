@@ -40,11 +40,10 @@ type evictor struct {
 	reads []*kvdv1.KeyRead
 }
 
-func (e *evictor) noteReads() {
-	for _, read := range e.reads {
-		e.policy.noteRead(read)
-	}
+func (e *evictor) takeReads() []*kvdv1.KeyRead {
+	reads := e.reads
 	e.reads = nil
+	return reads
 }
 
 // A cursor holds the versions at which the next kvdv1.SampleRequest to a shard continues.
@@ -84,7 +83,7 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 			return nil, err
 		}
 	}
-	e.noteReads()
+	e.policy.noteReads(e.takeReads())
 	if keys := e.policy.takeRequestedAgain(); keys > 0 {
 		s.cfg.Traffic.AddEvictedMisses(ns, keys)
 	}
@@ -122,8 +121,7 @@ func (s *Service) runRound(
 	total.limit = min(storageLimit, room.limit)
 	// If only the caches are full, it does not help to evict a value that takes no room in them.
 	total.spared = func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
-	e.policy.beginRound(total, written)
-	e.noteReads()
+	e.policy.beginRound(total, written, e.takeReads())
 
 	if excess > 0 {
 		freed, err := s.removeAbsent(ctx, ns.GetId(), responses, room.absent, excess+storageLimit/headroomShare)

@@ -94,9 +94,16 @@ func (p *policy) takeRequestedAgain() int {
 	return keys
 }
 
-func (p *policy) noteRead(read *kvdv1.KeyRead) {
+// noteReads takes note of reads that have arrived outside of a round.
+func (p *policy) noteReads(reads []*kvdv1.KeyRead) {
+	for _, read := range reads {
+		p.noteRead(read, p.clock.now)
+	}
+}
+
+func (p *policy) noteRead(read *kvdv1.KeyRead, arrival moment) {
 	tag := layout.KeyTag(read.GetTag())
-	at := p.clock.at(tag.Shard(), read.GetAppliedIndex())
+	at := p.clock.at(tag.Shard(), read.GetAppliedIndex(), arrival)
 	if at.puts == 0 {
 		return // A new evictor's first round treats the existing records as new anyway.
 	}
@@ -117,8 +124,10 @@ func (p *policy) noteWrite(r record) {
 	p.duel.noteWrite(r, p.clock.now)
 }
 
-// beginRound takes note of the namespace's usage and of its new records, oldest first.
-func (p *policy) beginRound(u usage, written []record) {
+// beginRound takes note of the namespace's usage, of its new records, oldest first, and of the reads
+// that have arrived with them.
+func (p *policy) beginRound(u usage, written []record, reads []*kvdv1.KeyRead) {
+	arrival := p.clock.now
 	p.usage = u
 	p.victims = map[layout.KeyTag]bool{}
 	p.duel.resize(u)
@@ -126,6 +135,9 @@ func (p *policy) beginRound(u usage, written []record) {
 		p.noteWrite(r)
 	}
 	p.promote()
+	for _, read := range reads {
+		p.noteRead(read, arrival)
+	}
 }
 
 // choose returns the records to evict in this round. It takes only one of the three steps, because

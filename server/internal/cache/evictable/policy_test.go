@@ -35,6 +35,8 @@ type simulation struct {
 	version uint64
 	gets    int
 	reports [simulatedNodes][]*kvdv1.KeyRead
+	// sampledReads arrive with the samples of the next round.
+	sampledReads []*kvdv1.KeyRead
 }
 
 func newSimulation(t *testing.T, limit int64) *simulation {
@@ -71,9 +73,7 @@ func (s *simulation) deliverReports() {
 		if s.late > 0 && s.gets%s.late != node*s.late/simulatedNodes {
 			continue
 		}
-		for _, read := range reports {
-			s.policy.noteRead(read)
-		}
+		s.policy.noteReads(reports)
 		s.reports[node] = nil
 	}
 }
@@ -103,7 +103,8 @@ func (s *simulation) Put(keys []Key) {
 }
 
 func (s *simulation) runRound(written []record) (again bool) {
-	s.policy.beginRound(s.usage, written)
+	s.policy.beginRound(s.usage, written, s.sampledReads)
+	s.sampledReads = nil
 	if s.usage.bytes <= s.usage.limit {
 		return false
 	}
@@ -237,6 +238,23 @@ func TestLateReadsDoNotOutrankANewBatch(t *testing.T) {
 	require.Empty(t, s.Get(batch), "the values of dataset a are older, and some of them are left")
 }
 
+// The first part of a batch makes the evictor begin a round, in which it learns of earlier reads in
+// the shards that have yet to commit their parts.
+func TestReadsDoNotOutrankAPartlyCommittedBatch(t *testing.T) {
+	job, s := newSimulatedJob(t, Room)
+	job.Epochs("a", Room, 1)
+	s.late = 100 * Room
+	job.Epochs("a", Room, 1)
+	s.sampledReads = slices.Concat(s.reports[:]...)
+	clear(s.reports[:])
+	batch := job.keys("b", job.Rand.Perm(Room/5))
+	firstPart := slices.DeleteFunc(batch, func(k Key) bool { return simulatedTag(k).Shard() != 1 })
+	s.Put(firstPart)
+
+	job.Epochs("c", Room*3/5, 1)
+	require.Empty(t, s.Get(firstPart), "the values of dataset a are older, and some of them are left")
+}
+
 // The first values miss, until LRU has taken the lead.
 func TestPolicyServesAReaderAfterEpochs(t *testing.T) {
 	for _, lag := range []int{100, 400} {
@@ -345,7 +363,7 @@ func TestPolicyNeverChoosesASparedRecord(t *testing.T) {
 	isOdd := func(r record) bool { return r.GetVersion()%2 == 1 }
 	u := usage{keys: records, bytes: records * size, limit: records * size / 2, spared: isOdd}
 	p := newPolicy(ampleMemory)
-	p.beginRound(u, written)
+	p.beginRound(u, written, nil)
 	victims := p.choose(nil)
 	require.NotEmpty(t, victims)
 	require.False(t, slices.ContainsFunc(victims, isOdd))
