@@ -28,15 +28,15 @@ func TestClockDatesReads(t *testing.T) {
 		appliedIndex  uint64
 		arrival, want int64 // in puts
 	}{
-		{"at a version", 2, 10, 10, 3},
-		{"between two versions", 2, 19, 10, 3},
-		{"in another shard", 1, 50, 10, 7},
-		{"before all known versions", 2, 9, 10, 3},
-		{"after the last version", 2, 20, 10, 10},
-		{"reported with another shard's put", 2, 20, 9, 9},
-		{"reported with a put that it saw", 2, 20, 7, 9},
-		{"in a shard without puts", 3, 5, 10, 10},
-		{"at an unknown index", 2, 0, 7, 10},
+		{name: "at a version", shard: 2, appliedIndex: 10, arrival: 10, want: 3},
+		{name: "between two versions", shard: 2, appliedIndex: 19, arrival: 10, want: 3},
+		{name: "in another shard", shard: 1, appliedIndex: 50, arrival: 10, want: 7},
+		{name: "before all known versions", shard: 2, appliedIndex: 9, arrival: 10, want: 3},
+		{name: "after the last version", shard: 2, appliedIndex: 20, arrival: 10, want: 10},
+		{name: "reported with another shard's put", shard: 2, appliedIndex: 20, arrival: 9, want: 9},
+		{name: "reported with a put that it saw", shard: 2, appliedIndex: 20, arrival: 7, want: 9},
+		{name: "in a shard without puts", shard: 3, appliedIndex: 5, arrival: 10, want: 10},
+		{name: "at an unknown index", shard: 2, appliedIndex: 0, arrival: 7, want: 10},
 	} {
 		t.Run(read.name, func(t *testing.T) {
 			got := c.at(read.shard, read.appliedIndex, moment{puts: read.arrival})
